@@ -7,6 +7,7 @@
 //! credentials from headers.
 
 use std::{
+    backtrace::{Backtrace, BacktraceStatus},
     error::Error,
     fmt,
     io::{self, BufWriter, IsTerminal, Write},
@@ -62,7 +63,7 @@ pub enum Format {
 #[derive(Clone, Debug)]
 pub struct Log {
     filter: reload::Handle<Targets, Registry>,
-    json: Arc<AtomicBool>,
+    is_json: Arc<AtomicBool>,
 }
 
 /// Installs the global logger and a panic hook that logs through it.
@@ -71,9 +72,12 @@ pub struct Log {
 /// Fails if a global logger is already installed.
 pub fn install(settings: Settings) -> Result<(Log, FlushGuard), TryInitError> {
     let (queue, flush_guard) = start_writer(io::stderr());
-    let (subscriber, log) = subscriber(settings, has_color(&io::stderr()), queue);
+    let use_color = has_color(&io::stderr());
+    let (subscriber, log) = subscriber(settings, use_color, queue);
+
     subscriber.try_init()?;
     log_panics();
+
     Ok((log, flush_guard))
 }
 
@@ -82,27 +86,31 @@ where
     W: for<'a> MakeWriter<'a> + Send + Sync + 'static,
 {
     let (filter_layer, filter) = reload::Layer::new(targets(settings.level));
-    let json = Arc::new(AtomicBool::new(is_json(settings.format)));
+
+    let is_json = Arc::new(AtomicBool::new(is_json(settings.format)));
+    let event_format = TextOrJson {
+        is_json: Arc::clone(&is_json),
+    };
+    let field_format = format::debug_fn(write_text_field).delimited(" ");
     let format_layer = tracing_subscriber::fmt::layer()
         .with_ansi(color)
         .with_writer(writer)
-        .fmt_fields(format::debug_fn(write_text_field).delimited(" "))
-        .event_format(TextOrJson {
-            json: Arc::clone(&json),
-        });
-    (
-        tracing_subscriber::registry()
-            .with(filter_layer)
-            .with(format_layer),
-        Log { filter, json },
-    )
+        .fmt_fields(field_format)
+        .event_format(event_format);
+
+    let subscriber = tracing_subscriber::registry()
+        .with(filter_layer)
+        .with(format_layer);
+    (subscriber, Log { filter, is_json })
 }
 
 impl Log {
     /// Applies a new level and format to subsequent events.
     pub fn reload(&self, settings: Settings) {
-        self.json.store(is_json(settings.format), Ordering::Relaxed);
-        // Fails only if the subscriber has been dropped.
+        self.is_json
+            .store(is_json(settings.format), Ordering::Relaxed);
+
+        // This fails only if the subscriber has been dropped.
         let _ = self.filter.reload(targets(settings.level));
     }
 }
@@ -113,21 +121,30 @@ impl Log {
 /// field.
 pub(crate) fn with_sources(error: &dyn Error) -> String {
     let mut text = error.to_string();
-    for source in std::iter::successors(error.source(), |&error| error.source()) {
+
+    let mut next_source = error.source();
+    while let Some(source) = next_source {
         let message = source.to_string();
         if !text.contains(&message) {
             text = format!("{text}: {message}");
         }
+        next_source = source.source();
     }
+
     text
 }
 
+/// Returns the filter for `log.level`.
 fn targets(level: Level) -> Targets {
-    let filter = LevelFilter::from_level(level);
+    let own_level = LevelFilter::from_level(level);
+    // A greater filter is a more verbose one.
+    let dependency_level = own_level.min(LevelFilter::WARN);
+    let audit_level = own_level.max(LevelFilter::INFO);
+
     Targets::new()
-        .with_default(filter.min(LevelFilter::WARN))
-        .with_target(env!("CARGO_CRATE_NAME"), filter)
-        .with_target(AUDIT_TARGET, filter.max(LevelFilter::INFO))
+        .with_default(dependency_level)
+        .with_target(env!("CARGO_CRATE_NAME"), own_level)
+        .with_target(AUDIT_TARGET, audit_level)
 }
 
 /// The log target for operator actions. Its events are written regardless of `log.level`.
@@ -155,9 +172,14 @@ fn log_panics() {
             .location()
             .map(ToString::to_string)
             .unwrap_or_default();
-        let backtrace = std::backtrace::Backtrace::capture();
-        let captured = backtrace.status() == std::backtrace::BacktraceStatus::Captured;
-        let backtrace = captured.then(|| tracing::field::display(&backtrace));
+
+        let captured = Backtrace::capture();
+        let backtrace = if captured.status() == BacktraceStatus::Captured {
+            Some(tracing::field::display(&captured))
+        } else {
+            None
+        };
+
         tracing::error!(location, reason = message, backtrace, "a task panicked");
     }));
 }
@@ -169,7 +191,7 @@ fn log_panics() {
 /// forge log lines. Neither format limits the size of a value or escapes all terminal control
 /// characters.
 struct TextOrJson {
-    json: Arc<AtomicBool>,
+    is_json: Arc<AtomicBool>,
 }
 
 impl<S, N> FormatEvent<S, N> for TextOrJson
@@ -183,21 +205,27 @@ where
         mut out: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        let timer: fn(&mut Writer<'_>) -> fmt::Result =
-            |out| out.write_str(&timestamp::rfc3339(timestamp::now()));
+        let timer: fn(&mut Writer<'_>) -> fmt::Result = write_current_time;
         let format = format::format().with_timer(timer);
-        if !self.json.load(Ordering::Relaxed) {
+
+        if !self.is_json.load(Ordering::Relaxed) {
             return format.with_target(false).format_event(cx, out, event);
         }
-        let format = format
+
+        let json_format = format
             .json()
             .flatten_event(true)
             .with_current_span(false)
             .with_span_list(false);
         let mut line = String::with_capacity(512);
-        format.format_event(cx, Writer::new(&mut line), event)?;
+        json_format.format_event(cx, Writer::new(&mut line), event)?;
+
         write_json_line(&mut out, line)
     }
+}
+
+fn write_current_time(out: &mut Writer<'_>) -> fmt::Result {
+    out.write_str(&timestamp::rfc3339(timestamp::now()))
 }
 
 /// Longer values are truncated to bound memory: a request line can be 64 KiB, and thousands of
@@ -209,11 +237,14 @@ fn write_text_field(out: &mut Writer<'_>, field: &Field, value: &dyn fmt::Debug)
     if field.name() != "message" {
         write!(out, "{field}=")?;
     }
+
     let mut value = format!("{value:?}");
     let was_truncated = truncate(field.name(), &mut value);
     if was_truncated && value.starts_with('"') {
+        // The closing quote was cut off.
         value.push('"');
     }
+
     write_escaped(out, &value)
 }
 
@@ -229,36 +260,49 @@ fn write_json_line(out: &mut Writer<'_>, mut line: String) -> fmt::Result {
         }
         line = Value::Object(fields).to_string();
     }
+
     write_escaped(out, line.trim_end())?;
     writeln!(out)
 }
 
-/// Shortens the value of the field `name` to [`MAX_FIELD_BYTES`]. Returns whether it was too long.
+/// Shortens the value of the field `name` to [`MAX_FIELD_BYTES`]. Returns whether it did.
 fn truncate(name: &str, value: &mut String) -> bool {
     // Backtraces are rare and not client-controlled.
-    let is_too_long = value.len() > MAX_FIELD_BYTES && name != "backtrace";
-    if is_too_long {
-        value.truncate(value.floor_char_boundary(MAX_FIELD_BYTES));
-        value.push('…');
+    if value.len() <= MAX_FIELD_BYTES || name == "backtrace" {
+        return false;
     }
-    is_too_long
+
+    value.truncate(value.floor_char_boundary(MAX_FIELD_BYTES));
+    value.push('…');
+    true
 }
 
-/// Writes `text`, JSON-escaping control characters (C0, DEL, C1), line separators and bidirectional
-/// overrides.
+/// Writes `text`, with JSON escapes for the characters that could forge or disguise a line.
 fn write_escaped(out: &mut Writer<'_>, text: &str) -> fmt::Result {
-    let needs_escape = |c: char| {
-        c.is_control()
-            || matches!(c, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-    };
     if !text.contains(needs_escape) {
         return out.write_str(text);
     }
-    text.chars().try_for_each(|c| match c {
-        '\n' => out.write_str("\\n"),
-        c if needs_escape(c) => write!(out, "\\u{:04x}", u32::from(c)),
-        c => out.write_char(c),
-    })
+
+    for character in text.chars() {
+        if character == '\n' {
+            out.write_str("\\n")?;
+        } else if needs_escape(character) {
+            write!(out, "\\u{:04x}", u32::from(character))?;
+        } else {
+            out.write_char(character)?;
+        }
+    }
+    Ok(())
+}
+
+fn needs_escape(character: char) -> bool {
+    let is_line_separator = matches!(character, '\u{2028}' | '\u{2029}');
+    let changes_text_direction = matches!(
+        character,
+        '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}'
+    );
+
+    character.is_control() || is_line_separator || changes_text_direction
 }
 
 /// The maximum number of queued lines: a few megabytes, or several seconds of heavy traffic.
@@ -272,23 +316,29 @@ const BATCH_BYTES: usize = 4096;
 fn start_writer(out: impl Write + Send + 'static) -> (NonBlocking, FlushGuard) {
     let (acknowledge, flushed) = mpsc::channel();
     let dropped = Arc::new(OnceLock::new());
-    let out = BufWriter::with_capacity(BATCH_BYTES, out);
     let output = Output {
-        out,
+        out: BufWriter::with_capacity(BATCH_BYTES, out),
         acknowledge,
         dropped: Arc::clone(&dropped),
         reported: 0,
         lines_written: 0,
     };
-    let (queue, guard) = NonBlockingBuilder::default()
+
+    let (queue, worker_guard) = NonBlockingBuilder::default()
         .buffered_lines_limit(QUEUE_CAPACITY)
         .thread_name("log")
         .finish(output);
     dropped.get_or_init(|| queue.error_counter());
+
     // If the queue is full, dropping this guard prints to stdout. With `2>&1`, that would block the
     // exit indefinitely.
-    std::mem::forget(guard);
-    (queue.clone(), FlushGuard { queue, flushed })
+    std::mem::forget(worker_guard);
+
+    let flush_guard = FlushGuard {
+        queue: queue.clone(),
+        flushed,
+    };
+    (queue, flush_guard)
 }
 
 /// When dropped, waits up to 250 ms for queued lines to be written. Keep it until the process
@@ -302,10 +352,15 @@ pub struct FlushGuard {
 
 impl Drop for FlushGuard {
     fn drop(&mut self) {
+        const ATTEMPTS: u32 = 5;
+        const WAIT_PER_ATTEMPT: Duration = Duration::from_millis(50);
+
         // An empty line requests a flush. It is repeated because a full queue drops it.
-        for _ in 0..5 {
+        for _ in 0..ATTEMPTS {
             let _ = self.queue.write(&[]);
-            if self.flushed.recv_timeout(Duration::from_millis(50)).is_ok() {
+
+            let acknowledgement = self.flushed.recv_timeout(WAIT_PER_ATTEMPT);
+            if acknowledgement.is_ok() {
                 return;
             }
         }
@@ -331,6 +386,7 @@ impl<W: Write> Output<W> {
         let total = self.dropped.get().map_or(0, ErrorCounter::dropped_lines);
         let lost = total - self.reported;
         self.reported = total;
+
         if lost > 0 {
             // This warning uses the same queue. If it is dropped too, the next one still has the
             // correct total.
@@ -345,21 +401,25 @@ impl<W: Write> Output<W> {
 
 impl<W: Write> Write for Output<W> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.write_all(line).map(|()| line.len())
+        self.write_all(line)?;
+        Ok(line.len())
     }
 
     fn write_all(&mut self, line: &[u8]) -> io::Result<()> {
+        // This is the request of a `FlushGuard`.
         if line.is_empty() {
             let flushed = self.out.flush();
             let _ = self.acknowledge.send(());
             return flushed;
         }
+
         // Also report periodically, because under sustained overload the queue is never empty and
         // `flush` never runs.
         self.lines_written = self.lines_written.wrapping_add(1);
         if self.lines_written.is_multiple_of(QUEUE_CAPACITY) {
             self.report_dropped_lines();
         }
+
         self.out.write_all(line)
     }
 
@@ -380,15 +440,14 @@ mod tests {
     /// Returns the lines that `emit` logs, with each timestamp replaced by `TIME`.
     fn logged(format: Format, emit: impl FnOnce(&Log)) -> Vec<String> {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let (subscriber, log) = subscriber(
-            Settings {
-                level: Level::INFO,
-                format,
-            },
-            false,
-            file.reopen().unwrap(),
-        );
+        let settings = Settings {
+            level: Level::INFO,
+            format,
+        };
+        let (subscriber, log) = subscriber(settings, false, file.reopen().unwrap());
+
         with_default(subscriber, || emit(&log));
+
         let text = std::fs::read_to_string(file.path()).unwrap();
         let timestamp = regex::Regex::new(r"[0-9-]{10}T[0-9:]{8}\.[0-9]{3}Z").unwrap();
         text.split_inclusive('\n')
@@ -411,7 +470,8 @@ mod tests {
             lines,
             [concat!(
                 r#"{"timestamp":"TIME","level":"INFO","#,
-                r#""message":"listening","address":"127.0.0.1:8080","count":3,"negative":-3,"ok":true,"#,
+                r#""message":"listening","address":"127.0.0.1:8080","#,
+                r#""count":3,"negative":-3,"ok":true,"#,
                 r#""target":"oncegate::telemetry::log::tests"}"#,
                 "\n"
             )]
@@ -432,22 +492,18 @@ mod tests {
     #[test]
     fn control_characters_are_escaped() {
         let malicious = "a\n{\"level\":\"info\"}\r\x1b[2J\u{9b}31m\u{7f}\0\u{202e}\u{2028}\"\\";
+        let emit = |_: &Log| tracing::info!(malicious, displayed = %malicious, "{}", malicious);
+
         for format in [Format::Text, Format::Json] {
-            let lines = logged(
-                format,
-                |_| tracing::info!(malicious, displayed = %malicious, "{}", malicious),
-            );
-            let [line] = lines.as_slice() else {
-                panic!("one line")
-            };
-            let inner = line.strip_suffix('\n').expect("a line feed at the end");
+            let lines = logged(format, emit);
+            assert_eq!(lines.len(), 1, "{lines:?}");
+
+            let inner = lines[0].strip_suffix('\n').expect("a line feed at the end");
             assert!(!inner.chars().any(char::is_control), "{inner:?}");
             assert!(!inner.contains(['\u{202e}', '\u{2028}']), "{inner:?}");
         }
-        let lines = logged(
-            Format::Json,
-            |_| tracing::info!(malicious, displayed = %malicious, "{}", malicious),
-        );
+
+        let lines = logged(Format::Json, emit);
         let value: Value = serde_json::from_str(&lines[0]).expect("valid JSON");
         assert_eq!(value["malicious"], malicious);
         assert_eq!(value["message"], malicious);
@@ -458,12 +514,15 @@ mod tests {
         #[derive(Debug, thiserror::Error)]
         #[error("outer")]
         struct Outer(#[source] io::Error);
+
         #[derive(Debug, thiserror::Error)]
         #[error("outer: {0}")]
         struct IncludesSource(#[source] io::Error);
+
         #[derive(Debug, thiserror::Error)]
         #[error("outer: {0}. Do this")]
         struct IncludesSourceAndHint(#[source] io::Error);
+
         let inner = || io::Error::other("inner");
         let errors: [(Box<dyn Error>, &str); 3] = [
             (Box::new(Outer(inner())), "outer: inner"),
@@ -473,6 +532,7 @@ mod tests {
                 "outer: inner. Do this",
             ),
         ];
+
         for (error, expected) in errors {
             let lines = logged(Format::Text, |_| {
                 tracing::error!(error = with_sources(&*error), "failed")
@@ -489,6 +549,7 @@ mod tests {
                 format: Format::Text,
             });
             tracing::debug!("first");
+
             log.reload(Settings {
                 level: Level::WARN,
                 format: Format::Json,
@@ -496,6 +557,7 @@ mod tests {
             tracing::info!("below the level");
             tracing::warn!("second");
         });
+
         let [first, second] = lines.as_slice() else {
             panic!("{lines:?}")
         };
@@ -506,9 +568,11 @@ mod tests {
     #[test]
     fn long_value_is_truncated_at_char_boundary() {
         let long = "é".repeat(5000);
+
         let lines = logged(Format::Json, |_| tracing::info!(path = long, "m"));
         let value: Value = serde_json::from_str(&lines[0]).expect("valid JSON");
         assert_eq!(value["path"], format!("{}…", "é".repeat(1024)));
+
         let lines = logged(Format::Text, |_| {
             tracing::info!(path = long, status = 200, "m")
         });
@@ -529,7 +593,9 @@ mod tests {
             tracing::debug!("below the level");
             tracing::info!("ours");
         });
+
         assert_eq!(lines, ["TIME  WARN w\n", "TIME  INFO ours\n"]);
+
         assert!(!targets(Level::TRACE).would_enable("h2::hpack", &Level::INFO));
         assert!(!targets(Level::ERROR).would_enable("h2::hpack", &Level::WARN));
     }
@@ -539,6 +605,7 @@ mod tests {
         const LINES: usize = 20_000;
         let (reader, pipe) = io::pipe().unwrap();
         let (mut queue, flush_guard) = start_writer(pipe);
+
         for number in 0..LINES {
             queue
                 .write_all(format!("{number:0200}\n").as_bytes())
@@ -546,13 +613,16 @@ mod tests {
         }
         let queued = LINES - queue.error_counter().dropped_lines();
         assert!((QUEUE_CAPACITY..LINES).contains(&queued), "{queued}");
+
         drop(flush_guard);
+
         let written: Vec<usize> = BufReader::new(reader)
             .lines()
             .take(queued)
             .map(|line| line.unwrap().parse().unwrap())
             .collect();
-        assert_eq!((written[0], written.len()), (0, queued));
+        assert_eq!(written[0], 0);
+        assert_eq!(written.len(), queued);
         assert!(written.is_sorted());
     }
 }

@@ -5,8 +5,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Allows `LINES` log lines per `SECONDS`. A line about another `Subject`, such as a different
-/// error, starts over.
+/// Allows `LINES` log lines in each window of `SECONDS`.
+///
+/// A line about another `Subject`, such as a different error, starts a new window at once.
 #[derive(Debug)]
 pub(crate) struct LogLimiter<const SECONDS: u64, Subject = (), const LINES: u32 = 1>(
     Mutex<Option<Window<Subject>>>,
@@ -38,9 +39,14 @@ impl<const SECONDS: u64, Subject, const LINES: u32> LogLimiter<SECONDS, Subject,
         Subject: PartialEq,
     {
         let mut current = self.0.lock();
-        current.take_if(|window| {
-            window.subject != subject || window.start.elapsed() >= Duration::from_secs(SECONDS)
-        });
+
+        let length = Duration::from_secs(SECONDS);
+        if let Some(window) = &*current
+            && (window.subject != subject || window.start.elapsed() >= length)
+        {
+            *current = None;
+        }
+
         let window = current.get_or_insert_with(|| Window {
             subject,
             start: Instant::now(),
@@ -73,11 +79,16 @@ mod tests {
         let limiter = LogLimiter::<60, char, 2>::new();
         let allowed = |subject| (0..5).filter(|_| limiter.allow_for(subject)).count();
         assert_eq!(allowed('a'), 2);
+
         tokio::time::advance(Duration::from_secs(59)).await;
         assert_eq!(allowed('a'), 0);
+
         tokio::time::advance(Duration::from_secs(1)).await;
-        assert_eq!((allowed('a'), allowed('b')), (2, 2));
-        assert_eq!((limiter.reset(), limiter.reset()), (Some('b'), None));
+        assert_eq!(allowed('a'), 2);
+        assert_eq!(allowed('b'), 2);
+
+        assert_eq!(limiter.reset(), Some('b'));
+        assert_eq!(limiter.reset(), None);
         assert_eq!(allowed('b'), 2);
     }
 }

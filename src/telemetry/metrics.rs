@@ -37,8 +37,13 @@ use self::{
 };
 use super::timestamp;
 
-/// A route's name and mode. [`NO_ROUTE`] has no mode.
-type RouteKey = (RouteName, Option<Mode>);
+/// A route has separate series in each mode.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct RouteKey {
+    name: RouteName,
+    /// `None` for [`NO_ROUTE`].
+    mode: Option<Mode>,
+}
 
 /// All metrics of one oncegate instance.
 #[derive(Debug)]
@@ -54,6 +59,7 @@ pub struct Metrics {
     pub(crate) upstream_failures: PerLabel<UpstreamPhase, Counter>,
     /// Requests that were rejected because of a limit.
     pub(crate) limits_reached: PerLabel<Limit, Counter>,
+    /// One counter for each of [`METHODS`].
     ignored_keys: [Counter; METHODS.len()],
     /// Requests that hyper rejected before they reached the proxy.
     pub(crate) unparsable_requests: Counter,
@@ -76,17 +82,8 @@ impl Metrics {
     pub fn new() -> Arc<Self> {
         let mut registry = Registry::default();
         registry.register_collector(Box::new(Sampler(process::samples)));
-        let build = register(
-            &mut registry,
-            "oncegate_build_info",
-            "Version and commit of this build; always 1",
-        );
-        let commit = option_env!("ONCEGATE_COMMIT").unwrap_or("unknown");
-        series::<Gauge>(
-            &build,
-            &[("version", env!("CARGO_PKG_VERSION")), ("commit", commit)],
-        )
-        .set(1);
+        register_build_info(&mut registry);
+
         let failures = register(
             &mut registry,
             "oncegate_upstream_failures",
@@ -102,6 +99,7 @@ impl Metrics {
             "oncegate_ignored_keys",
             "Requests with a key that were forwarded unprotected",
         );
+
         let metrics = Self {
             route_families: RouteFamilies::register(&mut registry),
             started_at: timestamp::now(),
@@ -140,6 +138,7 @@ impl Metrics {
             ),
             registry: Mutex::new(registry),
         };
+
         metrics.record_reload(true);
         Arc::new(metrics)
     }
@@ -156,35 +155,36 @@ impl Metrics {
 
     fn route_series(&self, name: &RouteName, mode: Option<Mode>) -> Arc<RouteMetrics> {
         let mut routes = self.routes.lock();
-        let make = || {
-            Arc::new(RouteMetrics::new(
-                &self.route_families,
-                &name.0,
-                mode.map_or("none", Mode::as_str),
-            ))
+
+        let key = RouteKey {
+            name: name.clone(),
+            mode,
         };
-        Arc::clone(routes.entry((name.clone(), mode)).or_insert_with(make))
+        let metrics = routes.entry(key).or_insert_with(|| {
+            let mode_label = mode.map_or("none", Mode::as_str);
+            Arc::new(RouteMetrics::new(&self.route_families, &name.0, mode_label))
+        });
+        Arc::clone(metrics)
     }
 
     /// Returns the totals of each route that has enforced idempotency since startup, by route name.
     pub fn route_totals(&self) -> BTreeMap<String, RouteTotals> {
-        let routes = self.routes.lock();
-        let enforcing = routes
-            .iter()
-            .filter(|((_, mode), _)| *mode == Some(Mode::Enforce));
-        enforcing
-            .map(|((name, _), metrics)| (name.to_string(), metrics.totals()))
-            .collect()
+        let mut totals = BTreeMap::new();
+        for (key, metrics) in self.routes.lock().iter() {
+            if key.mode == Some(Mode::Enforce) {
+                totals.insert(key.name.to_string(), metrics.totals());
+            }
+        }
+        totals
     }
 
     /// Returns the names of all routes that have been configured since startup, and `_none`.
     pub fn route_labels(&self) -> BTreeSet<Arc<str>> {
-        self.routes
-            .lock()
-            .keys()
-            .map(|(name, _)| Arc::clone(&name.0))
-            .chain([NO_ROUTE.into()])
-            .collect()
+        let mut labels = BTreeSet::from([NO_ROUTE.into()]);
+        for key in self.routes.lock().keys() {
+            labels.insert(Arc::clone(&key.name.0));
+        }
+        labels
     }
 
     /// Returns the names of all routes that have been in shadow mode since startup.
@@ -192,25 +192,24 @@ impl Metrics {
         let routes = self.routes.lock();
         routes
             .keys()
-            .filter(|(_, mode)| *mode == Some(Mode::Shadow))
-            .map(|(name, _)| Arc::clone(&name.0))
+            .filter(|key| key.mode == Some(Mode::Shadow))
+            .map(|key| Arc::clone(&key.name.0))
             .collect()
     }
 
     /// Counts an unknown outcome resolved by an operator. An unrecognized `route` is counted as
     /// `_none`, so that stored data cannot create new series.
     pub fn record_operator_resolution(&self, route: Option<&str>) {
-        let known = route.and_then(|route| {
-            let routes = self.routes.lock();
-            routes
-                .iter()
-                .find(|((name, _), _)| &*name.0 == route)
-                .map(|(_, series)| Arc::clone(series))
-        });
-        known
-            .unwrap_or_else(|| self.no_route())
-            .resolved
-            .inc(ResolvedBy::Operator);
+        let known = route.and_then(|name| self.find_route(name));
+        let metrics = known.unwrap_or_else(|| self.no_route());
+        metrics.resolved.inc(ResolvedBy::Operator);
+    }
+
+    /// Returns the metrics of the route `name` in any of the modes that it has had.
+    fn find_route(&self, name: &str) -> Option<Arc<RouteMetrics>> {
+        let routes = self.routes.lock();
+        let (_, metrics) = routes.iter().find(|(key, _)| &*key.name.0 == name)?;
+        Some(Arc::clone(metrics))
     }
 
     /// Registers the store metrics with the given `backend` label. Call this only once.
@@ -221,12 +220,18 @@ impl Metrics {
     /// Counts a request whose key was ignored. Returns its `method` label if it is the first with
     /// that label, so that the caller can warn once per method.
     pub fn record_ignored_key(&self, method: &http::Method) -> Option<&'static str> {
+        let other = METHODS.len() - 1;
         let index = METHODS
             .iter()
             .position(|name| method == name)
-            .unwrap_or(METHODS.len() - 1);
+            .unwrap_or(other);
+
         let previous_count = self.ignored_keys[index].inc();
-        (previous_count == 0).then_some(METHODS[index])
+        if previous_count == 0 {
+            Some(METHODS[index])
+        } else {
+            None
+        }
     }
 
     /// Records the result of a configuration reload.
@@ -259,14 +264,31 @@ impl Metrics {
     pub fn encode(&self, accept: Option<&str>) -> (&'static str, String) {
         let registry = self.registry.lock();
         let mut text = String::with_capacity(16 << 10);
+
+        let accepts_open_metrics =
+            accept.is_some_and(|accept| accept.contains("application/openmetrics-text"));
+
         // Writing into a string does not fail.
-        if accept.is_some_and(|accept| accept.contains("application/openmetrics-text")) {
+        if accepts_open_metrics {
             let _ = text::encode(&mut text, &registry);
-            return (OPEN_METRICS, text);
+            (OPEN_METRICS, text)
+        } else {
+            let _ = prometheus_text::encode(&mut text, &registry);
+            (prometheus_text::CONTENT_TYPE, text)
         }
-        let _ = prometheus_text::encode(&mut text, &registry);
-        (prometheus_text::CONTENT_TYPE, text)
     }
+}
+
+fn register_build_info(registry: &mut Registry) {
+    let family: Family<Labels, Gauge> = register(
+        registry,
+        "oncegate_build_info",
+        "Version and commit of this build; always 1",
+    );
+
+    let version = env!("CARGO_PKG_VERSION");
+    let commit = option_env!("ONCEGATE_COMMIT").unwrap_or("unknown");
+    series(&family, &[("version", version), ("commit", commit)]).set(1);
 }
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -297,6 +319,7 @@ impl StoreMetrics {
             "oncegate_store_up",
             "1 if the store responded to the latest once-per-second check, otherwise 0",
         );
+
         Self {
             operations: PerLabel::new(|op| {
                 series(&operations, &[("op", op), ("backend", backend)])
@@ -363,6 +386,7 @@ mod tests {
         let metrics = Metrics::new();
         let _series = metrics.route(&"pay".into(), Mode::Enforce);
         let text = scrape(&metrics);
+
         for outcome in RequestOutcome::VARIANTS {
             let label: &str = outcome.into();
             assert_has(
@@ -410,6 +434,7 @@ mod tests {
         ] {
             series.record_outcome(RequestOutcome::Executed, elapsed);
         }
+
         let text = scrape(&metrics);
         let bucket = |le: &str| {
             format!(
@@ -434,6 +459,7 @@ mod tests {
     fn in_flight_gauge_decrements_on_drop() {
         let metrics = Metrics::new();
         let series = metrics.route(&"pay".into(), Mode::Enforce);
+
         let running = [
             GaugeGuard::increment(&series.executing),
             GaugeGuard::increment(&series.executing),
@@ -442,6 +468,7 @@ mod tests {
             &scrape(&metrics),
             "oncegate_executions_in_flight{route=\"pay\"} 2",
         );
+
         drop(running);
         assert_has(
             &scrape(&metrics),
@@ -479,6 +506,7 @@ mod tests {
         ));
         assert!(kind.starts_with("application/openmetrics-text"), "{kind}");
         assert!(text.ends_with("# EOF\n"), "{text}");
+
         let (kind, text) = metrics.encode(Some("*/*"));
         assert!(kind.starts_with("text/plain; version=0.0.4"), "{kind}");
         assert!(!text.contains("# EOF"), "{text}");
@@ -495,6 +523,7 @@ mod tests {
             )),
             "{text}"
         );
+
         for name in [
             "process_resident_memory_bytes",
             "process_open_fds",

@@ -40,30 +40,31 @@ pub struct Settings {
     pub endpoint: Option<String>,
 }
 
-/// The environment variables that set the collector's URL, in order of precedence. The first holds
-/// a full URL and the second a base URL.
-pub(crate) const ENDPOINT_VARS: [&str; 2] = [
-    "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
-    "OTEL_EXPORTER_OTLP_ENDPOINT",
-];
+/// Sets the full URL to which traces are sent.
+const TRACES_ENDPOINT_VAR: &str = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT";
+
+/// The environment variables that set the collector's URL, in order of precedence. The second holds
+/// a base URL.
+pub(crate) const ENDPOINT_VARS: [&str; 2] = [TRACES_ENDPOINT_VAR, "OTEL_EXPORTER_OTLP_ENDPOINT"];
 
 /// Returns the first of [`ENDPOINT_VARS`] that is set, unless export is disabled.
 fn endpoint_variable() -> Option<&'static str> {
     if is_disabled() {
-        None
-    } else {
-        ENDPOINT_VARS
-            .into_iter()
-            .find(|name| env_var(name).is_some())
+        return None;
     }
+
+    ENDPOINT_VARS
+        .into_iter()
+        .find(|name| env_var(name).is_some())
 }
 
-/// Whether the environment turns export off.
+/// Returns whether the environment turns export off.
 fn is_disabled() -> bool {
-    let disabled =
-        env_var("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true"));
-    disabled
-        || env_var("OTEL_TRACES_EXPORTER").is_some_and(|value| value.eq_ignore_ascii_case("none"))
+    let is_set_to = |name: &str, expected: &str| {
+        env_var(name).is_some_and(|value| value.eq_ignore_ascii_case(expected))
+    };
+
+    is_set_to("OTEL_SDK_DISABLED", "true") || is_set_to("OTEL_TRACES_EXPORTER", "none")
 }
 
 /// Reads an environment variable, treating an empty value as unset as the OpenTelemetry

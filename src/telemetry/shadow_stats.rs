@@ -73,11 +73,13 @@ impl ShadowRegistry {
             ("would_reject", stats.would_reject.values().sum()),
             (NOT_OBSERVED, stats.not_observed),
         ];
+
         let help = "Requests on shadow routes, by the action that enforce mode would have taken";
-        let sample = |sum| {
-            Sample::counter("oncegate_shadow_verdicts", help, sum as f64).with_label("route", route)
-        };
-        sums.map(|(verdict, sum)| sample(sum).with_label("verdict", verdict))
+        sums.map(|(verdict, sum)| {
+            Sample::counter("oncegate_shadow_verdicts", help, sum as f64)
+                .with_label("route", route)
+                .with_label("verdict", verdict)
+        })
     }
 
     /// Locks the counts of requests that matched no route.

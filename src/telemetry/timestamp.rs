@@ -7,10 +7,10 @@ use oncegate_core::idempotency::WallMillis;
 
 /// Returns the current wall-clock time, clamped to 1970 or later.
 pub(crate) fn now() -> WallMillis {
-    let since = SystemTime::now()
+    let since_epoch = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
-    WallMillis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+    WallMillis(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// Formats `at` as `2026-12-01T04:18:48.123Z` (RFC 3339 §5.6), clamped to the end of the year 9999.
@@ -30,11 +30,9 @@ pub(crate) fn rfc3339_seconds(at: WallMillis) -> String {
 
 /// Like [`rfc3339_seconds`], for a time in Unix seconds. A time before 1970 is clamped.
 pub(crate) fn format_unix(seconds: i64) -> String {
-    rfc3339_seconds(WallMillis(
-        u64::try_from(seconds)
-            .unwrap_or_default()
-            .saturating_mul(1000),
-    ))
+    let seconds = u64::try_from(seconds).unwrap_or_default();
+    let at = WallMillis(seconds.saturating_mul(1000));
+    rfc3339_seconds(at)
 }
 
 /// Formatting a time after the year 9999 would panic, and a stored record can contain any value.

@@ -4,6 +4,9 @@ use http::{HeaderMap, HeaderName};
 
 pub(super) const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
+const INVALID_VERSION: u8 = 0xFF;
+const SAMPLED_FLAG: u8 = 0x01;
+
 /// The contents of a `traceparent` header. `Display` gives its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 #[display("00-{trace}-{}-{:02x}", hex::encode(parent), u8::from(*sampled))]
@@ -29,37 +32,44 @@ impl TraceContext {
         if values.next().is_some() {
             return None;
         }
+
         Self::parse(value.as_bytes().trim_ascii())
     }
 
     /// Parses a value such as `00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01`. Versions
     /// above 00 may append more dash-separated fields, which are ignored.
     pub fn parse(text: &[u8]) -> Option<Self> {
-        // Byte ranges: version 0..2, trace ID 3..35, parent ID 36..52, flags 53..55, with a dash
-        // between each.
-        let (fixed, rest) = text.split_at_checked(55)?;
-        let [version] = decode_hex(&fixed[..2])?;
-        let valid_suffix = rest.is_empty() || (version > 0 && rest.starts_with(b"-"));
-        if version == 0xFF || !valid_suffix || [2, 35, 52].iter().any(|&dash| fixed[dash] != b'-') {
+        let mut fields = text.split(|&byte| byte == b'-');
+        let [version] = decode_hex(fields.next()?)?;
+        let trace: [u8; 16] = decode_hex(fields.next()?)?;
+        let parent: [u8; 8] = decode_hex(fields.next()?)?;
+        let [flags] = decode_hex(fields.next()?)?;
+        let has_more_fields = fields.next().is_some();
+
+        if version == INVALID_VERSION || (version == 0 && has_more_fields) {
             return None;
         }
-        let trace: [u8; 16] = decode_hex(&fixed[3..35])?;
-        let parent: [u8; 8] = decode_hex(&fixed[36..52])?;
-        let [flags] = decode_hex(&fixed[53..])?;
-        let ids_nonzero = trace != [0; 16] && parent != [0; 8];
-        ids_nonzero.then_some(Self {
+        if trace == [0; 16] || parent == [0; 8] {
+            return None;
+        }
+
+        Some(Self {
             trace: TraceId(trace),
             parent,
-            sampled: flags & 1 == 1,
+            sampled: flags & SAMPLED_FLAG != 0,
         })
     }
 }
 
-/// Decodes lowercase hex. The specification does not allow uppercase.
+/// Decodes exactly `N` bytes from lowercase hex. The specification does not allow uppercase.
 fn decode_hex<const N: usize>(digits: &[u8]) -> Option<[u8; N]> {
+    if digits.iter().any(u8::is_ascii_uppercase) {
+        return None;
+    }
+
     let mut bytes = [0; N];
     hex::decode_to_slice(digits, &mut bytes).ok()?;
-    (!digits.iter().any(u8::is_ascii_uppercase)).then_some(bytes)
+    Some(bytes)
 }
 
 #[cfg(test)]
@@ -119,6 +129,7 @@ mod tests {
         ] {
             assert_eq!(parse_headers(&[line]), None, "{line}");
         }
+
         assert_eq!(parse_headers(&[]), None);
         assert_eq!(parse_headers(&[VALID, VALID]), None);
     }

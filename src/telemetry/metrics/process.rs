@@ -9,6 +9,7 @@ use super::series::Sample;
 /// Returns the process metrics, omitting any that cannot be read.
 pub(super) fn samples() -> Vec<Sample> {
     let mut samples = stat_samples().unwrap_or_default();
+
     if let Ok(descriptors) = std::fs::read_dir("/proc/self/fd") {
         // Exclude the descriptor that `read_dir` itself opened.
         let open = descriptors.count().saturating_sub(1) as u64;
@@ -18,6 +19,7 @@ pub(super) fn samples() -> Vec<Sample> {
             open,
         ));
     }
+
     if let Some(limit) = getrlimit(Resource::Nofile).current {
         samples.push(gauge(
             "process_max_fds",
@@ -25,6 +27,7 @@ pub(super) fn samples() -> Vec<Sample> {
             limit,
         ));
     }
+
     samples
 }
 
@@ -32,21 +35,36 @@ fn gauge(name: &'static str, help: &'static str, value: u64) -> Sample {
     Sample::gauge(name, help, value as f64)
 }
 
-/// Returns the metrics that come from `/proc/self/stat`, whose fields are numbered as in proc(5).
+/// The numbers of the fields in `/proc/self/stat`, from proc_pid_stat(5).
+mod field {
+    pub(super) const STATE: usize = 3;
+    pub(super) const USER_TICKS: usize = 14;
+    pub(super) const SYSTEM_TICKS: usize = 15;
+    pub(super) const START_TICKS_AFTER_BOOT: usize = 22;
+    pub(super) const VIRTUAL_BYTES: usize = 23;
+    pub(super) const RESIDENT_PAGES: usize = 24;
+}
+
+/// Returns the metrics that come from `/proc/self/stat`.
 fn stat_samples() -> Option<Vec<Sample>> {
     let text = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // Field 2, the program name, can contain spaces and parentheses. Field 3 starts after the last
-    // `)`.
-    let fields: Vec<&str> = text.rsplit_once(')')?.1.split_whitespace().collect();
-    let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
-    let seconds = |ticks: u64| ticks as f64 / rustix::param::clock_ticks_per_second() as f64;
-    let (cpu, started_after_boot) = (seconds(field(14)? + field(15)?), seconds(field(22)?));
-    let resident_bytes = field(24)? * rustix::param::page_size() as u64;
+
+    // The program name precedes the state. It is in parentheses, and can itself contain spaces and
+    // parentheses.
+    let (_, after_name) = text.rsplit_once(')')?;
+    let values: Vec<&str> = after_name.split_whitespace().collect();
+    let read = |number: usize| values.get(number - field::STATE)?.parse::<u64>().ok();
+
+    let cpu_ticks = read(field::USER_TICKS)? + read(field::SYSTEM_TICKS)?;
+    let start_ticks = read(field::START_TICKS_AFTER_BOOT)?;
+    let resident_bytes = read(field::RESIDENT_PAGES)? * rustix::param::page_size() as u64;
+    let virtual_bytes = read(field::VIRTUAL_BYTES)?;
+
     let mut samples = vec![
         Sample::counter(
             "process_cpu_seconds",
             "Total user and system CPU time spent in seconds",
-            cpu,
+            ticks_to_seconds(cpu_ticks),
         ),
         gauge(
             "process_resident_memory_bytes",
@@ -56,32 +74,35 @@ fn stat_samples() -> Option<Vec<Sample>> {
         gauge(
             "process_virtual_memory_bytes",
             "Virtual memory size in bytes",
-            field(23)?,
+            virtual_bytes,
         ),
     ];
-    let help = "Start time of the process since unix epoch in seconds";
-    samples.extend(boot_time().map(|boot| {
-        Sample::gauge(
+
+    if let Some(boot_time) = boot_time() {
+        samples.push(Sample::gauge(
             "process_start_time_seconds",
-            help,
-            boot + started_after_boot,
-        )
-    }));
+            "Start time of the process since unix epoch in seconds",
+            boot_time + ticks_to_seconds(start_ticks),
+        ));
+    }
+
     Some(samples)
 }
 
-/// Returns the system boot time in Unix seconds.
+fn ticks_to_seconds(ticks: u64) -> f64 {
+    ticks as f64 / rustix::param::clock_ticks_per_second() as f64
+}
+
+/// Returns the system boot time in Unix seconds, or `None` if it is unreadable or in the future.
 fn boot_time() -> Option<f64> {
     let stat = std::fs::read_to_string("/proc/stat").ok()?;
-    let boot: f64 = stat
-        .lines()
-        .find_map(|line| line.strip_prefix("btime "))?
-        .trim()
-        .parse()
-        .ok()?;
-    let now = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .ok()?
-        .as_secs_f64();
-    (boot <= now).then_some(boot)
+    let value = stat.lines().find_map(|line| line.strip_prefix("btime "))?;
+    let boot_time: f64 = value.trim().parse().ok()?;
+
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).ok()?;
+    if boot_time <= now.as_secs_f64() {
+        Some(boot_time)
+    } else {
+        None
+    }
 }

@@ -178,8 +178,9 @@ pub struct RouteMetrics {
 
 impl RouteMetrics {
     /// Creates all counters and gauges at zero. Histograms are created on their first observation.
-    pub(super) fn new(families: &RouteFamilies, route: &str, mode: &str) -> Self {
-        let route = ("route", route);
+    pub(super) fn new(families: &RouteFamilies, route_name: &str, mode: &str) -> Self {
+        let route = ("route", route_name);
+
         Self {
             requests: PerLabel::new(|outcome| {
                 series(
@@ -282,8 +283,9 @@ impl LazyHistogram {
     }
 
     pub(crate) fn observe(&self, elapsed: Duration) {
-        self.histogram
-            .get_or_init(|| self.family.get_or_create_owned(&self.labels))
-            .observe(elapsed.as_secs_f64());
+        let histogram = self
+            .histogram
+            .get_or_init(|| self.family.get_or_create_owned(&self.labels));
+        histogram.observe(elapsed.as_secs_f64());
     }
 }

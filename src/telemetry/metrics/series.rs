@@ -88,6 +88,7 @@ impl<L: VariantArray + Copy + PartialEq + Into<&'static str>, M> PerLabel<L, M> 
     }
 
     pub(crate) fn get(&self, label: L) -> &M {
+        // The series are in the order of the variants, so the index is the number before `label`.
         let index = L::VARIANTS
             .iter()
             .take_while(|&&variant| variant != label)
@@ -172,29 +173,29 @@ pub(super) struct Sampler<F>(pub(super) F);
 
 impl<F: Fn() -> Vec<Sample> + Send + Sync + 'static> Collector for Sampler<F> {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        for family in (self.0)().chunk_by(|one, other| one.name == other.name) {
+        let Self(take_samples) = self;
+        let samples = take_samples();
+
+        for family in samples.chunk_by(|one, other| one.name == other.name) {
             let first = &family[0];
             let kind = if first.is_counter {
                 MetricType::Counter
             } else {
                 MetricType::Gauge
             };
-            let mut metric = encoder.encode_descriptor(first.name, first.help, None, kind)?;
-            for Sample {
-                is_counter,
-                labels,
-                value,
-                ..
-            } in family
-            {
-                let series = metric.encode_family(labels)?;
-                if *is_counter {
-                    ConstCounter::new(*value).encode(series)?;
+            let mut family_encoder =
+                encoder.encode_descriptor(first.name, first.help, None, kind)?;
+
+            for sample in family {
+                let series_encoder = family_encoder.encode_family(&sample.labels)?;
+                if sample.is_counter {
+                    ConstCounter::new(sample.value).encode(series_encoder)?;
                 } else {
-                    ConstGauge::new(*value).encode(series)?;
+                    ConstGauge::new(sample.value).encode(series_encoder)?;
                 }
             }
         }
+
         Ok(())
     }
 }

@@ -21,23 +21,48 @@ pub(crate) struct RouteTally {
     pub(crate) recent_keys: Mutex<RecentKeys>,
 }
 
-/// How many requests have lacked each field, such as `json:/order_id`, or `None` once a request has
-/// had it. A reload that names another field therefore starts a new count.
+/// Notices a field, such as `json:/order_id`, that no request has had.
+///
+/// The counts are by field, so a reload that names another field starts a new count.
 #[derive(Debug, Default)]
-pub(crate) struct MissingFields(Mutex<BTreeMap<String, Option<u64>>>);
+pub(crate) struct MissingFields(Mutex<BTreeMap<String, Presence>>);
+
+#[derive(Clone, Copy, Debug)]
+enum Presence {
+    /// At least one request had the field.
+    Seen,
+    /// None of this many requests had it.
+    MissingFrom(u64),
+}
+
+impl Presence {
+    fn after_request(self, is_present: bool) -> Self {
+        match self {
+            Self::MissingFrom(count) if !is_present => Self::MissingFrom(count + 1),
+            Self::MissingFrom(_) | Self::Seen => Self::Seen,
+        }
+    }
+}
 
 impl MissingFields {
     /// Counts one request.
     pub(crate) fn record(&self, field: &str, is_present: bool) {
         let mut fields = self.0.lock();
-        match fields.get_mut(field) {
-            Some(misses) => *misses = misses.filter(|_| !is_present).map(|count| count + 1),
-            None => drop(fields.insert(field.to_owned(), (!is_present).then_some(1))),
+
+        // `entry` would allocate the name for every request.
+        if let Some(presence) = fields.get_mut(field) {
+            *presence = presence.after_request(is_present);
+        } else {
+            let presence = Presence::MissingFrom(0).after_request(is_present);
+            fields.insert(field.to_owned(), presence);
         }
     }
 
     /// Returns the number of requests so far if none of them had `field`, and otherwise 0.
     pub(crate) fn never_present_in(&self, field: &str) -> u64 {
-        self.0.lock().get(field).copied().flatten().unwrap_or(0)
+        match self.0.lock().get(field) {
+            Some(Presence::MissingFrom(count)) => *count,
+            Some(Presence::Seen) | None => 0,
+        }
     }
 }

@@ -58,34 +58,33 @@ impl Exporter {
         resource: &Resource,
         counts: Arc<Counts>,
     ) -> Result<Self, String> {
-        let client = HttpClient::new(
-            tls,
-            Limits {
-                timeout,
-                max_body_bytes: MAX_RESPONSE_BYTES,
-            },
-        );
+        let limits = Limits {
+            timeout,
+            max_body_bytes: MAX_RESPONSE_BYTES,
+        };
         let last_error = Arc::new(ArcSwapOption::empty());
+        let transport = Transport {
+            client: HttpClient::new(tls, limits),
+            last_error: Arc::clone(&last_error),
+        };
+
         let mut otlp = opentelemetry_otlp::SpanExporter::builder()
             .with_http()
-            .with_http_client(Transport {
-                client,
-                last_error: Arc::clone(&last_error),
-            })
+            .with_http_client(transport)
             .with_protocol(Protocol::HttpBinary)
             .with_endpoint(endpoint)
             .with_timeout(timeout)
             .build()
             .map_err(|error| error.to_string())?;
         otlp.set_resource(resource);
-        let error_log = LogLimiter::new();
+
         Ok(Self {
             otlp: Arc::new(otlp),
             runtime: Handle::current(),
             timeout,
             counts,
             last_error,
-            error_log,
+            error_log: LogLimiter::new(),
         })
     }
 
@@ -93,6 +92,7 @@ impl Exporter {
         if !self.error_log.allow() {
             return;
         }
+
         let error = match self.last_error.load().as_deref() {
             Some(cause @ RequestError::Tls(_)) => {
                 format!("{cause} (set OTEL_EXPORTER_OTLP_CERTIFICATE to trust a private CA)")
@@ -110,20 +110,29 @@ impl Exporter {
 
 impl SpanExporter for Exporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
-        let (spans, otlp, timeout) = (batch.len() as u64, Arc::clone(&self.otlp), self.timeout);
+        let spans = batch.len() as u64;
         self.last_error.store(None);
+
+        let otlp = Arc::clone(&self.otlp);
+        let timeout = self.timeout;
         let task = self.runtime.spawn(async move {
-            tokio::time::timeout(timeout, otlp.export(batch))
-                .await
-                .unwrap_or(Err(OTelSdkError::Timeout(timeout)))
+            match tokio::time::timeout(timeout, otlp.export(batch)).await {
+                Ok(result) => result,
+                Err(_) => Err(OTelSdkError::Timeout(timeout)),
+            }
         });
-        if let Err(error) = task.await.map_err(|_| OTelSdkError::AlreadyShutdown)? {
-            self.counts.undelivered.fetch_add(spans, Relaxed);
-            self.warn(spans, &error);
-            return Err(error);
+        let result = task.await.map_err(|_| OTelSdkError::AlreadyShutdown)?;
+
+        match &result {
+            Ok(()) => {
+                self.counts.exported.fetch_add(spans, Relaxed);
+            }
+            Err(error) => {
+                self.counts.undelivered.fetch_add(spans, Relaxed);
+                self.warn(spans, error);
+            }
         }
-        self.counts.exported.fetch_add(spans, Relaxed);
-        Ok(())
+        result
     }
 }
 
@@ -139,7 +148,10 @@ struct Transport {
 impl opentelemetry_http::HttpClient for Transport {
     async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         let result = self.client.send(request).await.map_err(Arc::new);
-        self.last_error.store(result.as_ref().err().cloned());
+
+        let error = result.as_ref().err().cloned();
+        self.last_error.store(error);
+
         result.map_err(HttpError::from)
     }
 }

@@ -64,30 +64,32 @@ struct UpstreamSpanInner {
 
 impl RequestSpan {
     pub(super) fn start(tracer: &SdkTracer, request: &RequestInfo<'_>) -> Self {
-        let parent = request.parent.as_ref().map(to_span_context);
-        let continues_trace = parent.is_some();
-        let context = parent.map_or_else(Context::new, |parent| {
-            Context::new().with_remote_span_context(parent)
-        });
+        let continues_trace = request.parent.is_some();
+        let context = match &request.parent {
+            Some(parent) => Context::new().with_remote_span_context(to_span_context(parent)),
+            None => Context::new(),
+        };
+
         let method = method_attribute(request.method);
+        let scheme = if request.is_tls { "https" } else { "http" };
+        let version = version_attribute(request.version);
         let mut attributes = vec![
             KeyValue::new("http.request.method", method),
-            KeyValue::new("url.scheme", if request.is_tls { "https" } else { "http" }),
-            KeyValue::new(
-                "network.protocol.version",
-                version_attribute(request.version),
-            ),
+            KeyValue::new("url.scheme", scheme),
+            KeyValue::new("network.protocol.version", version),
             KeyValue::new("oncegate.route", request.route.to_owned()),
         ];
         if let Some(template) = request.template {
             attributes.push(KeyValue::new("http.route", template.to_owned()));
         }
+
         let builder = tracer
             .span_builder(format!("{} {}", method_span_name(method), request.route))
             .with_kind(SpanKind::Server)
             .with_start_time(to_system_time(request.started))
             .with_attributes(attributes);
         let span = tracer.build_with_context(builder, &context);
+
         let as_parent = SpanParentInner {
             tracer: tracer.clone(),
             span: span.span_context().clone(),
@@ -98,18 +100,17 @@ impl RequestSpan {
 
     /// Returns the trace ID, if tracing is enabled.
     pub fn trace_id(&self) -> Option<TraceId> {
-        self.0
-            .as_ref()
-            .map(|inner| TraceId(inner.as_parent.span.trace_id().to_bytes()))
+        let inner = self.0.as_ref()?;
+        let trace_id = inner.as_parent.span.trace_id();
+        Some(TraceId(trace_id.to_bytes()))
     }
 
     /// Returns a handle for creating child spans.
     pub fn as_parent(&self) -> SpanParent {
-        SpanParent(
-            self.0
-                .as_ref()
-                .map(|inner| Box::new(inner.as_parent.clone())),
-        )
+        match &self.0 {
+            Some(inner) => SpanParent(Some(Box::new(inner.as_parent.clone()))),
+            None => SpanParent(None),
+        }
     }
 
     /// Links a replay's span to the span of the original request.
@@ -127,26 +128,22 @@ impl RequestSpan {
         if !inner.span.is_recording() {
             return;
         }
-        let ResponseInfo {
-            status,
-            outcome,
-            problem,
-            record_id,
-        } = response_info();
+
+        let response = response_info();
         let span = &mut inner.span;
-        if let Some(status) = status {
+        if let Some(status) = response.status {
             set_status(span, status, status.is_server_error());
         }
-        let attributes = [("oncegate.outcome", outcome), ("oncegate.problem", problem)];
-        for (name, value) in attributes
-            .into_iter()
-            .filter_map(|(name, value)| Some((name, value?)))
-        {
-            span.set_attribute(KeyValue::new(name, value));
+        if let Some(outcome) = response.outcome {
+            span.set_attribute(KeyValue::new("oncegate.outcome", outcome));
         }
-        if let Some(record_id) = record_id {
+        if let Some(problem) = response.problem {
+            span.set_attribute(KeyValue::new("oncegate.problem", problem));
+        }
+        if let Some(record_id) = response.record_id {
             span.set_attribute(KeyValue::new("oncegate.record_id", record_id.to_string()));
         }
+
         span.end();
     }
 }
@@ -155,18 +152,14 @@ impl SpanParent {
     /// Records a child span from `started` until now, with attribute `oncegate.<name>` set to
     /// `value`.
     pub fn record_step(&self, name: &'static str, started: Instant, value: &'static str) {
-        let Some(inner) = self.0.as_ref().filter(|inner| inner.span.is_sampled()) else {
+        let Some(inner) = self.if_sampled() else {
             return;
         };
+
+        let started = to_system_time(started);
         let attributes = vec![KeyValue::new(format!("oncegate.{name}"), value)];
-        inner
-            .start(
-                name.to_owned(),
-                SpanKind::Internal,
-                to_system_time(started),
-                attributes,
-            )
-            .end();
+        let mut span = inner.start(name.to_owned(), SpanKind::Internal, started, attributes);
+        span.end();
     }
 
     /// Starts the span for an upstream request. `upstream` returns its host and port.
@@ -178,13 +171,17 @@ impl SpanParent {
         let Some(inner) = &self.0 else {
             return UpstreamSpan(None);
         };
+
         let method = method_attribute(method);
         let (address, port) = upstream();
         let mut attributes = vec![
             KeyValue::new("http.request.method", method),
             KeyValue::new("server.address", address),
         ];
-        attributes.extend(port.map(|port| KeyValue::new("server.port", i64::from(port))));
+        if let Some(port) = port {
+            attributes.push(KeyValue::new("server.port", i64::from(port)));
+        }
+
         let span = inner.start(
             method_span_name(method).to_owned(),
             SpanKind::Client,
@@ -200,8 +197,12 @@ impl SpanParent {
     /// Returns this request's trace context, so that the spans of later replays can link to it.
     /// Returns `None` if the span is not sampled.
     pub fn link_context(&self) -> Option<TraceContext> {
-        let inner = self.0.as_ref().filter(|inner| inner.span.is_sampled())?;
+        let inner = self.if_sampled()?;
         Some(to_trace_context(&inner.span))
+    }
+
+    fn if_sampled(&self) -> Option<&SpanParentInner> {
+        self.0.as_deref().filter(|inner| inner.span.is_sampled())
     }
 }
 
@@ -219,10 +220,9 @@ impl SpanParentInner {
             .with_kind(kind)
             .with_start_time(at)
             .with_attributes(attributes);
-        self.tracer.build_with_context(
-            builder,
-            &Context::new().with_remote_span_context(self.span.clone()),
-        )
+
+        let context = Context::new().with_remote_span_context(self.span.clone());
+        self.tracer.build_with_context(builder, &context)
     }
 }
 
@@ -231,14 +231,16 @@ impl UpstreamSpan {
     /// (W3C Trace Context §3.3).
     pub fn inject_headers(&self, headers: &mut HeaderMap) {
         let Some(inner) = &self.0 else { return };
-        let Ok(traceparent) =
-            HeaderValue::from_str(&to_trace_context(inner.span.span_context()).to_string())
-        else {
+
+        let context = to_trace_context(inner.span.span_context());
+        let Ok(traceparent) = HeaderValue::from_str(&context.to_string()) else {
             return;
         };
+
         if !inner.continues_trace && headers.contains_key(TRACESTATE) {
             *headers = filter_headers(headers, |name| name != TRACESTATE);
         }
+
         // If the header map is full, send the request without `traceparent` instead of failing it.
         let _ = headers.try_insert(TRACEPARENT, traceparent);
     }
@@ -246,11 +248,9 @@ impl UpstreamSpan {
     /// Ends the span with the upstream's status. 4xx and 5xx are marked as errors.
     pub fn end_with_status(&mut self, status: StatusCode) {
         let Some(inner) = &mut self.0 else { return };
-        set_status(
-            &mut inner.span,
-            status,
-            status.is_client_error() || status.is_server_error(),
-        );
+
+        let is_error = status.is_client_error() || status.is_server_error();
+        set_status(&mut inner.span, status, is_error);
         inner.span.end();
     }
 
@@ -282,10 +282,9 @@ fn to_span_context(context: &TraceContext) -> SpanContext {
     } else {
         TraceFlags::default()
     };
-    let (trace, span) = (
-        OtelTraceId::from_bytes(context.trace.0),
-        SpanId::from_bytes(context.parent),
-    );
+    let trace = OtelTraceId::from_bytes(context.trace.0);
+    let span = SpanId::from_bytes(context.parent);
+
     let is_remote = true;
     SpanContext::new(trace, span, flags, is_remote, TraceState::default())
 }

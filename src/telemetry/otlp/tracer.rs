@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use http::Uri;
 use opentelemetry::{Context, InstrumentationScope, Key, KeyValue, trace::TracerProvider as _};
 use opentelemetry_sdk::{
     Resource,
@@ -20,7 +21,7 @@ use opentelemetry_sdk::{
 use tokio::{task::spawn_blocking, time::timeout};
 
 use super::{
-    RequestInfo, RequestSpan, Settings, endpoint_variable, env_var,
+    RequestInfo, RequestSpan, Settings, TRACES_ENDPOINT_VAR, endpoint_variable, env_var,
     exporter::{Counts, Exporter},
     is_disabled,
 };
@@ -45,37 +46,19 @@ impl Tracer {
     /// # Panics
     /// Panics if called outside a tokio runtime.
     pub fn start(settings: &Settings, previous: &Self) -> Self {
-        let counts = previous
-            .0
-            .as_ref()
-            .map(|inner| Arc::clone(&inner.counts))
-            .unwrap_or_default();
-        let (endpoint, source) = if let Some(name) = endpoint_variable() {
-            let value = env_var(name).unwrap_or_default();
-            let is_full_url = name == super::ENDPOINT_VARS[0];
-            (
-                if is_full_url {
-                    value
-                } else {
-                    traces_url(&value)
-                },
-                name,
-            )
-        } else if let Some(base) = &settings.endpoint
-            && !is_disabled()
-        {
-            (traces_url(base), "telemetry.otlp_endpoint")
-        } else {
+        let Some(endpoint) = Endpoint::find(settings) else {
             return Self(None);
         };
-        match Self::try_start(&endpoint, &counts) {
+        let counts = match &previous.0 {
+            Some(inner) => Arc::clone(&inner.counts),
+            None => Arc::default(),
+        };
+
+        let source = endpoint.source;
+        match Self::try_start(&endpoint.url, &counts) {
             Ok(tracer) => {
-                // Log only the host, because the URL path may contain a secret.
-                let host = endpoint
-                    .parse::<http::Uri>()
-                    .ok()
-                    .and_then(|uri| uri.authority().map(ToString::to_string));
-                tracing::info!(host, source, "trace export enabled");
+                // Only the host is logged, because the path may contain a secret.
+                tracing::info!(host = endpoint.host(), source, "trace export enabled");
                 tracer
             }
             Err(error) => {
@@ -85,63 +68,24 @@ impl Tracer {
         }
     }
 
-    fn try_start(endpoint: &str, counts: &Arc<Counts>) -> Result<Self, String> {
-        let uri = endpoint.parse::<http::Uri>().ok();
-        let use_tls = match uri.as_ref().and_then(http::Uri::scheme_str) {
-            Some("http") => false,
-            Some("https") => true,
-            Some(_) | None => return Err("the endpoint must be an http or https URL".to_owned()),
-        };
-        if uri
-            .as_ref()
-            .and_then(http::Uri::authority)
-            .is_some_and(|authority| authority.as_str().contains('@'))
-        {
-            return Err(
-                "the endpoint must not contain credentials: use OTEL_EXPORTER_OTLP_HEADERS"
-                    .to_owned(),
-            );
-        }
-        let exporter_var = |name: &str| {
-            env_var(&format!("OTEL_EXPORTER_OTLP_TRACES_{name}"))
-                .or_else(|| env_var(&format!("OTEL_EXPORTER_OTLP_{name}")))
-        };
-        if let Some(protocol) =
-            exporter_var("PROTOCOL").filter(|protocol| protocol != "http/protobuf")
-        {
-            tracing::warn!(
-                protocol,
-                "ignoring OTEL_EXPORTER_OTLP_PROTOCOL: only http/protobuf is supported"
-            );
-        }
-        if let Some(compression) =
-            exporter_var("COMPRESSION").filter(|compression| compression != "none")
-        {
-            tracing::warn!(
-                compression,
-                "ignoring OTEL_EXPORTER_OTLP_COMPRESSION: compression is not supported"
-            );
-        }
-        let export_timeout = exporter_var("TIMEOUT")
-            .and_then(|millis| millis.parse().ok())
-            .map_or(DEFAULT_EXPORT_TIMEOUT, Duration::from_millis);
-        let ca = match exporter_var("CERTIFICATE") {
-            Some(file) => {
-                Some(std::fs::read(&file).map_err(|error| format!("cannot read {file}: {error}"))?)
-            }
-            None => None,
-        };
-        let tls = use_tls.then(|| {
-            tls::Client::new(tls::ClientSettings {
+    fn try_start(url: &str, counts: &Arc<Counts>) -> Result<Self, String> {
+        let uses_tls = check_url(url)?;
+        warn_about_unsupported_variables();
+
+        let ca = read_ca()?;
+        let mut tls = None;
+        if uses_tls {
+            let settings = tls::ClientSettings {
                 ca,
                 ..tls::ClientSettings::default()
-            })
-        });
-        let tls = tls.transpose().map_err(|error| error.reason)?;
+            };
+            tls = Some(tls::Client::new(settings).map_err(|error| error.reason)?);
+        }
+
         let exporter = Exporter::new(
-            endpoint,
+            url,
             tls.as_ref(),
-            export_timeout,
+            export_timeout(),
             &resource(),
             Arc::clone(counts),
         )?;
@@ -149,23 +93,25 @@ impl Tracer {
         let provider = SdkTracerProvider::builder()
             .with_span_processor(processor)
             .build();
+
         let scope = InstrumentationScope::builder("oncegate")
             .with_version(env!("CARGO_PKG_VERSION"))
             .build();
-        let tracer = provider.tracer_with_scope(scope);
-        Ok(Self(Some(Arc::new(Inner {
-            tracer,
+        let inner = Inner {
+            tracer: provider.tracer_with_scope(scope),
             provider,
             counts: Arc::clone(counts),
-        }))))
+        };
+        Ok(Self(Some(Arc::new(inner))))
     }
 
     /// Starts a request's span. `request_info` is called only if tracing is enabled.
     #[inline]
     pub fn start_request<'a>(&self, request_info: impl FnOnce() -> RequestInfo<'a>) -> RequestSpan {
-        self.0.as_ref().map_or_else(RequestSpan::default, |inner| {
-            RequestSpan::start(&inner.tracer, &request_info())
-        })
+        match &self.0 {
+            Some(inner) => RequestSpan::start(&inner.tracer, &request_info()),
+            None => RequestSpan::default(),
+        }
     }
 
     /// Returns the exported and dropped span counters, or no samples if tracing is disabled.
@@ -173,6 +119,7 @@ impl Tracer {
         let Some(inner) = &self.0 else {
             return Vec::new();
         };
+
         let exported = inner.counts.exported.load(Relaxed) as f64;
         let undelivered = inner.counts.undelivered.load(Relaxed) as f64;
         vec![
@@ -193,14 +140,125 @@ impl Tracer {
     /// Exports the queued spans, waiting no longer than `within`.
     pub async fn flush(&self, within: Duration) {
         let Some(inner) = &self.0 else { return };
+
         let provider = inner.provider.clone();
-        if timeout(within, spawn_blocking(move || provider.force_flush()))
-            .await
-            .is_err()
-        {
+        let flushing = spawn_blocking(move || provider.force_flush());
+
+        let finished = timeout(within, flushing).await;
+        if finished.is_err() {
             tracing::warn!("final trace export timed out; remaining spans were dropped");
         }
     }
+}
+
+/// Where spans are sent.
+struct Endpoint {
+    /// The full URL, including its path.
+    url: String,
+    /// The name of the variable or setting that gave it.
+    source: &'static str,
+}
+
+impl Endpoint {
+    /// Returns the endpoint from the environment or else from `settings`, unless export is off.
+    fn find(settings: &Settings) -> Option<Self> {
+        if is_disabled() {
+            return None;
+        }
+
+        let Some(variable) = endpoint_variable() else {
+            let base = settings.endpoint.as_ref()?;
+            return Some(Self {
+                url: traces_url(base),
+                source: "telemetry.otlp_endpoint",
+            });
+        };
+
+        let value = env_var(variable).unwrap_or_default();
+        let url = if variable == TRACES_ENDPOINT_VAR {
+            value
+        } else {
+            traces_url(&value)
+        };
+        Some(Self {
+            url,
+            source: variable,
+        })
+    }
+
+    fn host(&self) -> Option<String> {
+        let uri: Uri = self.url.parse().ok()?;
+        uri.authority().map(ToString::to_string)
+    }
+}
+
+fn traces_url(base: &str) -> String {
+    format!("{}/v1/traces", base.trim_end_matches('/'))
+}
+
+/// Checks the collector's URL, and returns whether it needs TLS.
+fn check_url(url: &str) -> Result<bool, String> {
+    // An invalid URL has no scheme.
+    let uri: Uri = url.parse().unwrap_or_default();
+    let uses_tls = match uri.scheme_str() {
+        Some("http") => false,
+        Some("https") => true,
+        Some(_) | None => return Err("the endpoint must be an http or https URL".to_owned()),
+    };
+
+    let has_credentials = uri
+        .authority()
+        .is_some_and(|authority| authority.as_str().contains('@'));
+    if has_credentials {
+        let message = "the endpoint must not contain credentials: use OTEL_EXPORTER_OTLP_HEADERS";
+        return Err(message.to_owned());
+    }
+
+    Ok(uses_tls)
+}
+
+/// Reads an option of the exporter. The variable for traces takes precedence over the general one.
+fn exporter_var(option: &str) -> Option<String> {
+    env_var(&format!("OTEL_EXPORTER_OTLP_TRACES_{option}"))
+        .or_else(|| env_var(&format!("OTEL_EXPORTER_OTLP_{option}")))
+}
+
+fn warn_about_unsupported_variables() {
+    if let Some(protocol) = exporter_var("PROTOCOL")
+        && protocol != "http/protobuf"
+    {
+        tracing::warn!(
+            protocol,
+            "ignoring OTEL_EXPORTER_OTLP_PROTOCOL: only http/protobuf is supported"
+        );
+    }
+
+    if let Some(compression) = exporter_var("COMPRESSION")
+        && compression != "none"
+    {
+        tracing::warn!(
+            compression,
+            "ignoring OTEL_EXPORTER_OTLP_COMPRESSION: compression is not supported"
+        );
+    }
+}
+
+/// Returns the timeout for one batch, which includes its retries.
+fn export_timeout() -> Duration {
+    const DEFAULT_MILLIS: u64 = 10_000;
+
+    let millis = exporter_var("TIMEOUT").and_then(|value| value.parse().ok());
+    Duration::from_millis(millis.unwrap_or(DEFAULT_MILLIS))
+}
+
+/// Reads the certificates of a private CA, if the environment names a file.
+fn read_ca() -> Result<Option<Vec<u8>>, String> {
+    let Some(file) = exporter_var("CERTIFICATE") else {
+        return Ok(None);
+    };
+
+    let pem = std::fs::read(&file).map_err(|error| format!("cannot read {file}: {error}"))?;
+    Ok(Some(pem))
 }
 
 /// A batch processor that does not wait for its final export.
@@ -232,34 +290,31 @@ impl SpanProcessor for NonBlockingShutdown {
 /// Reads the batch span processor's `OTEL_BSP_*` variables, within bounds. The SDK accepts any
 /// number, but a delay of zero causes a busy loop, and the whole queue is allocated at startup.
 fn batch_config() -> BatchConfig {
-    const MAX: usize = 1 << 20;
-    let number = |name: &str, default: usize| {
-        let Some(value) = env_var(name) else {
-            return default;
-        };
-        value
-            .parse()
-            .ok()
-            .filter(|number| (1..=MAX).contains(number))
-            .unwrap_or_else(|| {
-                tracing::warn!("ignoring {name}: expected a number from 1 to {MAX}");
-                default
-            })
-    };
+    let queue_size = bounded_number("OTEL_BSP_MAX_QUEUE_SIZE", 2048);
+    let batch_size = bounded_number("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", 512);
+    let delay_millis = bounded_number("OTEL_BSP_SCHEDULE_DELAY", 5000);
+
     BatchConfigBuilder::default()
-        .with_max_queue_size(number("OTEL_BSP_MAX_QUEUE_SIZE", 2048))
-        .with_max_export_batch_size(number("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", 512))
-        .with_scheduled_delay(Duration::from_millis(
-            number("OTEL_BSP_SCHEDULE_DELAY", 5000) as u64,
-        ))
+        .with_max_queue_size(queue_size)
+        .with_max_export_batch_size(batch_size)
+        .with_scheduled_delay(Duration::from_millis(delay_millis as u64))
         .build()
 }
 
-/// The default for `OTEL_EXPORTER_OTLP_TIMEOUT`, which includes retries.
-const DEFAULT_EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
+fn bounded_number(variable: &str, default: usize) -> usize {
+    const MAX: usize = 1 << 20;
 
-fn traces_url(base: &str) -> String {
-    format!("{}/v1/traces", base.trim_end_matches('/'))
+    let Some(value) = env_var(variable) else {
+        return default;
+    };
+
+    match value.parse() {
+        Ok(number @ 1..=MAX) => number,
+        Ok(_) | Err(_) => {
+            tracing::warn!("ignoring {variable}: expected a number from 1 to {MAX}");
+            default
+        }
+    }
 }
 
 /// Builds the OpenTelemetry resource (the attributes that describe this service) from the
@@ -267,22 +322,23 @@ fn traces_url(base: &str) -> String {
 fn resource() -> Resource {
     let detected = Resource::builder().build();
     let mut builder = Resource::builder();
+
     // The specification gives OTEL_SERVICE_NAME precedence over OTEL_RESOURCE_ATTRIBUTES, but the
     // SDK does the reverse.
-    let name = detected.get(&Key::from_static_str("service.name"));
-    let is_unnamed = name.is_none_or(|name| name.as_str().starts_with("unknown_service"));
-    if let Some(name) =
-        env_var("OTEL_SERVICE_NAME").or_else(|| is_unnamed.then(|| "oncegate".to_owned()))
-    {
+    let detected_name = detected.get(&Key::from_static_str("service.name"));
+    let is_unnamed = detected_name.is_none_or(|name| name.as_str().starts_with("unknown_service"));
+    if let Some(name) = env_var("OTEL_SERVICE_NAME") {
         builder = builder.with_service_name(name);
+    } else if is_unnamed {
+        builder = builder.with_service_name("oncegate");
     }
-    if detected
-        .get(&Key::from_static_str("service.version"))
-        .is_none()
-    {
-        builder =
-            builder.with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")));
+
+    let detected_version = detected.get(&Key::from_static_str("service.version"));
+    if detected_version.is_none() {
+        let version = KeyValue::new("service.version", env!("CARGO_PKG_VERSION"));
+        builder = builder.with_attribute(version);
     }
+
     builder.build()
 }
 
@@ -298,16 +354,16 @@ mod tests {
     #[tokio::test]
     async fn drop_exports_queued_spans_without_blocking() {
         let collector = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let tracer = Tracer::try_start(
-            &format!("http://{}/", collector.local_addr().unwrap()),
-            &Arc::default(),
-        )
-        .unwrap();
-        drop(tracer.0.as_ref().unwrap().tracer.start("queued"));
+        let url = format!("http://{}/", collector.local_addr().unwrap());
+        let tracer = Tracer::try_start(&url, &Arc::default()).unwrap();
+        let span = tracer.0.as_ref().unwrap().tracer.start("queued");
+        drop(span);
+
         let started = Instant::now();
         drop(tracer);
         // The collector never responds, so a blocking shutdown would take the SDK's whole timeout.
         assert!(started.elapsed() < Duration::from_secs(5));
+
         timeout(Duration::from_secs(60), collector.accept())
             .await
             .unwrap()
