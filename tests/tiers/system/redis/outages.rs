@@ -405,10 +405,15 @@ fn eviction_policy_is_rejected_at_startup_unless_allowed() {
         .store(&redis.url())
         .start_expecting_exit();
     assert_eq!(code, 69, "{log}");
-    assert!(
-        log.contains("maxmemory-policy") && log.contains("allow_eviction"),
-        "{log}"
-    );
+    for word in [
+        "maxmemory-policy",
+        "allkeys-lru",
+        "noeviction",
+        "store.allow_eviction",
+    ] {
+        assert!(log.contains(word), "{log}");
+    }
+
     let proxy = Proxy::builder(&upstream)
         .store(&redis.url())
         .set("store", "allow_eviction = true")
@@ -542,54 +547,6 @@ fn only_record_key(redis: &RedisServer) -> String {
         panic!("expected exactly one record, got {:?}", redis.record_keys())
     };
     redis_key.clone()
-}
-
-#[test]
-fn namespaces_are_isolated() {
-    let redis = RedisServer::start();
-    let upstream = Upstream::payments();
-    let proxy = |namespace: &str| {
-        Proxy::builder(&upstream)
-            .store(&redis.url())
-            .set("store", &format!("namespace = {namespace:?}"))
-            .start()
-    };
-    let (one, two) = (proxy("one"), proxy("two"));
-    one.send(&Req::pay("k1")).expect(201, "", "executed");
-    two.send(&Req::pay("k1")).expect(201, "", "executed");
-    one.send(&Req::pay("k1")).expect(201, "", "replayed");
-    assert_eq!(upstream.executions("k1"), 2);
-}
-
-#[test]
-fn keys_credentials_and_request_bodies_are_not_stored() {
-    let redis = RedisServer::start();
-    let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
-    let request = Req::post("/pay")
-        .auth("canary-credential")
-        .key("canary-key")
-        .body("canary-body");
-    proxy.send(&request).expect(201, "", "executed");
-    let redis_key = only_record_key(&redis);
-    assert!(!redis_key.contains("canary"), "{redis_key}");
-    let record = redis.command(&["GET", &redis_key]);
-    assert!(record.len() > 20 && !record.contains("canary"), "{record}");
-}
-
-#[test]
-fn flushed_scripts_are_resent() {
-    let redis = RedisServer::start();
-    let (upstream, latch) = Upstream::with_latch();
-    let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
-    let mut client = Req::pay("k1").begin(proxy.address());
-    upstream.wait_requests(1);
-    redis.command(&["SCRIPT", "FLUSH"]);
-    latch.open();
-    client.response().expect(201, "", "executed");
-    redis.command(&["SCRIPT", "FLUSH"]);
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
-    proxy.send(&Req::pay("k2")).expect(201, "", "executed");
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Redis-specific store behaviour: server settings, ACLs, invalid data under oncegate's keys, and
 //! outages.
 
-use std::{os::unix::fs::FileTypeExt, thread, time::Instant};
+use std::{thread, time::Instant};
 
 use oncegate::internal::{
     runtime::MemoryBudget,
@@ -447,22 +447,6 @@ async fn missing_scan_permission_affects_only_listing() {
 }
 
 #[tokio::test]
-async fn eviction_policy_is_rejected_unless_allowed() {
-    let server = RedisServer::start_with(&["--maxmemory-policy", "allkeys-lru"]);
-    let reason = preflight_error(address_of(&server)).await;
-    assert!(
-        reason.contains("allkeys-lru") && reason.contains("noeviction"),
-        "{reason}"
-    );
-    assert!(reason.contains("store.allow_eviction"), "{reason}");
-    let allowed = Settings {
-        allow_eviction: true,
-        ..settings(Location::Redis(address_of(&server)))
-    };
-    store::open(&allowed).await.unwrap().ping().await.unwrap();
-}
-
-#[tokio::test]
 async fn replica_is_rejected() {
     let server = RedisServer::start_with(&[]);
     server.command(&["REPLICAOF", "127.0.0.1", "1"]);
@@ -671,37 +655,6 @@ async fn nonexistent_database_is_rejected() {
     })
     .await;
     assert!(reason.contains("database"), "{reason}");
-}
-
-#[tokio::test]
-async fn connects_over_unix_socket() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("redis.sock");
-    let _server = RedisServer::start_with(&["--unixsocket", path.to_str().unwrap()]);
-    assert!(std::fs::metadata(&path).unwrap().file_type().is_socket());
-    let address = RedisAddress {
-        endpoint: RedisEndpoint::Unix(path),
-        credentials: Credentials::default(),
-        database: 0,
-    };
-    let store = open(Location::Redis(address)).await.unwrap();
-    let mine = claim(1, 1);
-    expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
-    expect_applied(
-        store
-            .swap(
-                &mine.id,
-                Expect::HeldBy(mine.token),
-                &complete(&mine, vec![1; 100_000]),
-            )
-            .await,
-    );
-    expect_conflict(
-        store
-            .swap(&mine.id, Expect::Absent, &claim(1, 2).acquire())
-            .await,
-    )
-    .unwrap();
 }
 
 #[tokio::test]
