@@ -29,8 +29,8 @@ jobs:
         part: ${{ fromJSON(needs.parts.outputs.list) }}
     runs-on: ubuntu-24.04
     timeout-minutes: 90
-    # tests/tiers/docker/run needs a binary linked against Debian 12's glibc, and privileges to start its own Docker engine.
-    # tests/tiers/packages/run needs them for its containers.
+    # The docker tier needs a binary linked against Debian 12's glibc, and privileges to start its own Docker engine.
+    # The packages tier needs them for its containers.
     # The engine's data is under /tmp, which must be a volume because overlayfs cannot be nested.
     container:
       image: rust:1.95-bookworm
