@@ -21,24 +21,26 @@ use crate::config::{
 /// The table form of `outcome`.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(in crate::config) struct StatusLists {
-    /// Statuses that mean the request was executed. The response is stored and replayed.
+    /// A status in this list means that the request was executed. The response is stored and
+    /// replayed.
     #[schemars(extend("default" = []))]
     store: List<StatusPattern>,
-    /// Statuses that mean the request was not executed. The response is forwarded and the key is
-    /// released.
+    /// A status in this list means that the request was not executed. The response is forwarded,
+    /// and the key is released.
     #[schemars(extend("default" = []))]
     release: List<StatusPattern>,
-    /// Statuses that leave it unknown whether the request was executed.
+    /// A status in this list leaves it unknown whether the request was executed.
     #[schemars(extend("default" = []))]
     unknown: List<StatusPattern>,
-    /// Conditions that mean the request was not executed although its status is stored:
-    /// `json:/POINTER=VALUE`, `xml:/PATH=VALUE`, `header:NAME=VALUE` or `body=TEXT`. A match
-    /// releases the key if every condition with a value in `unknown_if` is certainly false.
+    /// A condition in this list means that the request was not executed, although its status is
+    /// stored. Its form is `json:/POINTER=VALUE`, `xml:/PATH=VALUE`, `header:NAME=VALUE` or
+    /// `body=TEXT`. A match releases the key if every condition with a value in `unknown_if` is
+    /// certainly false.
     #[schemars(extend("default" = []))]
     release_if: List<Condition>,
-    /// Conditions that leave the outcome unknown although the status is stored, such as
-    /// `json:/errors`. One with a value takes precedence over `release_if`, and one without does
-    /// not.
+    /// A condition in this list, such as `json:/errors`, leaves the outcome unknown although the
+    /// status is stored. A condition with a value takes precedence over `release_if`. A condition
+    /// without a value does not.
     #[schemars(extend("default" = []))]
     unknown_if: List<Condition>,
 }
