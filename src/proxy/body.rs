@@ -322,6 +322,28 @@ async fn wait_for_frame(
     frame.map_err(|_| Rejection::RequestTimeout)
 }
 
+/// What to do with the part of a request body that has not been read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum UnreadBody {
+    Drain,
+    Abandon,
+}
+
+/// Drains an unread request body so that the connection can be reused. If that is skipped or fails,
+/// adds `Connection: close` to the response's `headers`.
+pub(super) async fn discard_upload(
+    parts: &Parts,
+    upload: &mut impl Upload,
+    unread: UnreadBody,
+    headers: &mut HeaderMap,
+) {
+    let may_drain = unread == UnreadBody::Drain && !expects_continue(&parts.headers);
+    let is_consumed = upload.is_fully_read() || (may_drain && drain(upload).await);
+    if !is_consumed && parts.version != Version::HTTP_2 {
+        headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+}
+
 /// Returns whether the client sent `Expect: 100-continue` (RFC 9110 §10.1.1). Reading such a body
 /// makes hyper send `100 Continue`, so it must not be drained when the request is rejected.
 pub(super) fn expects_continue(headers: &HeaderMap) -> bool {

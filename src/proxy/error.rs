@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use http::{HeaderMap, HeaderValue, StatusCode, Version, header, request::Parts};
+use http::{HeaderMap, StatusCode, request::Parts};
 use oncegate_core::{
     idempotency::{
         Overload, Policy, Rejection, UnknownReason, WallMillis, protocol::rejection::retry_after,
@@ -14,7 +14,7 @@ use serde_json::json;
 use super::{
     ConfigSnapshot,
     access_log::AccessLog,
-    body::{self, Upload},
+    body::{UnreadBody, Upload, discard_upload},
     limits,
     reply::{
         IdempotencyStatus, Reply,
@@ -185,28 +185,6 @@ pub(super) async fn problem_reply(
         response,
         status,
         outcome,
-    }
-}
-
-/// What to do with the part of a request body that has not been read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum UnreadBody {
-    Drain,
-    Abandon,
-}
-
-/// Drains an unread request body so that the connection can be reused. If that is skipped or fails,
-/// adds `Connection: close` to the response's `headers`.
-pub(super) async fn discard_upload(
-    parts: &Parts,
-    upload: &mut impl Upload,
-    unread: UnreadBody,
-    headers: &mut HeaderMap,
-) {
-    let may_drain = unread == UnreadBody::Drain && !body::expects_continue(&parts.headers);
-    let is_consumed = upload.is_fully_read() || (may_drain && body::drain(upload).await);
-    if !is_consumed && parts.version != Version::HTTP_2 {
-        headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
 }
 

@@ -34,8 +34,8 @@ use self::{
 };
 use super::{
     access_log::AccessLog,
-    body::{self, Upload},
-    error::{ProxyError, UnreadBody, discard_upload},
+    body::{self, UnreadBody, Upload, discard_upload},
+    error::ProxyError,
     passthrough::{self, OnDisconnect},
     reply::{self, IdempotencyStatus, Reply},
     request::RequestContext,
