@@ -18,14 +18,21 @@ use crate::BoxError;
 /// How long an unfinished upload may keep its memory while more than half of the budget is in use.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// The bytes that [`peek`] has read, by its reason for stopping.
-pub(in crate::proxy) enum Peeked {
+/// The result of [`peek`].
+pub(in crate::proxy) struct Peeked {
+    /// The bytes that were read.
+    pub(in crate::proxy) bytes: Bytes,
+    pub(in crate::proxy) end: PeekEnd,
+}
+
+/// Why [`peek`] stopped reading.
+pub(in crate::proxy) enum PeekEnd {
     /// The body has ended.
-    Whole(Bytes),
+    Whole,
     /// The body exceeds the limit.
-    TooLarge(Bytes),
+    TooLarge,
     /// Time or memory ran out, which shows nothing about the body.
-    Interrupted(Bytes),
+    Interrupted,
 }
 
 /// Reads `upload` until it ends, exceeds `limit` bytes, has taken `timeout`, or must give up its
@@ -44,13 +51,13 @@ pub(in crate::proxy) async fn peek(
     let mut bytes = Vec::new();
     let mut reservation = memory.reserve();
 
-    let peeked: fn(Bytes) -> Peeked = loop {
+    let end = loop {
         let remaining = upload.size_hint().lower();
         if remaining.saturating_add(bytes.len() as u64) > limit {
-            break Peeked::TooLarge;
+            break PeekEnd::TooLarge;
         }
 
-        // Slow uploads make room, so that they cannot keep other requests from being routed.
+        // A slow upload gives up its memory, so that other requests can still be routed.
         let memory_is_needed = async {
             sleep_until(started + GRACE_PERIOD).await;
             memory.pressure().await;
@@ -58,11 +65,11 @@ pub(in crate::proxy) async fn peek(
         let next = tokio::select! {
             biased;
             next = upload.frame() => next,
-            () = sleep_until(started + timeout) => break Peeked::Interrupted,
-            () = memory_is_needed, if !bytes.is_empty() => break Peeked::Interrupted,
+            () = sleep_until(started + timeout) => break PeekEnd::Interrupted,
+            () = memory_is_needed, if !bytes.is_empty() => break PeekEnd::Interrupted,
         };
         let Some(frame) = next else {
-            break Peeked::Whole;
+            break PeekEnd::Whole;
         };
 
         let frame = frame.map_err(|_| Rejection::RequestInvalid(InvalidRequest::BodyBroken))?;
@@ -72,10 +79,14 @@ pub(in crate::proxy) async fn peek(
         // The last chunk is in memory already, so stopping at it would save nothing.
         let fits = reservation.grow(data.len());
         if !fits && !upload.is_end_stream() {
-            break Peeked::Interrupted;
+            break PeekEnd::Interrupted;
         }
     };
-    Ok(peeked(reservation.attach_to(bytes.into())))
+
+    Ok(Peeked {
+        bytes: reservation.attach_to(bytes.into()),
+        end,
+    })
 }
 
 /// An upload from which `start` has already been read.
@@ -121,13 +132,14 @@ impl<U: Upload> http_body::Body for Resumed<U> {
         let Some(start) = &self.start else {
             return self.rest.size_hint();
         };
-        let rest = if self.rest.is_fully_read() {
-            Some(0)
-        } else {
-            self.rest.size_hint().exact()
-        };
-        rest.map_or_else(SizeHint::new, |rest| {
-            SizeHint::with_exact(rest.saturating_add(start.len() as u64))
-        })
+        let start_bytes = start.len() as u64;
+        if self.rest.is_fully_read() {
+            return SizeHint::with_exact(start_bytes);
+        }
+
+        match self.rest.size_hint().exact() {
+            Some(rest_bytes) => SizeHint::with_exact(rest_bytes.saturating_add(start_bytes)),
+            None => SizeHint::new(),
+        }
     }
 }

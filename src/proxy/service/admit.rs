@@ -1,5 +1,9 @@
 //! Determines the route of a request and its [`Admission`], and reads the body if either depends
 //! on it.
+//!
+//! The route depends on the body if it has a `when` condition on a body field. The admission
+//! depends on it if the key is in the body. Such a request is admitted twice: first by its head
+//! alone, and again once its body has been read.
 
 use std::sync::Arc;
 
@@ -15,7 +19,7 @@ use oncegate_core::{
 use crate::{
     proxy::{
         access_log::AccessLog,
-        body::{self, Peeked, Upload},
+        body::{self, PeekEnd, Upload},
         protect::operation,
         request::{RequestContext, request_head},
     },
@@ -108,7 +112,13 @@ pub(super) async fn admit(
 
 /// Returns whether the idempotency rules protect or reject a request.
 pub(super) fn is_enforced(route: &Route, admission: &Admission) -> bool {
-    route.policy.mode == Mode::Enforce && !matches!(admission, Admission::Passthrough(_))
+    match admission {
+        Admission::Passthrough(_) => false,
+        Admission::Protect(_)
+        | Admission::Reject(_)
+        | Admission::Shadow(_)
+        | Admission::NeedsBody => route.policy.mode == Mode::Enforce,
+    }
 }
 
 /// Reads the body, and admits the request again. `by_head` is the result without the body.
@@ -126,7 +136,7 @@ async fn read_and_admit(
         let read = operation::read_body(context, limit, upload, access).await;
         return match read {
             Ok(body) => admit_with_body(context, by_head, body, access).await,
-            // The result without the body is the one for a `when` that cannot be read.
+            // `by_head` already treats the `when` as unreadable, which is right for this body.
             Err(Rejection::RequestTooLarge { .. }) if when_limit.is_some() => by_head,
             Err(rejection) => by_head.reject(rejection),
         };
@@ -139,15 +149,17 @@ async fn read_and_admit(
 
     // No route would protect this request, so no limit may reject it.
     let timeout = context.config.settings.body_timeout;
-    let peeked = body::peek(upload, limit, timeout, &context.proxy.routing_memory).await;
-    match peeked {
-        Ok(Peeked::Whole(body)) => admit_with_body(context, by_head, body, access).await,
-        Ok(Peeked::Interrupted(start)) => by_head.without_evaluation(Some(start)),
-        Ok(Peeked::TooLarge(start)) => Admitted {
-            buffered: Some(start),
+    let peeked = match body::peek(upload, limit, timeout, &context.proxy.routing_memory).await {
+        Ok(peeked) => peeked,
+        Err(rejection) => return by_head.reject(rejection),
+    };
+    match peeked.end {
+        PeekEnd::Whole => admit_with_body(context, by_head, peeked.bytes, access).await,
+        PeekEnd::Interrupted => by_head.without_evaluation(Some(peeked.bytes)),
+        PeekEnd::TooLarge => Admitted {
+            buffered: Some(peeked.bytes),
             ..by_head
         },
-        Err(rejection) => by_head.reject(rejection),
     }
 }
 

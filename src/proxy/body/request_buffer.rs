@@ -1,0 +1,531 @@
+//! Reads the whole body of a protected request, within limits on its size, time and memory.
+//!
+//! The memory that the request really uses is charged to the budget. When the budget is short of
+//! memory, it can *shed* an unfinished upload: it frees the data, and the request is rejected.
+
+use std::{mem, time::Duration};
+
+use bytes::Bytes;
+use futures_util::future::poll_immediate;
+use http_body::Frame;
+use http_body_util::BodyExt;
+use oncegate_core::idempotency::{InvalidRequest, Overload, Rejection};
+use tokio::time::{Instant, timeout_at};
+
+use super::Upload;
+use crate::{
+    BoxError,
+    runtime::{
+        blocking,
+        memory_budget::{MemoryBudget, Reservation},
+    },
+};
+
+const NO_MEMORY: Rejection = Rejection::Overloaded(Overload::BodyMemory);
+
+/// How much each received byte extends the deadline. An upload that delivers 1 KiB per second does
+/// not time out.
+const MAX_TIME_PER_BYTE: Duration = Duration::from_nanos(1_000_000_000 / 1024);
+
+/// A body is kept in blocks of this size, because a growing buffer wastes up to half of its
+/// capacity.
+const BLOCK_BYTES: usize = 16 << 10;
+
+/// The bytes that every unfinished upload needs: the state of its connection and request (measured
+/// at 21 KiB), the unused part of its last block, and a margin for the allocator.
+const FIXED_OVERHEAD: usize = 48 << 10;
+
+/// The bytes that a running request needs for its tasks, buffers and store commands. They are
+/// counted because one HTTP/2 connection can start 200 requests at once.
+const RUNNING_OVERHEAD: usize = 32 << 10;
+
+/// hyper's read buffer grows with the input, up to twice the default `server.max_header_bytes`.
+const MAX_READ_BUFFER: usize = 128 << 10;
+
+/// A request head keeps alive the buffer that it was read or decompressed into. That buffer is up
+/// to this many times as large as the head.
+const HEAD_BUFFER_FACTOR: usize = 3;
+
+/// The framing of one chunk, which also passes through the read buffer.
+const FRAMING_BYTES: usize = 16;
+
+/// Reads the whole body of a protected request and discards its trailers. The result counts against
+/// `memory` until its last clone is dropped.
+///
+/// # Errors
+/// Fails if the body exceeds `limit` or the memory budget, is truncated, falls `timeout` behind the
+/// minimum rate, or is shed to make room for other requests.
+pub(in crate::proxy) async fn buffer_request(
+    body: &mut impl Upload,
+    limit: u64,
+    timeout: Duration,
+    memory: &MemoryBudget,
+) -> Result<Bytes, Rejection> {
+    if body.size_hint().lower() > limit {
+        return Err(Rejection::RequestTooLarge { limit });
+    }
+
+    let started = Instant::now();
+    let mut buffer = RequestBuffer::new(memory, body.head_bytes(), started);
+    let mut deadline = UploadDeadline::new(started, timeout);
+
+    loop {
+        let next = if let Some(ready) = poll_immediate(body.frame()).await {
+            ready
+        } else {
+            deadline.extend(buffer.length());
+            // The future is boxed because it is rarely needed: most bodies arrive with their head.
+            Box::pin(wait_for_frame(body, &mut buffer, deadline.at)).await?
+        };
+        let frame = match next {
+            Some(Ok(frame)) => frame,
+            Some(Err(_)) => return Err(Rejection::RequestInvalid(InvalidRequest::BodyBroken)),
+            None => break,
+        };
+        let Ok(data) = frame.into_data() else {
+            continue;
+        };
+
+        if buffer.length() + data.len() as u64 > limit {
+            return Err(Rejection::RequestTooLarge { limit });
+        }
+        buffer.push(data, body)?;
+    }
+
+    buffer.finish().await
+}
+
+/// Waits for the next frame of `body`. Fails at `deadline`, or if the budget sheds the upload or
+/// has no room for it.
+async fn wait_for_frame(
+    body: &mut impl Upload,
+    buffer: &mut RequestBuffer<'_>,
+    deadline: Instant,
+) -> Result<Option<Result<Frame<Bytes>, BoxError>>, Rejection> {
+    // An upload whose data has all arrived must not be shed.
+    let may_shed = !body.is_end_stream();
+
+    let waiting = timeout_at(deadline, body.frame());
+    let next = if may_shed {
+        buffer.lend_during(waiting).await?
+    } else {
+        waiting.await
+    };
+    next.map_err(|_elapsed| Rejection::RequestTimeout)
+}
+
+/// The time by which more of an upload must arrive.
+struct UploadDeadline {
+    at: Instant,
+    timeout: Duration,
+    /// How many bytes of the upload have already extended the deadline.
+    credited_bytes: u64,
+}
+
+impl UploadDeadline {
+    fn new(started: Instant, timeout: Duration) -> Self {
+        Self {
+            at: started + timeout,
+            timeout,
+            credited_bytes: 0,
+        }
+    }
+
+    /// Adds time for each new byte of an upload that now has `length` bytes.
+    fn extend(&mut self, length: u64) {
+        let new_bytes = u32::try_from(length - self.credited_bytes).unwrap_or(u32::MAX);
+        let extended = self.at + MAX_TIME_PER_BYTE * new_bytes;
+
+        // Without this bound, a fast start would allow a long stall.
+        let latest = Instant::now() + self.timeout;
+        self.at = extended.min(latest);
+        self.credited_bytes = length;
+    }
+}
+
+/// A request body that is being read. Its reservation covers the body and an estimate of the
+/// connection's buffers.
+struct RequestBuffer<'a> {
+    memory: &'a MemoryBudget,
+    reservation: Reservation,
+    /// The body, if it arrived as one chunk. It is then not copied into `blocks`.
+    whole: Option<Bytes>,
+    blocks: Vec<Vec<u8>>,
+    length: usize,
+    chunk_count: usize,
+    /// The bytes that the request's head keeps allocated.
+    head_memory: usize,
+    /// When the last block was started. The budget sheds the uploads with the oldest progress
+    /// first, and sending single bytes must not protect an upload from that.
+    last_progress: Instant,
+}
+
+impl<'a> RequestBuffer<'a> {
+    fn new(memory: &'a MemoryBudget, head_bytes: usize, now: Instant) -> Self {
+        Self {
+            memory,
+            reservation: memory.reserve(),
+            whole: None,
+            blocks: Vec::new(),
+            length: 0,
+            chunk_count: 0,
+            head_memory: HEAD_BUFFER_FACTOR * head_bytes,
+            last_progress: now,
+        }
+    }
+
+    fn length(&self) -> u64 {
+        self.length as u64
+    }
+
+    /// Appends a chunk of `body`. Fails if the budget has no room for a body that arrives in
+    /// several chunks.
+    fn push(&mut self, chunk: Bytes, body: &impl Upload) -> Result<(), Rejection> {
+        self.length += chunk.len();
+        self.chunk_count += 1;
+
+        if self.chunk_count == 1 && body.is_end_stream() {
+            self.whole = Some(chunk);
+            return Ok(());
+        }
+
+        self.reserve_for_upload()?;
+        self.copy_to_blocks(&chunk);
+        Ok(())
+    }
+
+    fn copy_to_blocks(&mut self, mut data: &[u8]) {
+        while !data.is_empty() {
+            if let Some(block) = self.blocks.last_mut()
+                && block.len() < BLOCK_BYTES
+            {
+                let room = BLOCK_BYTES - block.len();
+                let (fitting, rest) = data.split_at(room.min(data.len()));
+                block.extend_from_slice(fitting);
+                data = rest;
+            } else {
+                self.blocks.push(Vec::with_capacity(BLOCK_BYTES));
+                self.last_progress = Instant::now();
+            }
+        }
+    }
+
+    /// Waits for `input`, and lends the blocks to the budget meanwhile, so that it can shed the
+    /// upload by freeing them.
+    ///
+    /// Fails if the budget has no room for the upload, or sheds it. The buffer is then unusable.
+    async fn lend_during<F: Future>(&mut self, input: F) -> Result<F::Output, Rejection> {
+        self.reserve_for_upload()?;
+
+        let blocks = mem::take(&mut self.blocks);
+        let reservation = mem::replace(&mut self.reservation, self.memory.reserve());
+        let lent = (blocks, reservation);
+        let (returned, output) = self
+            .memory
+            .wait_for_upload(lent, self.length, self.last_progress, input)
+            .await
+            .ok_or(NO_MEMORY)?;
+
+        (self.blocks, self.reservation) = returned;
+        Ok(output)
+    }
+
+    /// Returns the body. Fails if the budget has no room to run the request.
+    ///
+    /// An upload's overhead stays reserved with the body, because the connection keeps its buffers.
+    async fn finish(mut self) -> Result<Bytes, Rejection> {
+        self.reserve_with_overhead(RUNNING_OVERHEAD + self.head_memory)?;
+
+        if let Some(whole) = self.whole {
+            return Ok(self.reservation.attach_to(whole));
+        }
+
+        // Joining the blocks of a large body takes about as long as hashing it, and briefly doubles
+        // its memory.
+        let join = move || self.reservation.attach_to(self.blocks.concat().into());
+        let joined = Box::pin(blocking::run_for_body(self.length, join)).await;
+        joined.map_err(|_| NO_MEMORY)
+    }
+
+    /// Reserves memory for the data so far, and for the connection that is still receiving it.
+    fn reserve_for_upload(&mut self) -> Result<(), Rejection> {
+        let received_bytes = self.length + self.chunk_count * FRAMING_BYTES;
+        let read_buffer = (2 * received_bytes).min(MAX_READ_BUFFER);
+        self.reserve_with_overhead(FIXED_OVERHEAD + self.head_memory + read_buffer)
+    }
+
+    fn reserve_with_overhead(&mut self, overhead: usize) -> Result<(), Rejection> {
+        let total_bytes = self.length + self.memory.cap_overhead(overhead);
+
+        // The body's length selects the share of the budget that the request may use.
+        let fits = self
+            .reservation
+            .ensure_for_request(total_bytes, self.length);
+        if fits { Ok(()) } else { Err(NO_MEMORY) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::{StreamExt, future::BoxFuture, stream};
+    use http::Version;
+    use http_body_util::StreamBody;
+
+    use super::*;
+    use crate::proxy::body::{CheckedBody, samples::ScriptedBody};
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const MIB: u64 = 1 << 20;
+    /// A size limit that no body in these tests reaches.
+    const NO_LIMIT: u64 = 32 * MIB;
+    const BROKEN: Rejection = Rejection::RequestInvalid(InvalidRequest::BodyBroken);
+
+    async fn read_body(
+        body: ScriptedBody,
+        limit: u64,
+        memory: &MemoryBudget,
+    ) -> Result<Bytes, Rejection> {
+        let mut upload = CheckedBody::new(body, Version::HTTP_11);
+        buffer_request(&mut upload, limit, SECOND, memory).await
+    }
+
+    /// Reads an upload that consists of `chunks`.
+    async fn read(chunks: &[&str], memory: &MemoryBudget) -> Result<Bytes, Rejection> {
+        read_body(ScriptedBody::new(chunks), NO_LIMIT, memory).await
+    }
+
+    /// Returns a future that reads an upload which stalls after `chunks`.
+    fn read_stalled<'a>(
+        chunks: &[&str],
+        memory: &'a MemoryBudget,
+    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
+        let body = ScriptedBody::new(chunks).then_stall();
+        Box::pin(read_body(body, NO_LIMIT, memory))
+    }
+
+    fn used_bytes(memory: &MemoryBudget) -> u64 {
+        let (used, _limit) = memory.usage();
+        used
+    }
+
+    #[tokio::test]
+    async fn request_body_is_buffered_up_to_limit() {
+        let memory = MemoryBudget::new(100);
+
+        let empty = read_body(ScriptedBody::new(&[]), 0, &memory).await;
+        assert_eq!(empty.unwrap(), "");
+
+        let at_limit = read_body(ScriptedBody::new(&["ab", "", "c"]), 3, &memory).await;
+        assert_eq!(at_limit.unwrap(), "abc");
+
+        let over_limit = read_body(ScriptedBody::new(&["ab", "cd"]), 3, &memory).await;
+        assert_eq!(over_limit, Err(Rejection::RequestTooLarge { limit: 3 }));
+    }
+
+    #[tokio::test]
+    async fn truncated_request_body_is_rejected() {
+        let memory = MemoryBudget::new(100);
+        let truncated = ScriptedBody::new(&["ab"]).then_error();
+
+        assert_eq!(read_body(truncated, NO_LIMIT, &memory).await, Err(BROKEN));
+    }
+
+    #[tokio::test]
+    async fn h2_reset_mid_body_is_an_error() {
+        let memory = MemoryBudget::new(100);
+        let reset = || ScriptedBody::new(&["ab"]).then_reset();
+
+        let mut http2 = CheckedBody::new(reset(), Version::HTTP_2);
+        let result = buffer_request(&mut http2, NO_LIMIT, SECOND, &memory).await;
+        assert_eq!(result, Err(BROKEN));
+
+        // A chunked body ends in the same way when it is complete.
+        let mut chunked = CheckedBody::new(reset(), Version::HTTP_11);
+        let result = buffer_request(&mut chunked, NO_LIMIT, SECOND, &memory).await;
+        assert_eq!(result.unwrap(), "ab");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stalled_request_body_times_out() {
+        let memory = MemoryBudget::new(100);
+
+        let result = read_stalled(&["ab"], &memory).await;
+
+        assert_eq!(result, Err(Rejection::RequestTimeout));
+    }
+
+    /// An upload that sends `first_bytes` at once, and then `bytes_per_second` for `seconds`.
+    struct PacedUpload {
+        first_bytes: usize,
+        bytes_per_second: usize,
+        seconds: usize,
+    }
+
+    impl PacedUpload {
+        /// Reads the upload with a timeout of 60 seconds. Returns its length and the seconds taken.
+        async fn read(self) -> (Result<usize, Rejection>, u64) {
+            let frame = |length| Ok::<_, BoxError>(Frame::data(Bytes::from(vec![0; length])));
+            let first = stream::iter([frame(self.first_bytes)]);
+            let rest = stream::iter(0..self.seconds).then(move |_| async move {
+                tokio::time::sleep(SECOND).await;
+                frame(self.bytes_per_second)
+            });
+            let body = StreamBody::new(first.chain(rest).boxed());
+            let mut upload = CheckedBody::new(body, Version::HTTP_11);
+            let memory = MemoryBudget::new(256 * MIB);
+
+            let started = Instant::now();
+            let result = buffer_request(&mut upload, NO_LIMIT, 60 * SECOND, &memory).await;
+            (result.map(|bytes| bytes.len()), started.elapsed().as_secs())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn upload_times_out_only_below_the_minimum_rate() {
+        let fast = PacedUpload {
+            first_bytes: 0,
+            bytes_per_second: 10_000,
+            seconds: 80,
+        };
+        assert_eq!(fast.read().await, (Ok(800_000), 80));
+
+        let at_minimum = PacedUpload {
+            first_bytes: 0,
+            bytes_per_second: 1024,
+            seconds: 1000,
+        };
+        assert_eq!(at_minimum.read().await, (Ok(1_024_000), 1000));
+
+        let slow = PacedUpload {
+            first_bytes: 0,
+            bytes_per_second: 500,
+            seconds: 1000,
+        };
+        assert_eq!(slow.read().await, (Err(Rejection::RequestTimeout), 116));
+
+        let fast_start = PacedUpload {
+            first_bytes: 10 << 20,
+            bytes_per_second: 1,
+            seconds: 1000,
+        };
+        assert_eq!(
+            fast_start.read().await,
+            (Err(Rejection::RequestTimeout), 60)
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_bodies_share_half_of_the_budget() {
+        let memory = MemoryBudget::new(8 * MIB);
+        let one_mib = "x".repeat(1 << 20);
+        let mebibytes = |count| vec![one_mib.as_str(); count];
+
+        let mut small = read_stalled(&mebibytes(1), &memory);
+        let mut large = read_stalled(&mebibytes(3), &memory);
+        assert_eq!(poll_immediate(&mut small).await, None);
+        assert_eq!(poll_immediate(&mut large).await, None);
+
+        // A large body that completes makes the budget shed only the other large one.
+        let running = read(&mebibytes(4), &memory).await.unwrap();
+        assert_eq!(poll_immediate(&mut small).await, None);
+        assert_eq!(poll_immediate(&mut large).await, Some(Err(NO_MEMORY)));
+
+        assert_eq!(read(&mebibytes(2), &memory).await, Err(NO_MEMORY));
+        assert!(read(&mebibytes(1), &memory).await.is_ok());
+
+        drop(running);
+        assert!(read(&mebibytes(4), &memory).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn memory_budget_is_enforced_and_released() {
+        let memory = MemoryBudget::new(4);
+
+        let buffered = read(&["abc"], &memory).await.unwrap();
+        assert_eq!(read(&["de"], &memory).await, Err(NO_MEMORY));
+
+        drop(buffered);
+        assert_eq!(read(&["defg"], &memory).await.unwrap(), "defg");
+
+        memory.resize(1);
+        assert_eq!(read(&["de"], &memory).await, Err(NO_MEMORY));
+    }
+
+    #[tokio::test]
+    async fn chunks_are_joined_across_blocks() {
+        let almost_a_block = "a".repeat(BLOCK_BYTES - 1);
+        let several_blocks = "c".repeat(40_000);
+        let chunks = [&almost_a_block, "b", &several_blocks, "ddddddd"];
+
+        let body = read(&chunks, &MemoryBudget::new(MIB)).await;
+
+        assert_eq!(body.unwrap(), chunks.concat());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn oldest_upload_is_shed_and_its_memory_is_free_at_once() {
+        let memory = MemoryBudget::new(10);
+        let mut older = read_stalled(&["abcd"], &memory);
+        let mut newer = read_stalled(&["abcd"], &memory);
+        assert_eq!(poll_immediate(&mut older).await, None);
+        assert_eq!(poll_immediate(&mut newer).await, None);
+
+        assert!(memory.reserve().grow(6));
+
+        assert_eq!(poll_immediate(&mut older).await, Some(Err(NO_MEMORY)));
+        assert_eq!(poll_immediate(&mut newer).await, None);
+        assert_eq!(used_bytes(&memory), 4);
+
+        drop(newer);
+        assert_eq!(used_bytes(&memory), 0);
+    }
+
+    #[tokio::test]
+    async fn running_request_counts_the_buffer_of_its_head() {
+        let memory = MemoryBudget::new(64 * MIB);
+        let head_bytes = 60_000;
+
+        let buffer = RequestBuffer::new(&memory, head_bytes, Instant::now());
+        let _body = buffer.finish().await.unwrap();
+
+        assert_eq!(used_bytes(&memory), (32 << 10) + 3 * 60_000);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn small_requests_fit_beside_complete_bodies() {
+        let memory = MemoryBudget::new(2 * MIB);
+        let mut complete_bodies = memory.reserve();
+        assert!(complete_bodies.grow(2 << 20));
+
+        let mut waiting = read_stalled(&["ab"], &memory);
+        assert_eq!(poll_immediate(&mut waiting).await, None);
+
+        let large = "x".repeat(20_000);
+        assert_eq!(read(&[&large], &memory).await, Err(NO_MEMORY));
+        assert_eq!(read(&["abc"], &memory).await.unwrap(), "abc");
+        assert_eq!(
+            poll_immediate(&mut waiting).await,
+            None,
+            "the small upload must not be shed"
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn uploads_are_refused_until_shed_ones_have_closed() {
+        let memory = MemoryBudget::new(4 * MIB);
+        let mut uploads: Vec<_> = (0..500).map(|_| read_stalled(&["ab"], &memory)).collect();
+
+        let mut refused = 0;
+        for upload in &mut uploads {
+            let result = poll_immediate(upload).await;
+            if result.is_some() {
+                refused += 1;
+            }
+        }
+        assert!((100..200).contains(&refused), "{refused}");
+        assert_eq!(read(&["abc"], &memory).await.unwrap(), "abc");
+
+        drop(uploads);
+        assert_eq!(poll_immediate(read_stalled(&["ab"], &memory)).await, None);
+    }
+}
