@@ -1,7 +1,9 @@
 //! Collects the access log line, request metrics and server span for one request.
 //!
 //! Keys, credentials, queries and bodies are never logged. The route template is logged instead of
-//! the path, which could contain any of them, unless `log.path` is set.
+//! the path, which could contain any of them, unless `log.path` is set. Some clients use their
+//! idempotency key as a request ID or trace ID too, so those IDs are logged only if they do not
+//! reveal the key.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -27,6 +29,11 @@ use crate::telemetry::{
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
+/// A longer path is cut to this many characters.
+const MAX_PATH_LENGTH: usize = 1024;
+/// A longer `X-Request-Id` is not logged.
+const MAX_REQUEST_ID_LENGTH: usize = 128;
+
 /// The access log entry, request metrics and server span of one request. Each stage of the request
 /// adds what it knows. All three are completed on drop: after the last response byte, or when the
 /// client disconnects.
@@ -36,11 +43,11 @@ pub(crate) struct AccessLog {
     method: Method,
     /// The start of the request's path, if `log.path` is set.
     path: Option<String>,
-    /// `None` for a Unix socket peer that did not name its client.
+    /// The client's address, or `None` if a Unix socket peer did not name its client.
     client: Option<IpAddr>,
     /// The client's `traceparent`, if it is valid and safe to log.
     trace: Option<TraceContext>,
-    /// The server span. Inactive if the request is not traced.
+    /// The server span, which is inactive if the request is not traced.
     pub(super) span: RequestSpan,
     /// The client's `X-Request-Id`, if it is valid and safe to log.
     request_id: Option<String>,
@@ -57,6 +64,7 @@ pub(crate) struct AccessLog {
     /// Time since the request's existing record was last written.
     pub(super) age: Option<Duration>,
     pub(super) timings: Timings,
+    /// The response status, once the response head is ready.
     status: Option<StatusCode>,
     /// Response body bytes sent so far.
     bytes: u64,
@@ -91,16 +99,21 @@ impl AccessLog {
     /// Starts an entry. The request counts as unrouted in metrics until a route is set.
     pub(crate) fn new<B>(request: &Request<B>, proxy: &Proxy, peer: Option<IpAddr>) -> Self {
         let config = proxy.config.load();
+        let started = Instant::now();
+
+        let path = if config.settings.log_path {
+            Some(format!("{:.MAX_PATH_LENGTH$}", request.uri().path()))
+        } else {
+            None
+        };
+        let is_trusted_proxy = |address| is_trusted(&config, address);
+        let client = client::find_address(peer, request.headers(), is_trusted_proxy);
+
         Self {
-            started: Instant::now(),
+            started,
             method: request.method().clone(),
-            path: config
-                .settings
-                .log_path
-                .then(|| format!("{:.1024}", request.uri().path())),
-            client: client::find_address(peer, request.headers(), |address| {
-                is_trusted(&config, address)
-            }),
+            path,
+            client,
             trace: None,
             span: RequestSpan::default(),
             request_id: None,
@@ -125,31 +138,36 @@ impl AccessLog {
         &mut self,
         route: &Arc<Route>,
         config: &ConfigSnapshot,
-        InboundHead { parts, .. }: &InboundHead,
+        inbound: &InboundHead,
         admission: &Admission,
     ) {
-        if parts.headers.contains_key(REQUEST_ID) || parts.headers.contains_key(TRACEPARENT) {
-            let keys = sent_keys(&route.policy.key, parts, admission);
-            self.request_id = keys
-                .as_ref()
-                .and_then(|keys| request_id(&parts.headers, keys));
-            self.trace = keys.as_ref().and_then(|keys| trace(&parts.headers, keys));
-        }
         self.route = Some(Arc::clone(route));
         self.route_metrics = Arc::clone(config.route_metrics(route));
+
+        let headers = &inbound.parts.headers;
+        if !headers.contains_key(REQUEST_ID) && !headers.contains_key(TRACEPARENT) {
+            return;
+        }
+        if let Some(keys) = sent_keys(&route.policy.key, &inbound.parts, admission) {
+            self.request_id = loggable_request_id(headers, &keys);
+            self.trace = loggable_trace(headers, &keys);
+        } else {
+            self.request_id = None;
+            self.trace = None;
+        }
     }
 
     /// Starts the server span for a protected request, if tracing is enabled.
     pub(super) fn start_span(&mut self, route: &Route, context: &RequestContext) {
-        let (started, parent, parts) = (self.started, self.trace, &context.inbound.parts);
+        let request = &context.inbound.parts;
         self.span = context.config.tracer.start_request(|| RequestInfo {
-            method: &parts.method,
-            parent,
+            method: &request.method,
+            parent: self.trace,
             route: &route.name.0,
             template: route.template(),
             is_tls: context.client.is_encrypted(),
-            version: parts.version,
-            started,
+            version: request.version,
+            started: self.started,
         });
     }
 
@@ -157,10 +175,12 @@ impl AccessLog {
         self.request_id.as_deref()
     }
 
+    /// Returns the trace ID of the server span or, if the request is not traced, the client's.
     pub(super) fn trace_id(&self) -> Option<TraceId> {
-        self.span
-            .trace_id()
-            .or(self.trace.map(|context| context.trace))
+        if let Some(id) = self.span.trace_id() {
+            return Some(id);
+        }
+        self.trace.map(|context| context.trace)
     }
 
     pub(super) fn set_problem(&mut self, problem: ProblemType, outcome: RequestOutcome) {
@@ -176,10 +196,9 @@ impl AccessLog {
     /// Records an unprotected upstream call. `Execution` records protected calls itself.
     pub(super) fn record_upstream_call(&mut self, status: Option<StatusCode>, elapsed: Duration) {
         self.timings.upstream += elapsed;
-        self.route_metrics
-            .upstream
-            .get(status.into())
-            .observe(elapsed);
+
+        let histogram = self.route_metrics.upstream.get(status.into());
+        histogram.observe(elapsed);
     }
 
     pub(super) fn set_idempotency_status(&mut self, idempotency_status: IdempotencyStatus) {
@@ -196,8 +215,9 @@ impl AccessLog {
     /// Records the status and the proxy's overhead, just before the response head is sent.
     pub(crate) fn record_response(&mut self, status: StatusCode) {
         self.status = Some(status);
-        self.route_metrics
-            .record_outcome(self.outcome, self.timings.overhead(self.started.elapsed()));
+
+        let overhead = self.timings.overhead(self.started.elapsed());
+        self.route_metrics.record_outcome(self.outcome, overhead);
     }
 
     pub(crate) fn record_body_bytes(&mut self, bytes: usize) {
@@ -206,38 +226,45 @@ impl AccessLog {
 
     /// Returns the `outcome` field of the log line.
     fn outcome_label(&self) -> Option<&'static str> {
-        match (self.idempotency_status, self.outcome) {
-            // The client disconnected, so it never received the response status.
-            (_, RequestOutcome::Abandoned) => Some("abandoned"),
-            (Some(idempotency_status), _) => Some(idempotency_status.as_str()),
-            (None, RequestOutcome::Passthrough) => Some("unprotected"),
-            // A rejected request without a key. The `problem` field gives the cause.
-            (None, _) => None,
+        if self.outcome == RequestOutcome::Abandoned {
+            return Some("abandoned");
+        }
+
+        match self.idempotency_status {
+            Some(idempotency_status) => Some(idempotency_status.as_str()),
+            None if self.outcome == RequestOutcome::Passthrough => Some("unprotected"),
+            // The request had no key and was rejected. The `problem` field gives the cause.
+            None => None,
         }
     }
 
-    fn write(&self, total: Duration, outcome: Option<&'static str>) {
-        let millis = |duration: Duration| (duration.as_secs_f64() * 1e6).round() / 1e3;
-        let unless_zero =
-            |duration: Duration| (duration > Duration::ZERO).then(|| millis(duration));
-        let route = self.route.as_ref();
-        let is_abandoned = self.outcome == RequestOutcome::Abandoned;
+    /// Returns the `path` field of the log line: the request's path if `log.path` is set, and
+    /// otherwise the route's template.
+    fn path_label(&self) -> Option<&str> {
+        match &self.path {
+            Some(path) => Some(path),
+            None => self.route.as_ref()?.template(),
+        }
+    }
+
+    /// Writes the log line. Fields that are `None` are omitted.
+    fn write(&self, total: Duration) {
         tracing::info!(
             target: "oncegate::access",
             client = self.client.map(tracing::field::display),
             method = %self.method,
-            route = route.map_or("-", |route| &*route.name.0),
-            path = self.path.as_deref().or_else(|| route?.template()),
-            status = self.status.filter(|_| !is_abandoned).map(|status| status.as_u16()),
-            outcome,
-            problem = self.problem.filter(|_| !is_abandoned),
+            route = self.route.as_ref().map_or("-", |route| &*route.name.0),
+            path = self.path_label(),
+            status = self.status.map(|status| status.as_u16()),
+            outcome = self.outcome_label(),
+            problem = self.problem,
             cancellation = self.is_cancellation.then_some(true),
-            age_seconds = self.age.map(|age| (age.as_secs_f64() * 1e3).round() / 1e3),
+            age_seconds = self.age.map(seconds),
             record_id = self.record_id.map(tracing::field::display),
             duration_ms = millis(total),
-            upstream_ms = unless_zero(self.timings.upstream),
-            store_ms = unless_zero(self.timings.store),
-            waited_ms = unless_zero(self.timings.waited),
+            upstream_ms = millis_unless_zero(self.timings.upstream),
+            store_ms = millis_unless_zero(self.timings.store),
+            waited_ms = millis_unless_zero(self.timings.waited),
             bytes = self.bytes,
             trace_id = self.trace_id().map(tracing::field::display),
             request_id = self.request_id,
@@ -246,112 +273,149 @@ impl AccessLog {
     }
 }
 
+impl Drop for AccessLog {
+    fn drop(&mut self) {
+        let total = self.started.elapsed();
+
+        // Without a status, the client has disconnected before `record_response`.
+        if self.status.is_none() {
+            self.outcome = RequestOutcome::Abandoned;
+            let overhead = self.timings.overhead(total);
+            self.route_metrics.record_outcome(self.outcome, overhead);
+        }
+        let histogram = self.route_metrics.durations.get(self.outcome);
+        histogram.observe(total);
+
+        // A client that has disconnected never received the response, so it is not reported.
+        if self.outcome == RequestOutcome::Abandoned {
+            self.status = None;
+            self.problem = None;
+        }
+        self.write(total);
+
+        let outcome = self.outcome_label();
+        self.span.end(|| ResponseInfo {
+            status: self.status,
+            outcome,
+            problem: self.problem,
+            record_id: self.record_id,
+        });
+    }
+}
+
+/// Returns `duration` in seconds, with three decimals.
+fn seconds(duration: Duration) -> f64 {
+    (duration.as_secs_f64() * 1e3).round() / 1e3
+}
+
+/// Returns `duration` in milliseconds, with three decimals.
+fn millis(duration: Duration) -> f64 {
+    (duration.as_secs_f64() * 1e6).round() / 1e3
+}
+
+fn millis_unless_zero(duration: Duration) -> Option<f64> {
+    if duration.is_zero() {
+        None
+    } else {
+        Some(millis(duration))
+    }
+}
+
 /// Returns the values that the client sent as keys, or `None` if the body may contain one that has
 /// not been extracted.
-fn sent_keys(rules: &KeyRules, parts: &Parts, admission: &Admission) -> Option<Vec<Vec<u8>>> {
+fn sent_keys(rules: &KeyRules, request: &Parts, admission: &Admission) -> Option<Vec<Vec<u8>>> {
     let mut keys = Vec::new();
     for field in rules.fields() {
         match field {
             FieldSource::Header(name) => {
-                keys.extend(
-                    parts
-                        .headers
-                        .get_all(name)
-                        .iter()
-                        .map(|line| line.as_bytes().to_vec()),
-                );
+                for line in request.headers.get_all(name) {
+                    keys.push(line.as_bytes().to_vec());
+                }
             }
             FieldSource::Query(name) => {
-                let pairs =
-                    form_urlencoded::parse(parts.uri.query().unwrap_or_default().as_bytes());
-                keys.extend(
-                    pairs
-                        .filter(|(found, _)| found == name)
-                        .map(|(_, value)| value.as_bytes().to_vec()),
-                );
+                let query = request.uri.query().unwrap_or_default();
+                for (parameter, value) in form_urlencoded::parse(query.as_bytes()) {
+                    if parameter == *name {
+                        keys.push(value.as_bytes().to_vec());
+                    }
+                }
             }
             FieldSource::Json(_)
             | FieldSource::Xml(_)
             | FieldSource::Form(_)
-            | FieldSource::Body => match admission {
-                Admission::Protect(key) | Admission::Shadow(Ok(key)) => {
-                    keys.extend(
-                        key.parts()
-                            .filter(|_| !key.is_request_hash())
-                            .map(|part| part.as_bytes().to_vec()),
-                    );
-                }
-                Admission::Passthrough(_) | Admission::Reject(Rejection::KeyMissing) => {}
-                Admission::Reject(_) | Admission::Shadow(Err(_)) | Admission::NeedsBody => {
-                    return None;
-                }
-            },
+            | FieldSource::Body => keys.extend(keys_in_body(admission)?),
         }
     }
     Some(keys)
 }
 
-/// Returns `X-Request-Id`, unless logging it would reveal the idempotency key. Some clients use one
-/// value for both.
-fn request_id(headers: &HeaderMap, keys: &[Vec<u8>]) -> Option<String> {
-    const MAX_LENGTH: usize = 128;
-    let id = headers.get(REQUEST_ID)?.to_str().ok()?;
-    let is_valid =
-        !id.is_empty() && id.len() <= MAX_LENGTH && id.bytes().all(|byte| byte.is_ascii_graphic());
-    let min_key_length = 0;
-    (is_valid && !reveals_key(id, min_key_length, keys)).then(|| id.to_owned())
+/// Returns the values that may have come from the body as keys, or `None` if `admission` does not
+/// show them.
+fn keys_in_body(admission: &Admission) -> Option<Vec<Vec<u8>>> {
+    match admission {
+        // The proxy computes a request hash, so the client has not sent it.
+        Admission::Protect(key) | Admission::Shadow(Ok(key)) if key.is_request_hash() => {
+            Some(Vec::new())
+        }
+        Admission::Protect(key) | Admission::Shadow(Ok(key)) => {
+            Some(key.parts().map(|part| part.as_bytes().to_vec()).collect())
+        }
+        Admission::Passthrough(_) | Admission::Reject(Rejection::KeyMissing) => Some(Vec::new()),
+        Admission::Reject(_) | Admission::Shadow(Err(_)) | Admission::NeedsBody => None,
+    }
 }
 
-/// Returns the client's trace context, unless logging it would reveal the idempotency key.
-fn trace(headers: &HeaderMap, keys: &[Vec<u8>]) -> Option<TraceContext> {
+/// Returns `X-Request-Id`, unless it is invalid or logging it would reveal one of `keys`.
+fn loggable_request_id(headers: &HeaderMap, keys: &[Vec<u8>]) -> Option<String> {
+    /// An ID that contains a key is omitted however short the key is.
+    const MIN_KEY_LENGTH: usize = 0;
+
+    let id = headers.get(REQUEST_ID)?.to_str().ok()?;
+    let is_valid = (1..=MAX_REQUEST_ID_LENGTH).contains(&id.len())
+        && id.bytes().all(|byte| byte.is_ascii_graphic());
+    if !is_valid || reveals_key(id, MIN_KEY_LENGTH, keys) {
+        return None;
+    }
+    Some(id.to_owned())
+}
+
+/// Returns the client's trace context, unless logging it would reveal one of `keys`.
+fn loggable_trace(headers: &HeaderMap, keys: &[Vec<u8>]) -> Option<TraceContext> {
     /// Shorter keys often occur in a random trace ID by chance.
     const MIN_KEY_LENGTH: usize = 8;
+
     let context = TraceContext::from_headers(headers)?;
-    let text = context.to_string();
+
     // The format is `version-traceid-parentid-flags`. Only the two IDs can hold a key.
+    let text = context.to_string();
     let mut ids = text.split('-').skip(1).take(2);
     if ids.any(|id| reveals_key(id, MIN_KEY_LENGTH, keys)) {
-        None
-    } else {
-        Some(context)
+        return None;
     }
+    Some(context)
 }
 
-/// Returns whether `value` is part of one of `keys`, or contains a key of at least `min_key_length`
-/// characters. Ignores case and punctuation, because UUIDs are written both with and without
-/// dashes.
-fn reveals_key(value: &str, min_key_length: usize, keys: &[Vec<u8>]) -> bool {
-    let normalize = |text: &[u8]| {
-        let alphanumeric = text.iter().filter(|byte| byte.is_ascii_alphanumeric());
-        alphanumeric.map(u8::to_ascii_lowercase).collect::<Vec<_>>()
-    };
-    keys.iter().any(|key| {
-        let (value, key) = (normalize(value.as_bytes()), normalize(key));
-        memmem::find(&key, &value).is_some()
-            || (key.len() >= min_key_length && memmem::find(&value, &key).is_some())
-    })
-}
+/// Returns whether `id` is part of one of `keys`, or contains a key of at least `min_key_length`
+/// characters.
+fn reveals_key(id: &str, min_key_length: usize, keys: &[Vec<u8>]) -> bool {
+    for key in keys {
+        let id = normalize(id.as_bytes());
+        let key = normalize(key);
 
-impl Drop for AccessLog {
-    fn drop(&mut self) {
-        let total = self.started.elapsed();
-        if self.status.is_none() {
-            self.outcome = RequestOutcome::Abandoned;
-            self.route_metrics
-                .record_outcome(RequestOutcome::Abandoned, self.timings.overhead(total));
+        let is_part_of_key = memmem::find(&key, &id).is_some();
+        let contains_key = key.len() >= min_key_length && memmem::find(&id, &key).is_some();
+        if is_part_of_key || contains_key {
+            return true;
         }
-        self.route_metrics
-            .durations
-            .get(self.outcome)
-            .observe(total);
-        let outcome = self.outcome_label();
-        self.write(total, outcome);
-        let is_abandoned = self.outcome == RequestOutcome::Abandoned;
-        self.span.end(|| ResponseInfo {
-            status: self.status.filter(|_| !is_abandoned),
-            outcome,
-            problem: self.problem.filter(|_| !is_abandoned),
-            record_id: self.record_id,
-        });
     }
+    false
+}
+
+/// Removes case and punctuation from `text`, because UUIDs are written both with and without
+/// dashes.
+fn normalize(text: &[u8]) -> Vec<u8> {
+    text.iter()
+        .filter(|byte| byte.is_ascii_alphanumeric())
+        .map(u8::to_ascii_lowercase)
+        .collect()
 }

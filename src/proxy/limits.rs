@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use http::StatusCode;
 use oncegate_core::{
     idempotency::{
         Disposition, NotStored, Overload, RouteName, StoredBody, identity::caller::CallerTag,
@@ -34,6 +35,7 @@ pub(super) struct ExecutionLimiter {
 
 /// Counts as one running execution until dropped.
 #[derive(Debug)]
+#[must_use]
 pub(super) struct ExecutionPermit {
     executions: Arc<ExecutionLimiter>,
     route: RouteName,
@@ -48,10 +50,12 @@ impl ExecutionLimiter {
     ) -> Option<ExecutionPermit> {
         let mut running = self.running.lock();
         let count = running.entry(route.clone()).or_default();
+
         // A new entry has count 0 and never takes this branch, so no empty entry is leaked.
         if limit != UNLIMITED && *count >= limit {
             return None;
         }
+
         *count += 1;
         Some(ExecutionPermit {
             executions: Arc::clone(self),
@@ -61,12 +65,12 @@ impl ExecutionLimiter {
 
     /// Returns whether `try_acquire` would currently fail.
     pub(super) fn is_full(&self, route: &RouteName, limit: usize) -> bool {
-        limit != UNLIMITED
-            && self
-                .running
-                .lock()
-                .get(route)
-                .is_some_and(|count| *count >= limit)
+        if limit == UNLIMITED {
+            return false;
+        }
+
+        let running = self.running.lock();
+        running.get(route).is_some_and(|count| *count >= limit)
     }
 }
 
@@ -99,24 +103,23 @@ impl AbandonedLimiter {
         reason: NotStored,
         limit: usize,
     ) -> Option<ExecutionPermit> {
-        let limiter = if reason == NotStored::Streamed {
-            &self.slow
-        } else {
-            &self.large
+        let limiter = match reason {
+            NotStored::Streamed => &self.slow,
+            NotStored::TooLarge | NotStored::Broken | NotStored::Resolved => &self.large,
         };
         limiter.try_acquire(route, limit)
     }
 }
 
-/// Enforces `limits.new_keys_per_caller`, unless it is 0. Each caller has a bucket with one
-/// second's worth of tokens.
+/// Enforces `limits.new_keys_per_caller`, unless it is 0, with a token bucket for each caller. A
+/// new key takes one token, and a bucket holds one second's worth of them.
 ///
 /// Buckets are keyed by caller tag, a hash of the full credentials. If they were keyed by the
 /// subject of an unverified JWT, anyone could empty another caller's bucket.
 #[derive(Debug, Default)]
 pub(super) struct NewKeyLimiter {
     callers: Mutex<HashMap<CallerTag, Bucket>>,
-    /// When refilled buckets were last evicted. Locked after `callers`.
+    /// When refilled buckets were last evicted. This is locked after `callers`.
     last_sweep: Mutex<Option<Instant>>,
 }
 
@@ -134,74 +137,110 @@ const FULL_AFTER: Duration = Duration::from_secs(1);
 const MAX_CALLERS: usize = 1 << 16;
 
 impl Bucket {
-    fn available(self, limit: f64, now: Instant) -> f64 {
-        (self.tokens + now.saturating_duration_since(self.updated).as_secs_f64() * limit).min(limit)
+    fn full(limit: u32, now: Instant) -> Self {
+        Self {
+            tokens: f64::from(limit),
+            updated: now,
+        }
+    }
+
+    /// Returns the bucket as it is at `now`, if it gains `limit` tokens per second.
+    #[must_use]
+    fn refilled(self, limit: u32, now: Instant) -> Self {
+        let limit = f64::from(limit);
+        let gained = self.idle_time(now).as_secs_f64() * limit;
+        Self {
+            tokens: (self.tokens + gained).min(limit),
+            updated: now,
+        }
+    }
+
+    fn has_token(self) -> bool {
+        self.tokens >= 1.0
+    }
+
+    fn idle_time(self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.updated)
     }
 }
 
 impl NewKeyLimiter {
     /// Returns whether `caller` has a token available, without consuming it.
     pub(super) fn has_capacity(&self, caller: CallerTag, limit: u32, now: Instant) -> bool {
-        limit == 0
-            || self
-                .callers
-                .lock()
-                .get(&caller)
-                .is_none_or(|bucket| bucket.available(limit.into(), now) >= 1.0)
+        if limit == 0 {
+            return true;
+        }
+
+        let callers = self.callers.lock();
+        match callers.get(&caller) {
+            Some(bucket) => bucket.refilled(limit, now).has_token(),
+            None => true,
+        }
     }
 
     /// Consumes one token. Returns `false` if `caller` has none left.
+    #[must_use]
     pub(super) fn try_consume(&self, caller: CallerTag, limit: u32, now: Instant) -> bool {
         if limit == 0 {
             return true;
         }
-        let limit = f64::from(limit);
+
         let mut callers = self.callers.lock();
         if callers.len() >= MAX_CALLERS {
-            // A sweep visits every bucket, so a table that stays full must not cause one per
-            // request.
-            let mut last_sweep = self.last_sweep.lock();
-            if last_sweep.is_none_or(|last| now.saturating_duration_since(last) >= FULL_AFTER) {
-                *last_sweep = Some(now);
-                callers
-                    .retain(|_, bucket| now.saturating_duration_since(bucket.updated) < FULL_AFTER);
-            }
-            if callers.len() >= MAX_CALLERS && !callers.contains_key(&caller) {
-                return true;
-            }
+            self.sweep_if_due(&mut callers, now);
         }
-        let bucket = callers.entry(caller).or_insert(Bucket {
-            tokens: limit,
-            updated: now,
-        });
-        let available = bucket.available(limit, now);
-        let allowed = available >= 1.0;
-        *bucket = Bucket {
-            tokens: if allowed { available - 1.0 } else { available },
-            updated: now,
-        };
-        allowed
+        if callers.len() >= MAX_CALLERS && !callers.contains_key(&caller) {
+            return true;
+        }
+
+        let bucket = callers.entry(caller).or_insert(Bucket::full(limit, now));
+        *bucket = bucket.refilled(limit, now);
+        if !bucket.has_token() {
+            return false;
+        }
+        bucket.tokens -= 1.0;
+        true
+    }
+
+    /// Evicts the buckets that have refilled. A sweep visits every bucket, so it runs at most once
+    /// per [`FULL_AFTER`], even if the table stays full.
+    fn sweep_if_due(&self, callers: &mut HashMap<CallerTag, Bucket>, now: Instant) {
+        let mut last_sweep = self.last_sweep.lock();
+        if last_sweep.is_some_and(|last| now.saturating_duration_since(last) < FULL_AFTER) {
+            return;
+        }
+
+        *last_sweep = Some(now);
+        callers.retain(|_, bucket| bucket.idle_time(now) < FULL_AFTER);
     }
 }
 
 /// Logs which limit was reached, at most once per minute for each limit.
 pub(super) fn log_overload(overload: Overload, route: &RouteName) {
-    static LIMITERS: [LogLimiter<60>; 6] = [const { LogLimiter::new() }; 6];
-    let (index, setting) = match overload {
-        Overload::BodyMemory => (0, "limits.body_memory"),
-        Overload::UpstreamConnections => (1, "upstream.max_connections"),
+    type OncePerMinute = LogLimiter<60>;
+    static BODY_MEMORY: OncePerMinute = LogLimiter::new();
+    static CONNECTIONS: OncePerMinute = LogLimiter::new();
+    static STALE_CLAIMS: OncePerMinute = LogLimiter::new();
+    static EXECUTIONS: OncePerMinute = LogLimiter::new();
+    static NEW_KEYS: OncePerMinute = LogLimiter::new();
+    static STORE_SPACE: OncePerMinute = LogLimiter::new();
+
+    let (limiter, setting) = match overload {
+        Overload::BodyMemory => (&BODY_MEMORY, "limits.body_memory"),
+        Overload::UpstreamConnections => (&CONNECTIONS, "upstream.max_connections"),
         Overload::StaleClaims => (
-            2,
+            &STALE_CLAIMS,
             "none: the proxy or store is too slow to use a claim within half its lease",
         ),
-        Overload::Executions => (3, "max_executions"),
-        Overload::NewKeys => (4, "limits.new_keys_per_caller"),
+        Overload::Executions => (&EXECUTIONS, "max_executions"),
+        Overload::NewKeys => (&NEW_KEYS, "limits.new_keys_per_caller"),
         Overload::StoreSpace => (
-            5,
+            &STORE_SPACE,
             "maxmemory or store.max_size: the rest is reserved for configured routes",
         ),
     };
-    if LIMITERS[index].allow() {
+
+    if limiter.allow() {
         tracing::warn!(
             %route, setting,
             "limit reached; rejecting requests with 503 overloaded (logged once per minute)"
@@ -218,7 +257,8 @@ const RESERVE_RATIO: f64 = 0.7;
 /// From this ratio, large responses to low-priority requests are stored as their status only.
 /// Thousands of such requests may already be running when [`RESERVE_RATIO`] is reached.
 const OMIT_UNMATCHED_RATIO: f64 = 0.75;
-/// Enough for a typical API error, and less than a typical error page.
+/// A response up to this size is always stored. A typical API error is smaller, and a typical error
+/// page is larger.
 const MAX_SMALL_RESPONSE_BYTES: usize = 4 << 10;
 
 /// Returns whether new keys on `route` must be refused to leave room for the configured routes.
@@ -226,6 +266,7 @@ pub(super) fn refuses_new_keys(store: &Store, routes: &RouteTable, route: &Route
     if !has_low_priority(routes, route) {
         return false;
     }
+
     // If the store has suspended all new claims, let it refuse this one too, so that `store_down`
     // applies.
     let usage = store.usage();
@@ -247,47 +288,59 @@ pub(super) fn omit_response(
     else {
         return false;
     };
-    let threshold = if response.status.is_some_and(|status| status.as_u16() >= 400) {
+
+    let is_error = response
+        .status
+        .is_some_and(|status| status >= StatusCode::BAD_REQUEST);
+    let omit_from_ratio = if is_error {
         OMIT_ERRORS_RATIO
     } else if has_low_priority(routes, route) {
         OMIT_UNMATCHED_RATIO
     } else {
         return false;
     };
-    let is_omitted = response.size() > MAX_SMALL_RESPONSE_BYTES && store.usage().ratio >= threshold;
-    if is_omitted {
+
+    let is_large = response.size() > MAX_SMALL_RESPONSE_BYTES;
+    if is_large && store.usage().ratio >= omit_from_ratio {
         response.headers.clear();
         response.body = StoredBody::NotStored(NotStored::TooLarge);
+        return true;
     }
-    is_omitted
+    false
 }
 
 /// Returns whether `route` is `[defaults]` or a shadow route, and there is an enforcing route to
 /// reserve space for.
 fn has_low_priority(routes: &RouteTable, route: &Route) -> bool {
-    (route.index == routes.defaults.index || !route.is_enforcing())
-        && routes.routes.iter().any(|other| other.is_enforcing())
+    let is_defaults = route.index == routes.defaults.index;
+    if route.is_enforcing() && !is_defaults {
+        return false;
+    }
+    routes.routes.iter().any(|other| other.is_enforcing())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn route(name: &str) -> RouteName {
-        RouteName::from(name)
-    }
-
     #[test]
     fn permits_are_counted_per_route_and_released() {
+        const LIMIT: usize = 2;
         let executions = Arc::new(ExecutionLimiter::default());
-        let acquire = |name: &str, limit| executions.try_acquire(&route(name), limit);
-        let first = acquire("a", 2).expect("first permit");
-        let second = acquire("a", 2).expect("second permit");
-        assert!(executions.is_full(&route("a"), 2) && acquire("a", 2).is_none());
-        assert!(!executions.is_full(&route("b"), 2) && acquire("b", 2).is_some());
+        let route = RouteName::from("a");
+        let other_route = RouteName::from("b");
+
+        let first = executions.try_acquire(&route, LIMIT).unwrap();
+        let second = executions.try_acquire(&route, LIMIT).unwrap();
+        assert!(executions.is_full(&route, LIMIT));
+        assert!(executions.try_acquire(&route, LIMIT).is_none());
+        assert!(!executions.is_full(&other_route, LIMIT));
+        assert!(executions.try_acquire(&other_route, LIMIT).is_some());
+
         drop(first);
-        assert!(!executions.is_full(&route("a"), 2));
-        let third = acquire("a", 2).expect("a permit was released");
+        assert!(!executions.is_full(&route, LIMIT));
+        let third = executions.try_acquire(&route, LIMIT).unwrap();
+
         drop((second, third));
         assert!(
             executions.running.lock().is_empty(),
@@ -298,92 +351,110 @@ mod tests {
     #[test]
     fn new_limit_applies_to_running_executions() {
         let executions = Arc::new(ExecutionLimiter::default());
+        let route = RouteName::from("a");
         let running: Vec<_> = (0..5)
-            .map(|_| executions.try_acquire(&route("a"), 0).expect("no limit"))
+            .map(|_| executions.try_acquire(&route, UNLIMITED).unwrap())
             .collect();
-        assert!(!executions.is_full(&route("a"), 0));
-        assert!(
-            executions.is_full(&route("a"), 5) && executions.try_acquire(&route("a"), 5).is_none()
-        );
+
+        assert!(!executions.is_full(&route, UNLIMITED));
+        assert!(executions.is_full(&route, 5));
+        assert!(executions.try_acquire(&route, 5).is_none());
+
         drop(running);
-        assert!(executions.try_acquire(&route("a"), 1).is_some());
+        assert!(executions.try_acquire(&route, 1).is_some());
     }
 
-    fn caller(number: u32) -> CallerTag {
-        let mut id = [0; 32];
-        id[..4].copy_from_slice(&number.to_be_bytes());
-        CallerTag(id)
+    fn caller(number: usize) -> CallerTag {
+        let bytes = number.to_be_bytes();
+        let mut tag = [0; 32];
+        tag[..bytes.len()].copy_from_slice(&bytes);
+        CallerTag(tag)
     }
 
     #[test]
     fn new_keys_are_rate_limited_per_caller() {
-        let (keys, start) = (NewKeyLimiter::default(), Instant::now());
-        let at = |millis| start + Duration::from_millis(millis);
-        for _ in 0..3 {
-            assert!(
-                keys.has_capacity(caller(1), 3, at(0)) && keys.try_consume(caller(1), 3, at(0))
-            );
+        const PER_SECOND: u32 = 3;
+        let limiter = NewKeyLimiter::default();
+        let start = Instant::now();
+        let after = |millis| start + Duration::from_millis(millis);
+        let has_capacity_at = |millis| limiter.has_capacity(caller(1), PER_SECOND, after(millis));
+        let consume_at = |millis| limiter.try_consume(caller(1), PER_SECOND, after(millis));
+
+        for _ in 0..PER_SECOND {
+            assert!(has_capacity_at(0));
+            assert!(consume_at(0));
         }
-        assert!(!keys.has_capacity(caller(1), 3, at(0)) && !keys.try_consume(caller(1), 3, at(0)));
+        assert!(!has_capacity_at(0));
+        assert!(!consume_at(0));
         assert!(
-            keys.has_capacity(caller(2), 3, at(0)),
+            limiter.has_capacity(caller(2), PER_SECOND, start),
             "other callers must be unaffected"
         );
+
         // One token refills every 333 ms. A rejected attempt consumes none.
-        assert!(!keys.try_consume(caller(1), 3, at(300)));
-        assert!(keys.try_consume(caller(1), 3, at(340)));
-        assert!(!keys.has_capacity(caller(1), 3, at(341)));
+        assert!(!consume_at(300));
+        assert!(consume_at(340));
+        assert!(!has_capacity_at(341));
+
         // The burst size is one second's worth of tokens.
-        assert_eq!(
-            (0..10)
-                .filter(|_| keys.try_consume(caller(1), 3, at(60_000)))
-                .count(),
-            3
-        );
+        for attempt in 1..=10 {
+            assert_eq!(consume_at(60_000), attempt <= PER_SECOND);
+        }
     }
 
     #[test]
     fn capacity_check_and_zero_limit_create_no_bucket() {
-        let (keys, now) = (NewKeyLimiter::default(), Instant::now());
+        let limiter = NewKeyLimiter::default();
+        let now = Instant::now();
+
         for _ in 0..10 {
-            assert!(keys.has_capacity(caller(1), 1, now));
+            assert!(limiter.has_capacity(caller(1), 1, now));
         }
-        assert!(keys.callers.lock().is_empty());
+        assert!(limiter.callers.lock().is_empty());
+
         for _ in 0..10 {
-            assert!(keys.try_consume(caller(1), 0, now));
+            assert!(limiter.try_consume(caller(1), 0, now));
         }
         assert!(
-            keys.callers.lock().is_empty(),
+            limiter.callers.lock().is_empty(),
             "no bucket is needed without a limit"
         );
     }
 
     #[test]
     fn bucket_count_is_bounded() {
-        let (keys, start) = (NewKeyLimiter::default(), Instant::now());
-        let max_callers = u32::try_from(MAX_CALLERS).expect("MAX_CALLERS fits in u32");
-        for number in 0..max_callers + 10 {
-            assert!(keys.try_consume(caller(number), 1, start));
+        let limiter = NewKeyLimiter::default();
+        let start = Instant::now();
+
+        for number in 0..MAX_CALLERS + 10 {
+            assert!(limiter.try_consume(caller(number), 1, start));
         }
-        assert_eq!(keys.callers.lock().len(), MAX_CALLERS);
+        assert_eq!(limiter.callers.lock().len(), MAX_CALLERS);
         assert!(
-            !keys.try_consume(caller(7), 1, start),
+            !limiter.try_consume(caller(7), 1, start),
             "tracked callers must still be limited"
         );
+
         // Buckets that have refilled are evicted.
-        assert!(keys.try_consume(caller(max_callers), 1, start + Duration::from_secs(2)));
-        assert_eq!(keys.callers.lock().len(), 1);
+        let later = start + Duration::from_secs(2);
+        assert!(limiter.try_consume(caller(MAX_CALLERS), 1, later));
+        assert_eq!(limiter.callers.lock().len(), 1);
     }
 
     #[test]
     fn full_table_is_swept_once_per_second_and_admits_other_callers() {
-        let (keys, start) = (NewKeyLimiter::default(), Instant::now());
-        (0..)
-            .take(MAX_CALLERS)
-            .for_each(|number| assert!(keys.try_consume(caller(number), 1, start)));
+        let limiter = NewKeyLimiter::default();
+        let start = Instant::now();
+        for number in 0..MAX_CALLERS {
+            assert!(limiter.try_consume(caller(number), 1, start));
+        }
+
+        // The sweep at 900 ms finds no refilled bucket, and the next one is not due before 1900 ms.
+        let other_caller = caller(usize::MAX);
         for (millis, buckets) in [(900, MAX_CALLERS), (1100, MAX_CALLERS), (1900, 1)] {
-            assert!(keys.try_consume(caller(u32::MAX), 1, start + Duration::from_millis(millis)));
-            assert_eq!(keys.callers.lock().len(), buckets, "after {millis} ms");
+            let now = start + Duration::from_millis(millis);
+            assert!(limiter.try_consume(other_caller, 1, now));
+            assert_eq!(limiter.callers.lock().len(), buckets, "after {millis} ms");
         }
     }
 }

@@ -1,5 +1,11 @@
 //! Forwards unprotected requests. Bodies stream in both directions, and the request is cancelled if
 //! the client disconnects. Probes and credential checks, which also need no claim, share [`send`].
+//!
+//! Each of these functions calls the next:
+//!
+//! 1. [`forward`] rewrites the request head, and starts a tunnel after a protocol upgrade.
+//! 2. [`call_upstream`] enforces `response_timeout`, and turns a failure into a problem response.
+//! 3. [`Sender::send`] checks out a connection, and retries once if that is safe.
 
 use std::{
     pin::Pin,
@@ -47,13 +53,25 @@ pub(super) fn take_upgrade<B>(request: &mut Request<B>) -> Option<OnUpgrade> {
     // Always remove the upgrade handle from the request. Otherwise the forwarded head would keep
     // the client's socket open.
     let upgrade = hyper::upgrade::on(&mut *request);
+
+    if asks_for_upgrade(request) {
+        Some(upgrade)
+    } else {
+        None
+    }
+}
+
+/// Returns whether `request` asks for an upgrade that may be forwarded (RFC 9110 §7.8).
+fn asks_for_upgrade<B>(request: &Request<B>) -> bool {
+    if request.version() != Version::HTTP_11 {
+        return false;
+    }
+
     // `h2c` upgrades are never forwarded, because requests inside the tunnel would bypass the
     // proxy.
-    let is_requested = request.version() == Version::HTTP_11
-        && headers::list(request.headers(), header::UPGRADE)
-            .any(|protocol| !protocol.eq_ignore_ascii_case(b"h2c"))
-        && connection_lists(request.headers(), |name| name == "upgrade");
-    is_requested.then_some(upgrade)
+    let offers_protocol = headers::list(request.headers(), header::UPGRADE)
+        .any(|protocol| !protocol.eq_ignore_ascii_case(b"h2c"));
+    offers_protocol && connection_lists(request.headers(), |name| name == "upgrade")
 }
 
 /// The outcome of forwarding an unprotected request, as recorded in shadow mode.
@@ -89,30 +107,27 @@ pub(super) async fn forward(
         Err(error) => {
             let problem = Problem::protocol_error(error);
             access.set_problem(problem.kind, RequestOutcome::Invalid);
-            return (
-                problem.into_response(&context.config.settings.problem_base),
-                ForwardOutcome::NotSent,
-            );
+            let response = problem.into_response(&context.config.settings.problem_base);
+            return (response, ForwardOutcome::NotSent);
         }
     };
+
     access.outcome = RequestOutcome::Passthrough;
-    let (mut response, outcome) = Box::pin(call_upstream(
-        context,
-        head,
-        body,
-        OnDisconnect::Cancel,
-        access,
-    ))
-    .await;
+    let calling = call_upstream(context, head, body, OnDisconnect::Cancel, access);
+    let (mut response, outcome) = Box::pin(calling).await;
+
     if response.status() == StatusCode::SWITCHING_PROTOCOLS
-        && let Some(upgrade) = upgrade
+        && let Some(client_upgrade) = upgrade
     {
-        tunnel(context, upgrade, hyper::upgrade::on(&mut response));
+        let upstream_upgrade = hyper::upgrade::on(&mut response);
+        spawn_tunnel(&context.proxy, client_upgrade, upstream_upgrade);
     }
     (response, outcome)
 }
 
 /// Sends a request without a claim and streams the response.
+///
+/// This is not an `async fn`, so that the request's large head stays out of the future.
 pub(super) fn call_upstream<'a>(
     context: &'a RequestContext,
     mut head: Parts,
@@ -120,94 +135,118 @@ pub(super) fn call_upstream<'a>(
     on_disconnect: OnDisconnect,
     access: &'a mut AccessLog,
 ) -> impl Future<Output = (Response<Body>, ForwardOutcome)> + Send + 'a {
-    let span = access.span.as_parent().start_upstream(&head.method, || {
-        context.config.upstream.settings().address()
-    });
+    let address = || context.config.upstream.settings().address();
+    let span = access
+        .span
+        .as_parent()
+        .start_upstream(&head.method, address);
     span.inject_headers(&mut head.headers);
-    let upload = Arc::new(UploadProgress::now());
-    let body = TrackedUpload {
+
+    let progress = Arc::new(UploadProgress::start());
+    let tracked_body = TrackedUpload {
         body,
-        upload: Arc::clone(&upload),
-    }
-    .boxed_unsync();
-    // Boxed before entering the async function, to keep the request out of its future.
-    let request = Box::new(Request::from_parts(head, body));
-    await_response(context, request, upload, span, on_disconnect, access)
+        progress: Arc::clone(&progress),
+    };
+    let request = Box::new(Request::from_parts(head, tracked_body.boxed_unsync()));
+    await_response(context, request, progress, span, on_disconnect, access)
 }
 
+/// Sends `request`, and waits until the response head arrives, `response_timeout` passes without
+/// progress, or the client disconnects.
 async fn await_response(
     context: &RequestContext,
     request: Box<Request<RequestBody>>,
-    upload: Arc<UploadProgress>,
+    progress: Arc<UploadProgress>,
     mut span: UpstreamSpan,
     on_disconnect: OnDisconnect,
     access: &mut AccessLog,
 ) -> (Response<Body>, ForwardOutcome) {
     let started = Instant::now();
-    let sending = async {
-        send_tracked(&context.config.upstream, None, request, &upload)
-            .await
-            .map_err(NoResponse::Failed)
+    let sender = Sender {
+        upstream: &context.config.upstream,
+        permit: None,
+        progress: &progress,
     };
-    let timed_out = upload.idle_for(context.response_timeout);
     let watches_client =
         on_disconnect == OnDisconnect::Cancel && context.inbound.parts.version != Version::HTTP_2;
-    let sent = tokio::select! {
+
+    let result = tokio::select! {
         // A response that has arrived is sent even if the client has half-closed.
         biased;
-        sent = sending => sent,
-        () = timed_out => Err(NoResponse::TimedOut),
-        () = context.client.disconnected(), if watches_client => Err(NoResponse::ClientDisconnected),
-    };
-    match &sent {
-        Ok(response) => span.end_with_status(response.status()),
-        Err(reason) => span.end_with_error(reason.label()),
-    }
-    access.record_upstream_call(sent.as_ref().ok().map(Response::status), started.elapsed());
-    match sent {
-        Err(reason) => {
-            let outcome = if matches!(reason, NoResponse::ClientDisconnected) {
-                RequestOutcome::Abandoned
-            } else {
-                RequestOutcome::Passthrough
-            };
-            let is_unsent = reason.is_unsent() && !upload.failed.load(Relaxed);
-            let forward_outcome = if is_unsent {
-                ForwardOutcome::NotSent
-            } else {
-                ForwardOutcome::Lost
-            };
-            let problem = reason.into_problem(&context.proxy, &upload);
-            let close = problem.close && context.inbound.parts.version != Version::HTTP_2;
-            access.set_problem(problem.kind, outcome);
-            let mut response = problem.into_response(&context.config.settings.problem_base);
-            if close {
-                response
-                    .headers_mut()
-                    .insert(header::CONNECTION, HeaderValue::from_static("close"));
-            }
-            (response, forward_outcome)
+        sent = sender.send(request) => sent.map_err(NoResponse::Failed),
+        () = progress.idle_for(context.response_timeout) => Err(NoResponse::TimedOut),
+        () = context.client.disconnected(), if watches_client => {
+            Err(NoResponse::ClientDisconnected)
         }
+    };
+
+    match result {
         Ok(response) => {
-            let (head, body) = response.into_parts();
-            let proxy = Arc::clone(&context.proxy);
-            let body = body.map_err(move |error| {
-                // A failed upload also aborts the response, which is not an upstream error.
-                if !upload.failed.load(Relaxed) {
-                    proxy.metrics.upstream_failures.inc(UpstreamPhase::Body);
-                    tracing::warn!(%error, "upstream response body was truncated on an unprotected request");
-                }
-                error
-            });
-            let body = context.abort_on_disconnect(body.boxed_unsync(), HalfCloseGrace::Short);
-            (Response::from_parts(head, body), ForwardOutcome::Responded)
+            span.end_with_status(response.status());
+            access.record_upstream_call(Some(response.status()), started.elapsed());
+
+            let response = response.map(|body| stream_to_client(context, body, progress));
+            (response, ForwardOutcome::Responded)
+        }
+        Err(reason) => {
+            span.end_with_error(reason.label());
+            access.record_upstream_call(None, started.elapsed());
+
+            let outcome = reason.forward_outcome(&progress);
+            let response = problem_response(context, reason, &progress, access);
+            (response, outcome)
         }
     }
 }
 
-/// Sends a request, and retries once on a new connection if that cannot duplicate an operation
-/// (RFC 9110 §9.2.2). That applies if nothing was written, or if a safe request without a body was
-/// refused or failed on a reused connection.
+/// Wraps the upstream's response body, so that a truncation is counted and a client disconnect
+/// ends it.
+fn stream_to_client(
+    context: &RequestContext,
+    body: UpstreamBody,
+    progress: Arc<UploadProgress>,
+) -> Body {
+    let proxy = Arc::clone(&context.proxy);
+    let body = body.map_err(move |error| {
+        // A failed upload also aborts the response, which is not an upstream error.
+        if !progress.has_failed() {
+            proxy.metrics.upstream_failures.inc(UpstreamPhase::Body);
+            tracing::warn!(
+                %error,
+                "upstream response body was truncated on an unprotected request"
+            );
+        }
+        error
+    });
+
+    context.abort_on_disconnect(body.boxed_unsync(), HalfCloseGrace::Short)
+}
+
+/// Returns the response to a request that the upstream has not answered, and records it in
+/// `access`.
+fn problem_response(
+    context: &RequestContext,
+    reason: NoResponse,
+    progress: &UploadProgress,
+    access: &mut AccessLog,
+) -> Response<Body> {
+    let outcome = match reason {
+        NoResponse::ClientDisconnected => RequestOutcome::Abandoned,
+        NoResponse::Failed(_) | NoResponse::TimedOut => RequestOutcome::Passthrough,
+    };
+    let problem = reason.into_problem(&context.proxy, progress);
+    access.set_problem(problem.kind, outcome);
+
+    let must_close = problem.close && context.inbound.parts.version != Version::HTTP_2;
+    let mut response = problem.into_response(&context.config.settings.problem_base);
+    if must_close {
+        let close = HeaderValue::from_static("close");
+        response.headers_mut().insert(header::CONNECTION, close);
+    }
+    response
+}
+
+/// Sends a request of the proxy's own, such as a probe, with the retry of [`Sender::send`].
 ///
 /// # Errors
 /// Fails if no response head arrives.
@@ -216,101 +255,168 @@ pub(super) async fn send(
     permit: Option<&UpstreamPermit>,
     request: Box<Request<RequestBody>>,
 ) -> Result<Response<UpstreamBody>, ForwardError> {
-    send_tracked(upstream, permit, request, &UploadProgress::now()).await
+    let sender = Sender {
+        upstream,
+        permit,
+        progress: &UploadProgress::start(),
+    };
+    sender.send(request).await
 }
 
-/// Like [`send`], and reports write progress to `upload`. Forwarded client requests have no
-/// `permit`, because they do not count towards `upstream.max_connections`.
-async fn send_tracked(
-    upstream: &Upstream,
-    permit: Option<&UpstreamPermit>,
-    request: Box<Request<RequestBody>>,
-    upload: &UploadProgress,
-) -> Result<Response<UpstreamBody>, ForwardError> {
-    let safe = matches!(
-        *request.method(),
-        Method::GET | Method::HEAD | Method::OPTIONS
-    );
-    let head_for_retry =
-        (safe && request.body().is_end_stream()).then(|| Box::new(clone_head(&request)));
-    // An unsafe request cannot be retried, so avoid long-idle connections that the upstream may be
-    // about to close.
-    let freshness = if safe {
-        Freshness::Any
-    } else {
-        Freshness::Recent
-    };
-    let purpose = if request.headers().contains_key(header::UPGRADE) {
-        Purpose::Upgrade
-    } else {
-        Purpose::Streamed
-    };
-    let attach_permit = |connection: Connection| match permit {
-        Some(permit) => connection.with_permit(permit),
-        None => connection,
-    };
-    let connection = match upstream.checkout(freshness, purpose).await {
-        Ok(connection) => attach_permit(connection),
-        Err(error) => {
-            // Drain the body so that the client connection stays usable, unless that would trigger
-            // `100 Continue`.
-            if !body::expects_continue(request.headers()) {
-                Box::pin(body::drain(request.into_body())).await;
-            }
-            return Err(ForwardError::connect_failed(error));
-        }
-    };
-    let (reused, endpoint) = (connection.is_reused(), Arc::clone(connection.endpoint()));
-    if !request.body().is_end_stream() {
-        upload.track_connection(&connection);
-    }
-    let record = |endpoint: &Endpoint, result: &Result<Response<UpstreamBody>, SendError>| {
-        if !upload.failed.load(Relaxed) {
-            upstream.record_result(endpoint, result.as_ref());
-        }
-    };
-    let result = connection.send(request).await;
-    record(&endpoint, &result);
-    let (unsent_request, error) = match result {
-        Ok(response) => return Ok(response),
-        Err(mut error) => (error.request.take(), ForwardError::from(error)),
-    };
-    let retry = match (error.state, unsent_request) {
-        (SendState::NeverWritten, Some(request)) => request,
-        (state, _) => match head_for_retry {
-            Some(head) if reused || state == SendState::Refused => {
-                Box::new(Request::from_parts(*head, body::full(Bytes::new())))
-            }
-            Some(_) | None => return Err(error),
-        },
-    };
-    // If reconnecting fails, report the first attempt's state, since that attempt may have reached
-    // the upstream.
-    let state = error.state;
-    // Boxed to keep this rare path out of the request future.
-    Box::pin(async {
-        // Only a request that the upstream has not processed moves to another address.
-        let connection = match state {
-            SendState::NeverWritten | SendState::Refused => {
-                upstream.checkout(Freshness::New, purpose).await
-            }
-            SendState::HeadIncomplete | SendState::ResponseLost => {
-                upstream.reconnect(&endpoint, purpose).await
+/// Sends one request that needs no claim.
+struct Sender<'a> {
+    upstream: &'a Upstream,
+    /// Forwarded client requests have no permit, because they do not count towards
+    /// `upstream.max_connections`.
+    permit: Option<&'a UpstreamPermit>,
+    progress: &'a UploadProgress,
+}
+
+impl Sender<'_> {
+    /// Sends `request`, and retries once on a new connection if [`request_to_retry`] allows it.
+    async fn send(
+        &self,
+        request: Box<Request<RequestBody>>,
+    ) -> Result<Response<UpstreamBody>, ForwardError> {
+        let is_safe = matches!(
+            *request.method(),
+            Method::GET | Method::HEAD | Method::OPTIONS
+        );
+        let repeatable_head = if is_safe && request.body().is_end_stream() {
+            Some(Box::new(clone_head(&request)))
+        } else {
+            None
+        };
+
+        // An unsafe request cannot be retried, so avoid long-idle connections that the upstream may
+        // be about to close.
+        let freshness = if is_safe {
+            Freshness::Any
+        } else {
+            Freshness::Recent
+        };
+        let purpose = if request.headers().contains_key(header::UPGRADE) {
+            Purpose::Upgrade
+        } else {
+            Purpose::Streamed
+        };
+        let connection = match self.upstream.checkout(freshness, purpose).await {
+            Ok(connection) => self.attach_permit(connection),
+            Err(error) => {
+                // Drain the body so that the client connection stays usable, unless that would
+                // trigger `100 Continue`.
+                if !body::expects_continue(request.headers()) {
+                    Box::pin(body::drain(request.into_body())).await;
+                }
+                return Err(ForwardError::connect_failed(error));
             }
         };
-        let connection = connection
-            .map(attach_permit)
-            .map_err(|error| ForwardError {
-                state,
-                ..ForwardError::connect_failed(error)
-            })?;
-        upload.track_connection(&connection);
+
+        let is_reused = connection.is_reused();
         let endpoint = Arc::clone(connection.endpoint());
-        let result = connection.send(retry).await;
-        record(&endpoint, &result);
+        if !request.body().is_end_stream() {
+            self.progress.track_connection(&connection);
+        }
+        let result = connection.send(request).await;
+        self.record_result(&endpoint, result.as_ref());
+
+        let mut error = match result {
+            Ok(response) => return Ok(response),
+            Err(error) => error,
+        };
+        let Some(request) = request_to_retry(&mut error, repeatable_head, is_reused) else {
+            return Err(error.into());
+        };
+        // The future is boxed to keep this rare path out of the request future.
+        Box::pin(self.retry(request, purpose, error.state, &endpoint)).await
+    }
+
+    /// Sends `request` on a new connection, after an attempt on `first_endpoint` has failed in
+    /// `first_state`.
+    async fn retry(
+        &self,
+        request: Box<Request<RequestBody>>,
+        purpose: Purpose,
+        first_state: SendState,
+        first_endpoint: &Arc<Endpoint>,
+    ) -> Result<Response<UpstreamBody>, ForwardError> {
+        // Only a request that the upstream has not processed moves to another address.
+        let connected = match first_state {
+            SendState::NeverWritten | SendState::Refused => {
+                self.upstream.checkout(Freshness::New, purpose).await
+            }
+            SendState::HeadIncomplete | SendState::ResponseLost => {
+                self.upstream.reconnect(first_endpoint, purpose).await
+            }
+        };
+        let connection = match connected {
+            Ok(connection) => self.attach_permit(connection),
+            // The error keeps the first attempt's state, because that attempt may have reached the
+            // upstream.
+            Err(error) => {
+                return Err(ForwardError {
+                    state: first_state,
+                    ..ForwardError::connect_failed(error)
+                });
+            }
+        };
+
+        self.progress.track_connection(&connection);
+        let endpoint = Arc::clone(connection.endpoint());
+        let result = connection.send(request).await;
+        self.record_result(&endpoint, result.as_ref());
         result.map_err(ForwardError::from)
-    })
-    .await
+    }
+
+    fn attach_permit(&self, connection: Connection) -> Connection {
+        match self.permit {
+            Some(permit) => connection.with_permit(permit),
+            None => connection,
+        }
+    }
+
+    /// Counts `result` towards the health of `endpoint`, unless the client's body has failed.
+    fn record_result(
+        &self,
+        endpoint: &Endpoint,
+        result: Result<&Response<UpstreamBody>, &SendError>,
+    ) {
+        if !self.progress.has_failed() {
+            self.upstream.record_result(endpoint, result);
+        }
+    }
+}
+
+/// Returns the request to send after `error`, if that cannot duplicate an operation
+/// (RFC 9110 §9.2.2). `repeatable_head` is set for a safe request without a body.
+///
+/// Any request is retried if none of it was written. A repeatable one is also retried if it was
+/// refused, or failed on a reused connection.
+fn request_to_retry(
+    error: &mut SendError,
+    repeatable_head: Option<Box<Parts>>,
+    is_reused: bool,
+) -> Option<Box<Request<RequestBody>>> {
+    let returned_request = error.request.take();
+    if error.state == SendState::NeverWritten && returned_request.is_some() {
+        return returned_request;
+    }
+
+    let head = repeatable_head?;
+    if is_reused || error.state == SendState::Refused {
+        let empty_body = body::full(Bytes::new());
+        return Some(Box::new(Request::from_parts(*head, empty_body)));
+    }
+    None
+}
+
+fn clone_head(request: &Request<RequestBody>) -> Parts {
+    let (mut head, ()) = Request::new(()).into_parts();
+    head.method = request.method().clone();
+    head.uri = request.uri().clone();
+    head.headers = request.headers().clone();
+    head.extensions = request.extensions().clone();
+    head
 }
 
 /// An upstream request that failed before a response head arrived.
@@ -323,6 +429,14 @@ pub(super) struct ForwardError {
 }
 
 impl ForwardError {
+    /// Returns whether the upstream provably did not process the request.
+    fn is_unsent(&self) -> bool {
+        match self.state {
+            SendState::NeverWritten | SendState::Refused => true,
+            SendState::HeadIncomplete | SendState::ResponseLost => false,
+        }
+    }
+
     fn connect_failed(error: ConnectError) -> Self {
         Self {
             state: SendState::NeverWritten,
@@ -342,13 +456,13 @@ impl From<SendError> for ForwardError {
     }
 }
 
-fn clone_head(request: &Request<RequestBody>) -> Parts {
-    let mut copy = Request::new(());
-    *copy.method_mut() = request.method().clone();
-    *copy.uri_mut() = request.uri().clone();
-    *copy.headers_mut() = request.headers().clone();
-    *copy.extensions_mut() = request.extensions().clone();
-    copy.into_parts().0
+/// Returns the `phase` metric label for a failed upstream request.
+pub(super) fn failure_phase(state: SendState) -> UpstreamPhase {
+    match state {
+        SendState::NeverWritten | SendState::Refused => UpstreamPhase::Unsent,
+        SendState::HeadIncomplete => UpstreamPhase::Sent,
+        SendState::ResponseLost => UpstreamPhase::Headers,
+    }
 }
 
 /// Why an unprotected request got no upstream response.
@@ -362,25 +476,24 @@ impl NoResponse {
     /// Returns the error type recorded on the span.
     fn label(&self) -> &'static str {
         match self {
-            Self::Failed(_) if self.is_unsent() => "upstream_unreachable",
+            Self::Failed(error) if error.is_unsent() => "upstream_unreachable",
             Self::Failed(_) => "response_lost",
             Self::TimedOut => "upstream_timeout",
             Self::ClientDisconnected => "abandoned",
         }
     }
 
-    fn is_unsent(&self) -> bool {
-        matches!(
-            self,
-            Self::Failed(ForwardError {
-                state: SendState::NeverWritten | SendState::Refused,
-                ..
-            })
-        )
+    fn forward_outcome(&self, progress: &UploadProgress) -> ForwardOutcome {
+        match self {
+            Self::Failed(error) if error.is_unsent() && !progress.has_failed() => {
+                ForwardOutcome::NotSent
+            }
+            Self::Failed(_) | Self::TimedOut | Self::ClientDisconnected => ForwardOutcome::Lost,
+        }
     }
 
     /// Returns the error for the client, and counts the failure if the upstream caused it.
-    fn into_problem(self, proxy: &Proxy, upload: &UploadProgress) -> Problem {
+    fn into_problem(self, proxy: &Proxy, progress: &UploadProgress) -> Problem {
         match self {
             Self::TimedOut => {
                 proxy.metrics.upstream_failures.inc(UpstreamPhase::Headers);
@@ -397,12 +510,13 @@ impl NoResponse {
             ),
             Self::Failed(error) => {
                 tracing::warn!(%error, "unprotected upstream request failed without a response");
-                if upload.failed.load(Relaxed) {
+                if progress.has_failed() {
                     // The client's body failed, so the upstream never received a complete request.
                     return Problem::protocol_error(ProtocolError::Framing(
                         "the body is truncated or its framing is malformed",
                     ));
                 }
+
                 proxy.metrics.upstream_failures.inc(error.phase);
                 Problem::new(
                     ProblemType::UpstreamUnreachable,
@@ -416,20 +530,26 @@ impl NoResponse {
 
 /// Copies bytes between client and upstream after an upgrade. Shutdown treats the tunnel as a
 /// running request.
-fn tunnel(context: &RequestContext, client: OnUpgrade, upstream: OnUpgrade) {
-    let proxy = Arc::clone(&context.proxy);
-    let tracker = proxy.requests.clone();
-    tokio::spawn(tracker.track_future(async move {
-        let (client, upstream) = match tokio::try_join!(client, upstream) {
-            Ok(both) => both,
-            Err(error) => return tracing::debug!(%error, "protocol upgrade failed"),
-        };
-        let (mut client, mut upstream) = (TokioIo::new(client), TokioIo::new(upstream));
-        tokio::select! {
-            _ = tokio::io::copy_bidirectional(&mut client, &mut upstream) => {}
-            () = proxy.shutdown.reached(shutdown::Phase::GraceExpired) => {}
+fn spawn_tunnel(proxy: &Arc<Proxy>, client: OnUpgrade, upstream: OnUpgrade) {
+    let tunnel = run_tunnel(Arc::clone(proxy), client, upstream);
+    tokio::spawn(proxy.requests.track_future(tunnel));
+}
+
+async fn run_tunnel(proxy: Arc<Proxy>, client: OnUpgrade, upstream: OnUpgrade) {
+    let (client, upstream) = match tokio::try_join!(client, upstream) {
+        Ok(connections) => connections,
+        Err(error) => {
+            tracing::debug!(%error, "protocol upgrade failed");
+            return;
         }
-    }));
+    };
+
+    let mut client = TokioIo::new(client);
+    let mut upstream = TokioIo::new(upstream);
+    tokio::select! {
+        _ = tokio::io::copy_bidirectional(&mut client, &mut upstream) => {}
+        () = proxy.shutdown.reached(shutdown::Phase::GraceExpired) => {}
+    }
 }
 
 /// Tracks when an upload last made progress, so that a long upload does not trigger
@@ -443,12 +563,16 @@ struct UploadProgress {
 }
 
 impl UploadProgress {
-    fn now() -> Self {
+    fn start() -> Self {
         Self {
             last_read: AtomicInstant::default(),
             failed: AtomicBool::new(false),
             write_progress: Mutex::new(None),
         }
+    }
+
+    fn has_failed(&self) -> bool {
+        self.failed.load(Relaxed)
     }
 
     fn track_connection(&self, connection: &Connection) {
@@ -458,17 +582,20 @@ impl UploadProgress {
     /// Waits until nothing has been read or written for `timeout`.
     async fn idle_for(&self, timeout: Duration) {
         loop {
-            let last = self.last_read.last();
-            let last_write = self
-                .write_progress
-                .lock()
-                .as_ref()
-                .map(WriteProgress::last_write);
-            let deadline = last_write.map_or(last, |last_write| last.max(last_write)) + timeout;
+            let deadline = self.last_activity() + timeout;
             if deadline <= Instant::now() {
                 return;
             }
             tokio::time::sleep_until(deadline).await;
+        }
+    }
+
+    /// Returns the time of the last read from the client or write to the upstream.
+    fn last_activity(&self) -> Instant {
+        let last_read = self.last_read.last();
+        match &*self.write_progress.lock() {
+            Some(writes) => last_read.max(writes.last_write()),
+            None => last_read,
         }
     }
 }
@@ -476,7 +603,7 @@ impl UploadProgress {
 /// A request body that reports its reads to [`UploadProgress`].
 struct TrackedUpload {
     body: RequestBody,
-    upload: Arc<UploadProgress>,
+    progress: Arc<UploadProgress>,
 }
 
 impl http_body::Body for TrackedUpload {
@@ -489,10 +616,10 @@ impl http_body::Body for TrackedUpload {
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let polled = Pin::new(&mut self.body).poll_frame(cx);
         if polled.is_ready() {
-            self.upload.last_read.touch();
+            self.progress.last_read.touch();
         }
         if let Poll::Ready(Some(Err(_))) = &polled {
-            self.upload.failed.store(true, Relaxed);
+            self.progress.failed.store(true, Relaxed);
         }
         polled
     }
@@ -503,14 +630,5 @@ impl http_body::Body for TrackedUpload {
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
-    }
-}
-
-/// Returns the `phase` metric label for a failed upstream request.
-pub(super) fn failure_phase(state: SendState) -> UpstreamPhase {
-    match state {
-        SendState::NeverWritten | SendState::Refused => UpstreamPhase::Unsent,
-        SendState::HeadIncomplete => UpstreamPhase::Sent,
-        SendState::ResponseLost => UpstreamPhase::Headers,
     }
 }
