@@ -160,17 +160,19 @@ impl ConfigSnapshot {
         tracer: Tracer,
         metrics: &Metrics,
     ) -> Self {
-        let all = routes.routes.iter().chain([&routes.defaults]);
-        let route_metrics = all
+        let route_metrics = routes
+            .all()
             .map(|route| metrics.route(&route.name, route.policy.mode))
             .collect();
         let evidence = routes.all().map(|_| Arc::default()).collect();
+        let lookup_services = settings
+            .lookup_services
+            .iter()
+            .map(|(url, service)| (url.clone(), Upstream::new(service.clone())))
+            .collect();
 
-        let services = settings.lookup_services.iter();
         Self {
-            lookup_services: services
-                .map(|(url, service)| (url.clone(), Upstream::new(service.clone())))
-                .collect(),
+            lookup_services,
             settings,
             routes,
             upstream,
@@ -185,15 +187,23 @@ impl ConfigSnapshot {
 
     /// Returns the client for the probes of `route`: that of its lookup service, or else the API's.
     fn probe_upstream(&self, route: &Route) -> &Upstream {
-        let url = route.policy.probe().and_then(|plan| plan.upstream.as_ref());
-        url.and_then(|url| self.lookup_services.get(url))
-            .unwrap_or(&self.upstream)
+        if let Some(plan) = route.policy.probe()
+            && let Some(url) = &plan.upstream
+            && let Some(lookup_service) = self.lookup_services.get(url)
+        {
+            return lookup_service;
+        }
+        &self.upstream
     }
 
-    /// Returns the argument for [`Upstream::acquire_permit`]. Without a `[[route]]`, no other route
-    /// needs permits.
+    /// Returns the argument for [`Upstream::acquire_permit`]: the route whose share of the upstream
+    /// connections a request uses. Without a `[[route]]`, there is no other route to share with.
     fn permit_share<'r>(&self, route: &'r RouteName) -> Option<&'r RouteName> {
-        (!self.routes.routes.is_empty()).then_some(route)
+        if self.routes.routes.is_empty() {
+            None
+        } else {
+            Some(route)
+        }
     }
 
     /// Returns the metrics for `route`, which must belong to this snapshot.
@@ -218,6 +228,7 @@ impl ConfigSnapshot {
 
 /// The state shared by all requests of one oncegate instance.
 pub struct Proxy {
+    /// The snapshot that new requests use.
     pub(crate) config: ArcSwap<ConfigSnapshot>,
     store: Arc<Store>,
     /// The optional HMAC key for record IDs, fingerprints and caller tags.
@@ -226,17 +237,20 @@ pub struct Proxy {
     pub(crate) metrics: Arc<Metrics>,
     /// Metrics for requests that end before routing.
     unrouted_metrics: Arc<RouteMetrics>,
+    /// The executions of this instance, on which duplicates can wait.
     in_flight: Arc<protect::inflight::InFlightTable>,
     probes: protect::probe::ProbeTable,
     probe_checks: protect::probe::check::ProbeChecks,
     release_checks: protect::probe::release_check::ReleaseChecks,
     recent_executions: suspected_duplicates::RecentExecutions,
+    /// Counts each route's running executions, for `max_executions`.
     executions: Arc<limits::ExecutionLimiter>,
     /// Counts each route's waiting duplicates, in the same way as `executions` counts its running
     /// executions.
     waiting: Arc<limits::ExecutionLimiter>,
     abandoned: limits::AbandonedLimiter,
     new_keys: limits::NewKeyLimiter,
+    /// The budget for buffered bodies (`limits.body_memory`).
     pub(crate) memory: MemoryBudget,
     /// The budget for bodies that are read only to route an unprotected request. It is separate,
     /// so that such requests cannot take memory from protected requests or from shadow mode.
@@ -266,6 +280,7 @@ impl Proxy {
         let routing_memory =
             MemoryBudget::new(config.settings.body_memory / ROUTING_MEMORY_DIVISOR);
         let shadow = shadow::ShadowState::new(config.settings.body_memory);
+
         Arc::new(Self {
             config: ArcSwap::from_pointee(config),
             store,
@@ -295,52 +310,51 @@ impl Proxy {
     pub(crate) fn reload(&self, mut config: ConfigSnapshot) {
         config.keep_evidence(&self.config.load());
 
-        self.memory.resize(config.settings.body_memory);
+        let body_memory = config.settings.body_memory;
+        self.memory.resize(body_memory);
         self.routing_memory
-            .resize(config.settings.body_memory / ROUTING_MEMORY_DIVISOR);
-        self.shadow.resize(config.settings.body_memory);
+            .resize(body_memory / ROUTING_MEMORY_DIVISOR);
+        self.shadow.resize(body_memory);
+
         self.config.store(Arc::new(config));
     }
 
     /// Returns the current values of the metrics that are sampled at scrape time.
     pub(crate) fn samples(&self) -> Vec<Sample> {
-        let (used, limit) = self.memory.usage();
+        let (used_bytes, limit_bytes) = self.memory.usage();
         let config = self.config.load();
-        let gauge = |name, help, value: u64| Sample::gauge(name, help, value as f64);
-        let mut samples = vec![
-            gauge(
-                "oncegate_body_memory_bytes",
-                "Memory counted against limits.body_memory",
-                used,
-            ),
-            gauge(
-                "oncegate_body_memory_limit_bytes",
-                "Memory limit for buffered bodies (limits.body_memory)",
-                limit,
-            ),
-            gauge(
-                "oncegate_waiters_limit",
-                "Maximum number of waiting duplicate requests (limits.waiters)",
-                u64::try_from(config.settings.waiters).unwrap_or(u64::MAX),
-            ),
-        ];
-        let is_failing = config
+        let is_jwks_failing = config
             .verifier
             .as_ref()
             .is_some_and(|verifier| verifier.is_failing());
-        let help = "1 if refreshing the JWT verification keys (jwt.jwks) is failing, otherwise 0";
-        samples.push(gauge(
-            "oncegate_jwks_refresh_failing",
-            help,
-            is_failing.into(),
-        ));
+
+        let mut samples = vec![
+            Sample::gauge(
+                "oncegate_body_memory_bytes",
+                "Memory counted against limits.body_memory",
+                used_bytes as f64,
+            ),
+            Sample::gauge(
+                "oncegate_body_memory_limit_bytes",
+                "Memory limit for buffered bodies (limits.body_memory)",
+                limit_bytes as f64,
+            ),
+            Sample::gauge(
+                "oncegate_waiters_limit",
+                "Maximum number of waiting duplicate requests (limits.waiters)",
+                config.settings.waiters as f64,
+            ),
+            Sample::gauge(
+                "oncegate_jwks_refresh_failing",
+                "1 if refreshing the JWT verification keys (jwt.jwks) is failing, otherwise 0",
+                f64::from(is_jwks_failing),
+            ),
+        ];
+
         samples.extend(config.tracer.samples());
-        samples.extend(
-            self.metrics
-                .shadow_routes()
-                .iter()
-                .flat_map(|route| self.shadow.report.samples(route)),
-        );
+        for route in &self.metrics.shadow_routes() {
+            samples.extend(self.shadow.report.samples(route));
+        }
         samples
     }
 }

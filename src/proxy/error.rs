@@ -27,15 +27,14 @@ use crate::telemetry::metrics::RequestOutcome;
 /// Why a routed request gets a problem document instead of an upstream or stored response.
 #[derive(Debug, derive_more::From)]
 pub(super) enum ProxyError {
+    /// The idempotency rules or a limit reject the request.
     #[from]
     Rejected(Rejection),
     /// The request head cannot be rewritten for the upstream.
     #[from]
     Protocol(ProtocolError),
     /// The client disconnected while waiting for another request with its key.
-    ClientDisconnected {
-        started_at: WallMillis,
-    },
+    ClientDisconnected { started_at: WallMillis },
     /// The outcome is unknown, and the upstream may still be processing the first request. The
     /// duration is what remains of `probe.settle`, after which a probe that finds nothing allows a
     /// new execution.
@@ -50,6 +49,7 @@ pub(super) enum ProxyError {
     ResponseTruncated(StatusCode, IdempotencyStatus),
     /// The `replay.authorize` request failed or got an unusable response.
     AuthorizationFailed,
+    /// The `replay.authorize` request got no response in time.
     AuthorizationTimedOut,
 }
 
@@ -60,18 +60,34 @@ impl From<Overload> for ProxyError {
 }
 
 impl ProxyError {
-    /// Returns the problem for the client and the outcome for metrics. Counts and logs a limit that
-    /// was reached.
-    pub(super) fn report(
+    /// Counts and logs a limit that was reached, and then builds the reply with [`problem_reply`].
+    pub(super) fn into_reply(
         self,
         context: &RequestContext,
         route: &Route,
-    ) -> (Problem, RequestOutcome) {
+        upload: &mut impl Upload,
+        access: &mut AccessLog,
+    ) -> impl Future<Output = Reply> {
         if let Self::Rejected(Rejection::Overloaded(limit)) = self {
             context.proxy.metrics.limits_reached.inc(limit);
             limits::log_overload(limit, &route.name);
         }
-        let outcome = match &self {
+
+        let request = &context.inbound.parts;
+        let problem = self.to_problem(&route.policy, &request.headers);
+        problem_reply(
+            problem,
+            self.outcome(),
+            &context.config,
+            request,
+            upload,
+            access,
+        )
+    }
+
+    /// Returns the `outcome` label for request metrics.
+    fn outcome(&self) -> RequestOutcome {
+        match self {
             Self::Rejected(rejection) | Self::Settling(rejection, _) => {
                 RequestOutcome::from_rejection(rejection)
             }
@@ -82,68 +98,37 @@ impl ProxyError {
                 RequestOutcome::Executed
             }
             Self::AuthorizationFailed | Self::AuthorizationTimedOut => RequestOutcome::Denied,
-        };
-        (
-            self.to_problem(&route.policy, &context.inbound.parts.headers),
-            outcome,
-        )
+        }
     }
 
     /// Returns the problem for a routed request with these `headers`.
     fn to_problem(&self, policy: &Policy, headers: &HeaderMap) -> Problem {
-        let unknown = |status, cause: &str| {
-            let on_retry = detail::retry_behavior(policy);
-            let detail =
-                format!("{cause}. The operation may or may not have been executed. {on_retry}.");
-            Problem::new(ProblemType::OutcomeUnknown, detail)
-                .with_status(status)
-                .idempotency_status(IdempotencyStatus::Unknown)
-        };
-        match *self {
-            Self::Rejected(ref rejection) => Problem::rejection(rejection, policy, headers),
-            // Round up, so that the retry arrives after `probe.settle`.
-            Self::Settling(ref rejection, remaining) => {
-                Problem::rejection(rejection, policy, headers)
-                    .with_retry_after(remaining.as_secs() + 1)
+        match self {
+            Self::Rejected(rejection) => Problem::rejection(rejection, policy, headers),
+            Self::Settling(rejection, remaining) => {
+                // Round up, so that the retry arrives after `probe.settle`.
+                let seconds = remaining.as_secs() + 1;
+                Problem::rejection(rejection, policy, headers).with_retry_after(seconds)
             }
-            Self::Protocol(error) => Problem::protocol_error(error),
+            Self::Protocol(error) => Problem::protocol_error(*error),
             // The response is still needed, because a client that only half-closed its connection
             // can read it.
             Self::ClientDisconnected { started_at } => {
-                Problem::rejection(&Rejection::InProgress { started_at }, policy, headers)
+                let in_progress = Rejection::InProgress {
+                    started_at: *started_at,
+                };
+                Problem::rejection(&in_progress, policy, headers)
             }
             Self::UpstreamUnreachable => Problem::new(
                 ProblemType::UpstreamUnreachable,
                 "The upstream server could not be reached. This request was not executed; retry \
                  with the same idempotency key.",
             ),
-            Self::StillRunning => Problem::new(
-                ProblemType::OutcomeUnknown,
-                "The upstream server has not responded yet and the request is still in progress. \
-                 Retry later with the same idempotency key to get its response.",
-            )
-            .with_status(StatusCode::GATEWAY_TIMEOUT)
-            .with_title("Outcome not yet known")
-            .idempotency_status(IdempotencyStatus::InProgress)
-            .with_retry_after(retry_after(policy.response_timeout)),
-            Self::NoResponse(UnknownReason::UpstreamTimeout | UnknownReason::Shutdown) => unknown(
-                StatusCode::GATEWAY_TIMEOUT,
-                "The upstream server did not respond in time",
-            ),
-            Self::NoResponse(_) => unknown(
-                StatusCode::BAD_GATEWAY,
-                "The request was sent to the upstream server, but no response was received",
-            ),
-            Self::ResponseTruncated(original_status, idempotency_status) => Problem::new(
-                ProblemType::ResponseNotStored,
-                "The upstream server responded with the status in original_status, but its \
-                 response body was incomplete. Check the result through the API before using a new \
-                 idempotency key.",
-            )
-            .with_status(StatusCode::BAD_GATEWAY)
-            .with_title("Upstream response incomplete")
-            .idempotency_status(idempotency_status)
-            .with_member("original_status", Some(json!(original_status.as_u16()))),
+            Self::StillRunning => still_running(policy),
+            Self::NoResponse(reason) => no_response(*reason, policy),
+            Self::ResponseTruncated(original_status, idempotency_status) => {
+                response_truncated(*original_status, *idempotency_status)
+            }
             Self::AuthorizationFailed => Problem::new(
                 ProblemType::UpstreamUnreachable,
                 "A response is stored for this idempotency key, but the authorization check \
@@ -160,17 +145,67 @@ impl ProxyError {
     }
 }
 
-/// Builds the reply for a problem. If the request body is still unread, drains it or closes the
-/// connection.
+fn still_running(policy: &Policy) -> Problem {
+    let detail = "The upstream server has not responded yet and the request is still in progress. \
+                  Retry later with the same idempotency key to get its response.";
+
+    Problem::new(ProblemType::OutcomeUnknown, detail)
+        .with_status(StatusCode::GATEWAY_TIMEOUT)
+        .with_title("Outcome not yet known")
+        .idempotency_status(IdempotencyStatus::InProgress)
+        .with_retry_after(retry_after(policy.response_timeout))
+}
+
+fn no_response(reason: UnknownReason, policy: &Policy) -> Problem {
+    let (status, cause) = match reason {
+        UnknownReason::UpstreamTimeout | UnknownReason::Shutdown => (
+            StatusCode::GATEWAY_TIMEOUT,
+            "The upstream server did not respond in time",
+        ),
+        UnknownReason::ResponseLost
+        | UnknownReason::UpstreamStatus(_)
+        | UnknownReason::LeaseExpired
+        | UnknownReason::InternalError => (
+            StatusCode::BAD_GATEWAY,
+            "The request was sent to the upstream server, but no response was received",
+        ),
+    };
+    let on_retry = detail::retry_behavior(policy);
+    let detail = format!("{cause}. The operation may or may not have been executed. {on_retry}.");
+
+    Problem::new(ProblemType::OutcomeUnknown, detail)
+        .with_status(status)
+        .idempotency_status(IdempotencyStatus::Unknown)
+}
+
+fn response_truncated(
+    original_status: StatusCode,
+    idempotency_status: IdempotencyStatus,
+) -> Problem {
+    let detail = "The upstream server responded with the status in original_status, but its \
+                  response body was incomplete. Check the result through the API before using a \
+                  new idempotency key.";
+
+    Problem::new(ProblemType::ResponseNotStored, detail)
+        .with_status(StatusCode::BAD_GATEWAY)
+        .with_title("Upstream response incomplete")
+        .idempotency_status(idempotency_status)
+        .with_member("original_status", Some(json!(original_status.as_u16())))
+}
+
+/// Builds the reply for a problem, and records it in `access`. If the request body is still unread,
+/// drains it or closes the connection.
 pub(super) async fn problem_reply(
-    (problem, outcome): (Problem, RequestOutcome),
+    problem: Problem,
+    outcome: RequestOutcome,
     config: &ConfigSnapshot,
-    parts: &Parts,
+    request: &Parts,
     upload: &mut impl Upload,
     access: &mut AccessLog,
 ) -> Reply {
     let problem = problem.with_record_id(access.record_id);
     access.set_problem(problem.kind, outcome);
+
     // Do not wait for the rest of a body that has already timed out.
     let is_timeout = problem.kind == ProblemType::RequestTimeout;
     let unread = if problem.close || is_timeout {
@@ -178,9 +213,10 @@ pub(super) async fn problem_reply(
     } else {
         UnreadBody::Drain
     };
+
     let status = problem.idempotency_status;
     let mut response = problem.into_response(&config.settings.problem_base);
-    discard_upload(parts, upload, unread, response.headers_mut()).await;
+    discard_upload(request, upload, unread, response.headers_mut()).await;
     Reply {
         response,
         status,
@@ -190,66 +226,67 @@ pub(super) async fn problem_reply(
 
 #[cfg(test)]
 mod tests {
+    use http::Response;
     use http_body_util::BodyExt;
     use oncegate_core::idempotency::samples;
 
     use super::*;
 
-    fn problem(error: &ProxyError) -> Problem {
+    /// Returns the response to `error` on a route with a `response_timeout` of 7 seconds.
+    async fn response_to(error: ProxyError) -> Response<String> {
         let policy = Policy {
             response_timeout: Duration::from_secs(7),
             ..samples::policy()
         };
-        error.to_problem(&policy, &HeaderMap::new())
-    }
+        let problem = error.to_problem(&policy, &HeaderMap::new());
 
-    async fn document(problem: Problem) -> (http::response::Parts, String) {
-        let (parts, body) = problem.into_response("urn:oncegate:problem:").into_parts();
-        let text = String::from_utf8(body.collect().await.unwrap().to_bytes().to_vec()).unwrap();
-        (parts, text)
+        let (head, body) = problem.into_response("urn:oncegate:problem:").into_parts();
+        let bytes = body.collect().await.unwrap().to_bytes();
+        Response::from_parts(head, String::from_utf8(bytes.to_vec()).unwrap())
     }
 
     #[tokio::test]
     async fn problem_is_uncacheable_rfc_9457_document() {
-        let (parts, text) = document(problem(&ProxyError::StillRunning)).await;
-        assert_eq!(parts.status, 504);
-        assert_eq!(parts.headers["content-type"], "application/problem+json");
-        assert_eq!(parts.headers["content-language"], "en");
-        assert_eq!(parts.headers["cache-control"], "no-store");
-        assert_eq!(parts.headers["retry-after"], "7");
-        assert_eq!(
-            text,
-            "{\"type\":\"urn:oncegate:problem:outcome-unknown\",\"title\":\"Outcome not yet \
-             known\",\"status\":504,\"detail\":\"The upstream server has not responded yet and the \
-             request is still in progress. Retry later with the same idempotency key to get its \
-             response.\",\"error\":{\"type\":\"api_error\",\"code\":\"outcome-unknown\",\"message\":\"The \
-             upstream server has not responded yet and the request is still in progress. Retry \
-             later with the same idempotency key to get its response.\"}}"
+        let response = response_to(ProxyError::StillRunning).await;
+
+        assert_eq!(response.status(), 504);
+        let headers = response.headers();
+        assert_eq!(headers["content-type"], "application/problem+json");
+        assert_eq!(headers["content-language"], "en");
+        assert_eq!(headers["cache-control"], "no-store");
+        assert_eq!(headers["retry-after"], "7");
+
+        let detail = "The upstream server has not responded yet and the request is still in \
+                      progress. Retry later with the same idempotency key to get its response.";
+        let document = concat!(
+            r#"{"type":"urn:oncegate:problem:outcome-unknown","title":"Outcome not yet known","#,
+            r#""status":504,"detail":"DETAIL","#,
+            r#""error":{"type":"api_error","code":"outcome-unknown","message":"DETAIL"}}"#,
         );
+        assert_eq!(*response.body(), document.replace("DETAIL", detail));
     }
 
     #[tokio::test]
     async fn truncated_response_includes_original_status() {
-        let (parts, text) = document(problem(&ProxyError::ResponseTruncated(
-            StatusCode::CREATED,
-            IdempotencyStatus::Executed,
-        )))
-        .await;
-        assert_eq!(parts.status, 502);
-        let value: serde_json::Value = serde_json::from_str(&text).unwrap();
-        assert_eq!(value["original_status"], 201);
+        let error = ProxyError::ResponseTruncated(StatusCode::CREATED, IdempotencyStatus::Executed);
+
+        let response = response_to(error).await;
+
+        assert_eq!(response.status(), 502);
+        let document: serde_json::Value = serde_json::from_str(response.body()).unwrap();
+        assert_eq!(document["original_status"], 201);
     }
 
     #[tokio::test]
     async fn retry_after_and_allow_depend_on_problem() {
-        let aborted = problem(&ProxyError::NoResponse(UnknownReason::UpstreamTimeout));
-        assert_eq!(document(aborted).await.0.headers.get("retry-after"), None);
-        let (parts, _) = document(Problem::protocol_error(ProtocolError::MethodNotAllowed {
-            close: false,
-        }))
-        .await;
+        let timed_out = ProxyError::NoResponse(UnknownReason::UpstreamTimeout);
+        let response = response_to(timed_out).await;
+        assert_eq!(response.headers().get("retry-after"), None);
+
+        let not_allowed = ProtocolError::MethodNotAllowed { close: false };
+        let response = response_to(not_allowed.into()).await;
         assert_eq!(
-            parts.headers["allow"],
+            response.headers()["allow"],
             "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS"
         );
     }

@@ -6,12 +6,13 @@ pub(super) mod key_forwarding;
 pub(super) mod validate;
 
 use std::{
+    mem,
     net::IpAddr,
     sync::{Arc, OnceLock},
     time::Duration,
 };
 
-use http::{Request, Version, header, request::Parts};
+use http::{HeaderMap, HeaderName, Request, Uri, Version, header, request::Parts};
 use http_body_util::BodyExt;
 use oncegate_core::{
     idempotency::{CancelHeader, Overload, RequestHead},
@@ -59,14 +60,14 @@ impl RequestContext {
         validated: ValidatedHead,
     ) -> Self {
         let cancel = CancelHeader::take(&mut parts.headers);
-        let (peer, is_encrypted) = (client.peer(), client.is_encrypted());
         let inbound = Arc::new(InboundHead {
             parts,
             validated,
-            peer,
-            is_encrypted,
+            peer: client.peer(),
+            is_encrypted: client.is_encrypted(),
             withholding_route: OnceLock::new(),
         });
+
         Self {
             response_timeout: config.upstream.settings().response_timeout,
             proxy,
@@ -77,6 +78,18 @@ impl RequestContext {
         }
     }
 
+    /// Applies the route's `response_timeout`, and its `key.forward` to every head that is later
+    /// built for the upstream.
+    pub(super) fn set_route(&mut self, route: &Arc<Route>) {
+        self.response_timeout = route.policy.response_timeout;
+
+        if key_forwarding::is_withheld(&route.policy) {
+            self.inbound
+                .withholding_route
+                .get_or_init(|| Arc::clone(route));
+        }
+    }
+
     /// Makes a streaming response body fail when the client disconnects, which also drops the
     /// upstream's response.
     pub(super) fn abort_on_disconnect(&self, body: Body, grace: HalfCloseGrace) -> Body {
@@ -84,15 +97,9 @@ impl RequestContext {
         if self.inbound.parts.version == Version::HTTP_2 {
             return body;
         }
-        let (client, response_timeout) = (Arc::clone(&self.client), self.response_timeout);
-        AbortOnDisconnect {
-            body,
-            client,
-            grace,
-            response_timeout,
-            disconnected: None,
-        }
-        .boxed_unsync()
+
+        let client = Arc::clone(&self.client);
+        AbortOnDisconnect::new(body, client, grace, self.response_timeout).boxed_unsync()
     }
 
     /// Returns a copy of the request head, rewritten for the upstream.
@@ -106,9 +113,11 @@ impl RequestContext {
         let Some(inbound) = Arc::get_mut(&mut self.inbound) else {
             return self.outbound_head(kind);
         };
-        let mut placeholder = Request::new(()).into_parts().0;
+
+        let (mut placeholder, ()) = Request::new(()).into_parts();
         placeholder.version = inbound.parts.version;
-        let head = std::mem::replace(&mut inbound.parts, placeholder);
+        let head = mem::replace(&mut inbound.parts, placeholder);
+
         self.inbound
             .rewrite_for_upstream(&self.proxy, &self.config, head, kind)
     }
@@ -125,13 +134,6 @@ impl RequestContext {
 }
 
 impl InboundHead {
-    /// Applies the route's `key.forward` to every head that is later built for the upstream.
-    pub(super) fn apply_key_forwarding(&self, route: &Arc<Route>) {
-        if key_forwarding::is_withheld(&route.policy) {
-            self.withholding_route.get_or_init(|| Arc::clone(route));
-        }
-    }
-
     /// Returns a copy of the request head, rewritten for the upstream.
     pub(super) fn outbound_head(
         &self,
@@ -144,6 +146,9 @@ impl InboundHead {
 
     /// Removes hop-by-hop headers from `head` and adds forwarding headers for this request's
     /// client. The head may be that of another request, such as a probe.
+    ///
+    /// # Errors
+    /// Fails if the head has too many headers, or its host is not a valid header value.
     pub(super) fn rewrite_for_upstream(
         &self,
         proxy: &Proxy,
@@ -162,64 +167,73 @@ impl InboundHead {
         if let Some(peer) = self.peer
             && !hop.trusted
         {
-            warn_about_untrusted_peer(config, peer, &head);
+            warn_about_untrusted_peer(config, peer, &head.headers);
         }
-        let outbound = headers::rewrite_request(head, &hop, kind, config.upstream.settings());
-        let mut outbound = outbound.map_err(|error| match error {
-            RewriteError::TooManyHeaders => ProtocolError::Invalid("it has too many headers"),
-            RewriteError::InvalidAuthority => {
-                ProtocolError::Invalid("its host cannot be forwarded to the upstream server")
-            }
-        })?;
+
+        let mut outbound = headers::rewrite_request(head, &hop, kind, config.upstream.settings())?;
         if let Some(route) = self.withholding_route.get() {
             key_forwarding::remove_key(&mut outbound.headers, &route.policy);
         }
-        // Keep key and scope headers out of the trailers, which the proxy does not check. Trailers
-        // are forwarded only for unprotected requests, and only HTTP/2 and chunked bodies can have
-        // them.
-        if kind != RequestKind::Protected
-            && (self.parts.version == Version::HTTP_2
-                || outbound.headers.contains_key(header::TRANSFER_ENCODING))
-        {
+
+        // The proxy does not check trailers, so key and scope headers must not arrive in them.
+        if self.may_forward_trailers(&outbound, kind) {
             headers::exclude_from_trailers(&mut outbound, &config.settings.key_and_scope_headers);
         }
         Ok(outbound)
     }
+
+    /// Returns whether trailers may follow the body that is sent with `outbound`.
+    fn may_forward_trailers(&self, outbound: &Parts, kind: RequestKind) -> bool {
+        match kind {
+            RequestKind::Protected => false,
+            // Only HTTP/2 and chunked bodies can have trailers.
+            RequestKind::Streamed { .. } => {
+                self.parts.version == Version::HTTP_2
+                    || outbound.headers.contains_key(header::TRANSFER_ENCODING)
+            }
+        }
+    }
 }
 
-/// Returns whether the peer is in `server.trusted_proxies`. Unix socket peers are always trusted.
+impl From<RewriteError> for ProtocolError {
+    fn from(error: RewriteError) -> Self {
+        match error {
+            RewriteError::TooManyHeaders => Self::Invalid("it has too many headers"),
+            RewriteError::InvalidAuthority => {
+                Self::Invalid("its host cannot be forwarded to the upstream server")
+            }
+        }
+    }
+}
+
+/// Returns whether the peer is in `server.trusted_proxies`. Unix socket peers, which have no
+/// address, are always trusted.
 pub(super) fn is_trusted(config: &ConfigSnapshot, peer: Option<IpAddr>) -> bool {
-    peer.is_none_or(|peer| {
-        config
-            .settings
-            .trusted_proxies
-            .iter()
-            .any(|network| network.contains(&peer))
-    })
+    let Some(address) = peer else {
+        return true;
+    };
+
+    let networks = &config.settings.trusted_proxies;
+    networks.iter().any(|network| network.contains(&address))
 }
 
 /// Warns once that a forwarding header is dropped. Behind a load balancer, this typically causes a
 /// redirect loop.
-fn warn_about_untrusted_peer(config: &ConfigSnapshot, peer: IpAddr, head: &Parts) {
-    // Skip names such as `X_Forwarded_For`: they are dropped even from a trusted peer, so the
-    // advice would not help.
-    let mut names = head
-        .headers
-        .keys()
-        .filter(|name| headers::is_forwarding(name) && !name.as_str().contains('_'));
-    let Some(header) = names.next() else { return };
+fn warn_about_untrusted_peer(config: &ConfigSnapshot, peer: IpAddr, request_headers: &HeaderMap) {
+    let Some(header) = request_headers.keys().find(|name| needs_trust(name)) else {
+        return;
+    };
+
     config.untrusted_peer_warning.call_once(|| {
-        // Single quotes, so that the line can be copied from a JSON log.
-        let networks = config
-            .settings
-            .trusted_proxies
+        let mut networks = config.settings.trusted_proxies.clone();
+        networks.push(peer.into());
+
+        // The quotes are single, so that the line can be copied from a JSON log.
+        let quoted: Vec<_> = networks
             .iter()
-            .copied()
-            .chain([peer.into()]);
-        let list = networks
             .map(|network| format!("'{network}'"))
-            .collect::<Vec<_>>()
-            .join(", ");
+            .collect();
+        let list = quoted.join(", ");
         tracing::warn!(
             %peer, %header,
             "dropped a forwarding header from an untrusted peer; only if this peer is your load \
@@ -229,21 +243,27 @@ fn warn_about_untrusted_peer(config: &ConfigSnapshot, peer: IpAddr, head: &Parts
     });
 }
 
+/// Returns whether `name` is a forwarding header that is kept only from a trusted peer. A name such
+/// as `X_Forwarded_For` is dropped from every peer.
+fn needs_trust(name: &HeaderName) -> bool {
+    headers::is_forwarding(name) && !name.as_str().contains('_')
+}
+
 /// Returns the view of the request head that is routed and fingerprinted. The path and query are
 /// not normalized.
-pub(super) fn request_head(
-    InboundHead {
-        parts, validated, ..
-    }: &InboundHead,
-) -> RequestHead<'_> {
-    let target = parts
-        .uri
-        .path_and_query()
-        .map_or("/", |target| target.as_str());
+pub(super) fn request_head(inbound: &InboundHead) -> RequestHead<'_> {
     RequestHead {
-        method: &parts.method,
-        authority: &validated.authority,
-        target,
-        headers: &parts.headers,
+        method: &inbound.parts.method,
+        authority: &inbound.validated.authority,
+        target: path_and_query(&inbound.parts.uri),
+        headers: &inbound.parts.headers,
+    }
+}
+
+/// Returns the path and query of a request target, or `/` if it has none.
+pub(super) fn path_and_query(uri: &Uri) -> &str {
+    match uri.path_and_query() {
+        Some(target) => target.as_str(),
+        None => "/",
     }
 }

@@ -41,48 +41,15 @@ pub(super) struct Fixture {
 impl Fixture {
     pub(super) async fn new(head: Parts) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("api.sock");
-        let listener = UnixListener::bind(&path).unwrap();
-        let upstream = upstream::Settings {
-            max_execution: TIMEOUT,
-            ..upstream::tests::settings(Target::Unix(path))
-        };
-        let defaults = Route {
-            name: RouteName::DEFAULTS.into(),
-            matcher: Matcher::any(),
-            policy: samples::policy(),
-            index: 0,
-            own_fields: OwnFields::default(),
-        };
-        let routes = RouteTable {
-            routes: Vec::new(),
-            defaults: Arc::new(defaults),
-            authority: upstream.authority(),
-        };
-        let (upstream, metrics) = (Arc::new(Upstream::new(upstream)), Metrics::new());
-        let config = ConfigSnapshot::new(
-            settings(),
-            routes,
-            upstream,
-            None,
-            Tracer::default(),
-            &metrics,
-        );
-        let store = store::open(&store::tests::settings()).await.unwrap();
-        let proxy = Proxy::new(
-            config,
-            store,
-            HashKey::PLAIN,
-            Shutdown::default(),
-            metrics,
-            MemoryBudget::new(0),
-        );
-        let (config, validated) = (
-            proxy.config.load_full(),
-            validate_head(&head, &proxy.pseudonym).unwrap(),
-        );
-        let context =
-            RequestContext::new(proxy, config, Arc::new(ConnectedClient), head, validated);
+        let socket_path = directory.path().join("api.sock");
+        let listener = UnixListener::bind(&socket_path).unwrap();
+
+        let proxy = proxy_for(Target::Unix(socket_path)).await;
+        let config = proxy.config.load_full();
+        let client = Arc::new(ConnectedClient);
+        let validated = validate_head(&head, &proxy.pseudonym).unwrap();
+        let context = RequestContext::new(proxy, config, client, head, validated);
+
         Self {
             context,
             upstream: listener,
@@ -97,12 +64,40 @@ impl Fixture {
 
 /// Returns the head of a payment request.
 pub(super) fn head() -> Parts {
-    Request::post("/payments")
-        .header("host", "api.test")
-        .body(())
-        .unwrap()
-        .into_parts()
-        .0
+    let request = Request::post("/payments").header("host", "api.test");
+    let (head, ()) = request.body(()).unwrap().into_parts();
+    head
+}
+
+/// Returns a proxy for the upstream at `target`, with a memory store and no `[[route]]`.
+async fn proxy_for(target: Target) -> Arc<Proxy> {
+    let upstream_settings = upstream::Settings {
+        max_execution: TIMEOUT,
+        ..upstream::tests::settings(target)
+    };
+    let defaults = Route {
+        name: RouteName::DEFAULTS.into(),
+        matcher: Matcher::any(),
+        policy: samples::policy(),
+        index: 0,
+        own_fields: OwnFields::default(),
+    };
+    let routes = RouteTable {
+        routes: Vec::new(),
+        defaults: Arc::new(defaults),
+        authority: upstream_settings.authority(),
+    };
+
+    let upstream = Arc::new(Upstream::new(upstream_settings));
+    let verifier = None;
+    let tracer = Tracer::default();
+    let metrics = Metrics::new();
+    let config = ConfigSnapshot::new(settings(), routes, upstream, verifier, tracer, &metrics);
+
+    let store = store::open(&store::tests::settings()).await.unwrap();
+    let shutdown = Shutdown::default();
+    let memory = MemoryBudget::new(0);
+    Proxy::new(config, store, HashKey::PLAIN, shutdown, metrics, memory)
 }
 
 fn settings() -> Settings {

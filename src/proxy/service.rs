@@ -7,12 +7,12 @@ mod admit;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use http::{Request, Response, StatusCode, header, request::Parts};
+use http::{HeaderName, Request, Response, StatusCode, header, request::Parts};
 use http_body_util::BodyExt as _;
 use hyper::upgrade::OnUpgrade;
 use oncegate_core::{
     idempotency::{Admission, Rejection, RequestHead, identity::caller::strip_untrusted_headers},
-    routes::Routed,
+    routes::Route,
 };
 
 use self::admit::{Admitted, admit, is_enforced};
@@ -30,7 +30,7 @@ use super::{
     request::{
         RequestContext,
         client::ClientConnection,
-        is_trusted,
+        is_trusted, path_and_query,
         validate::{self, ProtocolError},
     },
     shadow,
@@ -39,13 +39,28 @@ use crate::{runtime::shutdown::Phase, telemetry::metrics::RequestOutcome};
 
 /// A request after HTTP validation. `U` is its unread body, the upload.
 pub(crate) enum Prepared<U> {
-    Valid(Box<(RequestContext, U, Option<OnUpgrade>)>),
-    Invalid(Arc<ConfigSnapshot>, Box<(Parts, U, ProtocolError)>),
+    Valid(Box<ValidRequest<U>>),
+    Malformed(Box<MalformedRequest<U>>),
 }
 
-/// Takes a configuration snapshot and validates the request head. This is separate from [`respond`]
-/// to keep the large `Request` value out of the request future. The caller must apply the
-/// [`CorsRequest`] to the response.
+pub(crate) struct ValidRequest<U> {
+    context: RequestContext,
+    upload: U,
+    /// The protocol upgrade that the client asks for, such as WebSocket.
+    upgrade: Option<OnUpgrade>,
+}
+
+pub(crate) struct MalformedRequest<U> {
+    config: Arc<ConfigSnapshot>,
+    parts: Parts,
+    upload: U,
+    error: ProtocolError,
+}
+
+/// Takes a configuration snapshot and validates the request head. The caller must apply the
+/// returned [`CorsRequest`] to the response.
+///
+/// This is separate from [`respond`] to keep the large `Request` value out of the request future.
 pub(crate) fn prepare<U: Upload>(
     proxy: Arc<Proxy>,
     client: Arc<dyn ClientConnection>,
@@ -55,49 +70,49 @@ pub(crate) fn prepare<U: Upload>(
     let cors = CorsRequest::prepare(&config.settings.cors, &mut request);
     let upgrade = passthrough::take_upgrade(&mut request);
     let (mut parts, upload) = request.into_parts();
-    // Remove spoofed `trusted-header:` values first, on every route, because the upstream may trust
-    // them too.
-    strip_untrusted_headers(
-        &mut parts.headers,
-        &config.settings.trusted_headers,
-        is_trusted(&config, client.peer()),
-    );
+
+    // Spoofed `trusted-header:` values are removed first, and on every route, because the upstream
+    // may trust them too.
+    let trusted_headers = &config.settings.trusted_headers;
+    let is_peer_trusted = is_trusted(&config, client.peer());
+    strip_untrusted_headers(&mut parts.headers, trusted_headers, is_peer_trusted);
     identify::warn_if_ntlm(&parts.headers);
+
     let prepared = match validate::validate_head(&parts, &proxy.pseudonym) {
-        Ok(validated) => Prepared::Valid(Box::new((
-            RequestContext::new(proxy, config, client, parts, validated),
+        Ok(validated) => Prepared::Valid(Box::new(ValidRequest {
+            context: RequestContext::new(proxy, config, client, parts, validated),
             upload,
             upgrade,
-        ))),
-        Err(error) => Prepared::Invalid(config, Box::new((parts, upload, error))),
+        })),
+        Err(error) => Prepared::Malformed(Box::new(MalformedRequest {
+            config,
+            parts,
+            upload,
+            error,
+        })),
     };
     (prepared, cors)
 }
 
 /// Routes the request and returns its response. Every error becomes a problem response.
+///
+/// The futures of all paths except passthrough are boxed, so that a request reserves memory only
+/// for the path that it takes.
 pub(crate) async fn respond(
     prepared: Prepared<impl Upload>,
     access: &mut AccessLog,
 ) -> Response<Body> {
-    let (mut context, mut upload, upgrade) = match prepared {
-        Prepared::Valid(valid) => *valid,
-        Prepared::Invalid(config, invalid) => {
-            let (parts, mut upload, error) = *invalid;
-            let problem = (Problem::protocol_error(error), RequestOutcome::Invalid);
-            let reply =
-                Box::pin(problem_reply(problem, &config, &parts, &mut upload, access)).await;
-            return finish(reply, seems_enforced(&config, &parts), &parts, access);
-        }
+    let ValidRequest {
+        mut context,
+        mut upload,
+        upgrade,
+    } = match prepared {
+        Prepared::Valid(request) => *request,
+        Prepared::Malformed(request) => return Box::pin(reject_malformed(request, access)).await,
     };
-    // `OPTIONS` with `Max-Forwards: 0` must not be forwarded.
     if context.inbound.validated.is_final_recipient {
-        let parts = &context.inbound.parts;
-        return finish(
-            final_recipient_reply(),
-            seems_enforced(&context.config, parts),
-            parts,
-            access,
-        );
+        let reply = final_recipient_reply();
+        return finish_unrouted(reply, &context.config, &context.inbound.parts, access);
     }
 
     let is_draining = context.proxy.shutdown.phase() >= Phase::Draining;
@@ -106,154 +121,155 @@ pub(crate) async fn respond(
         admission,
         buffered,
     } = admit(&context, &mut upload, is_draining, access).await;
-    let config = Arc::clone(&context.config);
-    let parts = &context.inbound.parts;
+    context.set_route(&route);
 
-    // The shadow report lists the paths that match no route. Paths may contain secrets, so this
-    // requires `log.path`.
-    let is_unmatched = route.template().is_none();
-    if config.settings.log_path && is_unmatched {
-        context
-            .proxy
-            .shadow
-            .report
-            .unmatched()
-            .add(parts.method.as_str(), parts.uri.path());
-    }
-    context.inbound.apply_key_forwarding(&route);
-    context.response_timeout = route.policy.response_timeout;
+    count_unmatched_path(&context, &route);
+    let unread_key_header = report::count_request(&context, &route, &admission);
 
     // A method override header or a cancellation can be rejected on any route.
-    let is_enforced = is_enforced(&route, &admission) || matches!(admission, Admission::Reject(_));
-    let unread_key = report::count_request(&context, &route, &admission);
+    let reports_status =
+        is_enforced(&route, &admission) || matches!(admission, Admission::Reject(_));
 
-    // The protected and shadow futures are boxed, so that passthrough requests do not reserve
-    // memory for them.
     let result = match admission {
         Admission::Reject(rejection) => Err(rejection.into()),
-        _ if is_draining => Err(Rejection::Draining.into()),
+        Admission::Protect(_)
+        | Admission::Shadow(_)
+        | Admission::NeedsBody
+        | Admission::Passthrough(_)
+            if is_draining =>
+        {
+            Err(Rejection::Draining.into())
+        }
         Admission::Protect(key) => {
-            Box::pin(protect(
-                &context,
-                &route,
-                &key,
-                &mut upload,
-                buffered,
-                access,
-            ))
-            .await
+            let protecting = protect(&context, &route, &key, &mut upload, buffered, access);
+            Box::pin(protecting).await
         }
         Admission::Shadow(key) => {
             let upload = Resumed::new(buffered, upload);
-            return Box::pin(shadow::forward(
-                &mut context,
-                route,
-                Some(key),
-                upload,
-                upgrade,
-                access,
-            ))
-            .await;
+            let forwarding =
+                shadow::forward(&mut context, route, Some(key), upload, upgrade, access);
+            return Box::pin(forwarding).await;
         }
         // This is a shadow route, because an enforcing route has read the body by now.
         Admission::NeedsBody => {
-            return Box::pin(shadow::forward(
-                &mut context,
-                route,
-                None,
-                upload,
-                upgrade,
-                access,
-            ))
-            .await;
+            let forwarding = shadow::forward(&mut context, route, None, upload, upgrade, access);
+            return Box::pin(forwarding).await;
         }
         Admission::Passthrough(_) => {
             let upload = Resumed::new(buffered, upload).boxed_unsync();
             let (response, _) = passthrough::forward(&mut context, upload, upgrade, access).await;
-            let Some(header) = unread_key else {
-                return response;
+            return match unread_key_header {
+                Some(header) => observe_unread_key(response, header, &context.config, route),
+                None => response,
             };
-
-            let unread_key = report::UnreadKey {
-                evidence: Arc::clone(config.evidence(&route)),
-                route,
-                header,
-            };
-            return unread_key.observe(response);
         }
     };
-    let reply = match result {
+
+    let mut reply = match result {
         Ok(reply) => reply,
-        Err(error) => {
-            Box::pin(problem_reply(
-                error.report(&context, &route),
-                &config,
-                parts,
-                &mut upload,
-                access,
-            ))
-            .await
-        }
+        Err(error) => Box::pin(error.into_reply(&context, &route, &mut upload, access)).await,
     };
+    report::count_reply(&context.config, &route, &reply, access.problem_type());
 
-    report::count_reply(&config, &route, &reply, access.problem_type());
-    finish(reply, is_enforced, parts, access)
+    access.outcome = reply.outcome;
+    if reports_status {
+        report_status(&mut reply, &context.inbound.parts, access);
+    }
+    reply.response
 }
 
-/// Records the reply in the access log and returns its response, with `Idempotency-Status` if the
-/// rules apply.
-fn finish(
-    reply: Reply,
-    is_enforced: bool,
-    parts: &Parts,
+/// Returns the problem response for a request that failed HTTP validation.
+async fn reject_malformed(
+    mut request: Box<MalformedRequest<impl Upload>>,
     access: &mut AccessLog,
 ) -> Response<Body> {
-    let Reply {
-        mut response,
-        status,
-        outcome,
-    } = reply;
-    access.outcome = outcome;
-    if is_enforced {
-        add_idempotency_headers(response.headers_mut(), status, &parts.headers);
-        access.set_idempotency_status(status);
+    let MalformedRequest {
+        config,
+        parts,
+        upload,
+        error,
+    } = &mut *request;
+
+    let problem = Problem::protocol_error(*error);
+    let outcome = RequestOutcome::Invalid;
+    let reply = problem_reply(problem, outcome, config, parts, upload, access).await;
+    finish_unrouted(reply, config, parts, access)
+}
+
+/// Records the reply to a request that has not been routed, and returns its response.
+fn finish_unrouted(
+    mut reply: Reply,
+    config: &ConfigSnapshot,
+    request: &Parts,
+    access: &mut AccessLog,
+) -> Response<Body> {
+    access.outcome = reply.outcome;
+    if seems_enforced(config, request) {
+        report_status(&mut reply, request, access);
     }
-    response
+    reply.response
+}
+
+/// Adds the `Idempotency-Status` of `reply` to its response and to the access log.
+fn report_status(reply: &mut Reply, request: &Parts, access: &mut AccessLog) {
+    add_idempotency_headers(reply.response.headers_mut(), reply.status, &request.headers);
+    access.set_idempotency_status(reply.status);
 }
 
 /// Returns whether the idempotency rules would protect or reject this request. This is called
 /// before routing, so the request may be malformed and the result is only an estimate.
-fn seems_enforced(config: &ConfigSnapshot, parts: &Parts) -> bool {
-    let host_header = parts
-        .headers
-        .get(header::HOST)
-        .and_then(|host| host.to_str().ok());
-    let authority = parts
-        .uri
-        .authority()
-        .map(|authority| authority.as_str())
-        .or(host_header)
-        .unwrap_or_default();
-    let target = parts
-        .uri
-        .path_and_query()
-        .map_or("/", |target| target.as_str());
-    let head = RequestHead {
-        method: &parts.method,
-        authority,
-        target,
-        headers: &parts.headers,
+fn seems_enforced(config: &ConfigSnapshot, request: &Parts) -> bool {
+    let authority = if let Some(authority) = request.uri.authority() {
+        authority.as_str()
+    } else if let Some(host) = request.headers.get(header::HOST) {
+        host.to_str().unwrap_or_default()
+    } else {
+        ""
     };
-    let Routed {
-        route, admission, ..
-    } = config.routes.admit(&head, None);
-    is_enforced(route, &admission)
+    let head = RequestHead {
+        method: &request.method,
+        authority,
+        target: path_and_query(&request.uri),
+        headers: &request.headers,
+    };
+
+    let routed = config.routes.admit(&head, None);
+    is_enforced(routed.route, &routed.admission)
 }
 
-/// Returns the response to `OPTIONS` with `Max-Forwards: 0` (RFC 9110 §7.6.2).
+/// Adds the request's path to the shadow report if it matches no route. Paths may contain secrets,
+/// so this requires `log.path`.
+fn count_unmatched_path(context: &RequestContext, route: &Route) {
+    let is_unmatched = route.template().is_none();
+    if context.config.settings.log_path && is_unmatched {
+        let request = &context.inbound.parts;
+        let mut unmatched = context.proxy.shadow.report.unmatched();
+        unmatched.add(request.method.as_str(), request.uri.path());
+    }
+}
+
+/// Lets the report observe the response to a request that was forwarded unprotected, although it
+/// seems to have a key in `header`.
+fn observe_unread_key(
+    response: Response<Body>,
+    header: HeaderName,
+    config: &ConfigSnapshot,
+    route: Arc<Route>,
+) -> Response<Body> {
+    let unread_key = report::UnreadKey {
+        evidence: Arc::clone(config.evidence(&route)),
+        route,
+        header,
+    };
+    unread_key.observe(response)
+}
+
+/// Returns the response to `OPTIONS` with `Max-Forwards: 0`, which must not be forwarded
+/// (RFC 9110 §7.6.2).
 fn final_recipient_reply() -> Reply {
     let mut response = Response::new(body::full(Bytes::new()));
     *response.status_mut() = StatusCode::NO_CONTENT;
+
     Reply {
         response,
         status: IdempotencyStatus::NotExecuted,

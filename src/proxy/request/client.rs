@@ -1,12 +1,16 @@
 //! The proxy's view of a client: its address, its certificate, and whether it is still connected.
 //!
 //! `server` implements [`ClientConnection`], so request handling does not depend on sockets.
+//!
+//! A client may *half-close* its connection: it closes only its sending side, and still reads the
+//! response (RFC 9112 §9.6). The socket shows no difference between that and a client that has
+//! left, so the proxy has to judge by timing.
 
 use std::{
     net::{IpAddr, SocketAddr},
     pin::Pin,
     sync::Arc,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
@@ -22,9 +26,10 @@ use crate::{BoxError, proxy::body::Body};
 /// connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HalfCloseGrace {
-    /// As long as [`ClientConnection::disconnected`].
+    /// The response waits as long as [`ClientConnection::disconnected`] does.
     Short,
-    /// For a response that cannot be requested again.
+    /// The response waits for the route's `response_timeout`, because the client cannot request it
+    /// again.
     ResponseTimeout,
 }
 
@@ -32,8 +37,7 @@ pub(crate) enum HalfCloseGrace {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ClientState {
     Open,
-    /// The client has closed the connection, or only its own side (RFC 9112 §9.6). The socket does
-    /// not show which.
+    /// The client has closed or half-closed the connection.
     Closed,
     Reset,
 }
@@ -63,7 +67,8 @@ pub(crate) trait ClientConnection: Send + Sync {
     ) -> BoxFuture<'static, ()>;
 }
 
-/// A client that closes only its own side does so right after its request. A timeout is longer.
+/// A client that half-closes does so within this time of its request. One that closes later has
+/// stopped waiting for the response.
 const HALF_CLOSE_WINDOW: Duration = Duration::from_millis(25);
 
 /// A response, and whether its client has stopped waiting for it.
@@ -86,10 +91,15 @@ pub(in crate::proxy) async fn await_response<T>(
 
     let early_state = client.state();
     let response = response.await;
-    let has_client_left = match (early_state, client.state()) {
+    let final_state = client.state();
+
+    let has_client_left = match (early_state, final_state) {
         (ClientState::Reset, _) | (_, ClientState::Reset) => true,
+        // The client closed the connection too late for a half-close.
         (ClientState::Open, ClientState::Closed) => true,
-        (ClientState::Closed, ClientState::Closed) | (_, ClientState::Open) => false,
+        // The client closed it right after the request, so it may still be reading.
+        (ClientState::Closed, ClientState::Closed) => false,
+        (ClientState::Open | ClientState::Closed, ClientState::Open) => false,
     };
     Awaited {
         response,
@@ -100,12 +110,29 @@ pub(in crate::proxy) async fn await_response<T>(
 /// A streaming response body that fails if the client disconnects while there is no data to send.
 /// Without it, a quiet event stream would stay open until its next write.
 pub(super) struct AbortOnDisconnect {
-    pub(super) body: Body,
-    pub(super) client: Arc<dyn ClientConnection>,
-    pub(super) grace: HalfCloseGrace,
-    pub(super) response_timeout: Duration,
-    /// Dropped at each frame, which restarts the grace period.
-    pub(super) disconnected: Option<BoxFuture<'static, ()>>,
+    body: Body,
+    client: Arc<dyn ClientConnection>,
+    grace: HalfCloseGrace,
+    response_timeout: Duration,
+    /// The wait for a disconnect. It is dropped at each frame, which restarts the grace period.
+    disconnected: Option<BoxFuture<'static, ()>>,
+}
+
+impl AbortOnDisconnect {
+    pub(super) fn new(
+        body: Body,
+        client: Arc<dyn ClientConnection>,
+        grace: HalfCloseGrace,
+        response_timeout: Duration,
+    ) -> Self {
+        Self {
+            body,
+            client,
+            grace,
+            response_timeout,
+            disconnected: None,
+        }
+    }
 }
 
 impl http_body::Body for AbortOnDisconnect {
@@ -121,13 +148,13 @@ impl http_body::Body for AbortOnDisconnect {
             this.disconnected = None;
             return Poll::Ready(frame);
         }
+
         let disconnected = this.disconnected.get_or_insert_with(|| {
-            Arc::clone(&this.client).disconnected_during_response(this.grace, this.response_timeout)
+            let client = Arc::clone(&this.client);
+            client.disconnected_during_response(this.grace, this.response_timeout)
         });
-        disconnected
-            .as_mut()
-            .poll(cx)
-            .map(|()| Some(Err("client disconnected".into())))
+        ready!(disconnected.as_mut().poll(cx));
+        Poll::Ready(Some(Err("client disconnected".into())))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -150,24 +177,32 @@ pub(crate) fn find_address(
     is_trusted: impl Fn(Option<IpAddr>) -> bool,
 ) -> Option<IpAddr> {
     let lines = headers.get_all(X_FORWARDED_FOR);
-    let mut entries = lines
+    let entries_from_right = lines
         .iter()
         .rev()
         .flat_map(|line| line.as_bytes().rsplit(|&byte| byte == b','));
-    let mut client = peer;
-    while is_trusted(client)
-        && let Some(address) = entries.next().and_then(parse)
-    {
-        client = Some(address);
+
+    let mut nearest = peer;
+    for entry in entries_from_right {
+        if !is_trusted(nearest) {
+            break;
+        }
+        let Some(address) = parse_entry(entry) else {
+            break;
+        };
+        nearest = Some(address);
     }
-    client
+    nearest
 }
 
-/// Parses one `X-Forwarded-For` entry. Some load balancers include the port.
-fn parse(entry: &[u8]) -> Option<IpAddr> {
+/// Parses one `X-Forwarded-For` entry.
+fn parse_entry(entry: &[u8]) -> Option<IpAddr> {
     let text = str::from_utf8(entry).ok()?.trim();
-    let address = text
-        .parse::<IpAddr>()
-        .or_else(|_| text.parse::<SocketAddr>().map(|address| address.ip()));
-    Some(address.ok()?.to_canonical())
+    if let Ok(address) = text.parse::<IpAddr>() {
+        return Some(address.to_canonical());
+    }
+
+    // Some load balancers include the port.
+    let with_port = text.parse::<SocketAddr>().ok()?;
+    Some(with_port.ip().to_canonical())
 }

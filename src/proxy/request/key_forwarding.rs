@@ -30,12 +30,9 @@ pub(crate) fn is_withheld(policy: &Policy) -> bool {
 
 /// Removes the route's key headers, and those that cause a resend.
 pub(super) fn remove_key(headers: &mut HeaderMap, policy: &Policy) {
-    let withheld: Vec<&str> = policy
-        .key
-        .headers()
-        .map(HeaderName::as_str)
-        .chain(RESEND_HEADERS)
-        .collect();
+    let mut withheld: Vec<&str> = policy.key.headers().map(HeaderName::as_str).collect();
+    withheld.extend(RESEND_HEADERS);
+
     remove_headers(headers, |name| {
         withheld.iter().any(|key| is_same_name(key, name.as_str()))
     });
@@ -45,35 +42,44 @@ pub(super) fn remove_key(headers: &mut HeaderMap, policy: &Policy) {
 /// requests.
 pub(crate) fn warn_about_resending_proxy(route: &Route, response: &HeaderMap) {
     static WARNING: Once = Once::new();
+
     let key = &route.policy.key;
-    if key.forward
-        && !WARNING.is_completed()
-        && let Some(proxy) = go_proxy(response)
-        && key
-            .headers()
-            .any(|name| RESEND_HEADERS.contains(&name.as_str()))
-    {
-        WARNING.call_once(|| {
-            tracing::warn!(
-                route = %route.name, proxy,
-                "upstream responses come through a proxy that resends requests with an \
-                 Idempotency-Key header when a connection fails, which can execute an operation \
-                 twice; set `key.forward = false`"
-            );
-        });
+    if !key.forward || WARNING.is_completed() {
+        return;
     }
+    let Some(proxy) = find_go_proxy(response) else {
+        return;
+    };
+    let causes_resend = |name: &HeaderName| RESEND_HEADERS.contains(&name.as_str());
+    if !key.headers().any(causes_resend) {
+        return;
+    }
+
+    WARNING.call_once(|| {
+        tracing::warn!(
+            route = %route.name, proxy,
+            "upstream responses come through a proxy that resends requests with an \
+             Idempotency-Key header when a connection fails, which can execute an operation \
+             twice; set `key.forward = false`"
+        );
+    });
 }
 
-fn go_proxy(response: &HeaderMap) -> Option<&'static str> {
-    let values = response
-        .get_all(header::SERVER)
+/// Returns the first of [`GO_PROXIES`] that a response names in `Server` or `Via`.
+fn find_go_proxy(response: &HeaderMap) -> Option<&'static str> {
+    let servers = response.get_all(header::SERVER);
+    let hops = response.get_all(header::VIA);
+    let words = servers
         .iter()
-        .chain(response.get_all(header::VIA));
-    values
-        .flat_map(|value| value.as_bytes().split(|byte| !byte.is_ascii_alphabetic()))
-        .find_map(|word| {
-            GO_PROXIES
-                .into_iter()
-                .find(|name| word.eq_ignore_ascii_case(name.as_bytes()))
-        })
+        .chain(hops)
+        .flat_map(|value| value.as_bytes().split(|byte| !byte.is_ascii_alphabetic()));
+
+    for word in words {
+        for name in GO_PROXIES {
+            if word.eq_ignore_ascii_case(name.as_bytes()) {
+                return Some(name);
+            }
+        }
+    }
+    None
 }

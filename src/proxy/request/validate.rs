@@ -2,7 +2,9 @@
 
 use std::net::Ipv6Addr;
 
-use http::{HeaderMap, HeaderValue, Method, Uri, Version, header, request::Parts};
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Method, Version, header, request::Parts, uri::Authority,
+};
 
 use crate::upstream::headers::list;
 
@@ -43,70 +45,75 @@ pub(crate) fn validate_head(
         return Err(ProtocolError::MethodNotAllowed { close: true });
     }
     check_transfer_encoding(&parts.headers)?;
-    // A name must be a token (RFC 9110 §5.6.2). `HeaderName` accepts a double quote, so one can
-    // arrive over HTTP/2.
-    if parts.headers.keys().any(|name| name.as_str().contains('"')) {
-        return Err(ProtocolError::Invalid(
-            "a header name contains invalid characters",
-        ));
-    }
+    check_header_names(parts)?;
     if parts.method == Method::TRACE {
         return Err(ProtocolError::MethodNotAllowed { close: false });
     }
+
     let authority = effective_authority(parts)?;
     check_target(parts)?;
     if via_contains(&parts.headers, pseudonym) {
         return Err(ProtocolError::Loop);
     }
+
+    let is_final_recipient = is_final_recipient(parts)?;
     Ok(ValidatedHead {
-        authority,
-        is_final_recipient: is_final_recipient(parts)?,
+        authority: authority.to_owned(),
+        is_final_recipient,
     })
+}
+
+/// A header that may have only one line has several.
+struct RepeatedHeader;
+
+/// Returns the only line of the header `name`, or `None` if the header is absent.
+fn single_line(
+    headers: &HeaderMap,
+    name: HeaderName,
+) -> Result<Option<&HeaderValue>, RepeatedHeader> {
+    let mut lines = headers.get_all(name).into_iter();
+    let first = lines.next();
+    match lines.next() {
+        None => Ok(first),
+        Some(_) => Err(RepeatedHeader),
+    }
 }
 
 /// Accepts only a single `chunked` coding. hyper decodes only the last coding and the proxy removes
 /// the header, so any other value would reach the upstream partly decoded.
 fn check_transfer_encoding(headers: &HeaderMap) -> Result<(), ProtocolError> {
-    let mut lines = headers.get_all(header::TRANSFER_ENCODING).iter();
-    let Some(line) = lines.next() else {
-        return Ok(());
-    };
-    if lines.next().is_some()
-        || !line
-            .as_bytes()
-            .trim_ascii()
-            .eq_ignore_ascii_case(b"chunked")
-    {
-        return Err(ProtocolError::UnsupportedCoding);
+    let is_chunked = |line: &[u8]| line.trim_ascii().eq_ignore_ascii_case(b"chunked");
+
+    match single_line(headers, header::TRANSFER_ENCODING) {
+        Ok(None) => Ok(()),
+        Ok(Some(line)) if is_chunked(line.as_bytes()) => Ok(()),
+        Ok(Some(_)) | Err(RepeatedHeader) => Err(ProtocolError::UnsupportedCoding),
+    }
+}
+
+/// Checks that each header name is a token (RFC 9110 §5.6.2). `HeaderName` accepts a double quote,
+/// so one can arrive over HTTP/2.
+fn check_header_names(parts: &Parts) -> Result<(), ProtocolError> {
+    if parts.headers.keys().any(|name| name.as_str().contains('"')) {
+        return Err(ProtocolError::Invalid(
+            "a header name contains invalid characters",
+        ));
     }
     Ok(())
 }
 
 /// Returns the authority from the request target or `Host` (RFC 9112 §3.2, RFC 9113 §8.3.1).
-fn effective_authority(parts: &Parts) -> Result<String, ProtocolError> {
-    let mut lines = parts.headers.get_all(header::HOST).iter();
-    let host = match (lines.next(), lines.next()) {
-        (None, _) => None,
-        (Some(line), None) => Some(parse_host(line)?),
-        (Some(_), Some(_)) => {
-            return Err(ProtocolError::Framing(
-                "the Host header appears more than once",
-            ));
-        }
-    };
-    let from_target = parts
-        .uri
-        .authority()
-        .map(|authority| parse_authority(authority.as_str()))
-        .transpose()?;
-    match (parts.version, from_target, host) {
-        (Version::HTTP_2, Some(from_target), Some(host))
-            if !from_target.eq_ignore_ascii_case(&host) =>
-        {
-            Err(ProtocolError::Invalid(
-                "the Host header differs from :authority",
-            ))
-        }
+fn effective_authority(parts: &Parts) -> Result<&str, ProtocolError> {
+    let from_host = host_header(&parts.headers)?;
+    let from_target = parts.uri.authority().map(Authority::as_str);
+    if let Some(authority) = from_target {
+        check_authority(authority)?;
+    }
+
+    match (parts.version, from_target, from_host) {
+        (Version::HTTP_2, Some(target), Some(host)) if !target.eq_ignore_ascii_case(host) => Err(
+            ProtocolError::Invalid("the Host header differs from :authority"),
+        ),
         (Version::HTTP_2, None, None) => Err(ProtocolError::Invalid(
             "both :authority and Host are missing",
         )),
@@ -114,44 +121,65 @@ fn effective_authority(parts: &Parts) -> Result<String, ProtocolError> {
             Err(ProtocolError::Framing("HTTP/1.1 requires a Host header"))
         }
         // An absolute target replaces Host (RFC 9112 §3.2.2).
-        (_, from_target, host) => Ok(from_target.or(host).unwrap_or_default()),
+        (_, Some(target), _) => Ok(target),
+        (_, None, Some(host)) => Ok(host),
+        (_, None, None) => Ok(""),
     }
 }
 
-fn parse_host(line: &HeaderValue) -> Result<String, ProtocolError> {
-    const INVALID_HOST: ProtocolError =
-        ProtocolError::Framing("the Host header contains invalid characters");
-    let text = line
-        .to_str()
-        .map_err(|_| INVALID_HOST)?
-        .trim_matches([' ', '\t']);
-    // An empty `Host` is meant for targets without an authority. Accept it anyway, because old
-    // clients send it.
-    if text.is_empty() {
-        return Ok(String::new());
-    }
-    parse_authority(text)
-}
-
-/// Validates `HOST[:PORT]`, where the host is a name, an IPv4 address, or a bracketed IPv6 address.
-fn parse_authority(text: &str) -> Result<String, ProtocolError> {
-    let (is_host, rest) = match text.strip_prefix('[').and_then(|text| text.split_once(']')) {
-        Some((address, rest)) => (address.parse::<Ipv6Addr>().is_ok(), rest),
-        None => {
-            let (host, rest) = text.split_at(text.find(':').unwrap_or(text.len()));
-            (!host.is_empty() && host.bytes().all(is_host_byte), rest)
+/// Returns the validated value of `Host`, or `None` if the header is absent.
+fn host_header(headers: &HeaderMap) -> Result<Option<&str>, ProtocolError> {
+    let line = match single_line(headers, header::HOST) {
+        Ok(Some(line)) => line,
+        Ok(None) => return Ok(None),
+        Err(RepeatedHeader) => {
+            return Err(ProtocolError::Framing(
+                "the Host header appears more than once",
+            ));
         }
     };
-    let is_port = |port: &str| {
-        port.is_empty() || (port.bytes().all(|b| b.is_ascii_digit()) && port.parse::<u16>().is_ok())
+    let Ok(text) = line.to_str() else {
+        return Err(ProtocolError::Framing(
+            "the Host header contains invalid characters",
+        ));
     };
-    if is_host && (rest.is_empty() || rest.strip_prefix(':').is_some_and(is_port)) {
-        Ok(text.to_owned())
-    } else {
-        Err(ProtocolError::Framing(
-            "the host must have the form HOST[:PORT]",
-        ))
+
+    // An empty `Host` is meant for targets without an authority. Accept it anyway, because old
+    // clients send it.
+    let host = text.trim_matches([' ', '\t']);
+    if !host.is_empty() {
+        check_authority(host)?;
     }
+    Ok(Some(host))
+}
+
+/// Checks that `authority` has the form `HOST[:PORT]`.
+fn check_authority(authority: &str) -> Result<(), ProtocolError> {
+    match strip_host(authority) {
+        Some(rest) if is_optional_port(rest) => Ok(()),
+        Some(_) | None => Err(ProtocolError::Framing(
+            "the host must have the form HOST[:PORT]",
+        )),
+    }
+}
+
+/// Returns what follows the host at the start of `authority`, or `None` if there is no valid host.
+/// A host is a name, an IPv4 address, or an IPv6 address in brackets.
+fn strip_host(authority: &str) -> Option<&str> {
+    if let Some(bracketed) = authority.strip_prefix('[') {
+        let (address, rest) = bracketed.split_once(']')?;
+        let is_valid = address.parse::<Ipv6Addr>().is_ok();
+        return if is_valid { Some(rest) } else { None };
+    }
+
+    let host_length = authority
+        .bytes()
+        .take_while(|&byte| is_host_byte(byte))
+        .count();
+    if host_length == 0 {
+        return None;
+    }
+    authority.get(host_length..)
 }
 
 /// Accepts RFC 3986 `reg-name` characters, except percent-encoding and delimiters that the upstream
@@ -164,8 +192,21 @@ fn is_host_byte(byte: u8) -> bool {
         )
 }
 
+/// Returns whether `text` is empty, `:` or `:PORT`.
+fn is_optional_port(text: &str) -> bool {
+    match text.strip_prefix(':') {
+        None => text.is_empty(),
+        Some("") => true,
+        // `parse` alone would accept a plus sign.
+        Some(port) => port.bytes().all(|byte| byte.is_ascii_digit()) && port.parse::<u16>().is_ok(),
+    }
+}
+
+/// Checks that the request target is a path, an HTTP URL, or the `*` of `OPTIONS` (RFC 9112 §3.2).
 fn check_target(parts: &Parts) -> Result<(), ProtocolError> {
-    let uri: &Uri = &parts.uri;
+    const NO_PATH: ProtocolError = ProtocolError::Invalid("the request target has no path");
+
+    let uri = &parts.uri;
     if let Some(scheme) = uri.scheme_str()
         && !scheme.eq_ignore_ascii_case("http")
         && !scheme.eq_ignore_ascii_case("https")
@@ -174,49 +215,61 @@ fn check_target(parts: &Parts) -> Result<(), ProtocolError> {
             "the request target's scheme must be http or https",
         ));
     }
+
     let Some(target) = uri.path_and_query() else {
-        return Err(ProtocolError::Invalid("the request target has no path"));
+        return Err(NO_PATH);
     };
     // Only CONNECT may use a `HOST:PORT` target (authority form), which `http::Uri` parses as an
     // empty path.
-    if uri.scheme().is_none() && uri.authority().is_some() && parts.version != Version::HTTP_2 {
-        return Err(ProtocolError::Invalid("the request target has no path"));
+    let is_authority_form = uri.scheme().is_none() && uri.authority().is_some();
+    if is_authority_form && parts.version != Version::HTTP_2 {
+        return Err(NO_PATH);
     }
-    if target.path() == "*" && parts.method != Method::OPTIONS {
-        return Err(ProtocolError::Invalid(
+
+    match target.path() {
+        "*" if parts.method == Method::OPTIONS => Ok(()),
+        "*" => Err(ProtocolError::Invalid(
             "the request target * is only allowed with OPTIONS",
-        ));
+        )),
+        path if path.is_empty() || path.starts_with('/') => Ok(()),
+        _ => Err(ProtocolError::Invalid("the request path must start with /")),
     }
-    if target.path() != "*" && !target.path().starts_with('/') && !target.path().is_empty() {
-        return Err(ProtocolError::Invalid("the request path must start with /"));
-    }
-    Ok(())
 }
 
+/// Returns whether `Via` lists a proxy that is named `pseudonym`.
 fn via_contains(headers: &HeaderMap, pseudonym: &str) -> bool {
-    list(headers, header::VIA).any(|hop| {
-        let mut tokens = hop
-            .split(u8::is_ascii_whitespace)
-            .filter(|token| !token.is_empty());
-        tokens
-            .nth(1)
-            .is_some_and(|received_by| received_by.eq_ignore_ascii_case(pseudonym.as_bytes()))
-    })
+    list(headers, header::VIA)
+        .filter_map(received_by)
+        .any(|name| name.eq_ignore_ascii_case(pseudonym.as_bytes()))
 }
 
+/// Returns the name in a `Via` member, which has the form `PROTOCOL NAME [COMMENT]`
+/// (RFC 9110 §7.6.3).
+fn received_by(member: &[u8]) -> Option<&[u8]> {
+    let mut words = member
+        .split(u8::is_ascii_whitespace)
+        .filter(|word| !word.is_empty());
+    let _protocol = words.next()?;
+    words.next()
+}
+
+/// Returns whether the request is `OPTIONS` with `Max-Forwards: 0`.
 fn is_final_recipient(parts: &Parts) -> Result<bool, ProtocolError> {
     if parts.method != Method::OPTIONS {
         return Ok(false);
     }
-    let mut lines = parts.headers.get_all(header::MAX_FORWARDS).iter();
-    let Some(line) = lines.next() else {
-        return Ok(false);
+
+    let line = match single_line(&parts.headers, header::MAX_FORWARDS) {
+        Ok(Some(line)) => line,
+        Ok(None) => return Ok(false),
+        Err(RepeatedHeader) => {
+            return Err(ProtocolError::Invalid(
+                "the Max-Forwards header appears more than once",
+            ));
+        }
     };
-    if lines.next().is_some() {
-        return Err(ProtocolError::Invalid(
-            "the Max-Forwards header appears more than once",
-        ));
-    }
+
+    // The number is not parsed, because it may be of any size.
     let digits = line.as_bytes().trim_ascii();
     if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {
         return Err(ProtocolError::Invalid("Max-Forwards is not a number"));
@@ -230,34 +283,35 @@ mod tests {
 
     use super::*;
 
+    type Validation = Result<ValidatedHead, ProtocolError>;
+
     const PSEUDONYM: &str = "oncegate-0123456789ab";
+    const HOST: (&str, &str) = ("host", "api.test");
 
     fn head(method: &str, uri: &str, version: Version, headers: &[(&str, &str)]) -> Parts {
         let mut request = Request::builder().method(method).uri(uri).version(version);
         for (name, value) in headers {
             request = request.header(*name, HeaderValue::from_bytes(value.as_bytes()).unwrap());
         }
-        request.body(()).unwrap().into_parts().0
+
+        let (parts, ()) = request.body(()).unwrap().into_parts();
+        parts
     }
 
-    fn validate(parts: &Parts) -> Result<ValidatedHead, ProtocolError> {
-        validate_head(parts, PSEUDONYM)
+    fn validate_http1(method: &str, uri: &str, headers: &[(&str, &str)]) -> Validation {
+        validate_head(&head(method, uri, Version::HTTP_11, headers), PSEUDONYM)
     }
 
-    fn h1(
-        method: &str,
-        uri: &str,
-        headers: &[(&str, &str)],
-    ) -> Result<ValidatedHead, ProtocolError> {
-        validate(&head(method, uri, Version::HTTP_11, headers))
+    fn validate_http2(uri: &str, headers: &[(&str, &str)]) -> Validation {
+        validate_head(&head("GET", uri, Version::HTTP_2, headers), PSEUDONYM)
     }
 
-    fn h2(uri: &str, headers: &[(&str, &str)]) -> Result<ValidatedHead, ProtocolError> {
-        validate(&head("GET", uri, Version::HTTP_2, headers))
+    fn is_framing_error(validation: &Validation) -> bool {
+        matches!(validation, Err(ProtocolError::Framing(_)))
     }
 
-    fn authority_of(validated: Result<ValidatedHead, ProtocolError>) -> String {
-        validated.unwrap().authority
+    fn is_invalid(validation: &Validation) -> bool {
+        matches!(validation, Err(ProtocolError::Invalid(_)))
     }
 
     #[test]
@@ -272,7 +326,8 @@ mod tests {
             "api.test.",
             "api.test:",
         ] {
-            assert_eq!(authority_of(h1("GET", "/p", &[("host", host)])), host);
+            let validated = validate_http1("GET", "/p", &[("host", host)]).unwrap();
+            assert_eq!(validated.authority, host);
         }
     }
 
@@ -295,165 +350,144 @@ mod tests {
             "a%2fb",
             "[::1]b",
         ] {
-            assert!(
-                matches!(
-                    h1("GET", "/p", &[("host", host)]),
-                    Err(ProtocolError::Framing(_))
-                ),
-                "{host}"
-            );
+            let validation = validate_http1("GET", "/p", &[("host", host)]);
+            assert!(is_framing_error(&validation), "{host}");
         }
-        assert!(matches!(
-            h1("GET", "/p", &[("host", "a"), ("host", "a")]),
-            Err(ProtocolError::Framing(_))
-        ));
-        assert!(matches!(
-            h1("GET", "/p", &[]),
-            Err(ProtocolError::Framing(_))
-        ));
+
+        let repeated = validate_http1("GET", "/p", &[HOST, HOST]);
+        assert!(is_framing_error(&repeated));
+
+        let missing = validate_http1("GET", "/p", &[]);
+        assert!(is_framing_error(&missing));
     }
 
     #[test]
     fn http_1_0_needs_no_host() {
-        assert_eq!(
-            authority_of(validate(&head("GET", "/p", Version::HTTP_10, &[]))),
-            ""
-        );
+        let parts = head("GET", "/p", Version::HTTP_10, &[]);
+
+        let validated = validate_head(&parts, PSEUDONYM).unwrap();
+
+        assert_eq!(validated.authority, "");
     }
 
     #[test]
     fn absolute_target_overrides_host() {
-        assert_eq!(
-            authority_of(h1("GET", "http://other.test/p", &[("host", "api.test")])),
-            "other.test"
-        );
+        let validated = validate_http1("GET", "http://other.test/p", &[HOST]).unwrap();
+        assert_eq!(validated.authority, "other.test");
+
+        let without_host = validate_http1("GET", "http://other.test/p", &[]);
         assert!(
-            matches!(
-                h1("GET", "http://other.test/p", &[]),
-                Err(ProtocolError::Framing(_))
-            ),
+            is_framing_error(&without_host),
             "Host is required even with an absolute target"
         );
-        assert!(matches!(
-            h1("GET", "ftp://other.test/p", &[("host", "a")]),
-            Err(ProtocolError::Invalid(_))
-        ));
-        assert!(matches!(
-            h1("GET", "http://u@other.test/p", &[("host", "a")]),
-            Err(ProtocolError::Framing(_))
-        ));
+
+        let other_scheme = validate_http1("GET", "ftp://other.test/p", &[HOST]);
+        assert!(is_invalid(&other_scheme));
+
+        let with_user = validate_http1("GET", "http://u@other.test/p", &[HOST]);
+        assert!(is_framing_error(&with_user));
     }
 
     #[test]
     fn authority_and_asterisk_forms_are_restricted_by_method() {
-        assert!(matches!(
-            h1("GET", "api.test:80", &[("host", "api.test")]),
-            Err(ProtocolError::Invalid(_))
-        ));
-        assert!(matches!(
-            h1("GET", "*", &[("host", "api.test")]),
-            Err(ProtocolError::Invalid(_))
-        ));
-        assert!(h1("OPTIONS", "*", &[("host", "api.test")]).is_ok());
+        assert!(is_invalid(&validate_http1("GET", "api.test:80", &[HOST])));
+        assert!(is_invalid(&validate_http1("GET", "*", &[HOST])));
+        assert!(validate_http1("OPTIONS", "*", &[HOST]).is_ok());
     }
 
     #[test]
     fn h2_host_must_match_authority() {
-        assert_eq!(authority_of(h2("http://api.test/p", &[])), "api.test");
-        assert_eq!(
-            authority_of(h2("http://api.test/p", &[("host", "API.test")])),
-            "api.test"
-        );
-        assert!(matches!(
-            h2("http://api.test/p", &[("host", "other.test")]),
-            Err(ProtocolError::Invalid(_))
-        ));
-        assert!(matches!(
-            h2("http://u@api.test/p", &[]),
-            Err(ProtocolError::Framing(_))
-        ));
-        assert!(matches!(h2("/p", &[]), Err(ProtocolError::Invalid(_))));
+        let without_host = validate_http2("http://api.test/p", &[]);
+        assert_eq!(without_host.unwrap().authority, "api.test");
+
+        let other_case = validate_http2("http://api.test/p", &[("host", "API.test")]);
+        assert_eq!(other_case.unwrap().authority, "api.test");
+
+        let other_host = validate_http2("http://api.test/p", &[("host", "other.test")]);
+        assert!(is_invalid(&other_host));
+
+        let with_user = validate_http2("http://u@api.test/p", &[]);
+        assert!(is_framing_error(&with_user));
+
+        let with_neither = validate_http2("/p", &[]);
+        assert!(is_invalid(&with_neither));
     }
 
     #[test]
     fn connect_closes_connection_but_trace_does_not() {
         assert_eq!(
-            validate(&head("CONNECT", "internal:22", Version::HTTP_11, &[])),
+            validate_http1("CONNECT", "internal:22", &[]),
             Err(ProtocolError::MethodNotAllowed { close: true })
         );
         assert_eq!(
-            h1("TRACE", "/p", &[("host", "a")]),
+            validate_http1("TRACE", "/p", &[HOST]),
             Err(ProtocolError::MethodNotAllowed { close: false })
         );
     }
 
     #[test]
     fn chunked_is_the_only_transfer_coding() {
-        assert!(
-            h1(
-                "POST",
-                "/p",
-                &[("host", "a"), ("transfer-encoding", "Chunked")]
-            )
-            .is_ok()
-        );
-        for codings in [
-            &["gzip, chunked"][..],
+        let with_lines = |lines: &[&str]| {
+            let mut headers = vec![HOST];
+            headers.extend(lines.iter().map(|line| ("transfer-encoding", *line)));
+            validate_http1("POST", "/p", &headers)
+        };
+
+        assert!(with_lines(&["Chunked"]).is_ok());
+
+        let unsupported: [&[&str]; _] = [
+            &["gzip, chunked"],
             &["chunked, chunked"],
             &[",chunked"],
             &["chunked", "chunked"],
             &["gzip", "chunked"],
             &[""],
-        ] {
-            let mut headers = vec![("host", "a")];
-            headers.extend(codings.iter().map(|coding| ("transfer-encoding", *coding)));
+        ];
+        for lines in unsupported {
             assert_eq!(
-                h1("POST", "/p", &headers),
+                with_lines(lines),
                 Err(ProtocolError::UnsupportedCoding),
-                "{codings:?}"
+                "{lines:?}"
             );
         }
     }
 
     #[test]
     fn only_own_pseudonym_in_via_is_a_loop() {
-        let via = |via: &str| h1("GET", "/p", &[("host", "a"), ("via", via)]);
-        assert!(via("1.1 oncegate-ffffffffffff, 1.1 proxy").is_ok());
-        assert_eq!(
-            via(&format!("1.1 front, 1.1 {PSEUDONYM} (comment)")),
-            Err(ProtocolError::Loop)
-        );
-        assert_eq!(
-            via(&format!("1.1\t{}", PSEUDONYM.to_uppercase())),
-            Err(ProtocolError::Loop)
-        );
+        let with_via = |via: &str| validate_http1("GET", "/p", &[HOST, ("via", via)]);
+
+        assert!(with_via("1.1 oncegate-ffffffffffff, 1.1 proxy").is_ok());
+
+        let with_comment = format!("1.1 front, 1.1 {PSEUDONYM} (comment)");
+        assert_eq!(with_via(&with_comment), Err(ProtocolError::Loop));
+
+        let in_uppercase = format!("1.1\t{}", PSEUDONYM.to_uppercase());
+        assert_eq!(with_via(&in_uppercase), Err(ProtocolError::Loop));
     }
 
     #[test]
     fn max_forwards_applies_only_to_options() {
-        let options = |value: &str| {
-            h1("OPTIONS", "/p", &[("host", "a"), ("max-forwards", value)])
-                .map(|i| i.is_final_recipient)
+        let is_final = |method: &str, max_forwards: &str| {
+            let validation = validate_http1(method, "/p", &[HOST, ("max-forwards", max_forwards)]);
+            validation.map(|validated| validated.is_final_recipient)
         };
-        assert_eq!(options("0"), Ok(true));
-        assert_eq!(options("000"), Ok(true));
-        assert_eq!(options("5"), Ok(false));
-        assert_eq!(options("99999999999999999999999999"), Ok(false));
-        assert!(options("x").is_err());
-        assert!(options("").is_err());
-        assert!(
-            !h1("GET", "/p", &[("host", "a"), ("max-forwards", "0")])
-                .unwrap()
-                .is_final_recipient
-        );
+
+        assert_eq!(is_final("OPTIONS", "0"), Ok(true));
+        assert_eq!(is_final("OPTIONS", "000"), Ok(true));
+        assert_eq!(is_final("OPTIONS", "5"), Ok(false));
+        assert_eq!(is_final("OPTIONS", "99999999999999999999999999"), Ok(false));
+        assert!(is_final("OPTIONS", "x").is_err());
+        assert!(is_final("OPTIONS", "").is_err());
+        assert_eq!(is_final("GET", "0"), Ok(false));
     }
 
     #[test]
     fn quote_in_header_name_is_rejected() {
         // The h2 crate uses `from_lowercase`, which accepts a quote although `from_bytes` does not.
-        let name = http::HeaderName::from_lowercase(b"x-a\"b").unwrap();
+        let name = HeaderName::from_lowercase(b"x-a\"b").unwrap();
         let mut parts = head("GET", "http://api.test/p", Version::HTTP_2, &[]);
         parts.headers.insert(name, HeaderValue::from_static("1"));
-        assert!(matches!(validate(&parts), Err(ProtocolError::Invalid(_))));
+
+        assert!(is_invalid(&validate_head(&parts, PSEUDONYM)));
     }
 }
