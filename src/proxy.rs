@@ -53,7 +53,7 @@ use crate::{
         otlp::Tracer,
     },
     tls,
-    upstream::{self, Upstream},
+    upstream::{self, Upstream, headers::Pseudonym},
 };
 
 /// The budget for routing unprotected requests is `limits.body_memory` divided by this.
@@ -263,7 +263,7 @@ pub struct Proxy {
     pub(crate) outcome_tasks: TaskTracker,
     /// This process's name in `Via`. It is random so that a chain of two instances is not mistaken
     /// for a loop.
-    pseudonym: String,
+    pseudonym: Pseudonym,
 }
 
 impl Proxy {

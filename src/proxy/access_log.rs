@@ -26,8 +26,8 @@ use crate::telemetry::{
     trace_context::{TraceContext, TraceId},
 };
 
-const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
-const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
+const REQUEST_ID: &str = "x-request-id";
+const TRACEPARENT: &str = "traceparent";
 
 /// A longer path is cut to this many characters.
 const MAX_PATH_LENGTH: usize = 1024;
@@ -144,10 +144,15 @@ impl AccessLog {
         self.route = Some(Arc::clone(route));
         self.route_metrics = Arc::clone(config.route_metrics(route));
 
+        // One pass over the names that are present is cheaper than two lookups.
         let headers = &inbound.parts.headers;
-        if !headers.contains_key(REQUEST_ID) && !headers.contains_key(TRACEPARENT) {
+        let has_id = headers
+            .keys()
+            .any(|name| matches!(name.as_str(), REQUEST_ID | TRACEPARENT));
+        if !has_id {
             return;
         }
+
         if let Some(keys) = sent_keys(&route.policy.key, &inbound.parts, admission) {
             self.request_id = loggable_request_id(headers, &keys);
             self.trace = loggable_trace(headers, &keys);
@@ -370,7 +375,8 @@ fn loggable_request_id(headers: &HeaderMap, keys: &[Vec<u8>]) -> Option<String> 
     /// An ID that contains a key is omitted however short the key is.
     const MIN_KEY_LENGTH: usize = 0;
 
-    let id = headers.get(REQUEST_ID)?.to_str().ok()?;
+    let name = const { HeaderName::from_static(REQUEST_ID) };
+    let id = headers.get(name)?.to_str().ok()?;
     let is_valid = (1..=MAX_REQUEST_ID_LENGTH).contains(&id.len())
         && id.bytes().all(|byte| byte.is_ascii_graphic());
     if !is_valid || reveals_key(id, MIN_KEY_LENGTH, keys) {

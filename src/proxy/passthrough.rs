@@ -51,8 +51,8 @@ use crate::{
 /// Nothing is tunnelled until the upstream responds with 101.
 pub(super) fn take_upgrade<B>(request: &mut Request<B>) -> Option<OnUpgrade> {
     // Always remove the upgrade handle from the request. Otherwise the forwarded head would keep
-    // the client's socket open.
-    let upgrade = hyper::upgrade::on(&mut *request);
+    // the client's socket open. hyper adds one to each HTTP/1.1 request that has `Upgrade`.
+    let upgrade = request.extensions_mut().remove::<OnUpgrade>()?;
 
     if asks_for_upgrade(request) {
         Some(upgrade)

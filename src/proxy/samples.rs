@@ -47,7 +47,7 @@ impl Fixture {
         let proxy = proxy_for(Target::Unix(socket_path)).await;
         let config = proxy.config.load_full();
         let client = Arc::new(ConnectedClient);
-        let validated = validate_head(&head, &proxy.pseudonym).unwrap();
+        let validated = validate_head(&head, proxy.pseudonym.as_str()).unwrap();
         let context = RequestContext::new(proxy, config, client, head, validated);
 
         Self {

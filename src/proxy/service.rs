@@ -74,11 +74,13 @@ pub(crate) fn prepare<U: Upload>(
     // Spoofed `trusted-header:` values are removed first, and on every route, because the upstream
     // may trust them too.
     let trusted_headers = &config.settings.trusted_headers;
-    let is_peer_trusted = is_trusted(&config, client.peer());
-    strip_untrusted_headers(&mut parts.headers, trusted_headers, is_peer_trusted);
+    if !trusted_headers.is_empty() {
+        let is_peer_trusted = is_trusted(&config, client.peer());
+        strip_untrusted_headers(&mut parts.headers, trusted_headers, is_peer_trusted);
+    }
     identify::warn_if_ntlm(&parts.headers);
 
-    let prepared = match validate::validate_head(&parts, &proxy.pseudonym) {
+    let prepared = match validate::validate_head(&parts, proxy.pseudonym.as_str()) {
         Ok(validated) => Prepared::Valid(Box::new(ValidRequest {
             context: RequestContext::new(proxy, config, client, parts, validated),
             upload,

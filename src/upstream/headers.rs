@@ -25,7 +25,7 @@ use oncegate_core::idempotency::{
     message::request::{is_same_name, remove_headers, trim_ows},
 };
 
-pub(crate) use self::forwarded::is_forwarding;
+pub(crate) use self::forwarded::{Pseudonym, is_forwarding};
 use super::{HostPolicy, Settings};
 
 /// How a request reached the proxy.
@@ -42,7 +42,7 @@ pub(crate) struct ClientHop<'a> {
     /// (HTTP/1.0).
     pub authority: &'a str,
     /// The name of this proxy in `Via`.
-    pub pseudonym: &'a str,
+    pub pseudonym: &'a Pseudonym,
     /// The HTTP version the client used.
     pub version: Version,
 }
@@ -355,13 +355,13 @@ fn entry(
 fn join_lines(
     mut header: OccupiedEntry<'_, HeaderValue>,
     separator: &str,
-    last: &str,
+    last: &[u8],
 ) -> Result<(), RewriteError> {
     let mut lines: Vec<&[u8]> = header
         .iter()
         .map(|line| trim_ows(line.as_bytes()))
         .collect();
-    lines.push(last.as_bytes());
+    lines.push(last);
     lines.retain(|line| !line.is_empty());
 
     let joined = header_value(lines.join(separator.as_bytes()))?;
@@ -395,7 +395,7 @@ fn convert_http2_values(headers: &mut HeaderMap) -> Result<(), RewriteError> {
     }
 
     if let Entry::Occupied(cookie) = entry(headers, header::COOKIE)? {
-        join_lines(cookie, "; ", "")?;
+        join_lines(cookie, "; ", b"")?;
     }
     Ok(())
 }

@@ -43,6 +43,7 @@ use crate::{
         retry::{RetriedSwap, swap_with_retry},
     },
     telemetry::metrics::{RouteEvent, RouteMetrics},
+    upstream::headers::Pseudonym,
 };
 
 /// Owns a claim, its lease, its `max_executions` permit and its entry in this process's table of
@@ -369,11 +370,11 @@ pub(super) fn resolution_token(resolver: Resolver) -> ClaimToken {
 }
 
 /// Returns a random name for this process in the `Via` header (RFC 9110 §7.6.3).
-pub(crate) fn random_pseudonym() -> String {
+pub(crate) fn random_pseudonym() -> Pseudonym {
     const RANDOM_BYTES: usize = 6;
 
     let suffix = hex::encode(&random_token().0[..RANDOM_BYTES]);
-    format!("oncegate-{suffix}")
+    Pseudonym::new(&format!("oncegate-{suffix}"))
 }
 
 #[cfg(test)]

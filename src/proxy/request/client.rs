@@ -176,6 +176,10 @@ pub(crate) fn find_address(
     headers: &HeaderMap,
     is_trusted: impl Fn(Option<IpAddr>) -> bool,
 ) -> Option<IpAddr> {
+    if !is_trusted(peer) {
+        return peer;
+    }
+
     let lines = headers.get_all(X_FORWARDED_FOR);
     let entries_from_right = lines
         .iter()
@@ -184,13 +188,13 @@ pub(crate) fn find_address(
 
     let mut nearest = peer;
     for entry in entries_from_right {
-        if !is_trusted(nearest) {
-            break;
-        }
         let Some(address) = parse_entry(entry) else {
             break;
         };
         nearest = Some(address);
+        if !is_trusted(nearest) {
+            break;
+        }
     }
     nearest
 }

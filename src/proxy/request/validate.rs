@@ -44,15 +44,21 @@ pub(crate) fn validate_head(
     if parts.method == Method::CONNECT {
         return Err(ProtocolError::MethodNotAllowed { close: true });
     }
-    check_transfer_encoding(&parts.headers)?;
-    check_header_names(parts)?;
+
+    let present = RareHeaders::find_in(&parts.headers);
+    if present.transfer_encoding {
+        check_transfer_encoding(&parts.headers)?;
+    }
+    if parts.version == Version::HTTP_2 {
+        check_http2_header_names(&parts.headers)?;
+    }
     if parts.method == Method::TRACE {
         return Err(ProtocolError::MethodNotAllowed { close: false });
     }
 
     let authority = effective_authority(parts)?;
     check_target(parts)?;
-    if via_contains(&parts.headers, pseudonym) {
+    if present.via && via_contains(&parts.headers, pseudonym) {
         return Err(ProtocolError::Loop);
     }
 
@@ -61,6 +67,28 @@ pub(crate) fn validate_head(
         authority: authority.to_owned(),
         is_final_recipient,
     })
+}
+
+/// Which of the headers that most requests lack are present. One pass over the names of a request
+/// is cheaper than a lookup of each.
+#[derive(Default)]
+struct RareHeaders {
+    transfer_encoding: bool,
+    via: bool,
+}
+
+impl RareHeaders {
+    fn find_in(headers: &HeaderMap) -> Self {
+        let mut present = Self::default();
+        for name in headers.keys() {
+            match *name {
+                header::TRANSFER_ENCODING => present.transfer_encoding = true,
+                header::VIA => present.via = true,
+                _ => {}
+            }
+        }
+        present
+    }
 }
 
 /// A header that may have only one line has several.
@@ -91,10 +119,10 @@ fn check_transfer_encoding(headers: &HeaderMap) -> Result<(), ProtocolError> {
     }
 }
 
-/// Checks that each header name is a token (RFC 9110 §5.6.2). `HeaderName` accepts a double quote,
-/// so one can arrive over HTTP/2.
-fn check_header_names(parts: &Parts) -> Result<(), ProtocolError> {
-    if parts.headers.keys().any(|name| name.as_str().contains('"')) {
+/// Checks that each header name is a token (RFC 9110 §5.6.2). The HTTP/1 parser does that itself,
+/// but the HTTP/2 parser accepts a double quote.
+fn check_http2_header_names(headers: &HeaderMap) -> Result<(), ProtocolError> {
+    if headers.keys().any(|name| name.as_str().contains('"')) {
         return Err(ProtocolError::Invalid(
             "a header name contains invalid characters",
         ));
@@ -489,5 +517,11 @@ mod tests {
         parts.headers.insert(name, HeaderValue::from_static("1"));
 
         assert!(is_invalid(&validate_head(&parts, PSEUDONYM)));
+    }
+
+    #[test]
+    fn http1_header_name_cannot_contain_a_quote() {
+        // hyper's HTTP/1 parser uses `from_bytes`.
+        assert!(HeaderName::from_bytes(b"x-a\"b").is_err());
     }
 }

@@ -3,7 +3,7 @@
 //! Forwarding headers from an untrusted peer are removed. Spellings with underscores are always
 //! removed, because some servers treat them as the real headers.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use http::{
     HeaderMap, HeaderName, HeaderValue, Version,
@@ -18,15 +18,61 @@ const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
+/// This process's name in `Via` (RFC 9110 §7.6.3). Every request needs one of the three members, so
+/// they are built in advance.
+#[derive(Debug)]
+pub(crate) struct Pseudonym {
+    name: String,
+    via_http_10: HeaderValue,
+    via_http_11: HeaderValue,
+    via_http_2: HeaderValue,
+}
+
+impl Pseudonym {
+    /// # Panics
+    /// Panics if `name` contains control characters.
+    pub(crate) fn new(name: &str) -> Self {
+        let member = |version| {
+            HeaderValue::try_from(format!("{version} {name}"))
+                .expect("a pseudonym has no control characters")
+        };
+        Self {
+            name: name.to_owned(),
+            via_http_10: member("1.0"),
+            via_http_11: member("1.1"),
+            via_http_2: member("2.0"),
+        }
+    }
+
+    pub(crate) fn as_str(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the `Via` member for a request that was received with `version`.
+    fn via_member(&self, version: Version) -> HeaderValue {
+        match version {
+            Version::HTTP_10 => self.via_http_10.clone(),
+            Version::HTTP_2 => self.via_http_2.clone(),
+            _ => self.via_http_11.clone(),
+        }
+    }
+}
+
 /// Returns whether `name` is `Forwarded`, `X-Forwarded*` or `X-Real-IP`, treating underscores as
 /// hyphens.
 pub(crate) fn is_forwarding(name: &HeaderName) -> bool {
     const PREFIX: &str = "x-forwarded";
+
+    // This runs for every header of every request, and the first letter rules out most of them.
     let name = name.as_str();
+    if name.as_bytes().first() != Some(&b'x') {
+        return name == "forwarded";
+    }
+
     let has_prefix = name
         .get(..PREFIX.len())
         .is_some_and(|start| is_same_name(start, PREFIX));
-    has_prefix || name == "forwarded" || is_same_name(name, "x-real-ip")
+    has_prefix || is_same_name(name, "x-real-ip")
 }
 
 /// Returns whether `name` is a forwarding header that the peer of `hop` may not set.
@@ -41,7 +87,7 @@ pub(super) fn add_hop(
     hop: &ClientHop<'_>,
     style: ForwardedStyle,
 ) -> Result<(), RewriteError> {
-    add_via(headers, hop)?;
+    append_member(headers, header::VIA, hop.pseudonym.via_member(hop.version))?;
 
     match style {
         ForwardedStyle::XForwarded => add_x_forwarded(headers, hop),
@@ -54,20 +100,13 @@ pub(super) fn add_hop(
     }
 }
 
-fn add_via(headers: &mut HeaderMap, hop: &ClientHop<'_>) -> Result<(), RewriteError> {
-    let version = match hop.version {
-        Version::HTTP_10 => "1.0 ",
-        Version::HTTP_2 => "2.0 ",
-        _ => "1.1 ",
-    };
-    let member = [version, hop.pseudonym].concat();
-    append_member(headers, header::VIA, member)
-}
-
 fn add_x_forwarded(headers: &mut HeaderMap, hop: &ClientHop<'_>) -> Result<(), RewriteError> {
     if let Some(peer) = hop.peer {
-        let address = peer.to_canonical().to_string();
-        append_member(headers, X_FORWARDED_FOR, address)?;
+        let address = match peer.to_canonical() {
+            IpAddr::V4(address) => format_ipv4(address),
+            IpAddr::V6(address) => address.to_string(),
+        };
+        append_member(headers, X_FORWARDED_FOR, header_value(address.into())?)?;
     }
 
     // These two describe the original request, so the values of a trusted peer take precedence.
@@ -82,20 +121,41 @@ fn add_x_forwarded(headers: &mut HeaderMap, hop: &ClientHop<'_>) -> Result<(), R
     Ok(())
 }
 
+/// Returns the same text as `to_string`, which takes more than 1% of the instructions of a request.
+fn format_ipv4(address: Ipv4Addr) -> String {
+    let digit = |value: u8| char::from(b'0' + value % 10);
+
+    let mut text = String::with_capacity("255.255.255.255".len());
+    for octet in address.octets() {
+        if !text.is_empty() {
+            text.push('.');
+        }
+        if octet >= 100 {
+            text.push(digit(octet / 100));
+        }
+        if octet >= 10 {
+            text.push(digit(octet / 10));
+        }
+        text.push(digit(octet));
+    }
+    text
+}
+
 fn add_forwarded(headers: &mut HeaderMap, hop: &ClientHop<'_>) -> Result<(), RewriteError> {
-    append_member(headers, header::FORWARDED, forwarded_element(hop))
+    let element = header_value(forwarded_element(hop).into())?;
+    append_member(headers, header::FORWARDED, element)
 }
 
 /// Appends `member` to the comma-separated header `name`, which then has one line.
 fn append_member(
     headers: &mut HeaderMap,
     name: HeaderName,
-    member: String,
+    member: HeaderValue,
 ) -> Result<(), RewriteError> {
     match entry(headers, name)? {
-        Entry::Occupied(received) => join_lines(received, ", ", &member),
+        Entry::Occupied(received) => join_lines(received, ", ", member.as_bytes()),
         Entry::Vacant(absent) => {
-            absent.try_insert(header_value(member.into_bytes())?)?;
+            absent.try_insert(member)?;
             Ok(())
         }
     }
@@ -127,4 +187,17 @@ fn quote_if_needed(value: &str) -> String {
 
     let escaped = value.replace('\\', "\\\\").replace('"', "\\\"");
     format!("\"{escaped}\"")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ipv4_address_is_formatted_as_by_the_standard_library() {
+        for octet in 0..=u8::MAX {
+            let address = Ipv4Addr::new(octet, 0, u8::MAX - octet, octet);
+            assert_eq!(format_ipv4(address), address.to_string());
+        }
+    }
 }

@@ -92,7 +92,7 @@ impl Case {
             trusted: self.trusted,
             scheme: "http",
             authority: self.authority,
-            pseudonym: "proxy",
+            pseudonym: &Pseudonym::new("proxy"),
             version: self.version,
         };
         rewrite_request(head, &hop, self.kind, &self.settings)

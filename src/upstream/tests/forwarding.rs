@@ -9,7 +9,7 @@ use tokio::io::DuplexStream;
 use super::*;
 use crate::{
     BoxError,
-    upstream::headers::{ClientHop, RequestKind, rewrite_request},
+    upstream::headers::{ClientHop, Pseudonym, RequestKind, rewrite_request},
 };
 
 const STREAMED: RequestKind = RequestKind::Streamed { upgrade: false };
@@ -35,7 +35,7 @@ async fn forward(
         trusted: false,
         scheme: "http",
         authority: &authority,
-        pseudonym: "proxy",
+        pseudonym: &Pseudonym::new("proxy"),
         version: request.version(),
     };
 
