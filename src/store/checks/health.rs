@@ -1,4 +1,7 @@
 //! The reports of the periodic store check, and the suspensions that follow from them.
+//!
+//! A store that is found empty is either new or has lost its records. Claims then wait for a *grace
+//! period*, in which the instances that used the store earlier can report a loss.
 
 use std::time::Duration;
 
@@ -44,15 +47,18 @@ pub(in crate::store) struct HealthTracker {
 impl HealthTracker {
     /// Returns the time until the next check, which is early if the grace period ends before the
     /// regular one.
-    pub(in crate::store) fn next_check(&self) -> Duration {
+    pub(in crate::store) fn time_to_next_check(&self) -> Duration {
         let now = Instant::now();
-        self.grace_until
-            .filter(|end| *end > now)
-            .map_or(CHECK_INTERVAL, |end| CHECK_INTERVAL.min(end - now))
+        match self.grace_until {
+            Some(grace_until) if grace_until > now => CHECK_INTERVAL.min(grace_until - now),
+            Some(_) | None => CHECK_INTERVAL,
+        }
     }
 
+    /// Updates `suspensions` after a successful check.
     pub(in crate::store) fn apply(&mut self, health: &Health, suspensions: &Suspensions) {
         let now = Instant::now();
+
         for reason in [SuspendReason::Full, SuspendReason::LowDisk] {
             match &health.low_capacity {
                 Some(low) if low.reason == reason => suspensions.suspend(reason, &low.message),
@@ -60,10 +66,14 @@ impl HealthTracker {
             }
         }
 
-        // `DataUnverified` is set at startup. Lift it last, so that no claim starts before the
+        // A later report can extend the grace period, but cannot shorten it.
+        let reported_end = now + health.grace_period;
+        let grace_until = self.grace_until.unwrap_or(now).max(reported_end);
+        self.grace_until = Some(grace_until);
+
+        // `DataUnverified` is set at startup. It is lifted last, so that no claim starts before the
         // other reasons are set.
-        self.grace_until = self.grace_until.max(Some(now + health.grace_period));
-        if self.grace_until.is_some_and(|end| end > now) {
+        if grace_until > now {
             let message =
                 "the store is empty; waiting for other instances to report whether it had records";
             suspensions.suspend(SuspendReason::DataUnverified, message);

@@ -8,6 +8,9 @@
 //! The stored settings also cover routes that do not enforce keys now, so that such a route is
 //! checked when it does. They hold the store's [`Identity`] too, and no route starts to enforce on
 //! a store that is marked as moved.
+//!
+//! [`IdCheck`] reads the stored value, [`compare`] gives a [`Verdict`] on it, and [`decide`] says
+//! whether the instance may go on.
 
 use std::{sync::Arc, time::Duration};
 
@@ -31,6 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How many times one check starts over because another instance wrote first.
 const MAX_ATTEMPTS: usize = 8;
 
+/// The version of [`Stored`] that this release reads and writes.
 const FORMAT_VERSION: u32 = 1;
 
 const CONSEQUENCE: &str = "A retry of an earlier request whose record ID changes can execute again";
@@ -45,11 +49,11 @@ const NEW_STORE_REMEDY: &str = "unless this is a first deployment, check `store.
 /// cases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ConfigChange {
-    /// Not at all.
+    /// It may not use them.
     Refused,
-    /// Only if they are the previous settings.
+    /// It may use them only if they are the previous settings.
     RollbackOnly,
-    /// Yes, and they become the accepted settings (`--accept-config-change`).
+    /// It may use them, and they become the accepted settings (`--accept-config-change`).
     Accepted,
 }
 
@@ -93,6 +97,20 @@ impl Mismatch {
         }
     }
 
+    /// Describes `changes`, each of which is a phrase about one setting.
+    fn of_changes(changes: &[String]) -> Self {
+        Self::Changed(changes.join("; "))
+    }
+
+    /// Returns the message with which a reload is refused.
+    fn reload_error(&self) -> String {
+        let remedy = match self {
+            Self::Changed(_) => "restart with --accept-config-change",
+            Self::NewerRelease(_) | Self::Moving | Self::Moved => self.remedy(),
+        };
+        format!("{self}. To apply the change, {remedy}")
+    }
+
     fn of_mark(mark: &Mark) -> Self {
         if mark.is_final() {
             Self::Moved
@@ -114,7 +132,9 @@ struct Stored {
     /// The oldest [`FORMAT_VERSION`] that can read the value, and that derives the same record IDs
     /// from it.
     minimum_reader: u32,
+    /// The settings with which any instance may start.
     accepted: IdSettings,
+    /// The settings that were accepted before those, to which a rollback may return.
     previous: Option<IdSettings>,
     #[serde(flatten)]
     identity: Identity,
@@ -124,6 +144,7 @@ struct Stored {
 }
 
 /// How an instance's settings relate to the stored ones.
+#[must_use]
 enum Verdict {
     /// The store has no settings yet.
     New,
@@ -131,26 +152,34 @@ enum Verdict {
     Same,
     /// They are the previous settings.
     Rollback(Mismatch),
+    /// They are neither of the two, or the stored value cannot be used.
     Changed(Mismatch),
 }
 
 /// Returns whether an instance may use its settings, with the warning to log if it does.
 fn decide(verdict: Verdict, change: ConfigChange) -> Result<Option<String>, Mismatch> {
     use ConfigChange::{Accepted, Refused, RollbackOnly};
-    Ok(Some(match (verdict, change) {
-        (Verdict::New, _) => format!("initialising a {NEW_STORE}; {NEW_STORE_REMEDY}"),
+
+    let warning = match (verdict, change) {
+        (Verdict::New, Refused | RollbackOnly | Accepted) => {
+            format!("initialising a {NEW_STORE}; {NEW_STORE_REMEDY}")
+        }
+
         (Verdict::Same, Refused | RollbackOnly) => return Ok(None),
         (Verdict::Same, Accepted) => NEEDLESS_FLAG.to_owned(),
+
         (Verdict::Rollback(mismatch), Refused) => return Err(mismatch),
-        (Verdict::Rollback(mismatch), _) => {
+        (Verdict::Rollback(mismatch), RollbackOnly | Accepted) => {
             format!("returning to the previous settings: {mismatch}")
         }
+
         (Verdict::Changed(mismatch), Refused | RollbackOnly) => return Err(mismatch),
         (Verdict::Changed(mismatch @ Mismatch::NewerRelease(_)), Accepted) => return Err(mismatch),
         (Verdict::Changed(mismatch), Accepted) => {
             format!("accepted by --accept-config-change: {mismatch}")
         }
-    }))
+    };
+    Ok(Some(warning))
 }
 
 impl Stored {
@@ -171,20 +200,16 @@ impl Stored {
     }
 
     fn decode(value: &[u8]) -> Result<Self, Mismatch> {
-        match (serde_json::from_slice(value), serde_json::from_slice(value)) {
-            (Ok(Version { minimum_reader }), _) if minimum_reader > FORMAT_VERSION => {
-                Err(Mismatch::NewerRelease(minimum_reader))
-            }
-            (
-                _,
-                Ok(
-                    stored @ Self {
-                        minimum_reader: FORMAT_VERSION,
-                        ..
-                    },
-                ),
-            ) => Ok(stored),
-            _ => Err(Mismatch::Changed(
+        // The version is read on its own, because a later format may not parse as `Self`.
+        if let Ok(Version { minimum_reader }) = serde_json::from_slice(value)
+            && minimum_reader > FORMAT_VERSION
+        {
+            return Err(Mismatch::NewerRelease(minimum_reader));
+        }
+
+        match serde_json::from_slice::<Self>(value) {
+            Ok(stored) if stored.minimum_reader == FORMAT_VERSION => Ok(stored),
+            Ok(_) | Err(_) => Err(Mismatch::Changed(
                 "the settings in the store are damaged".to_owned(),
             )),
         }
@@ -192,18 +217,21 @@ impl Stored {
 
     fn verdict(&self, own: &IdSettings) -> Verdict {
         let changes = own.changes_from(&self.accepted);
+        if changes.is_empty() {
+            return Verdict::Same;
+        }
+
+        let mismatch = Mismatch::of_changes(&changes);
         let is_previous = self
             .previous
             .as_ref()
             .is_some_and(|previous| own.changes_from(previous).is_empty());
-        if changes.is_empty() {
-            Verdict::Same
         // A missing secret looks like a return to the settings before encryption, which may be
-        // months old.
-        } else if is_previous && !own.drops_hash_key(&self.accepted) {
-            Verdict::Rollback(Mismatch::Changed(changes.join("; ")))
+        // months old. That does not count as a rollback.
+        if is_previous && !own.drops_hash_key(&self.accepted) {
+            Verdict::Rollback(mismatch)
         } else {
-            Verdict::Changed(Mismatch::Changed(changes.join("; ")))
+            Verdict::Changed(mismatch)
         }
     }
 
@@ -214,13 +242,16 @@ impl Stored {
     fn accept(self, own: &IdSettings) -> Self {
         // This keeps the accepted settings of routes that `own` no longer enforces, whose records
         // still exist.
-        let (accepted, before) = (own.replacing(&self.accepted), self.accepted.enforced());
-        // Keep the rollback target unless the settings of enforced routes change.
-        let previous = if accepted.enforced() == before {
+        let accepted = own.replacing(&self.accepted);
+
+        // The target of a rollback stays the same unless the settings of enforced routes change.
+        let enforced_before = self.accepted.enforced();
+        let previous = if accepted.enforced() == enforced_before {
             self.previous
         } else {
-            Some(before)
+            Some(enforced_before)
         };
+
         Self {
             accepted,
             previous,
@@ -229,13 +260,31 @@ impl Stored {
     }
 }
 
-/// Compares `own` with the `stored` value, and returns the value to store if the instance goes on
-/// to use `own`.
-fn compare(own: &IdSettings, stored: Option<&[u8]>) -> (Verdict, Stored) {
-    match stored.map(Stored::decode) {
-        None => (Verdict::New, Stored::first(own)),
-        Some(Ok(stored)) => (stored.verdict(own), stored.accept(own)),
-        Some(Err(mismatch)) => (Verdict::Changed(mismatch), Stored::first(own)),
+/// The result of [`compare`].
+struct Comparison {
+    verdict: Verdict,
+    /// The value to store if the instance goes on to use its settings.
+    next: Stored,
+}
+
+/// Compares an instance's `own` settings with the `stored` value.
+fn compare(own: &IdSettings, stored: Option<&[u8]>) -> Comparison {
+    let Some(value) = stored else {
+        return Comparison {
+            verdict: Verdict::New,
+            next: Stored::first(own),
+        };
+    };
+
+    match Stored::decode(value) {
+        Ok(decoded) => Comparison {
+            verdict: decoded.verdict(own),
+            next: decoded.accept(own),
+        },
+        Err(mismatch) => Comparison {
+            verdict: Verdict::Changed(mismatch),
+            next: Stored::first(own),
+        },
     }
 }
 
@@ -252,7 +301,7 @@ pub(crate) fn diagnose(own: &IdSettings, stored: Result<Option<Bytes>, BoxError>
 
     let verdict = match &identity.moved {
         Some(mark) => Ok(Verdict::Changed(Mismatch::of_mark(mark))),
-        None => stored.map(|stored| compare(own, stored.as_deref()).0),
+        None => stored.map(|stored| compare(own, stored.as_deref()).verdict),
     };
     let mut findings = vec![describe_verdict(own, verdict)];
 
@@ -265,10 +314,11 @@ pub(crate) fn diagnose(own: &IdSettings, stored: Result<Option<Bytes>, BoxError>
 
 fn describe_verdict(own: &IdSettings, verdict: Result<Verdict, BoxError>) -> Finding {
     let check = "store configuration";
+    if !own.is_enforcing() {
+        return Finding::ok(check, "not compared, because no route enforces idempotency");
+    }
+
     match verdict {
-        _ if !own.is_enforcing() => {
-            Finding::ok(check, "not compared, because no route enforces idempotency")
-        }
         Ok(Verdict::New) => Finding::warning(check, NEW_STORE, NEW_STORE_REMEDY),
         Ok(Verdict::Same) => Finding::ok(check, "this file derives the same record IDs"),
         Ok(Verdict::Rollback(mismatch)) => {
@@ -293,24 +343,32 @@ pub(in crate::store) fn check_migration(
     source: Option<&[u8]>,
     destination: Option<&[u8]>,
 ) -> Result<(), String> {
-    let check = |settings, stored, names: &str| match compare(settings, stored).0 {
+    check_same_ids(own, source, "the source and the configuration")?;
+
+    // The destination gets the source's settings, which can cover routes that `own` does not
+    // enforce.
+    let decoded_source = source.and_then(|value| serde_json::from_slice::<Stored>(value).ok());
+    let copied = match &decoded_source {
+        Some(stored) => &stored.accepted,
+        None => own,
+    };
+    check_same_ids(copied, destination, "the destination and the source")
+}
+
+/// Fails if `settings` derive other record IDs than the `stored` value. The message calls the two
+/// by their `names`.
+fn check_same_ids(settings: &IdSettings, stored: Option<&[u8]>, names: &str) -> Result<(), String> {
+    match compare(settings, stored).verdict {
         Verdict::New | Verdict::Same => Ok(()),
         Verdict::Rollback(mismatch) | Verdict::Changed(mismatch) => Err(format!(
             "the ID settings of {names} differ: {mismatch}. Move with the source's settings into \
              an unused namespace or one that has them, and change them afterwards"
         )),
-    };
-    check(own, source, "the source and the configuration")?;
-    // `own` may not enforce every route that the source remembers.
-    let copied = source.and_then(|value| serde_json::from_slice::<Stored>(value).ok());
-    check(
-        copied.as_ref().map_or(own, |copied| &copied.accepted),
-        destination,
-        "the destination and the source",
-    )
+    }
 }
 
 /// Why a check did not pass.
+#[derive(derive_more::From)]
 enum CheckError {
     Mismatch(Mismatch),
     Store(StoreError),
@@ -320,7 +378,7 @@ enum CheckError {
 pub(crate) struct IdCheck {
     store: Arc<Store>,
     own: IdSettings,
-    /// Set until the check at startup has passed.
+    /// The changes that the check at startup allows, or `None` once it has passed.
     pending: Option<ConfigChange>,
 }
 
@@ -369,61 +427,56 @@ impl IdCheck {
         new: IdSettings,
         after_restart: &IdSettings,
     ) -> Result<(), String> {
-        let refuse = |mismatch| match mismatch {
-            Mismatch::Changed(_) => {
-                format!("{mismatch}. To apply the change, restart with --accept-config-change")
-            }
-            Mismatch::NewerRelease(_) | Mismatch::Moving | Mismatch::Moved => {
-                format!("{mismatch}. To apply the change, {}", mismatch.remedy())
-            }
-        };
-        let changes = [
-            new.changes_from(&self.own),
-            after_restart.changes_from(&new),
-        ]
-        .concat();
+        let mut changes = new.changes_from(&self.own);
+        changes.extend(after_restart.changes_from(&new));
         if !changes.is_empty() {
-            return Err(refuse(Mismatch::Changed(changes.join("; "))));
+            return Err(Mismatch::of_changes(&changes).reload_error());
         }
-        // An instance that has the previous settings may keep them, but a route must not return to
-        // them through shadow mode without a restart.
-        let change = if new.enforces_more_than(&self.own) {
-            ConfigChange::Refused
-        } else {
-            ConfigChange::RollbackOnly
-        };
-        // Save every change, so that a new shadow route can later start to enforce without
+
+        // Every change is saved, so that a new shadow route can later start to enforce without
         // --accept-config-change.
-        let checked = if new == self.own {
-            Ok(())
-        } else {
-            self.check(&new, change).await
-        };
-        match checked {
-            Err(CheckError::Mismatch(mismatch)) => return Err(refuse(mismatch)),
-            Err(CheckError::Store(error)) if new.enforces_more_than(&self.own) => {
-                let error = with_sources(&error);
-                return Err(format!(
-                    "cannot compare the settings for record IDs with the store's: {error}"
-                ));
-            }
-            // Protection can be reduced while the store is down.
-            Ok(()) | Err(CheckError::Store(_)) => {}
+        if new != self.own {
+            self.check_reloaded(&new).await?;
         }
         self.own = new;
         Ok(())
     }
 
+    /// Compares the settings of a reloaded file with the store, and saves them there if they pass.
+    async fn check_reloaded(&self, new: &IdSettings) -> Result<(), String> {
+        // An instance that has the previous settings may keep them, but a route must not return to
+        // them through shadow mode without a restart.
+        let enforces_more = new.enforces_more_than(&self.own);
+        let change = if enforces_more {
+            ConfigChange::Refused
+        } else {
+            ConfigChange::RollbackOnly
+        };
+
+        match self.check(new, change).await {
+            Ok(()) => Ok(()),
+            Err(CheckError::Mismatch(mismatch)) => Err(mismatch.reload_error()),
+            Err(CheckError::Store(error)) if enforces_more => Err(format!(
+                "cannot compare the settings for record IDs with the store's: {}",
+                with_sources(&error)
+            )),
+            // Protection can be reduced while the store is down.
+            Err(CheckError::Store(_)) => Ok(()),
+        }
+    }
+
+    /// Makes one attempt at the check at startup, unless it has passed. A store error suspends
+    /// claims, and leaves the check pending.
     async fn check_pending(&mut self) -> Result<(), Mismatch> {
         let Some(change) = self.pending else {
             return Ok(());
         };
+
+        let suspensions = self.store.suspensions();
         match self.check(&self.own, change).await {
             Ok(()) => {
                 self.pending = None;
-                self.store
-                    .suspensions()
-                    .resume(SuspendReason::ConfigUnverified);
+                suspensions.resume(SuspendReason::ConfigUnverified);
             }
             Err(CheckError::Mismatch(mismatch)) => return Err(mismatch),
             Err(CheckError::Store(error)) => {
@@ -431,9 +484,7 @@ impl IdCheck {
                     "cannot verify the configuration against the store: {}",
                     with_sources(&error)
                 );
-                self.store
-                    .suspensions()
-                    .suspend(SuspendReason::ConfigUnverified, &message);
+                suspensions.suspend(SuspendReason::ConfigUnverified, &message);
             }
         }
         Ok(())
@@ -446,33 +497,35 @@ impl IdCheck {
         }
 
         let store = &self.store;
-        let read = store.read_or_restore_settings().await;
-        let mut stored = read.map_err(CheckError::Store)?;
+        let mut stored = store.read_or_restore_settings().await?;
         for _ in 0..MAX_ATTEMPTS {
             // This precedes every write, so no flag or reload changes a value that has a mark.
             let identity = Identity::of(stored.as_deref()).unwrap_or_default();
             if let Some(mark) = identity.moved.or_else(|| store.mark()) {
-                return Err(CheckError::Mismatch(Mismatch::of_mark(&mark)));
+                return Err(Mismatch::of_mark(&mark).into());
             }
 
-            let (verdict, mut next) = compare(own, stored.as_deref());
-            let warning = decide(verdict, change).map_err(CheckError::Mismatch)?;
+            let Comparison { verdict, mut next } = compare(own, stored.as_deref());
+            let warning = decide(verdict, change)?;
             if next.identity.store_id.is_none() {
                 next.identity.store_id = Some(store.id().unwrap_or_else(random_id));
             }
 
-            let next = next.encode();
-            if stored.as_ref() != Some(&next) {
-                let swap = store.swap_and_observe_settings(stored.as_deref(), Some(&next));
-                stored = swap.await.map_err(CheckError::Store)?;
+            let encoded = next.encode();
+            if stored.as_ref() != Some(&encoded) {
+                stored = store
+                    .swap_and_observe_settings(stored.as_deref(), Some(&encoded))
+                    .await?;
             }
-            if stored == Some(next) {
+
+            // Any other value was written by another instance, and the next attempt compares it.
+            if stored == Some(encoded) {
                 if let Some(warning) = warning {
                     tracing::warn!("{warning}");
                 }
                 return Ok(());
             }
         }
-        Err(CheckError::Store(StoreError::Busy))
+        Err(StoreError::Busy.into())
     }
 }

@@ -4,9 +4,9 @@
 //! Both are top-level members of the stored [ID settings](super::id_settings). They describe one
 //! store, so they are neither compared with a configuration nor copied to another store.
 //!
-//! [`migrate`](crate::store::migrate) relies on one rule: an instance uses a claim only if the store
-//! acknowledged it within [`READ_VALIDITY`] of sending a read that found no mark. Every claim that
-//! is ever used is therefore in the store [`NOTICE_TIME`] after the mark was set, even if its
+//! [`migrate`](crate::store::migrate) relies on one rule: an instance uses a claim only if the
+//! store acknowledged it within [`READ_VALIDITY`] of sending a read that found no mark. Every claim
+//! that is ever used is therefore in the store [`NOTICE_TIME`] after the mark was set, even if its
 //! instance was paused or could not read the mark.
 
 use std::{
@@ -175,7 +175,8 @@ impl Store {
         let weak_store = Arc::downgrade(self);
         tokio::spawn(async move {
             while let Some(store) = weak_store.upgrade() {
-                // The health check reports an outage, and `confirm_unmarked` any refused claim.
+                // An error needs no log line here. The health check reports an outage, and
+                // `confirm_unmarked` reports the claims that are refused because of it.
                 let _ = store.read_or_restore_settings().await;
                 drop(store);
                 tokio::time::sleep(READ_INTERVAL).await;
@@ -339,6 +340,8 @@ mod tests {
 
     #[test]
     fn only_readable_settings_remove_a_mark_and_only_one_that_is_not_final() {
+        // The columns are the first mark, the settings that the next read finds, and whether claims
+        // are still suspended afterwards.
         for (mark, later, is_suspended) in [
             (copying(), Some(settings(None)), false),
             (copying(), Some(Bytes::from_static(b"{")), true),
@@ -354,6 +357,7 @@ mod tests {
 
     #[tokio::test]
     async fn restored_settings_keep_the_id_and_the_mark() {
+        // The columns are the mark before the settings were lost, and the mark that is restored.
         for (before, after) in [
             (None, None),
             (copying(), Some(Mark::RecordsLost)),

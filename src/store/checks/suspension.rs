@@ -101,10 +101,10 @@ impl SuspendReason {
 /// The set of active suspensions. New claims are admitted while it is empty.
 #[derive(Debug, Default)]
 pub struct Suspensions {
-    /// Whether `reasons` is non-empty. Lets claims skip the lock.
+    /// Whether `reasons` is non-empty. Claims read this to avoid the lock.
     suspended: AtomicBool,
-    /// The log interval is longer than the default `store.quarantine`, so that each data loss is
-    /// logged only once.
+    /// The active reasons, each with the limiter of its log line. The interval of 90 seconds is
+    /// longer than the default `store.quarantine`, so that each data loss is logged only once.
     reasons: Mutex<BTreeMap<SuspendReason, LogLimiter<90>>>,
 }
 
@@ -113,9 +113,11 @@ impl Suspensions {
     /// calls.
     pub fn suspend(&self, reason: SuspendReason, message: &str) {
         let mut reasons = self.reasons.lock();
-        let should_log = reasons.entry(reason).or_default().allow();
+        let log_limiter = reasons.entry(reason).or_default();
+        let should_log = log_limiter.allow();
         self.suspended.store(true, Ordering::SeqCst);
         drop(reasons);
+
         if !should_log {
             return;
         }
@@ -142,12 +144,14 @@ impl Suspensions {
     /// Clears the suspension for `reason`. Claims resume if no other reason is active.
     pub fn resume(&self, reason: SuspendReason) {
         let mut reasons = self.reasons.lock();
-        let was_logged = reasons
-            .remove(&reason)
-            .is_some_and(|log| log.reset().is_some());
+        let was_logged = match reasons.remove(&reason) {
+            Some(log_limiter) => log_limiter.reset().is_some(),
+            None => false,
+        };
         let accepting_claims = reasons.is_empty();
         self.suspended.store(!accepting_claims, Ordering::SeqCst);
         drop(reasons);
+
         if was_logged {
             tracing::info!(
                 reason = reason.description(),
@@ -162,6 +166,8 @@ impl Suspensions {
         if !self.suspended.load(Ordering::SeqCst) {
             return None;
         }
+
+        // The map is sorted, and the most restrictive reason is the smallest.
         self.reasons.lock().keys().next().copied()
     }
 

@@ -30,8 +30,31 @@ use crate::{
 /// Records per read of the index. It is small because Redis cannot process claims while it reads a
 /// page.
 const PAGE_SIZE: usize = 100;
-/// Bounds the work and memory of one count to 20,000 records.
+/// The most pages of one count, which bounds its work and memory.
 const MAX_PAGES: usize = 200;
+const MAX_RECORDS: usize = PAGE_SIZE * MAX_PAGES;
+
+/// The pause between two counts.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// After a slow count, the pause is this many times as long as the count took, up to
+/// [`MAX_INTERVAL`].
+const PAUSE_FACTOR: u32 = 20;
+const MAX_INTERVAL: Duration = Duration::from_secs(15);
+
+/// A rebuild takes one part in this many of the time, which limits its load on the store.
+const REBUILD_SLOWDOWN: u32 = 4;
+
+/// How long instances need to write what they could not during an outage. They retry at least every
+/// 5 seconds.
+const RECOVERY_TIME: Duration = Duration::from_secs(7);
+
+/// The most log events of one count. More could overflow the log queue.
+const MAX_EVENTS_PER_COUNT: usize = 1024;
+
+const EXPIRED_CLAIM: &str =
+    "found an expired claim; check whether the upstream executed it, then resolve the record";
+const EXPIRING: &str =
+    "an unresolved record expires soon; resolve it, or a later retry will execute again";
 
 /// A record whose outcome is unknown. Times are by this instance's wall clock, except for
 /// `started_at`.
@@ -50,20 +73,24 @@ impl UnknownRecord {
     /// Returns `None` for a record that was written in shadow mode, or one whose outcome is not
     /// unknown.
     fn new(summary: &RecordSummary, now: WallMillis) -> Option<Self> {
-        let is_unknown = matches!(summary.effective_state(), StateKind::Unknown(_))
-            && !summary.route.is_shadow();
+        let reason = match summary.effective_state() {
+            StateKind::Unknown(reason) => reason,
+            StateKind::Claimed | StateKind::Completed => return None,
+        };
+        if summary.route.is_shadow() {
+            return None;
+        }
+
         let since_last_write = summary.idle;
         let remaining = summary.retention.saturating_sub(since_last_write);
-        is_unknown.then(|| Self {
+        let remaining_millis = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
+
+        Some(Self {
             route: summary.route.clone(),
             started_at: summary.started_at,
-            expires_at: WallMillis(
-                now.0
-                    .saturating_add(u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX)),
-            ),
+            expires_at: WallMillis(now.0.saturating_add(remaining_millis)),
             is_expiring: remaining < summary.retention / 4,
-            has_expired_lease: summary.effective_state()
-                == StateKind::Unknown(UnknownReason::LeaseExpired),
+            has_expired_lease: reason == UnknownReason::LeaseExpired,
         })
     }
 }
@@ -90,8 +117,11 @@ impl UnknownTotals {
             self.earliest_expiry.min(remaining)
         };
         self.oldest_age = self.oldest_age.max(now.since(record.started_at));
+
         self.count += 1;
-        self.expiring += u32::from(record.is_expiring);
+        if record.is_expiring {
+            self.expiring += 1;
+        }
     }
 }
 
@@ -104,17 +134,20 @@ struct Snapshot {
 }
 
 impl Snapshot {
+    /// Reads the unknown records from the index.
     async fn read(store: &Store) -> Self {
-        let (mut records, mut is_complete, mut cursor) = (BTreeMap::new(), true, Cursor::Start);
+        let mut records = BTreeMap::new();
+        let mut is_index_complete = true;
+        let mut cursor = Cursor::Start;
+
         for _ in 0..MAX_PAGES {
+            let listing = store.list_unmetered(Selection::Unresolved, &cursor, PAGE_SIZE);
             // An error or a rejected cursor (`None`) leaves the snapshot incomplete. The store logs
             // its own outages.
-            let Ok(Some(page)) = store
-                .list_unmetered(Selection::Unresolved, &cursor, PAGE_SIZE)
-                .await
-            else {
+            let Ok(Some(page)) = listing.await else {
                 break;
             };
+
             let now = timestamp::now();
             for listed in &page.records {
                 if let Ok(summary) = &listed.summary
@@ -123,21 +156,31 @@ impl Snapshot {
                     records.insert(listed.id, record);
                 }
             }
-            is_complete &= page.is_complete;
+            is_index_complete &= page.is_complete;
+
             let Some(next) = page.next else {
                 return Self {
                     records,
-                    is_complete,
+                    is_complete: is_index_complete,
                 };
             };
             cursor = next;
+
             // The memory store never yields, and this thread may also serve requests.
             tokio::task::yield_now().await;
         }
+
         Self {
             records,
             is_complete: false,
         }
+    }
+
+    /// Returns whether this snapshot has an expired claim whose ID is not in `previous`.
+    fn has_new_expired_claim(&self, previous: &Self) -> bool {
+        self.records
+            .iter()
+            .any(|(id, record)| record.has_expired_lease && !previous.records.contains_key(id))
     }
 
     /// Adds the unexpired records of `previous` if this snapshot is incomplete, so that a store
@@ -146,8 +189,9 @@ impl Snapshot {
         if self.is_complete {
             return;
         }
+
         for (id, record) in previous.records {
-            if record.expires_at > now && self.records.len() < PAGE_SIZE * MAX_PAGES {
+            if record.expires_at > now && self.records.len() < MAX_RECORDS {
                 self.records.entry(id).or_insert(record);
             }
         }
@@ -156,41 +200,22 @@ impl Snapshot {
 
 /// Returns the totals over all routes, and whether they include every unknown record.
 pub async fn count(store: &Store) -> (UnknownTotals, bool) {
-    let (mut totals, snapshot, now) = (
-        UnknownTotals::default(),
-        Snapshot::read(store).await,
-        timestamp::now(),
-    );
-    snapshot
-        .records
-        .values()
-        .for_each(|record| totals.add(record, now));
+    let snapshot = Snapshot::read(store).await;
+    let now = timestamp::now();
+
+    let mut totals = UnknownTotals::default();
+    for record in snapshot.records.values() {
+        totals.add(record, now);
+    }
     (totals, snapshot.is_complete)
 }
 
-/// The pause between two counts.
-const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// After a slow count, the pause is this many times as long as the count took, up to
-/// [`MAX_INTERVAL`].
-const PAUSE_FACTOR: u32 = 20;
-const MAX_INTERVAL: Duration = Duration::from_secs(15);
-/// How long instances need to write what they could not during an outage. They retry at least every
-/// 5 seconds.
-const RECOVERY_TIME: Duration = Duration::from_secs(7);
-/// Keeps the events of one count from overflowing the log queue.
-const MAX_EVENTS_PER_COUNT: usize = 1024;
-
-/// The totals of the last count, by route label.
-#[derive(Default)]
-struct Gauges {
-    routes: BTreeMap<Arc<str>, UnknownTotals>,
-    is_complete: bool,
-}
-
+/// The state of the background task.
 struct Watcher {
     store: Arc<Store>,
     metrics: Arc<Metrics>,
     gauges: Arc<ArcSwap<Gauges>>,
+    /// The result of the last count, so that only changes are logged.
     previous: Snapshot,
     error_log: LogLimiter<600>,
 }
@@ -199,23 +224,23 @@ struct Watcher {
 /// closes.
 pub(crate) fn spawn_watcher(store: Arc<Store>, metrics: &Arc<Metrics>, shutdown: Shutdown) {
     let gauges = Arc::new(ArcSwap::from_pointee(Gauges::default()));
-    let (sampled, weak_metrics) = (Arc::clone(&gauges), Arc::downgrade(metrics));
-    metrics.register_sampler(move || {
-        weak_metrics
-            .upgrade()
-            .map(|metrics| sampled.load().samples(&metrics))
-            .unwrap_or_default()
+
+    let sampled_gauges = Arc::clone(&gauges);
+    let weak_metrics = Arc::downgrade(metrics);
+    metrics.register_sampler(move || match weak_metrics.upgrade() {
+        Some(metrics) => sampled_gauges.load().samples(&metrics),
+        None => Vec::new(),
     });
-    let metrics = Arc::clone(metrics);
-    let previous = Snapshot {
-        records: BTreeMap::new(),
-        is_complete: true,
-    };
+
     let watcher = Watcher {
         store,
-        metrics,
+        metrics: Arc::clone(metrics),
         gauges,
-        previous,
+        // The first count does not follow an outage, so it has no reason to wait.
+        previous: Snapshot {
+            records: BTreeMap::new(),
+            is_complete: true,
+        },
         error_log: LogLimiter::new(),
     };
     tokio::spawn(async move {
@@ -232,29 +257,32 @@ impl Watcher {
     async fn run(mut self) {
         let mut rebuild_time = POLL_INTERVAL;
         loop {
-            let progress = self.maintain_until(Instant::now() + rebuild_time).await;
+            let progress = self.rebuild_until(Instant::now() + rebuild_time).await;
+
             let started = Instant::now();
             self.count().await;
             let pause = (started.elapsed() * PAUSE_FACTOR).clamp(POLL_INTERVAL, MAX_INTERVAL);
-            if progress == IndexProgress::Idle {
-                sleep(pause).await;
-                rebuild_time = POLL_INTERVAL;
-            } else {
-                // Spend the pause on the unfinished rebuild.
-                rebuild_time = pause;
+
+            match progress {
+                IndexProgress::Idle => {
+                    sleep(pause).await;
+                    rebuild_time = POLL_INTERVAL;
+                }
+                // The unfinished rebuild takes the place of the pause.
+                IndexProgress::Rebuilding => rebuild_time = pause,
             }
         }
     }
 
-    /// Runs rebuild steps until none remains or `deadline` passes. To limit the load on the store,
-    /// each step is followed by a sleep three times as long as the step.
-    async fn maintain_until(&mut self, deadline: Instant) -> IndexProgress {
+    /// Runs rebuild steps, with a pause after each, until none remains or `deadline` passes.
+    async fn rebuild_until(&mut self, deadline: Instant) -> IndexProgress {
         while Instant::now() < deadline {
             let started = Instant::now();
             let restart = false;
             match self.store.rebuild_index(restart).await {
                 Ok(IndexProgress::Rebuilding) => {
-                    sleep_until(deadline.min(started + started.elapsed() * 4)).await
+                    let next_step = started + started.elapsed() * REBUILD_SLOWDOWN;
+                    sleep_until(next_step.min(deadline)).await;
                 }
                 // The store logs its own outages.
                 Ok(IndexProgress::Idle) | Err(StoreError::Unreachable(_)) => {
@@ -278,122 +306,145 @@ impl Watcher {
 
     /// Reads the index, logs what has changed since the previous count, and updates the gauges.
     async fn count(&mut self) {
-        let (previous, mut events) = (std::mem::take(&mut self.previous), 0);
+        let previous = std::mem::take(&mut self.previous);
         let mut snapshot = Snapshot::read(&self.store).await;
-        // The first count after an outage can overtake the outcomes that instances could not write
-        // during it.
-        let is_new = |id: &RecordId| !previous.records.contains_key(id);
-        if !previous.is_complete
-            && snapshot
-                .records
-                .iter()
-                .any(|(id, record)| record.has_expired_lease && is_new(id))
-        {
+
+        // The first count after an outage can run before the instances have stored the outcomes
+        // that they could not write during it. Their claims would be reported as expired.
+        if !previous.is_complete && snapshot.has_new_expired_claim(&previous) {
             tracing::info!("waiting for delayed outcomes before counting expired claims");
             sleep(RECOVERY_TIME).await;
             snapshot = Snapshot::read(&self.store).await;
         }
-        for (id, record) in &snapshot.records {
-            // A different start time means that a newer request has replaced the record.
-            let known = previous
-                .records
-                .get(id)
-                .filter(|known| known.started_at == record.started_at);
-            // Only an expired lease needs logging here. Other unknown outcomes are logged when they
-            // are stored.
-            let is_new_expired_claim = known.is_none() && record.has_expired_lease;
-            let starts_expiring =
-                record.is_expiring && !known.is_some_and(|known| known.is_expiring);
-            let messages = [
-                is_new_expired_claim.then_some(EXPIRED_CLAIM),
-                starts_expiring.then_some(EXPIRING),
-            ];
-            for message in messages.into_iter().flatten() {
-                events += 1;
-                if events <= MAX_EVENTS_PER_COUNT {
-                    log_record(id, record, message);
-                }
-            }
-        }
-        if events > MAX_EVENTS_PER_COUNT {
-            let omitted = events - MAX_EVENTS_PER_COUNT;
-            tracing::warn!(
-                omitted,
-                "too many unknown records to log; run `oncegate keys list --state unknown`"
-            );
-        }
+        log_changes(&previous, &snapshot);
 
         let now = timestamp::now();
         snapshot.fill_from(previous, now);
-        let mut gauges = Gauges {
-            routes: BTreeMap::new(),
-            is_complete: snapshot.is_complete,
-        };
-        let (labels, no_route) = (self.metrics.route_labels(), Arc::<str>::from(NO_ROUTE));
-        for record in snapshot.records.values() {
-            // Use only the labels of known routes, so that stored data cannot create new metric
-            // series.
-            let label = labels.get(&record.route.0).unwrap_or(&no_route);
-            gauges
-                .routes
-                .entry(Arc::clone(label))
-                .or_default()
-                .add(record, now);
-        }
+        let gauges = Gauges::new(&snapshot, &self.metrics, now);
         self.gauges.store(Arc::new(gauges));
         self.previous = snapshot;
     }
 }
 
-const EXPIRED_CLAIM: &str =
-    "found an expired claim; check whether the upstream executed it, then resolve the record";
-const EXPIRING: &str =
-    "an unresolved record expires soon; resolve it, or a later retry will execute again";
+/// Logs the claims that have expired since the `previous` count, and the records that have come
+/// close to the end of their retention.
+fn log_changes(previous: &Snapshot, current: &Snapshot) {
+    let mut events = 0;
+    let mut report = |id, record, message| {
+        events += 1;
+        if events <= MAX_EVENTS_PER_COUNT {
+            log_record(id, record, message);
+        }
+    };
+
+    for (id, record) in &current.records {
+        // A different start time means that a newer request has replaced the record.
+        let known = previous
+            .records
+            .get(id)
+            .filter(|known| known.started_at == record.started_at);
+
+        // Only an expired lease needs logging here. Other unknown outcomes are logged when they
+        // are stored.
+        if record.has_expired_lease && known.is_none() {
+            report(id, record, EXPIRED_CLAIM);
+        }
+
+        let was_expiring = known.is_some_and(|known| known.is_expiring);
+        if record.is_expiring && !was_expiring {
+            report(id, record, EXPIRING);
+        }
+    }
+
+    if events > MAX_EVENTS_PER_COUNT {
+        let omitted = events - MAX_EVENTS_PER_COUNT;
+        tracing::warn!(
+            omitted,
+            "too many unknown records to log; run `oncegate keys list --state unknown`"
+        );
+    }
+}
 
 fn log_record(id: &RecordId, record: &UnknownRecord, message: &str) {
-    let (since, expires_at) = (
-        timestamp::rfc3339(record.started_at),
-        timestamp::rfc3339(record.expires_at),
-    );
+    let since = timestamp::rfc3339(record.started_at);
+    let expires_at = timestamp::rfc3339(record.expires_at);
     tracing::warn!(record_id = %id, route = %record.route, since, expires_at, "{message}");
 }
 
+/// A gauge that has one series for each route.
+struct RouteGauge {
+    name: &'static str,
+    help: &'static str,
+    value: fn(UnknownTotals) -> f64,
+}
+
+const ROUTE_GAUGES: [RouteGauge; 4] = [
+    RouteGauge {
+        name: "oncegate_unknown_records",
+        help: "Records in the store whose outcome is unknown, including those of other instances",
+        value: |totals| f64::from(totals.count),
+    },
+    RouteGauge {
+        name: "oncegate_unknown_expiring_records",
+        help: "Unknown records that have less than a quarter of their retention left",
+        value: |totals| f64::from(totals.expiring),
+    },
+    RouteGauge {
+        name: "oncegate_unknown_oldest_age_seconds",
+        help: "Time since the request of the oldest unknown record arrived, or 0 if there is none",
+        value: |totals| totals.oldest_age.as_secs_f64(),
+    },
+    RouteGauge {
+        name: "oncegate_unknown_earliest_expiry_seconds",
+        help: "Time until the first unknown record reaches the end of its retention, or 0 if there \
+               is none",
+        value: |totals| totals.earliest_expiry.as_secs_f64(),
+    },
+];
+
+/// The totals of the last count, by route label.
+#[derive(Default)]
+struct Gauges {
+    routes: BTreeMap<Arc<str>, UnknownTotals>,
+    is_complete: bool,
+}
+
 impl Gauges {
+    fn new(snapshot: &Snapshot, metrics: &Metrics, now: WallMillis) -> Self {
+        let labels = metrics.route_labels();
+        let no_route = Arc::<str>::from(NO_ROUTE);
+
+        let mut routes: BTreeMap<_, UnknownTotals> = BTreeMap::new();
+        for record in snapshot.records.values() {
+            // Only known routes become labels, so that stored data cannot create new metric series.
+            let label = labels.get(&record.route.0).unwrap_or(&no_route);
+            let totals = routes.entry(Arc::clone(label)).or_default();
+            totals.add(record, now);
+        }
+
+        Self {
+            routes,
+            is_complete: snapshot.is_complete,
+        }
+    }
+
+    /// Returns the value of every series. A route without unknown records has zeros.
     fn samples(&self, metrics: &Metrics) -> Vec<Sample> {
-        let (labels, mut samples) = (metrics.route_labels(), Vec::new());
-        let mut per_route = |name: &'static str,
-                             help: &'static str,
-                             value: fn(UnknownTotals) -> f64| {
+        let labels = metrics.route_labels();
+
+        let mut samples = Vec::new();
+        for gauge in ROUTE_GAUGES {
             for label in &labels {
                 let totals = self.routes.get(label).copied().unwrap_or_default();
-                samples.push(Sample::gauge(name, help, value(totals)).with_label("route", label));
+                let sample = Sample::gauge(gauge.name, gauge.help, (gauge.value)(totals));
+                samples.push(sample.with_label("route", label));
             }
-        };
-        per_route(
-            "oncegate_unknown_records",
-            "Records in the store whose outcome is unknown, including those of other instances",
-            |totals| f64::from(totals.count),
-        );
-        per_route(
-            "oncegate_unknown_expiring_records",
-            "Unknown records that have less than a quarter of their retention left",
-            |totals| f64::from(totals.expiring),
-        );
-        per_route(
-            "oncegate_unknown_oldest_age_seconds",
-            "Time since the request of the oldest unknown record arrived, or 0 if there is none",
-            |totals| totals.oldest_age.as_secs_f64(),
-        );
-        per_route(
-            "oncegate_unknown_earliest_expiry_seconds",
-            "Time until the first unknown record reaches the end of its retention, or 0 if there \
-             is none",
-            |totals| totals.earliest_expiry.as_secs_f64(),
-        );
+        }
+
         samples.push(Sample::gauge(
             "oncegate_unknown_index_complete",
             "1 if the last count of unknown records covered the whole store, otherwise 0",
-            f64::from(u8::from(self.is_complete)),
+            f64::from(self.is_complete),
         ));
         samples
     }

@@ -9,6 +9,9 @@ use parking_lot::Mutex;
 /// Smaller responses cannot fill a store between two checks, so the estimate ignores them.
 pub(in crate::store) const MIN_ESTIMATED_BYTES: usize = 1 << 10;
 
+/// A check is due when the writes since the last one exceed the limit divided by this.
+const EARLY_CHECK_DIVISOR: u64 = 100;
+
 /// A measurement of a store that has a size limit. In a cluster, it describes the fullest primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {
@@ -19,11 +22,13 @@ pub struct Space {
 }
 
 impl Space {
+    /// Returns the fraction of the limit that is in use, which can exceed 1.
     pub(in crate::store) fn ratio(self) -> f64 {
         self.used as f64 / self.limit.max(1) as f64
     }
 }
 
+/// Formats a size for a message, such as `1.5 MiB`.
 pub(in crate::store) fn format_mib(bytes: u64) -> String {
     format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
 }
@@ -53,26 +58,26 @@ struct Counts {
 }
 
 /// Counts a write as unfinished until it is dropped.
+#[must_use]
 pub(in crate::store) struct PendingWrite<'a> {
     estimate: &'a UsageEstimate,
     bytes: u64,
 }
 
 impl UsageEstimate {
+    /// Returns the estimated fraction of the limit that is in use, or 0 if there is no limit.
     pub(in crate::store) fn ratio(&self) -> f64 {
-        let Counts {
-            measured,
-            writing,
-            written,
-            ..
-        } = *self.0.lock();
-        measured.map_or(0.0, |space| {
-            Space {
-                used: space.used.saturating_add(writing + written),
-                ..space
-            }
-            .ratio()
-        })
+        let counts = self.0.lock();
+        let Some(measured) = counts.measured else {
+            return 0.0;
+        };
+
+        let unmeasured = counts.writing + counts.written;
+        let estimated = Space {
+            used: measured.used.saturating_add(unmeasured),
+            limit: measured.limit,
+        };
+        estimated.ratio()
     }
 
     /// Returns the ratio at the last check, or `None` if the store has no known limit.
@@ -80,6 +85,7 @@ impl UsageEstimate {
         self.0.lock().measured.map(Space::ratio)
     }
 
+    /// Adds a write of `bytes` to the estimate.
     pub(in crate::store) fn begin_write(&self, bytes: u64) -> PendingWrite<'_> {
         self.0.lock().writing += bytes;
         PendingWrite {
@@ -88,16 +94,18 @@ impl UsageEstimate {
         }
     }
 
+    /// Returns whether so much has been written that the next check should start at once.
     pub(in crate::store) fn is_check_due(&self) -> bool {
-        let Counts {
-            measured,
-            written,
-            written_before_check,
-            ..
-        } = *self.0.lock();
-        measured.is_some_and(|space| written - written_before_check > space.limit / 100)
+        let counts = self.0.lock();
+        let Some(measured) = counts.measured else {
+            return false;
+        };
+
+        let written_since_check = counts.written - counts.written_before_check;
+        written_since_check > measured.limit / EARLY_CHECK_DIVISOR
     }
 
+    /// Notes which writes the measurement that starts now will include.
     pub(in crate::store) fn begin_check(&self) {
         let mut counts = self.0.lock();
         counts.written_before_check = counts.written;
@@ -106,8 +114,9 @@ impl UsageEstimate {
     /// Stores a measurement. Writes that finished during the check may be missing from it, so they
     /// still count.
     pub(in crate::store) fn finish_check(&self, measured: Option<Space>) {
-        let counts = &mut *self.0.lock();
-        counts.written -= std::mem::take(&mut counts.written_before_check);
+        let mut counts = self.0.lock();
+        counts.written -= counts.written_before_check;
+        counts.written_before_check = 0;
         counts.measured = measured;
     }
 }
@@ -129,35 +138,33 @@ mod tests {
         let estimate = UsageEstimate::default();
         let space = |used| Some(Space { used, limit: 1000 });
         estimate.finish_check(space(100));
+
         let write = estimate.begin_write(400);
-        assert_eq!((estimate.ratio(), estimate.is_check_due()), (0.5, false));
+        assert_eq!(estimate.ratio(), 0.5);
+        assert!(!estimate.is_check_due());
+
+        // The write finishes during a check, whose measurement does not include it.
         estimate.begin_check();
         drop(write);
         estimate.finish_check(space(100));
-        assert_eq!(
-            (
-                estimate.ratio(),
-                estimate.measured_ratio(),
-                estimate.is_check_due()
-            ),
-            (0.5, Some(0.1), true)
-        );
+        assert_eq!(estimate.ratio(), 0.5);
+        assert_eq!(estimate.measured_ratio(), Some(0.1));
+        assert!(estimate.is_check_due());
+
         estimate.begin_check();
         estimate.finish_check(space(250));
-        assert_eq!((estimate.ratio(), estimate.is_check_due()), (0.25, false));
+        assert_eq!(estimate.ratio(), 0.25);
+        assert!(!estimate.is_check_due());
     }
 
     #[test]
     fn store_without_a_limit_is_never_full() {
         let estimate = UsageEstimate::default();
+
         drop(estimate.begin_write(1 << 40));
-        assert_eq!(
-            (
-                estimate.ratio(),
-                estimate.measured_ratio(),
-                estimate.is_check_due()
-            ),
-            (0.0, None, false)
-        );
+
+        assert_eq!(estimate.ratio(), 0.0);
+        assert_eq!(estimate.measured_ratio(), None);
+        assert!(!estimate.is_check_due());
     }
 }
