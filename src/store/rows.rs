@@ -15,13 +15,14 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use oncegate_core::idempotency::{
     ClaimToken, Record, RecordId, RecordSummary, State, StoredBody, StoredRecord,
     record::codec::DecodeError,
 };
 use parking_lot::Mutex;
 use tokio::{
-    sync::{OnceCell, Semaphore},
+    sync::{OnceCell, OwnedSemaphorePermit, Semaphore},
     time::{Instant, timeout, timeout_at},
 };
 
@@ -37,22 +38,27 @@ use crate::runtime::{
     memory_budget::{MemoryBudget, Reservation, with_guard},
 };
 
-/// Concurrent reads of large rows: enough to saturate a connection while each round trip still
-/// meets its timeout.
+/// The most concurrent reads of large rows. This many saturate a connection, while each round trip
+/// still meets its timeout.
 const MAX_LARGE_READS: usize = 4;
+
 /// How long a read of a large row waits for its turn.
 const READ_QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// The most bytes of large rows that are written at once. Each write makes several copies of its
 /// record, which are outside `limits.body_memory`. On an 8 MB/s link, this much arrives within the
 /// default `store.timeout`.
 const MAX_LARGE_WRITE_BYTES: u32 = 2 << 20;
 
+/// Encodes and decodes rows, and limits the reads and writes of large ones.
 pub(super) struct RowCodec {
     encoder: Arc<RecordEncoder>,
     budget: MemoryBudget,
+    /// `store.timeout`, which limits the wait for `write_permits`.
     timeout: Duration,
+    /// One permit per read of a large row.
     read_permits: Semaphore,
-    /// One permit per byte.
+    /// One permit per byte of a large response that is being written.
     write_permits: Arc<Semaphore>,
     shared_reads: SharedReads,
 }
@@ -86,24 +92,45 @@ impl RowCodec {
                 bytes: self.encoder.encode(id, record).into(),
             });
         }
-        // A response that exceeds the limit is written alone.
-        let count = u32::try_from(response_size)
-            .unwrap_or(u32::MAX)
-            .min(MAX_LARGE_WRITE_BYTES);
-        let permit = Box::pin(timeout(
-            self.timeout,
-            Arc::clone(&self.write_permits).acquire_many_owned(count),
-        ))
-        .await;
-        let permit = permit.ok().and_then(Result::ok).ok_or(StoreError::Busy)?;
+
+        // The permit is released when the last reference to the bytes is dropped.
+        let permit = Box::pin(self.acquire_write_permit(response_size)).await?;
+        let bytes = self.encoder.encode(id, record).into();
         Ok(NewRow {
             record,
-            bytes: with_guard(self.encoder.encode(id, record).into(), permit),
+            bytes: with_guard(bytes, permit),
         })
     }
 
+    async fn acquire_write_permit(
+        &self,
+        response_size: usize,
+    ) -> Result<OwnedSemaphorePermit, StoreError> {
+        // A response that exceeds the limit takes all permits, so it is written alone.
+        let count = u32::try_from(response_size)
+            .unwrap_or(u32::MAX)
+            .min(MAX_LARGE_WRITE_BYTES);
+
+        let acquire = Arc::clone(&self.write_permits).acquire_many_owned(count);
+        match timeout(self.timeout, acquire).await {
+            Ok(Ok(permit)) => Ok(permit),
+            Ok(Err(_)) | Err(_) => Err(StoreError::Busy),
+        }
+    }
+
+    /// Decodes what a listing shows of a record, from the first bytes of its row.
     pub(super) fn summary(&self, id: &RecordId, row: &Row) -> Result<RecordSummary, DecodeError> {
         self.encoder.decode_summary(id, &row.bytes, row.idle?)
+    }
+
+    /// Like [`decode`](Self::decode), and always includes the response.
+    pub(super) async fn decode_whole(
+        &self,
+        backend: &dyn Backend,
+        id: &RecordId,
+        row: Row,
+    ) -> Result<Option<StoredRecord>, StoreError> {
+        self.decode(backend, id, row, |_| true).await
     }
 
     /// Decodes `row`, and reads the rest of a large one if the record `needs_response`. Returns
@@ -119,9 +146,10 @@ impl RowCodec {
         row: Row,
         needs_response: impl FnOnce(&Record) -> bool,
     ) -> Result<Option<StoredRecord>, StoreError> {
-        // The time since the last write. A row whose age the backend cannot tell counts as corrupt.
+        // A row whose age the backend cannot tell counts as corrupt.
         let idle = row.idle.map_err(StoreError::Corrupt)?;
-        // A short row can decompress to a large response, so decode that only if it is needed.
+
+        // A short row can decompress to a large response, which is decoded only if it is needed.
         let is_small = row.is_whole() && compress::decoded_len(&row.bytes) <= HEAD_LEN;
         let record = if is_small {
             self.encoder.decode(id, &row.bytes)
@@ -135,6 +163,7 @@ impl RowCodec {
         if !needs_response(&stored.record) {
             return Ok(Some(stored));
         }
+
         if !row.is_whole() {
             return Box::pin(self.load_response(backend, id, &row, stored)).await;
         }
@@ -144,7 +173,9 @@ impl RowCodec {
                 .decode(id, &row.bytes)
                 .map_err(StoreError::Corrupt)?;
         }
-        attach_reservation(&mut stored.record, self.budget.reserve())?;
+
+        let reservation = self.budget.reserve();
+        attach_reservation(&mut stored.record, reservation)?;
         Ok(Some(stored))
     }
 
@@ -157,16 +188,25 @@ impl RowCodec {
         head: &Row,
         stored: StoredRecord,
     ) -> Result<Option<StoredRecord>, StoreError> {
-        let (started, is_completed) = (
-            Instant::now(),
-            matches!(stored.record.state, State::Completed(_)),
-        );
+        let started = Instant::now();
         let read = || self.read_full(backend, id, head, started + READ_QUEUE_TIMEOUT);
-        let shared = is_completed.then(|| self.shared_reads.join((*id, stored.record.token)));
-        let result = match shared.as_ref().and_then(|shared| shared.record.as_ref()) {
-            Some(record) => record.get_or_try_init(read).await.cloned(),
-            None => read().await,
+
+        // Only a completed record never changes, so only its read can be shared.
+        let is_completed = match stored.record.state {
+            State::Completed(_) => true,
+            State::Claimed | State::Unknown { .. } => false,
         };
+        let result = if is_completed {
+            let key = ReadKey {
+                id: *id,
+                token: stored.record.token,
+            };
+            let shared = self.shared_reads.join(key);
+            shared.record().get_or_try_init(read).await.cloned()
+        } else {
+            read().await
+        };
+
         let is_outcome_gone = match result {
             Ok(record) => {
                 return Ok(Some(StoredRecord {
@@ -180,6 +220,7 @@ impl RowCodec {
             Err(ReadError::Changed) => is_completed,
             Err(ReadError::Gone) => stored.record.has_recorded_outcome(),
         };
+
         // An outcome that is gone before it could have expired was deleted, so the key must not be
         // treated as new.
         if is_outcome_gone && started.elapsed() < stored.min_time_to_live() {
@@ -203,6 +244,7 @@ impl RowCodec {
                 "too many large responses are being read from the store".into(),
             )
         };
+
         // A reader that waited for a failed shared read may already be past its deadline.
         if Instant::now() >= deadline {
             return Err(busy().into());
@@ -210,28 +252,34 @@ impl RowCodec {
         let _permit = timeout_at(deadline, self.read_permits.acquire())
             .await
             .map_err(|_| busy())?;
+
+        // The row's length stands for that of the body, which is not known yet.
         let mut reservation = self.budget.reserve();
-        // The second argument is the size of the body. A small one may exceed the budget slightly.
-        if !reservation.ensure_for_replay(head.length, head.length as u64) {
-            return Err(StoreError::NotLoaded(LoadError::MemoryLimit).into());
-        }
-        let row = backend
-            .read(id, Part::Full(head))
-            .await?
-            .ok_or(ReadError::Gone)?;
+        reserve_for_body(&mut reservation, head.length)?;
+
+        let Some(row) = backend.read(id, Part::Full(head)).await? else {
+            return Err(ReadError::Gone);
+        };
         if !row.is_whole() || !row.bytes.starts_with(&head.bytes) {
             return Err(ReadError::Changed);
         }
-        let (encoder, id) = (Arc::clone(&self.encoder), *id);
-        let decoded = blocking::run(move || encoder.decode(&id, &row.bytes)).await;
-        let mut record = decoded
-            .map_err(|error| StoreError::Indeterminate(error.into()))?
-            .map_err(StoreError::Corrupt)?;
+
+        let mut record = self.decode_off_thread(*id, row.bytes).await?;
         attach_reservation(&mut record, reservation)?;
         Ok(record)
     }
+
+    /// Decodes a large row on another thread, because its decryption would delay other requests.
+    async fn decode_off_thread(&self, id: RecordId, bytes: Bytes) -> Result<Record, StoreError> {
+        let encoder = Arc::clone(&self.encoder);
+        match blocking::run(move || encoder.decode(&id, &bytes)).await {
+            Ok(decoded) => decoded.map_err(StoreError::Corrupt),
+            Err(task_error) => Err(StoreError::Indeterminate(task_error.into())),
+        }
+    }
 }
 
+/// Why the read of a whole row failed.
 #[derive(derive_more::From)]
 enum ReadError {
     /// The record was replaced during the read.
@@ -244,18 +292,29 @@ enum ReadError {
 
 /// Ties `reservation` to the record's response body, growing it if the body is larger.
 fn attach_reservation(record: &mut Record, mut reservation: Reservation) -> Result<(), StoreError> {
-    if let State::Completed(response)
-    | State::Unknown {
-        response: Some(response),
-        ..
-    } = &mut record.state
+    let response = match &mut record.state {
+        State::Completed(response) => Some(response),
+        State::Unknown { response, .. } => response.as_mut(),
+        State::Claimed => None,
+    };
+
+    if let Some(response) = response
         && let StoredBody::Full { bytes, .. } = &mut response.body
         && !bytes.is_empty()
     {
-        if !reservation.ensure_for_replay(bytes.len(), bytes.len() as u64) {
-            return Err(LoadError::MemoryLimit.into());
-        }
-        *bytes = reservation.attach_to(std::mem::take(bytes));
+        reserve_for_body(&mut reservation, bytes.len())?;
+        let body = std::mem::take(bytes);
+        *bytes = reservation.attach_to(body);
+    }
+    Ok(())
+}
+
+/// Grows `reservation` to hold a body of `length` bytes. A small body may exceed the budget
+/// slightly.
+fn reserve_for_body(reservation: &mut Reservation, length: usize) -> Result<(), StoreError> {
+    let is_reserved = reservation.ensure_for_replay(length, length as u64);
+    if !is_reserved {
+        return Err(LoadError::MemoryLimit.into());
     }
     Ok(())
 }
@@ -264,31 +323,49 @@ fn attach_reservation(record: &mut Record, mut reservation: Reservation) -> Resu
 #[derive(Debug, Default)]
 struct SharedReads(Mutex<HashMap<ReadKey, Weak<OnceCell<Record>>>>);
 
-/// The record ID and claim token, which uniquely identify a completed record.
-type ReadKey = (RecordId, ClaimToken);
+/// Uniquely identifies a completed record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct ReadKey {
+    id: RecordId,
+    token: ClaimToken,
+}
 
 /// One reader's handle to a shared read. Dropping the last handle removes the map entry.
+#[must_use]
 struct SharedRead<'a> {
     reads: &'a SharedReads,
-    read_key: ReadKey,
+    key: ReadKey,
     /// `None` only during drop, which must release it under the map's lock.
     record: Option<Arc<OnceCell<Record>>>,
 }
 
 impl SharedReads {
-    fn join(&self, read_key: ReadKey) -> SharedRead<'_> {
+    /// Returns a handle to the read of `key` that is in progress, or to a new one.
+    fn join(&self, key: ReadKey) -> SharedRead<'_> {
         let mut reads = self.0.lock();
-        let existing = reads.get(&read_key).and_then(Weak::upgrade);
-        let record = existing.unwrap_or_else(|| {
-            let new = Arc::default();
-            reads.insert(read_key, Arc::downgrade(&new));
-            new
-        });
+        let record = match reads.get(&key).and_then(Weak::upgrade) {
+            Some(existing) => existing,
+            None => {
+                let new = Arc::default();
+                reads.insert(key, Arc::downgrade(&new));
+                new
+            }
+        };
+
         SharedRead {
             reads: self,
-            read_key,
+            key,
             record: Some(record),
         }
+    }
+}
+
+impl SharedRead<'_> {
+    /// Returns the cell that the first successful reader fills.
+    fn record(&self) -> &Arc<OnceCell<Record>> {
+        self.record
+            .as_ref()
+            .expect("invariant: only `drop` takes the cell")
     }
 }
 
@@ -296,11 +373,12 @@ impl Drop for SharedRead<'_> {
     fn drop(&mut self) {
         let mut reads = self.reads.0.lock();
         self.record = None;
-        if reads
-            .get(&self.read_key)
-            .is_some_and(|record| record.strong_count() == 0)
-        {
-            reads.remove(&self.read_key);
+
+        let was_last_reader = reads
+            .get(&self.key)
+            .is_some_and(|record| record.strong_count() == 0);
+        if was_last_reader {
+            reads.remove(&self.key);
         }
     }
 }
@@ -309,30 +387,31 @@ impl Drop for SharedRead<'_> {
 mod tests {
     use super::*;
 
-    fn read_key(token: u8) -> ReadKey {
-        (RecordId([1; 32]), ClaimToken([token; 16]))
+    fn key(token: u8) -> ReadKey {
+        ReadKey {
+            id: RecordId([1; 32]),
+            token: ClaimToken([token; 16]),
+        }
     }
 
     #[test]
     fn read_is_shared_and_removed_with_last_reader() {
         let reads = SharedReads::default();
-        let (first, second, other) = (
-            reads.join(read_key(1)),
-            reads.join(read_key(1)),
-            reads.join(read_key(2)),
-        );
-        let record = |shared: &SharedRead<'_>| Arc::clone(shared.record.as_ref().unwrap());
-        assert!(Arc::ptr_eq(&record(&first), &record(&second)));
+
+        let first = reads.join(key(1));
+        let second = reads.join(key(1));
+        let other = reads.join(key(2));
+        assert!(Arc::ptr_eq(first.record(), second.record()));
         assert!(
-            !Arc::ptr_eq(&record(&first), &record(&other)),
+            !Arc::ptr_eq(first.record(), other.record()),
             "different tokens must not share a read"
         );
+
         drop(first);
-        assert!(Arc::ptr_eq(
-            &record(&second),
-            &record(&reads.join(read_key(1)))
-        ));
-        drop((second, other));
+        let third = reads.join(key(1));
+        assert!(Arc::ptr_eq(second.record(), third.record()));
+
+        drop((second, third, other));
         assert_eq!(reads.0.lock().len(), 0);
     }
 }

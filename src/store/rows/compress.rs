@@ -33,26 +33,34 @@ pub(crate) fn compress(plain: &[u8], offset: usize) -> Option<Vec<u8>> {
     if !(MIN_LEN..=MAX_LEN).contains(&response.len()) {
         return None;
     }
-    let length = u32::try_from(response.len()).ok()?;
-    let mut out = vec![0; offset + lz4_flex::block::get_maximum_output_size(response.len())];
+    let response_len = u32::try_from(response.len()).ok()?;
+
+    let max_block_len = lz4_flex::block::get_maximum_output_size(response.len());
+    let mut out = vec![0; offset + max_block_len];
     out[..offset].copy_from_slice(head);
     Encoding::Compressed.set(&mut out);
-    let compressed_len = lz4_flex::block::compress_into(response, &mut out[offset..]).ok()?;
-    // Every replay pays for decompression, so require a saving of at least one eighth.
-    let saves_enough = compressed_len <= response.len() / 8 * 7;
-    out.truncate(offset + compressed_len);
-    out.extend_from_slice(&length.to_be_bytes());
+    let block_len = lz4_flex::block::compress_into(response, &mut out[offset..]).ok()?;
+
+    // Every replay pays for decompression, so the saving must be at least one eighth.
+    if block_len > response.len() / 8 * 7 {
+        return None;
+    }
+
+    out.truncate(offset + block_len);
+    out.extend_from_slice(&response_len.to_be_bytes());
     out.shrink_to_fit();
-    saves_enough.then_some(out)
+    Some(out)
 }
 
 /// Returns the approximate decoded size, so that callers can avoid decompressing a large response
 /// they do not need.
 pub(crate) fn decoded_len(record: &[u8]) -> usize {
-    match (Encoding::of(record), record.last_chunk()) {
-        (Some(Encoding::Compressed), Some(length)) => u32::from_be_bytes(*length) as usize,
-        _ => record.len(),
+    if Encoding::of(record) == Some(Encoding::Compressed)
+        && let Some(length_field) = record.last_chunk()
+    {
+        return u32::from_be_bytes(*length_field) as usize;
     }
+    record.len()
 }
 
 /// Converts a compressed record back to the plain encoding, allocating at most its length plus
@@ -62,20 +70,25 @@ pub(crate) fn decoded_len(record: &[u8]) -> usize {
 /// Fails if `bytes` is not a valid compressed record for `id`. Never panics on malformed input.
 pub(crate) fn decompress(id: &RecordId, bytes: &Bytes) -> Result<Bytes, DecodeError> {
     const CORRUPT: DecodeError = DecodeError::Corrupt("the response cannot be decompressed");
-    let offset = codec::response_offset(id, bytes)?.ok_or(DecodeError::Corrupt(
-        "marked as compressed but has no response",
-    ))?;
-    let (head, compressed) = bytes.split_at_checked(offset).ok_or(CORRUPT)?;
-    let (compressed, length) = compressed.split_last_chunk().ok_or(CORRUPT)?;
-    let length = usize::try_from(u32::from_be_bytes(*length))
-        .ok()
-        .filter(|length| *length <= MAX_LEN)
-        .ok_or(CORRUPT)?;
-    let mut plain = vec![0; offset + length];
+
+    let Some(offset) = codec::response_offset(id, bytes)? else {
+        return Err(DecodeError::Corrupt(
+            "marked as compressed but has no response",
+        ));
+    };
+    let (head, rest) = bytes.split_at_checked(offset).ok_or(CORRUPT)?;
+    let (block, length_field) = rest.split_last_chunk().ok_or(CORRUPT)?;
+
+    let response_len = u32::from_be_bytes(*length_field) as usize;
+    if response_len > MAX_LEN {
+        return Err(CORRUPT);
+    }
+
+    let mut plain = vec![0; offset + response_len];
     plain[..offset].copy_from_slice(head);
     Encoding::Plain.set(&mut plain);
-    match lz4_flex::block::decompress_into(compressed, &mut plain[offset..]) {
-        Ok(written) if written == length => Ok(plain.into()),
+    match lz4_flex::block::decompress_into(block, &mut plain[offset..]) {
+        Ok(written) if written == response_len => Ok(plain.into()),
         Ok(_) | Err(_) => Err(CORRUPT),
     }
 }
@@ -92,7 +105,7 @@ mod tests {
     use proptest::{collection::vec, prelude::*};
 
     use super::*;
-    use crate::store::rows::encoder::RecordEncoder;
+    use crate::store::rows::encoder::{RecordEncoder, tests::unhex};
 
     const ID: RecordId = RecordId([0xA5; 32]);
 
@@ -115,73 +128,73 @@ mod tests {
         let payment = |id| {
             format!(r#"{{"id":"pay_{id:04}","amount":1999,"currency":"EUR","status":"succeeded"}}"#)
         };
-        format!(
-            "[{}]",
-            (0..count).map(payment).collect::<Vec<_>>().join(",")
-        )
-        .into()
+        let payments: Vec<String> = (0..count).map(payment).collect();
+        format!("[{}]", payments.join(",")).into()
     }
 
-    /// Returns incompressible pseudo-random bytes.
+    /// Returns incompressible bytes from a xorshift generator.
     fn noise(length: usize) -> Vec<u8> {
         let mut state = 0x9E37_79B9_7F4A_7C15_u64;
-        let next = |()| {
+        let mut bytes = Vec::new();
+        for _ in 0..length {
             state ^= state << 13;
             state ^= state >> 7;
             state ^= state << 17;
-            (state >> 32) as u8
-        };
-        std::iter::repeat_n((), length).map(next).collect()
+            bytes.push((state >> 32) as u8);
+        }
+        bytes
     }
 
-    fn plain() -> RecordEncoder {
-        RecordEncoder::new(&Keyring::new([]))
+    /// Encodes a record without encryption, which compresses it if that is worthwhile.
+    fn encode(record: &Record) -> Vec<u8> {
+        RecordEncoder::new(&Keyring::new([])).encode(&ID, record)
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Record, DecodeError> {
+        RecordEncoder::new(&Keyring::new([])).decode(&ID, &Bytes::copy_from_slice(bytes))
+    }
+
+    fn response_offset(bytes: &[u8]) -> usize {
+        let offset = codec::response_offset(&ID, &Bytes::copy_from_slice(bytes));
+        offset.unwrap().unwrap()
     }
 
     /// The fixture was produced by the C LZ4 library at a different compression level.
     #[test]
     fn golden_record_decompresses() {
-        let text =
-            include_str!("../../../tests/fixtures/formats/v1/records/completed-compressed.hex");
-        let digits: Vec<u32> = text
-            .chars()
-            .filter_map(|digit| digit.to_digit(16))
-            .collect();
-        let bytes: Bytes = digits
-            .chunks(2)
-            .map(|pair| u8::try_from(pair[0] * 16 + pair[1]).unwrap())
-            .collect();
+        let bytes = unhex(include_str!(
+            "../../../tests/fixtures/formats/v1/records/completed-compressed.hex"
+        ));
+
         assert_eq!(Encoding::of(&bytes), Some(Encoding::Compressed));
-        assert_eq!(plain().decode(&ID, &bytes), Ok(completed(payments(40))));
+        assert_eq!(decode(&bytes), Ok(completed(payments(40))));
     }
 
     #[test]
     fn large_response_shrinks_and_round_trips() {
         for count in [20, 200, 800] {
             let record = completed(payments(count));
-            let (compressed, uncompressed) =
-                (plain().encode(&ID, &record), codec::encode(&ID, &record));
+            let compressed = encode(&record);
+            let plain = codec::encode(&ID, &record);
+
             assert_eq!(Encoding::of(&compressed), Some(Encoding::Compressed));
-            // The Lua scripts read the header, so it must stay uncompressed.
-            assert_eq!(
-                compressed[..codec::HEADER_LEN - 1],
-                uncompressed[..codec::HEADER_LEN - 1]
-            );
             assert!(
-                compressed.len() * 2 < uncompressed.len(),
+                compressed.len() * 2 < plain.len(),
                 "{} of {}",
                 compressed.len(),
-                uncompressed.len()
+                plain.len()
             );
+
+            // The Lua scripts read the header, so only its last byte, the encoding, may differ.
+            let encoding_offset = codec::HEADER_LEN - 1;
+            assert_eq!(compressed[..encoding_offset], plain[..encoding_offset]);
+
             // The decoded length is available without decompressing.
-            let head = codec::response_offset(&ID, &uncompressed.clone().into())
-                .unwrap()
-                .unwrap();
-            assert_eq!(
-                (decoded_len(&compressed), decoded_len(&uncompressed)),
-                (uncompressed.len() - head, uncompressed.len())
-            );
-            assert_eq!(plain().decode(&ID, &compressed.into()), Ok(record));
+            let response_len = plain.len() - response_offset(&plain);
+            assert_eq!(decoded_len(&compressed), response_len);
+            assert_eq!(decoded_len(&plain), plain.len());
+
+            assert_eq!(decode(&compressed), Ok(record));
         }
     }
 
@@ -189,22 +202,25 @@ mod tests {
     fn small_oversized_and_incompressible_responses_stay_plain() {
         for body in [payments(2), noise(64 << 10), payments(1_000)] {
             let record = completed(body);
-            let bytes = plain().encode(&ID, &record);
+
+            let bytes = encode(&record);
+
             assert_eq!(bytes, codec::encode(&ID, &record));
-            assert_eq!(plain().decode(&ID, &bytes.into()), Ok(record));
+            assert_eq!(decode(&bytes), Ok(record));
         }
     }
 
     #[test]
     fn encryption_and_compression_are_exclusive() {
         let record = completed(payments(100));
-        let encoder = |keys: Vec<Option<StoreKey>>| RecordEncoder::new(&Keyring::new(keys));
-        let encrypting = encoder(vec![Some(StoreKey::new([1; 32]))]);
+        let key = || Some(StoreKey::new([1; 32]));
+        let encrypting = RecordEncoder::new(&Keyring::new([key()]));
+
         let encrypted = encrypting.encode(&ID, &record);
         assert_eq!(Encoding::of(&encrypted), Some(Encoding::Encrypted));
         assert!(encrypted.len() > codec::encode(&ID, &record).len());
 
-        let compressed = Bytes::from(plain().encode(&ID, &record));
+        let compressed = Bytes::from(encode(&record));
         assert_eq!(
             encrypting.decode(&ID, &compressed),
             Err(DecodeError::NotEncrypted)
@@ -213,83 +229,68 @@ mod tests {
             encrypting.decode_prefix(&ID, &compressed.slice(..256)),
             Err(DecodeError::NotEncrypted)
         );
-        let migrating = encoder(vec![Some(StoreKey::new([1; 32])), None]);
-        assert_eq!(migrating.decode(&ID, &compressed), Ok(record));
+
+        let accepting_plaintext = RecordEncoder::new(&Keyring::new([key(), None]));
+        assert_eq!(accepting_plaintext.decode(&ID, &compressed), Ok(record));
     }
 
     #[test]
     fn prefix_yields_token_and_fingerprint() {
+        let encoder = RecordEncoder::new(&Keyring::new([]));
         let record = completed(payments(100));
-        let compressed = Bytes::from(plain().encode(&ID, &record));
-        let prefix = plain()
-            .decode_prefix(&ID, &compressed.slice(..256))
-            .unwrap();
-        assert_eq!(
-            (prefix.token, prefix.fingerprint),
-            (record.token, record.fingerprint)
-        );
-        let State::Completed(StoredResponse {
-            body: StoredBody::NotLoaded,
-            ..
-        }) = prefix.state
-        else {
-            panic!("{prefix:?}");
+        let prefix = Bytes::from(encode(&record)).slice(..256);
+
+        let decoded = encoder.decode_prefix(&ID, &prefix).unwrap();
+
+        assert_eq!(decoded.token, record.token);
+        assert_eq!(decoded.fingerprint, record.fingerprint);
+        let State::Completed(response) = &decoded.state else {
+            panic!("{decoded:?}");
         };
+        assert_eq!(response.body, StoredBody::NotLoaded);
     }
 
     #[test]
     fn truncation_and_wrong_length_are_rejected() {
-        let compressed = plain().encode(&ID, &completed(payments(20)));
-        let offset = codec::response_offset(&ID, &Bytes::from(compressed.clone()))
-            .unwrap()
-            .unwrap();
+        let compressed = encode(&completed(payments(20)));
+
         for length in 0..compressed.len() {
             assert!(
-                plain()
-                    .decode(&ID, &compressed[..length].to_vec().into())
-                    .is_err(),
+                decode(&compressed[..length]).is_err(),
                 "the first {length} bytes"
             );
         }
-        let end = compressed.len() - 4;
-        assert!(offset < end);
-        let correct = u32::from_be_bytes(compressed[end..].try_into().unwrap());
-        for wrong in [
-            0,
-            1,
-            correct - 1,
-            correct + 1,
-            MAX_LEN as u32,
-            MAX_LEN as u32 + 1,
-            u32::MAX,
-        ] {
+
+        let length_offset = compressed.len() - size_of::<u32>();
+        assert!(response_offset(&compressed) < length_offset);
+        let correct = u32::from_be_bytes(compressed[length_offset..].try_into().unwrap());
+        let max = MAX_LEN as u32;
+        for wrong in [0, 1, correct - 1, correct + 1, max, max + 1, u32::MAX] {
             let mut changed = compressed.clone();
-            changed[end..].copy_from_slice(&wrong.to_be_bytes());
-            let found = plain().decode(&ID, &changed.into());
-            assert_eq!(
-                found,
-                Err(DecodeError::Corrupt("the response cannot be decompressed")),
-                "{wrong}"
-            );
+            changed[length_offset..].copy_from_slice(&wrong.to_be_bytes());
+
+            let expected = DecodeError::Corrupt("the response cannot be decompressed");
+            assert_eq!(decode(&changed), Err(expected), "{wrong}");
         }
-        let mut claimed = codec::encode(&ID, &record(State::Claimed));
-        Encoding::Compressed.set(&mut claimed);
-        let found = plain().decode(&ID, &claimed.into());
-        assert_eq!(
-            found,
-            Err(DecodeError::Corrupt(
-                "marked as compressed but has no response"
-            ))
-        );
+    }
+
+    #[test]
+    fn claim_that_is_marked_as_compressed_is_rejected() {
+        let mut claim = codec::encode(&ID, &record(State::Claimed));
+        Encoding::Compressed.set(&mut claim);
+
+        let expected = DecodeError::Corrupt("marked as compressed but has no response");
+        assert_eq!(decode(&claim), Err(expected));
     }
 
     proptest! {
         #[test]
         fn arbitrary_bytes_never_panic(bytes in vec(any::<u8>(), 0..400), offset in 130usize..300) {
-            let mut compressed = plain().encode(&ID, &completed(payments(20)));
+            let mut compressed = encode(&completed(payments(20)));
             compressed.truncate(offset);
             compressed.extend_from_slice(&bytes);
-            let _ = plain().decode(&ID, &compressed.into());
+
+            let _ = decode(&compressed);
         }
     }
 }

@@ -1,7 +1,8 @@
 //! [`RecordEncoder`], which converts every record to and from its stored bytes.
 //!
 //! It encrypts responses and references with XChaCha20-Poly1305, or compresses the response if
-//! encryption is off. An encrypted record looks like this:
+//! encryption is off. The *plain* encoding is that of [`codec`], with neither. An encrypted record
+//! looks like this:
 //!
 //! ```text
 //! record up to the response │ key ID (8) │ nonce (24) │ encrypted response │ tag (16)
@@ -41,7 +42,7 @@ const REFERENCES_DOMAIN: &[u8] = b"oncegate/references/v1";
 /// Converts records to and from stored bytes, adding encryption or compression to [`codec`].
 pub(in crate::store) struct RecordEncoder {
     /// One cipher per configured key. Any of them can be used to decrypt.
-    ciphers: Vec<(KeyId, XChaCha20Poly1305)>,
+    ciphers: Vec<Cipher>,
     /// Whether new records are encrypted, with the first cipher.
     encrypts: bool,
     /// Whether unencrypted responses are accepted when reading.
@@ -50,14 +51,8 @@ pub(in crate::store) struct RecordEncoder {
 
 impl RecordEncoder {
     pub(crate) fn new(keys: &Keyring) -> Self {
-        let cipher = |secret: &StoreKey| {
-            (
-                secret.id(),
-                XChaCha20Poly1305::new(&secret.encryption_key().into()),
-            )
-        };
         Self {
-            ciphers: keys.secrets().map(cipher).collect(),
+            ciphers: keys.secrets().map(Cipher::new).collect(),
             encrypts: keys.primary().is_some(),
             accepts_plaintext: keys.allows_plaintext(),
         }
@@ -69,24 +64,12 @@ impl RecordEncoder {
     /// # Panics
     /// Panics if the OS random number generator fails.
     pub(crate) fn encode(&self, id: &RecordId, record: &Record) -> Vec<u8> {
-        let cipher = self.ciphers.first().filter(|_| self.encrypts);
-        let encrypted_copy =
-            cipher.and_then(|(key_id, cipher)| encrypt_references(*key_id, cipher, id, record));
-        let plain = codec::encode(id, encrypted_copy.as_ref().unwrap_or(record));
-        if cipher.is_none() && !may_compress(plain.len()) {
-            return plain;
+        if self.encrypts
+            && let Some(cipher) = self.ciphers.first()
+        {
+            return encode_encrypted(cipher, id, record);
         }
-        let plain = Bytes::from(plain);
-        let encoded = match (codec::response_offset(id, &plain), cipher) {
-            (Ok(Some(offset)), Some((key_id, cipher))) => {
-                Some(encrypt(*key_id, cipher, id, &plain, offset))
-            }
-            (Ok(Some(offset)), None) => compress(&plain, offset),
-            // The record has no response. An error is not expected, because `plain` was just
-            // encoded.
-            (Ok(None) | Err(_), _) => None,
-        };
-        encoded.unwrap_or_else(|| plain.into())
+        encode_unencrypted(id, record)
     }
 
     /// Decodes the record stored under `id`.
@@ -100,8 +83,7 @@ impl RecordEncoder {
         Ok(record)
     }
 
-    /// Like [`oncegate_core::idempotency::record::codec::decode_summary`], and also decrypts the
-    /// references.
+    /// Like [`codec::decode_summary`], and also decrypts the references.
     pub(crate) fn decode_summary(
         &self,
         id: &RecordId,
@@ -113,15 +95,22 @@ impl RecordEncoder {
         Ok(summary)
     }
 
+    /// Decodes a record in any encoding. Its references stay encrypted.
     fn decode_with_response(&self, id: &RecordId, bytes: &Bytes) -> Result<Record, DecodeError> {
-        if Encoding::of(bytes) == Some(Encoding::Encrypted) {
-            return codec::decode(id, &self.decrypt(id, bytes)?);
+        let encoding = Encoding::of(bytes);
+        if encoding == Some(Encoding::Encrypted) {
+            let plain = self.decrypt_response(id, bytes)?;
+            return codec::decode(id, &plain);
         }
+
+        // A record without a response is never encrypted, so it is always accepted.
         if !self.accepts_plaintext && codec::response_offset(id, bytes)?.is_some() {
             return Err(DecodeError::NotEncrypted);
         }
-        if Encoding::of(bytes) == Some(Encoding::Compressed) {
-            return codec::decode(id, &decompress(id, bytes)?);
+
+        if encoding == Some(Encoding::Compressed) {
+            let plain = decompress(id, bytes)?;
+            return codec::decode(id, &plain);
         }
         codec::decode(id, bytes)
     }
@@ -139,119 +128,166 @@ impl RecordEncoder {
     ) -> Result<Record, DecodeError> {
         let mut record = codec::decode_without_response(id, prefix)?;
         self.decrypt_references(id, &mut record.details);
+
         if Encoding::of(prefix) == Some(Encoding::Encrypted) {
-            let offset = codec::response_offset(id, prefix)?.unwrap_or(prefix.len());
-            let key_id = prefix
-                .get(offset..)
-                .and_then(|encrypted| encrypted.first_chunk())
-                .ok_or(TRUNCATED)?;
-            // Fail now if the response could not be decrypted later.
-            self.cipher(KeyId(*key_id))?;
+            self.check_key_is_known(id, prefix)?;
         } else if !self.accepts_plaintext {
             return Err(DecodeError::NotEncrypted);
         }
         Ok(record)
     }
 
-    fn cipher(&self, key_id: KeyId) -> Result<&XChaCha20Poly1305, DecodeError> {
-        let found = self.ciphers.iter().find(|(known, _)| *known == key_id);
-        found
-            .map(|(_, cipher)| cipher)
+    /// Fails if the response of the record that starts with `prefix` needs a key that is missing.
+    fn check_key_is_known(&self, id: &RecordId, prefix: &Bytes) -> Result<(), DecodeError> {
+        let offset = codec::response_offset(id, prefix)?.ok_or(TRUNCATED)?;
+        let encrypted = prefix.get(offset..).ok_or(TRUNCATED)?;
+        let key_id = encrypted.first_chunk().ok_or(TRUNCATED)?;
+
+        self.cipher(KeyId(*key_id))?;
+        Ok(())
+    }
+
+    fn cipher(&self, key_id: KeyId) -> Result<&Cipher, DecodeError> {
+        self.ciphers
+            .iter()
+            .find(|cipher| cipher.key_id == key_id)
             .ok_or(DecodeError::MissingKey(key_id))
     }
 
     /// Converts an encrypted record back to the plain encoding.
-    fn decrypt(&self, id: &RecordId, bytes: &Bytes) -> Result<Bytes, DecodeError> {
-        let offset = codec::response_offset(id, bytes)?.ok_or(DecodeError::Corrupt(
-            "marked as encrypted but has no response",
-        ))?;
+    fn decrypt_response(&self, id: &RecordId, bytes: &Bytes) -> Result<Bytes, DecodeError> {
+        let Some(offset) = codec::response_offset(id, bytes)? else {
+            return Err(DecodeError::Corrupt(
+                "marked as encrypted but has no response",
+            ));
+        };
         let (head, encrypted) = bytes.split_at_checked(offset).ok_or(TRUNCATED)?;
+
         let mut plain = head.to_vec();
         Encoding::Plain.set(&mut plain);
-        self.append_decrypted(&mut plain, &associated_data(id, head), encrypted)?;
+        self.append_decrypted(&mut plain, &response_associated_data(id, head), encrypted)?;
         Ok(plain.into())
     }
 
-    /// Reverses [`append_encrypted`]. After an error, `out` must be discarded.
+    /// Decrypts the references in `details`. On failure they stay encrypted, and the record can
+    /// still be resolved.
+    fn decrypt_references(&self, id: &RecordId, details: &mut Option<Arc<RequestDetails>>) {
+        let Some(details) = details else {
+            return;
+        };
+        let References::Encrypted(encrypted) = &details.references else {
+            return;
+        };
+
+        let mut plain = Vec::new();
+        let decrypted =
+            self.append_decrypted(&mut plain, &references_associated_data(id), encrypted);
+        if decrypted.is_err() {
+            return;
+        }
+
+        if let Ok(references) = decode_references(plain.into()) {
+            Arc::make_mut(details).references = References::Plain(references);
+        }
+    }
+
+    /// Reverses [`Cipher::append_encrypted`]. After an error, `out` must be discarded.
     fn append_decrypted(
         &self,
         out: &mut Vec<u8>,
         associated: &[u8],
         encrypted: &[u8],
     ) -> Result<(), DecodeError> {
-        let (key_id, encrypted) = encrypted.split_first_chunk().ok_or(TRUNCATED)?;
-        let (nonce, encrypted) = encrypted
-            .split_first_chunk::<NONCE_LEN>()
-            .ok_or(TRUNCATED)?;
-        let (message, tag) = encrypted.split_last_chunk::<TAG_LEN>().ok_or(TRUNCATED)?;
-        let (key_id, begin) = (KeyId(*key_id), out.len());
-        out.extend_from_slice(message);
-        self.cipher(key_id)?
+        let (key_id, rest) = encrypted.split_first_chunk().ok_or(TRUNCATED)?;
+        let (nonce, rest) = rest.split_first_chunk::<NONCE_LEN>().ok_or(TRUNCATED)?;
+        let (ciphertext, tag) = rest.split_last_chunk::<TAG_LEN>().ok_or(TRUNCATED)?;
+        let cipher = self.cipher(KeyId(*key_id))?;
+
+        // The ciphertext is copied to the end of `out`, and decrypted in place.
+        let start = out.len();
+        out.extend_from_slice(ciphertext);
+        let buffer = &mut out[start..];
+        cipher
+            .aead
             .decrypt_inout_detached(
                 &XNonce::from(*nonce),
                 associated,
-                (&mut out[begin..]).into(),
+                buffer.into(),
                 &Tag::from(*tag),
             )
-            .map_err(|_| DecodeError::DecryptionFailed(key_id))
-    }
-
-    /// Decrypts the references in `details`. On failure they stay encrypted, and the record can
-    /// still be resolved.
-    fn decrypt_references(&self, id: &RecordId, details: &mut Option<Arc<RequestDetails>>) {
-        let mut plain = Vec::new();
-        if let Some(details) = details
-            && let References::Encrypted(encrypted) = &details.references
-            && self
-                .append_decrypted(&mut plain, &[REFERENCES_DOMAIN, &id.0].concat(), encrypted)
-                .is_ok()
-            && let Ok(references) = decode_references(plain.into())
-        {
-            Arc::make_mut(details).references = References::Plain(references);
-        }
+            .map_err(|_| DecodeError::DecryptionFailed(cipher.key_id))
     }
 }
 
-fn encrypt(
+/// The cipher of one configured key.
+struct Cipher {
     key_id: KeyId,
-    cipher: &XChaCha20Poly1305,
-    id: &RecordId,
-    plain: &[u8],
-    offset: usize,
-) -> Vec<u8> {
+    aead: XChaCha20Poly1305,
+}
+
+impl Cipher {
+    fn new(secret: &StoreKey) -> Self {
+        Self {
+            key_id: secret.id(),
+            aead: XChaCha20Poly1305::new(&secret.encryption_key().into()),
+        }
+    }
+
+    /// Appends the key ID, a random nonce, the encrypted `message` and the tag. The tag also
+    /// authenticates the `associated` data, which is not appended.
+    fn append_encrypted(&self, out: &mut Vec<u8>, associated: &[u8], message: &[u8]) {
+        let mut nonce = [0; NONCE_LEN];
+        getrandom::fill(&mut nonce).expect("the OS provides random bytes");
+        out.extend_from_slice(&self.key_id.0);
+        out.extend_from_slice(&nonce);
+
+        // The message is copied to the end of `out`, and encrypted in place.
+        let start = out.len();
+        out.extend_from_slice(message);
+        let buffer = &mut out[start..];
+        let tag = self
+            .aead
+            .encrypt_inout_detached(&XNonce::from(nonce), associated, buffer.into())
+            .expect("a response is smaller than the cipher's 256 GiB message limit");
+        out.extend_from_slice(&tag);
+    }
+}
+
+/// Encodes `record`, and compresses its response if that is worthwhile.
+fn encode_unencrypted(id: &RecordId, record: &Record) -> Vec<u8> {
+    let plain = codec::encode(id, record);
+    if !may_compress(plain.len()) {
+        return plain;
+    }
+
+    let plain = Bytes::from(plain);
+    if let Ok(Some(offset)) = codec::response_offset(id, &plain)
+        && let Some(compressed) = compress(&plain, offset)
+    {
+        return compressed;
+    }
+    plain.into()
+}
+
+/// Encodes `record`, and encrypts its references and its response.
+fn encode_encrypted(cipher: &Cipher, id: &RecordId, record: &Record) -> Vec<u8> {
+    let with_encrypted_references = encrypt_references(cipher, id, record);
+    let record = with_encrypted_references.as_ref().unwrap_or(record);
+    let plain = Bytes::from(codec::encode(id, record));
+
+    let Ok(Some(offset)) = codec::response_offset(id, &plain) else {
+        // The record has no response. An error is not expected, because `plain` was just encoded.
+        return plain.into();
+    };
     let (head, response) = plain.split_at(offset);
+
     let mut out = Vec::with_capacity(plain.len() + KeyId::LEN + NONCE_LEN + TAG_LEN);
     out.extend_from_slice(head);
     Encoding::Encrypted.set(&mut out);
-    let associated = associated_data(id, &out);
-    append_encrypted(&mut out, key_id, cipher, &associated, response);
+
+    let associated = response_associated_data(id, &out);
+    cipher.append_encrypted(&mut out, &associated, response);
     out
-}
-
-/// Appends the key ID, a random nonce, the encrypted `message` and the tag.
-fn append_encrypted(
-    out: &mut Vec<u8>,
-    key_id: KeyId,
-    cipher: &XChaCha20Poly1305,
-    associated: &[u8],
-    message: &[u8],
-) {
-    let mut nonce = [0; NONCE_LEN];
-    getrandom::fill(&mut nonce).expect("the OS provides random bytes");
-    out.extend_from_slice(&key_id.0);
-    out.extend_from_slice(&nonce);
-    let begin = out.len();
-    out.extend_from_slice(message);
-    let tag = cipher
-        .encrypt_inout_detached(&XNonce::from(nonce), associated, (&mut out[begin..]).into())
-        .expect("a response is smaller than the cipher's 256 GiB message limit");
-    out.extend_from_slice(&tag);
-}
-
-/// Returns the authenticated data: the record ID and all bytes before the response, including the
-/// encoding.
-fn associated_data(id: &RecordId, head: &[u8]) -> Vec<u8> {
-    [RESPONSE_DOMAIN, &id.0, head].concat()
 }
 
 /// Returns a copy of `record` with encrypted references, or `None` if it has no readable
@@ -262,35 +298,39 @@ fn associated_data(id: &RecordId, head: &[u8]) -> Vec<u8> {
 /// ```
 ///
 /// References are encrypted separately from the response, so that a listing can read them from the
-/// start of a record. Only the record ID is authenticated with them, so a change of state can copy
-/// them without the key.
-fn encrypt_references(
-    key_id: KeyId,
-    cipher: &XChaCha20Poly1305,
-    id: &RecordId,
-    record: &Record,
-) -> Option<Record> {
-    let details = record
-        .details
-        .as_deref()
-        .filter(|details| !details.references.readable().is_empty())?;
-    let (plain, mut encrypted) = (encode_references(details.references.readable()), Vec::new());
-    append_encrypted(
-        &mut encrypted,
-        key_id,
-        cipher,
-        &[REFERENCES_DOMAIN, &id.0].concat(),
-        &plain,
-    );
-    let details = RequestDetails {
+/// start of a record.
+fn encrypt_references(cipher: &Cipher, id: &RecordId, record: &Record) -> Option<Record> {
+    let details = record.details.as_deref()?;
+    let references = details.references.readable();
+    if references.is_empty() {
+        return None;
+    }
+
+    let plain = encode_references(references);
+    let mut encrypted = Vec::new();
+    cipher.append_encrypted(&mut encrypted, &references_associated_data(id), &plain);
+
+    let encrypted_details = RequestDetails {
         references: References::Encrypted(encrypted),
         ..details.clone()
     };
     Some(Record {
-        details: Some(Arc::new(details)),
+        details: Some(Arc::new(encrypted_details)),
         ..record.clone()
     })
 }
 
+/// Returns the data that is authenticated with a response: the record ID and all bytes before the
+/// response, including the encoding.
+fn response_associated_data(id: &RecordId, head: &[u8]) -> Vec<u8> {
+    [RESPONSE_DOMAIN, &id.0, head].concat()
+}
+
+/// Returns the data that is authenticated with the references. It is only the record ID, so that a
+/// change of state can copy them without the key.
+fn references_associated_data(id: &RecordId) -> Vec<u8> {
+    [REFERENCES_DOMAIN, &id.0].concat()
+}
+
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -1,14 +1,12 @@
-//! Tests for response encryption: format stability, authentication, key rotation and malformed
-//! input.
-//!
-//! Tests for the stored form of request details, with and without encryption.
+//! Tests for the encryption of responses and references: format stability, authentication, key
+//! rotation and malformed input.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Method, StatusCode};
 use oncegate_core::idempotency::{
-    Keyring, RouteName, State, StoreKey, StoredBody, StoredResponse, UnknownReason,
+    Keyring, RouteName, Stamp, State, StoreKey, StoredBody, StoredResponse, UnknownReason,
     record::{
         codec,
         details::{MAX_REFERENCES, MAX_SOURCE_LEN, MAX_VALUE_LEN, Reference},
@@ -21,10 +19,14 @@ use super::*;
 
 const ID: RecordId = RecordId([0xA5; 32]);
 
+/// The position of the record ID's prefix in the header.
+const ID_PREFIX_OFFSET: usize = 34;
+
 fn secret(seed: u8) -> StoreKey {
     StoreKey::new([seed; 32])
 }
 
+/// Returns an encoder for the entries of `store.encryption_key`, where `None` stands for plaintext.
 fn encoder(keys: impl IntoIterator<Item = Option<StoreKey>>) -> RecordEncoder {
     RecordEncoder::new(&Keyring::new(keys))
 }
@@ -57,7 +59,8 @@ fn unknown(stored: Option<StoredResponse>) -> Record {
     })
 }
 
-fn unhex(text: &str) -> Bytes {
+/// Decodes a fixture of hexadecimal digits, ignoring any other characters.
+pub(in crate::store::rows) fn unhex(text: &str) -> Bytes {
     let digits: Vec<u32> = text
         .chars()
         .filter_map(|digit| digit.to_digit(16))
@@ -68,47 +71,42 @@ fn unhex(text: &str) -> Bytes {
         .collect()
 }
 
+fn fixture(name: &str) -> Bytes {
+    let root = env!("CARGO_MANIFEST_DIR");
+    let path = format!("{root}/tests/fixtures/formats/v1/records/{name}.hex");
+    unhex(&std::fs::read_to_string(path).unwrap())
+}
+
 /// The encrypted fixtures were produced independently, with libsodium and another HMAC
 /// implementation.
 #[test]
 fn golden_records_decrypt() {
-    let secret = StoreKey::new((0..32).collect::<Vec<u8>>().try_into().unwrap());
-    let encoder = encoder([Some(secret)]);
-    for (name, encrypted, plain) in [
-        (
-            "completed",
-            include_str!("../../../../tests/fixtures/formats/v1/records/completed-encrypted.hex"),
-            include_str!("../../../../tests/fixtures/formats/v1/records/completed.hex"),
-        ),
-        (
-            "unknown-upstream-status",
-            include_str!(
-                "../../../../tests/fixtures/formats/v1/records/unknown-upstream-status-encrypted.hex"
-            ),
-            include_str!(
-                "../../../../tests/fixtures/formats/v1/records/unknown-upstream-status.hex"
-            ),
-        ),
-    ] {
-        assert_eq!(
-            encoder.decode(&ID, &unhex(encrypted)),
-            codec::decode(&ID, &unhex(plain)),
-            "{name}"
-        );
-        assert!(encoder.decode(&ID, &unhex(encrypted)).is_ok(), "{name}");
+    let key_bytes = std::array::from_fn(|index| index as u8);
+    let encoder = encoder([Some(StoreKey::new(key_bytes))]);
+
+    for name in ["completed", "unknown-upstream-status"] {
+        let encrypted = fixture(&format!("{name}-encrypted"));
+
+        let decrypted = encoder.decode(&ID, &encrypted);
+
+        assert_eq!(decrypted, codec::decode(&ID, &fixture(name)), "{name}");
+        assert!(decrypted.is_ok(), "{name}");
     }
 }
 
 #[test]
 fn response_is_encrypted_and_header_is_not() {
     let encoder = encoder([Some(secret(1))]);
+
     for record in [completed(), unknown(Some(response()))] {
-        let (encrypted, plain) = (encoder.encode(&ID, &record), codec::encode(&ID, &record));
+        let encrypted = encoder.encode(&ID, &record);
+        let plain = codec::encode(&ID, &record);
+
+        // The headers differ only in their last byte, which is the encoding.
+        let encoding_offset = codec::HEADER_LEN - 1;
+        assert_eq!(encrypted[..encoding_offset], plain[..encoding_offset]);
         assert_eq!(Encoding::of(&encrypted), Some(Encoding::Encrypted));
-        assert_eq!(
-            encrypted[..codec::HEADER_LEN - 1],
-            plain[..codec::HEADER_LEN - 1]
-        );
+
         assert!(!String::from_utf8_lossy(&encrypted).contains("canary"));
         assert_eq!(encoder.decode(&ID, &encrypted.into()), Ok(record));
     }
@@ -117,8 +115,10 @@ fn response_is_encrypted_and_header_is_not() {
 #[test]
 fn records_without_response_are_not_encrypted() {
     let encoder = encoder([Some(secret(1))]);
+
     for record in [record(State::Claimed), unknown(None)] {
         let bytes = encoder.encode(&ID, &record);
+
         assert_eq!(bytes, codec::encode(&ID, &record));
         assert_eq!(encoder.decode(&ID, &bytes.into()), Ok(record));
     }
@@ -127,185 +127,173 @@ fn records_without_response_are_not_encrypted() {
 #[test]
 fn encryption_is_randomized() {
     let encoder = encoder([Some(secret(1))]);
-    assert_ne!(
-        encoder.encode(&ID, &completed()),
-        encoder.encode(&ID, &completed())
-    );
+
+    let first = encoder.encode(&ID, &completed());
+    let second = encoder.encode(&ID, &completed());
+
+    assert_ne!(first, second);
 }
 
 #[test]
 fn first_key_encrypts_and_all_keys_decrypt() {
-    let (old, new) = (
-        encoder([Some(secret(1))]),
-        encoder([Some(secret(2)), Some(secret(1))]),
-    );
+    let old = encoder([Some(secret(1))]);
+    let new = encoder([Some(secret(2)), Some(secret(1))]);
     let by_old = Bytes::from(old.encode(&ID, &completed()));
     let by_new = Bytes::from(new.encode(&ID, &completed()));
+
     assert_eq!(new.decode(&ID, &by_old), Ok(completed()));
     assert_eq!(new.decode(&ID, &by_new), Ok(completed()));
     assert_eq!(
         old.decode(&ID, &by_new),
         Err(DecodeError::MissingKey(secret(2).id()))
     );
-    let no_keys = encoder([]);
-    assert_eq!(
-        no_keys.decode(&ID, &by_old),
-        Err(DecodeError::MissingKey(secret(1).id()))
-    );
-    assert!(
-        DecodeError::MissingKey(secret(1).id())
-            .to_string()
-            .contains(&secret(1).id().to_string())
-    );
+
+    let old_key_id = secret(1).id();
+    let error = encoder([]).decode(&ID, &by_old).unwrap_err();
+    assert_eq!(error, DecodeError::MissingKey(old_key_id));
+    assert!(error.to_string().contains(&old_key_id.to_string()));
 }
 
 #[test]
 fn plaintext_is_accepted_only_if_listed() {
-    let plain = Bytes::from(codec::encode(&ID, &completed()));
-    assert_eq!(
-        encoder([Some(secret(1))]).decode(&ID, &plain),
-        Err(DecodeError::NotEncrypted)
-    );
-    let stored = Bytes::from(codec::encode(&ID, &unknown(Some(response()))));
-    assert_eq!(
-        encoder([Some(secret(1))]).decode(&ID, &stored),
-        Err(DecodeError::NotEncrypted)
-    );
+    let strict = encoder([Some(secret(1))]);
+    for record in [completed(), unknown(Some(response()))] {
+        let plain = Bytes::from(codec::encode(&ID, &record));
+        assert_eq!(strict.decode(&ID, &plain), Err(DecodeError::NotEncrypted));
+    }
+
+    // While encryption is being enabled, old records are readable and new ones are encrypted.
     let enabling = encoder([Some(secret(1)), None]);
+    let plain = Bytes::from(codec::encode(&ID, &completed()));
+    let by_enabling = Bytes::from(enabling.encode(&ID, &completed()));
     assert_eq!(enabling.decode(&ID, &plain), Ok(completed()));
-    assert_eq!(
-        Encoding::of(&enabling.encode(&ID, &completed())),
-        Some(Encoding::Encrypted)
-    );
+    assert_eq!(Encoding::of(&by_enabling), Some(Encoding::Encrypted));
+
+    // While it is being disabled, old records are readable and new ones are plain.
     let disabling = encoder([None, Some(secret(1))]);
-    assert_eq!(
-        Encoding::of(&disabling.encode(&ID, &completed())),
-        Some(Encoding::Plain)
-    );
-    assert_eq!(
-        disabling.decode(&ID, &enabling.encode(&ID, &completed()).into()),
-        Ok(completed())
-    );
+    let by_disabling = disabling.encode(&ID, &completed());
+    assert_eq!(disabling.decode(&ID, &by_enabling), Ok(completed()));
+    assert_eq!(Encoding::of(&by_disabling), Some(Encoding::Plain));
 }
 
 #[test]
 fn moved_or_modified_record_is_rejected() {
     let encoder = encoder([Some(secret(1))]);
     let encrypted = encoder.encode(&ID, &completed());
-    // Move it to another ID and adjust the ID tag, so that only authentication can detect the
-    // move.
-    let mut other = ID;
-    other.0[0] ^= 1;
+    let unauthentic = Err(DecodeError::DecryptionFailed(secret(1).id()));
+
+    // The record moves to another ID. The ID prefix in its header is adjusted, so that only
+    // authentication can detect the move.
+    let mut other_id = ID;
+    other_id.0[0] ^= 1;
     let mut moved = encrypted.clone();
-    moved[34..34 + codec::ID_PREFIX_LEN].copy_from_slice(codec::id_prefix(&other));
+    moved[ID_PREFIX_OFFSET..][..codec::ID_PREFIX_LEN].copy_from_slice(codec::id_prefix(&other_id));
+    assert_eq!(encoder.decode(&other_id, &moved.into()), unauthentic);
+
+    // The record moves to another ID that has the same prefix.
+    let mut similar_id = ID;
+    similar_id.0[31] ^= 1;
     assert_eq!(
-        encoder.decode(&other, &moved.into()),
-        Err(DecodeError::DecryptionFailed(secret(1).id()))
+        encoder.decode(&similar_id, &encrypted.clone().into()),
+        unauthentic
     );
-    // Move it to another ID with the same tag.
-    other = ID;
-    other.0[31] ^= 1;
-    assert_eq!(
-        encoder.decode(&other, &encrypted.clone().into()),
-        Err(DecodeError::DecryptionFailed(secret(1).id()))
-    );
+
     for offset in 1..encrypted.len() {
         let mut changed = encrypted.clone();
         changed[offset] ^= 1;
+
         let decoded = encoder.decode(&ID, &changed.into());
         assert!(
             decoded.is_err(),
             "change to byte {offset} was not detected: {decoded:?}"
         );
     }
-    // Change the encoding to that of an unencrypted record.
-    let mut stripped = encrypted.clone();
-    Encoding::Plain.set(&mut stripped);
-    assert!(encoder.decode(&ID, &stripped.into()).is_err());
+
+    let mut marked_as_plain = encrypted;
+    Encoding::Plain.set(&mut marked_as_plain);
+    assert!(encoder.decode(&ID, &marked_as_plain.into()).is_err());
 }
 
 #[test]
 fn truncated_or_empty_ciphertext_is_rejected() {
     let encoder = encoder([Some(secret(1))]);
-    let encrypted = encoder.encode(&ID, &completed());
+
+    let encrypted = Bytes::from(encoder.encode(&ID, &completed()));
     for length in 0..encrypted.len() {
-        assert!(
-            encoder
-                .decode(&ID, &encrypted[..length].to_vec().into())
-                .is_err(),
-            "the first {length} bytes"
-        );
+        let decoded = encoder.decode(&ID, &encrypted.slice(..length));
+        assert!(decoded.is_err(), "the first {length} bytes");
     }
-    let mut claimed = codec::encode(&ID, &record(State::Claimed));
-    Encoding::Encrypted.set(&mut claimed);
-    let found = encoder.decode(&ID, &claimed.into());
-    assert_eq!(
-        found,
-        Err(DecodeError::Corrupt(
-            "marked as encrypted but has no response"
-        ))
-    );
+
+    let mut claim = codec::encode(&ID, &record(State::Claimed));
+    Encoding::Encrypted.set(&mut claim);
+    let expected = DecodeError::Corrupt("marked as encrypted but has no response");
+    assert_eq!(encoder.decode(&ID, &claim.into()), Err(expected));
 }
 
 proptest! {
     #[test]
-    fn arbitrary_bytes_never_panic(bytes in vec(any::<u8>(), 0..400), offset in 0usize..300, encrypted: bool) {
+    fn arbitrary_bytes_never_panic(
+        noise in vec(any::<u8>(), 0..400),
+        prefix_len in 0usize..300,
+        has_valid_prefix: bool,
+    ) {
         let encoder = encoder([Some(secret(1))]);
-        let mut good = encoder.encode(&ID, &completed());
-        if encrypted {
-            let offset = offset.min(good.len());
-            good.truncate(offset);
-            good.extend_from_slice(&bytes);
-        } else {
-            good = bytes;
+        let mut bytes = Vec::new();
+        if has_valid_prefix {
+            bytes = encoder.encode(&ID, &completed());
+            bytes.truncate(prefix_len);
         }
-        let _ = encoder.decode(&ID, &good.into());
+        bytes.extend_from_slice(&noise);
+
+        let _ = encoder.decode(&ID, &bytes.into());
     }
 }
 
 #[test]
 fn prefix_decoding_checks_key_and_encryption() {
-    let (encrypted, plain) = (encoder([Some(secret(1))]), encoder([]));
+    let with_key = encoder([Some(secret(1))]);
+    let with_other_key = encoder([Some(secret(2))]);
+    let with_key_or_plaintext = encoder([Some(secret(1)), None]);
+    let without_key = encoder([]);
+    let prefix_of = |bytes: &Bytes| bytes.slice(..bytes.len() - 8);
+
     for record in [completed(), unknown(Some(response()))] {
-        let bytes: Bytes = encrypted.encode(&ID, &record).into();
-        let prefix = bytes.slice(..bytes.len() - 8);
-        let decoded = encrypted.decode_prefix(&ID, &prefix).unwrap();
+        let encrypted = Bytes::from(with_key.encode(&ID, &record));
+        let encrypted_prefix = prefix_of(&encrypted);
+        let decoded = with_key.decode_prefix(&ID, &encrypted_prefix).unwrap();
+        assert_eq!(decoded.token, record.token);
+        assert_eq!(decoded.fingerprint, record.fingerprint);
         assert_eq!(
-            (decoded.token, decoded.fingerprint),
-            (record.token, record.fingerprint)
-        );
-        assert_eq!(
-            encoder([Some(secret(2))]).decode_prefix(&ID, &prefix),
+            with_other_key.decode_prefix(&ID, &encrypted_prefix),
             Err(DecodeError::MissingKey(secret(1).id()))
         );
-        for length in 0..codec::response_offset(&ID, &bytes).unwrap().unwrap() + KeyId::LEN {
-            assert!(
-                encrypted
-                    .decode_prefix(&ID, &bytes.slice(..length))
-                    .is_err(),
-                "{length}"
-            );
+
+        // A prefix must include the whole key ID.
+        let response_offset = codec::response_offset(&ID, &encrypted).unwrap().unwrap();
+        for length in 0..response_offset + KeyId::LEN {
+            let too_short = encrypted.slice(..length);
+            assert!(with_key.decode_prefix(&ID, &too_short).is_err(), "{length}");
         }
-        let bytes: Bytes = plain.encode(&ID, &record).into();
-        let prefix = bytes.slice(..bytes.len() - 8);
+
+        let plain_prefix = prefix_of(&without_key.encode(&ID, &record).into());
         assert_eq!(
-            encrypted.decode_prefix(&ID, &prefix),
+            with_key.decode_prefix(&ID, &plain_prefix),
             Err(DecodeError::NotEncrypted)
         );
-        assert!(plain.decode_prefix(&ID, &prefix).is_ok());
+        assert!(without_key.decode_prefix(&ID, &plain_prefix).is_ok());
         assert!(
-            encoder([Some(secret(1)), None])
-                .decode_prefix(&ID, &prefix)
+            with_key_or_plaintext
+                .decode_prefix(&ID, &plain_prefix)
                 .is_ok()
         );
     }
 }
 
-fn references_encoder(seed: Option<u8>) -> RecordEncoder {
-    RecordEncoder::new(&Keyring::new([seed.map(|seed| StoreKey::new([seed; 32]))]))
-}
+/// A part of each reference's value in [`with_longest_details`].
+const REFERENCE_TEXT: &str = "vvvvvvvv";
 
-fn longest(state: State) -> Record {
+/// Returns a record in which every field of the request details has its maximum length.
+fn with_longest_details(state: State) -> Record {
     let reference = Reference {
         source: "s".repeat(MAX_SOURCE_LEN),
         value: "v".repeat(MAX_VALUE_LEN),
@@ -315,13 +303,14 @@ fn longest(state: State) -> Record {
         request_id: Some("i".repeat(128)),
         trace_id: Some([7; 16]),
         references: References::Plain(vec![reference; MAX_REFERENCES]),
-        stamp: Some(oncegate_core::idempotency::Stamp {
+        stamp: Some(Stamp {
             uuid: [1; 16],
             field_hash: [2; 4],
         }),
         first_started_at: Some(3),
         later_fields: vec![9; codec::MAX_LATER_FIELDS_LEN],
     };
+
     Record {
         details: Some(Arc::new(details)),
         route: RouteName::from("r".repeat(100).as_str()),
@@ -331,81 +320,68 @@ fn longest(state: State) -> Record {
 
 #[test]
 fn longest_details_fit_in_a_summary_in_every_encoding() {
-    let body = StoredBody::Full {
-        bytes: vec![b'x'; 20_000].into(),
-        trailers: Vec::new(),
-    };
-    let response = Some(StoredResponse {
+    let large_response = StoredResponse {
         status: Some(StatusCode::BAD_GATEWAY),
         headers: Vec::new(),
-        body,
-    });
-    let unknown = State::Unknown {
-        reason: UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY),
-        response,
+        body: StoredBody::Full {
+            bytes: vec![b'x'; 20_000].into(),
+            trailers: Vec::new(),
+        },
     };
-    for (seed, state, encoding) in [
+    let with_response = unknown(Some(large_response)).state;
+
+    // The columns are the key, the record's state, and the encoding that results from them.
+    for (key, state, encoding) in [
         (None, State::Claimed, Encoding::Plain),
-        (Some(1), State::Claimed, Encoding::Plain),
-        (Some(1), unknown.clone(), Encoding::Encrypted),
-        (None, unknown, Encoding::Compressed),
+        (Some(secret(1)), State::Claimed, Encoding::Plain),
+        (Some(secret(1)), with_response.clone(), Encoding::Encrypted),
+        (None, with_response, Encoding::Compressed),
     ] {
-        let (encoder, record) = (references_encoder(seed), longest(state));
+        let has_key = key.is_some();
+        let encoder = encoder([key]);
+        let record = with_longest_details(state);
+
         let bytes = Bytes::from(encoder.encode(&ID, &record));
         assert_eq!(Encoding::of(&bytes), Some(encoding));
-        assert_eq!(
-            memchr::memmem::find(&bytes, b"vvvvvvvv").is_none(),
-            seed.is_some()
-        );
         assert_eq!(encoder.decode(&ID, &bytes).unwrap(), record);
+
+        let are_references_hidden =
+            memchr::memmem::find(&bytes, REFERENCE_TEXT.as_bytes()).is_none();
+        assert_eq!(are_references_hidden, has_key);
+        assert!(!format!("{record:?}").contains(REFERENCE_TEXT));
+
         let prefix = bytes.slice(..codec::SUMMARY_LEN.min(bytes.len()));
-        assert_eq!(
-            encoder
-                .decode_summary(&ID, &prefix, Duration::ZERO)
-                .unwrap()
-                .details,
-            record.details
-        );
+        let summary = encoder.decode_summary(&ID, &prefix, Duration::ZERO);
+        assert_eq!(summary.unwrap().details, record.details);
         if encoding != Encoding::Plain {
-            assert_eq!(
-                encoder.decode_prefix(&ID, &prefix).unwrap().details,
-                record.details
-            );
+            let decoded = encoder.decode_prefix(&ID, &prefix);
+            assert_eq!(decoded.unwrap().details, record.details);
         }
-        assert!(!format!("{record:?}").contains("vvvvvvvv"));
     }
+}
+
+fn has_readable_references(record: &Record) -> bool {
+    let details = record.details.as_ref().unwrap();
+    !details.references.readable().is_empty()
 }
 
 #[test]
 fn undecryptable_references_are_hidden_and_survive_a_rewrite() {
-    let (owner, other, claim) = (
-        references_encoder(Some(1)),
-        references_encoder(Some(2)),
-        longest(State::Claimed),
-    );
-    let is_hidden = |record: &Record| {
-        record
-            .details
-            .as_ref()
-            .unwrap()
-            .references
-            .readable()
-            .is_empty()
-    };
-    let read = other
-        .decode(&ID, &owner.encode(&ID, &claim).into())
-        .unwrap();
-    assert!(is_hidden(&read));
-    let rewritten = other.encode(&ID, &read.with_lease_expired());
-    assert_eq!(
-        owner.decode(&ID, &rewritten.into()).unwrap().details,
-        claim.details
-    );
+    let owner = encoder([Some(secret(1))]);
+    let other = encoder([Some(secret(2))]);
+    let claim = with_longest_details(State::Claimed);
 
-    let elsewhere = RecordId([1; 32]);
-    assert!(is_hidden(
-        &owner
-            .decode(&elsewhere, &other.encode(&elsewhere, &read).into())
-            .unwrap()
-    ));
+    let stored = Bytes::from(owner.encode(&ID, &claim));
+    let read_by_other = other.decode(&ID, &stored).unwrap();
+    assert!(!has_readable_references(&read_by_other));
+
+    let rewritten = Bytes::from(other.encode(&ID, &read_by_other.with_lease_expired()));
+    let read_by_owner = owner.decode(&ID, &rewritten).unwrap();
+    assert_eq!(read_by_owner.details, claim.details);
+
+    // Under another record ID, not even their key decrypts them.
+    let other_id = RecordId([1; 32]);
+    let moved = Bytes::from(other.encode(&other_id, &read_by_other));
+    let read_after_move = owner.decode(&other_id, &moved).unwrap();
+    assert!(!has_readable_references(&read_after_move));
 }
