@@ -14,7 +14,6 @@ mod side;
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use oncegate_core::{
     idempotency::{
         RecordId, RecordPhase,
@@ -58,6 +57,7 @@ pub(crate) struct Migration<'a> {
 pub(crate) struct Messages<'a> {
     /// Receives a line that replaces the previous one.
     pub(crate) progress: &'a dyn Fn(&str),
+    /// Receives a warning that stays visible.
     pub(crate) warning: &'a dyn Fn(&str),
 }
 
@@ -70,8 +70,9 @@ struct Checked {
 
 /// What the first listing of the source found.
 struct Survey {
+    /// The number of records in any state.
     count: usize,
-    /// The other records may still be released by running requests.
+    /// The completed records. The others are left out, because running requests may release them.
     completed: Inventory,
 }
 
@@ -84,7 +85,7 @@ impl<'a> Migration<'a> {
         messages: Messages<'a>,
     ) -> Self {
         let timeout = to.timeout.max(MIN_TIMEOUT);
-        // A source that could lose records is one reason to move.
+        // A source that could lose records is accepted, because that is one reason to move.
         let from = Settings {
             namespace: to.namespace.clone(),
             timeout,
@@ -272,10 +273,11 @@ impl<'a> Migration<'a> {
             return Ok(tally);
         }
 
-        // A Redis that may evict records never reports that it is full.
+        // A Redis that may evict records never reports that it is full. It has evicted some if a
+        // second pass would copy any.
         if self.to.allow_eviction {
-            let missing = self.copier(checked).compare().await?.copied;
-            if missing > 0 {
+            let second_pass = self.copier(checked).compare().await?;
+            if second_pass.copied > 0 {
                 return Err(MigrateError::Full("Redis has evicted records".to_owned()));
             }
         }
@@ -300,6 +302,8 @@ impl<'a> Migration<'a> {
         let current = source.inventory().await?;
         mark::check(source).await?;
 
+        // A record that is in neither store is lost. One that was copied and then deleted from the
+        // source only shows that something still writes to the source.
         gone.extend(copied.gone_from(&current));
         for id in &gone {
             let copy = checked.destination.read_head(id).await?;
@@ -326,11 +330,11 @@ impl<'a> Migration<'a> {
             moved: None,
         };
 
-        let known_settings = checked.source.settings.as_ref();
-        let known_settings = known_settings.or(destination.settings.as_ref());
-        let settings: Bytes = known_settings
-            .cloned()
-            .unwrap_or_else(|| encode_first(self.own));
+        let settings = match (&checked.source.settings, &destination.settings) {
+            (Some(of_source), _) => of_source.clone(),
+            (None, Some(of_destination)) => of_destination.clone(),
+            (None, None) => encode_first(self.own),
+        };
 
         let is_stored = destination
             .replace_settings(identity.apply_to(&settings))

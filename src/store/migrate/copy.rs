@@ -42,11 +42,13 @@ const IF_ABSENT: Predicate = Predicate {
 /// What became of the source's records, or would in a dry run.
 #[derive(Debug, Default)]
 pub(crate) struct Tally {
+    /// The destination lacked the record, or had an outdated copy.
     pub(crate) copied: usize,
     /// The destination already had the same record.
     pub(crate) present: usize,
     /// The destination has a different record with the same ID.
     pub(crate) conflicts: usize,
+    /// The IDs of up to [`MAX_LISTED_CONFLICTS`] of the conflicts.
     pub(crate) first_conflicts: Vec<RecordId>,
 }
 
@@ -85,6 +87,7 @@ impl Found {
         let original_header = codec::decode_header(id, original);
         let existing_header = codec::decode_header(id, &existing.bytes);
         let (Ok(original_header), Ok(existing_header)) = (original_header, existing_header) else {
+            // An unreadable record has no token, so its first bytes identify it.
             let original_summary = original.iter().take(SUMMARY_LEN);
             let is_same = original_summary.eq(existing.bytes.iter().take(SUMMARY_LEN));
             return if is_same { Self::Same } else { Self::Different };
@@ -206,12 +209,14 @@ impl<'a> Copier<'a> {
     /// Copies the row that starts with `listed`. Returns `None` if the source no longer has it,
     /// which the comparison of the inventories allows only after its expiry.
     async fn copy_row(&self, id: &RecordId, listed: &Row) -> Result<Option<Found>, MigrateError> {
-        // A listing does not give the length of a row that fills the prefix.
+        // A listing returns only the first bytes of a row. If it returned as many as it can, the
+        // row may be longer, and only a read gives its length.
         let mut row = Some(listed.clone());
         if listed.bytes.len() >= SUMMARY_LEN {
             row = self.source.read_head(id).await?;
         }
 
+        // The permit is held until the large row has been written.
         let mut _permit = None;
         if let Some(large) = row.as_ref().filter(|row| !row.is_whole()) {
             let permits = large.length.min(MAX_LARGE_BYTES) as u32;
@@ -227,6 +232,7 @@ impl<'a> Copier<'a> {
             return Err(self.source.changed(&format!("the record {id} has changed")));
         }
 
+        // No claim is running any more, so its copy is an unknown outcome.
         let bytes = match decode_claim(id, &row.bytes) {
             Some(claim) => codec::encode(id, &claim.with_lease_expired()).into(),
             None => row.bytes,
@@ -236,7 +242,7 @@ impl<'a> Copier<'a> {
 
     /// Stores a row, unless the destination has the same or a different record under its ID.
     async fn write(&self, id: &RecordId, bytes: Bytes) -> Result<Found, MigrateError> {
-        let record = columns(id, &bytes);
+        let record = record_for_columns(id, &bytes);
         let row = NewRow {
             record: &record,
             bytes,
@@ -292,19 +298,24 @@ impl<'a> Copier<'a> {
 }
 
 /// Returns the [`NewRow::record`] for a row. An unreadable one is indexed as an unknown outcome.
-fn columns(id: &RecordId, bytes: &Bytes) -> Record {
-    let decoded = codec::decode_without_response(id, bytes).or_else(|_| codec::decode(id, bytes));
-    if let Ok(record) = decoded {
+fn record_for_columns(id: &RecordId, bytes: &Bytes) -> Record {
+    if let Ok(record) = codec::decode_without_response(id, bytes) {
+        return record;
+    }
+    if let Ok(record) = codec::decode(id, bytes) {
         return record;
     }
 
-    let header = codec::decode_header(id, bytes);
+    let (token, retention) = match codec::decode_header(id, bytes) {
+        Ok(header) => (header.token, header.retention),
+        Err(_) => (ClaimToken([0; 16]), UNREADABLE_RETENTION),
+    };
     Record {
-        token: header.map_or(ClaimToken([0; 16]), |header| header.token),
+        token,
         fingerprint: Fingerprint([0; 32]),
         caller: CallerTag([0; 32]),
         lease: Duration::ZERO,
-        retention: header.map_or(UNREADABLE_RETENTION, |header| header.retention),
+        retention,
         started_at: WallMillis(0),
         route: "".into(),
         details: None,

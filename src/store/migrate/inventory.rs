@@ -46,7 +46,7 @@ impl Entry {
     }
 }
 
-/// A record that a later listing has, and an earlier one does not.
+/// A record that is new or has changed since an earlier listing.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Difference {
     #[error("the record {0} is new")]
@@ -138,6 +138,8 @@ mod tests {
     #[test]
     fn new_and_changed_records_differ_but_older_or_repeated_ones_do_not() {
         let earlier = Inventory::new(vec![entry(2, 1, 600), entry(1, 1, 600)]);
+
+        // The columns are the entries of a later listing, and the difference that they show.
         for (later, expected) in [
             (vec![entry(1, 1, 500), entry(1, 1, 400)], None),
             (vec![entry(2, 2, 600)], Some(Difference::Changed(id(2)))),

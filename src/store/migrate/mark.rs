@@ -102,6 +102,7 @@ async fn store_loss(source: &Side, expected: Option<&[u8]>) {
     }
 }
 
+/// Returns the source's settings with `moved` as their mark.
 fn settings_with(source: &Side, moved: Option<Mark>) -> Bytes {
     let identity = Identity {
         moved,

@@ -1,5 +1,7 @@
 //! The source or the destination of a migration: a backend whose errors name its role.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use oncegate_core::idempotency::{Record, RecordId, State, record::codec};
 
@@ -31,6 +33,7 @@ pub(crate) enum Role {
 pub(super) enum Access {
     /// A missing store is not created, and appears empty.
     Read,
+    /// A missing store is created.
     Write,
 }
 
@@ -55,7 +58,10 @@ impl Side {
     ) -> Result<Self, MigrateError> {
         let opened = match access {
             Access::Read => open_read_only(store).await,
-            Access::Write => open_backend(store, &[].into()).await,
+            Access::Write => {
+                let no_workers = Arc::default();
+                open_backend(store, &no_workers).await
+            }
         };
 
         let mut side = Self {
@@ -140,6 +146,7 @@ impl Side {
         }
     }
 
+    /// Lists all rows, for comparison with another listing.
     pub(super) async fn inventory(&self) -> Result<Inventory, MigrateError> {
         let mut entries = Vec::new();
         let mut listing = self.list();
@@ -212,6 +219,7 @@ impl Side {
         Ok(())
     }
 
+    /// Converts the error of an operation on this store.
     pub(super) fn failed(&self, error: StoreError) -> MigrateError {
         let text = with_sources(&error);
         if let StoreError::Suspended(SuspendReason::Full | SuspendReason::LowDisk) = error {
@@ -221,10 +229,12 @@ impl Side {
         }
     }
 
+    /// Returns the error for a store that something else has written to.
     pub(super) fn changed(&self, evidence: &str) -> MigrateError {
         MigrateError::Changed(self.role, evidence.to_owned())
     }
 
+    /// Returns the error for a store in which the claim `id` may still be executing.
     pub(super) fn running_lease(&self, id: &RecordId) -> MigrateError {
         MigrateError::InUse(self.role, format!("the lease of the claim {id} is running"))
     }
@@ -233,6 +243,7 @@ impl Side {
 /// A listing in progress. Redis may return a row more than once.
 pub(super) struct Listing<'a> {
     side: &'a Side,
+    /// The position of the next page, or `None` after the last.
     cursor: Option<Cursor>,
 }
 
