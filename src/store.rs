@@ -25,7 +25,7 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -69,6 +69,12 @@ use crate::{
 /// How many times a read starts over because its large record was replaced.
 const MAX_READ_ATTEMPTS: usize = 4;
 
+/// Deletes a row without leaving a tombstone.
+const PURGE: Change<'static> = Change {
+    kind: WriteKind::Purge,
+    row: None,
+};
+
 /// Linearizable record storage with expiry, timed by the backend's clock.
 ///
 /// Every operation finishes within `store.timeout`, except that a listing or a large response is
@@ -80,6 +86,7 @@ pub struct Store {
     backend: OnceLock<Box<dyn Backend>>,
     rows: RowCodec,
     suspensions: Suspensions,
+    /// The store's random ID, and whether it has been marked as moved.
     identity: IdentityWatch,
     usage: UsageEstimate,
     /// Set by [`start_health_checks`](Self::start_health_checks).
@@ -136,45 +143,36 @@ impl Store {
             Some(reason) => Err(StoreError::Suspended(reason)),
             None => self.write(id, expect, write).await,
         };
+
         let result = match written {
             Ok(swapped) => {
+                // A claim may be used only if a recent read found that the store was not moved.
                 if !self.identity.is_recently_unmarked() && is_claim_stored(*token, &swapped) {
                     Box::pin(self.confirm_unmarked()).await?;
                 }
                 return self.verify_claim(*token, swapped);
             }
-            Err(
-                refusal @ (StoreError::Suspended(_)
-                | StoreError::Refused(_)
-                | StoreError::ReadOnly(_)),
-            ) if expect == Expect::Absent => {
+            Err(refusal) if expect == Expect::Absent && refusal.allows_read_instead() => {
                 Box::pin(self.read_instead_of_claim(id, *token, refusal)).await
             }
             Err(error) => Err(error),
         };
-
-        match result {
-            // A moved store is likely to be shut down, and a bypass would leave no record anywhere.
-            Err(StoreError::Unreachable(_)) if self.is_suspended_for(SuspendReason::Moved) => {
-                Err(StoreError::Suspended(SuspendReason::Moved))
-            }
-            // The retries of lost keys are expected now, and a bypass would execute them again.
-            Err(StoreError::Unreachable(_)) if self.is_suspended_for(SuspendReason::DataLoss) => {
-                Err(StoreError::Suspended(SuspendReason::DataLoss))
-            }
-            result => result,
-        }
+        result.map_err(|error| self.prevent_unsafe_bypass(error))
     }
 
+    /// Sends one write to the backend, and adds it to the metrics.
     async fn write(
         &self,
         id: &RecordId,
         expect: Expect,
         write: &Write,
     ) -> Result<SwapResult, StoreError> {
-        let (started, transition) = (Instant::now(), Transition::new(expect, write));
+        let started = Instant::now();
+        let transition = Transition::new(expect, write);
+
         let result = self.write_unmetered(id, expect, write, &transition).await;
-        self.record_metrics(metric_label(transition.kind), started, result)
+        self.record_metrics(metric_label(transition.kind), started, &result);
+        result
     }
 
     async fn write_unmetered(
@@ -182,33 +180,46 @@ impl Store {
         id: &RecordId,
         expect: Expect,
         write: &Write,
-        Transition { when, kind }: &Transition,
+        transition: &Transition,
     ) -> Result<SwapResult, StoreError> {
         // A running execution must still store its outcome, because `migrate` waits for it.
         let is_by_holder = matches!(expect, Expect::HeldBy(_));
         if !is_by_holder {
             self.check_not_moved()?;
         }
-
         let backend = self.backend()?;
-        let size = write.response_size();
-        let is_estimated = size >= MIN_ESTIMATED_BYTES;
-        let pending_usage = is_estimated.then(|| self.usage.begin_write(size as u64));
+
+        let response_size = write.response_size();
+        let counts_toward_usage = response_size >= MIN_ESTIMATED_BYTES;
+        let pending_usage = if counts_toward_usage {
+            Some(self.usage.begin_write(response_size as u64))
+        } else {
+            None
+        };
+
         let row = match write.record() {
-            Some(record) => Some(self.rows.encode(id, record, size).await?),
+            Some(record) => Some(self.rows.encode(id, record, response_size).await?),
             None => None,
         };
-        let change = Change { kind: *kind, row };
-        let written = backend.write(id, When::Matches(when), &change).await;
+        let change = Change {
+            kind: transition.kind,
+            row,
+        };
+        let written = backend
+            .write(id, When::Matches(&transition.when), &change)
+            .await;
+
         // A large `change` holds a permit that other large writes wait for.
         drop(change);
         drop(pending_usage);
-        // A check also reports the data loss that makes a claim unsafe.
-        if (is_estimated && self.usage.is_check_due())
-            || matches!(written, Err(StoreError::UnsafeClaim(_)))
-        {
+
+        // A health check measures the usage, and reports the data loss that makes a claim unsafe.
+        let is_measurement_due = counts_toward_usage && self.usage.is_check_due();
+        let is_unsafe_claim = matches!(written, Err(StoreError::UnsafeClaim(_)));
+        if is_measurement_due || is_unsafe_claim {
             self.recheck.notify_one();
         }
+
         let current = match written? {
             Written::Created => return Ok(SwapResult::created(expect)),
             Written::Changed => return Ok(SwapResult::Applied),
@@ -228,20 +239,20 @@ impl Store {
         token: ClaimToken,
         swapped: SwapResult,
     ) -> Result<SwapResult, StoreError> {
-        // A lack of space does not affect a claim that is stored.
-        let Some(reason) = self
-            .suspensions
-            .reason()
-            .filter(|reason| reason.may_hide_records())
-        else {
+        let Some(reason) = self.suspensions.reason() else {
             return Ok(swapped);
         };
+        // A lack of space does not affect a claim that is stored.
+        if !reason.may_hide_records() {
+            return Ok(swapped);
+        }
 
         if is_claim_stored(token, &swapped) {
             // The store may have missed an earlier record of this key, so the caller must release
             // the claim unused.
             return Err(StoreError::UnsafeClaim(reason));
         }
+
         if reason.allows_replay() {
             Ok(swapped)
         } else {
@@ -257,58 +268,71 @@ impl Store {
         token: ClaimToken,
         refusal: StoreError,
     ) -> Result<SwapResult, StoreError> {
-        let reason = if let StoreError::Suspended(reason) = refusal {
+        let suspension = if let StoreError::Suspended(reason) = refusal {
             Some(reason)
         } else {
             None
         };
-        let allows_replay = reason.is_none_or(SuspendReason::allows_replay);
+        let allows_replay = suspension.is_none_or(SuspendReason::allows_replay);
+
         match self.read(id).await {
             // An earlier attempt wrote this claim. It was neither verified nor replicated, so it
             // must not be used.
-            Ok(Some(found)) if found.record.token == token => {
-                Err(reason.map_or_else(|| refusal.for_existing_record(), StoreError::UnsafeClaim))
-            }
+            Ok(Some(found)) if found.record.token == token => match suspension {
+                Some(reason) => Err(StoreError::UnsafeClaim(reason)),
+                None => Err(refusal.for_existing_record()),
+            },
             Ok(current @ Some(_)) if allows_replay => Ok(SwapResult::Conflict { current }),
+            // A record exists, but cannot be replayed.
             Err(error @ (StoreError::Corrupt(_) | StoreError::NotLoaded(_))) if allows_replay => {
                 Err(error)
             }
-            // A suspension cannot end during an outage, and must not hide it.
-            Err(error @ StoreError::Unreachable(_)) if reason.is_some() => Err(error),
+            // A suspension cannot end during an outage, so it must not hide the outage.
+            Err(error @ StoreError::Unreachable(_)) if suspension.is_some() => Err(error),
             Ok(_) | Err(_) => Err(refusal),
         }
     }
 
-    /// Deletes the record only if it cannot be decoded. It has no usable token, so its first bytes
-    /// identify it.
+    /// Reports a suspension instead of [`StoreError::Unreachable`] whenever it would be unsafe for
+    /// `store_down = "bypass"` to forward the request.
+    fn prevent_unsafe_bypass(&self, error: StoreError) -> StoreError {
+        let StoreError::Unreachable(_) = error else {
+            return error;
+        };
+
+        // A moved store is likely to be shut down, and a bypass would leave no record anywhere.
+        if self.is_suspended_for(SuspendReason::Moved) {
+            return StoreError::Suspended(SuspendReason::Moved);
+        }
+        // The retries of lost keys are expected now, and a bypass would execute them again.
+        if self.is_suspended_for(SuspendReason::DataLoss) {
+            return StoreError::Suspended(SuspendReason::DataLoss);
+        }
+        error
+    }
+
+    /// Deletes the record only if it cannot be decoded. Such a record has no usable token, so the
+    /// write is conditional on its first bytes.
     async fn delete_unreadable(&self, id: &RecordId) -> Result<SwapResult, StoreError> {
         let changed =
             || StoreError::Indeterminate("the record changed while it was being released".into());
-        self.check_not_moved()?;
 
+        self.check_not_moved()?;
         let backend = self.backend()?;
-        let Some(row) = backend.read(id, Part::Head).await? else {
+        let Some(head) = backend.read(id, Part::Head).await? else {
             return Ok(SwapResult::Conflict { current: None });
         };
-        // Decode the response too, because it can be corrupt even if the first bytes are valid.
-        match self.rows.decode(backend, id, row.clone(), |_| true).await {
+
+        // The response is decoded too, because it can be corrupt even if the first bytes are valid.
+        match self.rows.decode_whole(backend, id, head.clone()).await {
             Err(StoreError::Corrupt(_)) => {}
             Err(error) => return Err(error),
             Ok(None) => return Err(changed()),
-            Ok(Some(readable)) => {
-                return Ok(SwapResult::Conflict {
-                    current: Some(readable),
-                });
-            }
+            Ok(current @ Some(_)) => return Ok(SwapResult::Conflict { current }),
         }
-        let delete = Change {
-            kind: WriteKind::Purge,
-            row: None,
-        };
-        match backend
-            .write(id, When::HasHead(&row.bytes), &delete)
-            .await?
-        {
+
+        let if_unchanged = When::HasHead(&head.bytes);
+        match backend.write(id, if_unchanged, &PURGE).await? {
             Written::Created | Written::Changed => Ok(SwapResult::Applied),
             Written::Conflict(None) => Ok(SwapResult::Conflict { current: None }),
             Written::Conflict(Some(_)) => Err(changed()),
@@ -321,49 +345,52 @@ impl Store {
     /// Unlike an operator's release, this leaves no tombstone, so it frees space in a full store.
     pub async fn purge(&self, id: &RecordId, token: ClaimToken) -> Result<bool, StoreError> {
         self.check_not_moved()?;
+        let backend = self.backend()?;
 
-        let when = Predicate {
+        let if_completed = Predicate {
             phases: &[RecordPhase::Completed],
             token: Some(token),
-            min_unknown_for: Default::default(),
+            min_unknown_for: Duration::ZERO,
         };
-        let (started, delete) = (
-            Instant::now(),
-            Change {
-                kind: WriteKind::Purge,
-                row: None,
-            },
-        );
-        let written = self
-            .backend()?
-            .write(id, When::Matches(&when), &delete)
+        let started = Instant::now();
+        let written = backend
+            .write(id, When::Matches(&if_completed), &PURGE)
             .await;
-        Ok(self.record_metrics(StoreOp::Release, started, written)? == Written::Changed)
+        self.record_metrics(StoreOp::Release, started, &written);
+
+        Ok(written? == Written::Changed)
     }
 
     /// Returns the record, if it exists and has not expired.
     pub async fn read(&self, id: &RecordId) -> Result<Option<StoredRecord>, StoreError> {
         let started = Instant::now();
-        let read = Box::pin(async {
-            let backend = self.backend()?;
-            let mut head = backend.read(id, Part::Head).await?;
-            for _ in 0..MAX_READ_ATTEMPTS {
-                let Some(row) = head else { return Ok(None) };
-                // `None` means that the record changed or expired while the rest of it was being
-                // read.
-                if let Some(stored) = self.rows.decode(backend, id, row, |_| true).await? {
-                    return Ok(Some(stored));
-                }
-                head = backend
-                    .read(id, Part::Head)
-                    .await
-                    .map_err(StoreError::for_existing_record)?;
+        let result = Box::pin(self.read_unmetered(id)).await;
+        self.record_metrics(StoreOp::Get, started, &result);
+        result
+    }
+
+    async fn read_unmetered(&self, id: &RecordId) -> Result<Option<StoredRecord>, StoreError> {
+        let backend = self.backend()?;
+        let mut head = backend.read(id, Part::Head).await?;
+
+        for _ in 0..MAX_READ_ATTEMPTS {
+            let Some(row) = head else {
+                return Ok(None);
+            };
+            if let Some(stored) = self.rows.decode_whole(backend, id, row).await? {
+                return Ok(Some(stored));
             }
-            Err(StoreError::Indeterminate(
-                "the record kept changing while it was being read".into(),
-            ))
-        });
-        self.record_metrics(StoreOp::Get, started, read.await)
+
+            // The record changed or expired while the rest of it was being read.
+            head = backend
+                .read(id, Part::Head)
+                .await
+                .map_err(StoreError::for_existing_record)?;
+        }
+
+        Err(StoreError::Indeterminate(
+            "the record kept changing while it was being read".into(),
+        ))
     }
 
     /// Returns a page of up to `limit` records, capped at [`MAX_PAGE_SIZE`], or `None` if the
@@ -375,11 +402,9 @@ impl Store {
         limit: usize,
     ) -> Result<Option<Page>, StoreError> {
         let started = Instant::now();
-        self.record_metrics(
-            StoreOp::List,
-            started,
-            self.list_unmetered(which, from, limit).await,
-        )
+        let result = self.list_unmetered(which, from, limit).await;
+        self.record_metrics(StoreOp::List, started, &result);
+        result
     }
 
     /// Like [`list`](Self::list), for background work, which must not appear in the latency and
@@ -390,27 +415,20 @@ impl Store {
         from: &Cursor,
         limit: usize,
     ) -> Result<Option<Page>, StoreError> {
-        let page = self
-            .backend()?
-            .scan(which, from, limit.clamp(1, MAX_PAGE_SIZE))
-            .await?;
-        Ok(page.map(
-            |Page {
-                 records,
-                 next,
-                 is_complete,
-             }| {
-                let records = records.iter().map(|(id, row)| ListedRecord {
-                    id: *id,
-                    summary: self.rows.summary(id, row),
-                });
-                Page {
-                    records: records.collect(),
-                    next,
-                    is_complete,
-                }
-            },
-        ))
+        let page_size = limit.clamp(1, MAX_PAGE_SIZE);
+        let Some(page) = self.backend()?.scan(which, from, page_size).await? else {
+            return Ok(None);
+        };
+
+        let records = page.records.iter().map(|(id, row)| ListedRecord {
+            id: *id,
+            summary: self.rows.summary(id, row),
+        });
+        Ok(Some(Page {
+            records: records.collect(),
+            next: page.next,
+            is_complete: page.is_complete,
+        }))
     }
 
     /// See [`Backend::rebuild_index`].
@@ -418,7 +436,7 @@ impl Store {
         self.backend()?.rebuild_index(restart).await
     }
 
-    /// See [`Backend::swap_settings`] and [`id_settings`].
+    /// See [`Backend::swap_settings`] and [`checks::id_settings`].
     pub async fn swap_settings(
         &self,
         expected: Option<&[u8]>,
@@ -430,19 +448,24 @@ impl Store {
     /// Checks that the store is reachable and can accept claims. Used for readiness.
     pub async fn ping(&self) -> Result<(), StoreError> {
         let started = Instant::now();
-        self.record_metrics(StoreOp::Ping, started, self.backend()?.ping().await)?;
-        self.suspensions
-            .reason()
-            .map_or(Ok(()), |reason| Err(StoreError::Suspended(reason)))
+        let result = self.backend()?.ping().await;
+        self.record_metrics(StoreOp::Ping, started, &result);
+        result?;
+
+        match self.suspensions.reason() {
+            Some(reason) => Err(StoreError::Suspended(reason)),
+            None => Ok(()),
+        }
     }
 
     /// Returns whether `reason` is one of the reasons for which some or all new claims are
     /// suspended.
     pub(crate) fn is_suspended_for(&self, reason: SuspendReason) -> bool {
-        self.suspensions.is_suspended_for(reason)
-            || self
-                .backend()
-                .is_ok_and(|backend| backend.is_suspended_for(reason))
+        if self.suspensions.is_suspended_for(reason) {
+            return true;
+        }
+        self.backend()
+            .is_ok_and(|backend| backend.is_suspended_for(reason))
     }
 
     /// Starts recording `metrics`, and suspending claims on low capacity.
@@ -453,32 +476,44 @@ impl Store {
         self.suspensions
             .suspend_silently(SuspendReason::DataUnverified);
         self.metrics.get_or_init(|| metrics);
+
         let mut tracker = HealthTracker::default();
         self.check_health(&mut tracker).await;
-        let (store, recheck) = (Arc::downgrade(self), Arc::clone(&self.recheck));
+
+        let weak_store = Arc::downgrade(self);
+        let recheck = Arc::clone(&self.recheck);
         tokio::spawn(async move {
             loop {
-                let _ = timeout(tracker.next_check(), recheck.notified()).await;
-                let Some(store) = store.upgrade() else { return };
+                // The wait ends when the next check is due, or when a write asks for one.
+                let _ = timeout(tracker.time_to_next_check(), recheck.notified()).await;
+
+                let Some(store) = weak_store.upgrade() else {
+                    return;
+                };
                 store.check_health(&mut tracker).await;
             }
         });
     }
 
+    /// Asks the backend for its health, and updates the metrics, the usage and the suspensions.
     async fn check_health(&self, tracker: &mut HealthTracker) {
         let started = Instant::now();
         self.usage.begin_check();
-        let result = self.record_metrics(
-            StoreOp::Health,
-            started,
-            async { self.backend()?.health().await }.await,
-        );
+        let result = match self.backend() {
+            Ok(backend) => backend.health().await,
+            Err(error) => Err(error),
+        };
+
+        self.record_metrics(StoreOp::Health, started, &result);
         if let Some(metrics) = self.metrics.get() {
             metrics.set_up(result.is_ok());
         }
-        // After a failure, claims stay as they are. A backend that can lose data also checks for
-        // that in each claim.
-        let Ok(health) = result else { return };
+
+        // A failed check leaves the suspensions as they are. That is safe, because a backend that
+        // can lose data also checks for a loss in each claim.
+        let Ok(health) = result else {
+            return;
+        };
         self.usage.finish_check(health.space);
         self.data_losses.store(health.data_losses, Relaxed);
         tracker.apply(&health, &self.suspensions);
@@ -518,26 +553,20 @@ impl Store {
     }
 
     fn backend(&self) -> Result<&dyn Backend, StoreError> {
-        let not_open =
-            || StoreError::Unreachable("it could not be opened; see the earlier error".into());
-        self.backend.get().map(Box::as_ref).ok_or_else(not_open)
+        match self.backend.get() {
+            Some(backend) => Ok(backend.as_ref()),
+            None => Err(StoreError::Unreachable(
+                "it could not be opened; see the earlier error".into(),
+            )),
+        }
     }
 
-    /// Adds an operation that began at `started` to the metrics, and returns its result.
-    fn record_metrics<T>(
-        &self,
-        op: StoreOp,
-        started: Instant,
-        result: Result<T, StoreError>,
-    ) -> Result<T, StoreError> {
+    /// Adds an operation that began at `started` to the metrics.
+    fn record_metrics<T>(&self, op: StoreOp, started: Instant, result: &Result<T, StoreError>) {
         if let Some(metrics) = self.metrics.get() {
-            metrics.record_operation(
-                op,
-                started.elapsed(),
-                result.as_ref().err().map(StoreError::kind),
-            );
+            let error_kind = result.as_ref().err().map(StoreError::kind);
+            metrics.record_operation(op, started.elapsed(), error_kind);
         }
-        result
     }
 }
 

@@ -5,7 +5,8 @@
 //! and suspends claims. `tests/shared/conformance` checks the contract.
 //!
 //! A *row* is an encoded record. Its *head* is its first bytes: enough for everything except a
-//! large response.
+//! large response. A *tombstone* records that a claim was ended by someone other than its holder,
+//! who can then recreate the record only to store a response.
 
 pub(crate) mod embedded;
 #[cfg(any(test, feature = "failpoints"))]
@@ -92,8 +93,10 @@ pub trait Backend: Send + Sync + 'static {
         false
     }
 
-    /// For a backend whose index of unresolved rows can be incomplete: does a bounded amount of
-    /// work to complete it. With `restart`, only marks it as incomplete, and returns `Rebuilding`.
+    /// Does a bounded amount of work to complete the index of unresolved rows. With `restart`, only
+    /// marks the index as incomplete, and returns `Rebuilding`.
+    ///
+    /// A backend whose index is always complete does not need to implement this.
     async fn rebuild_index(&self, _restart: bool) -> Result<IndexProgress, StoreError> {
         Ok(IndexProgress::Idle)
     }
@@ -123,12 +126,16 @@ impl When<'_> {
         match (self, current) {
             (Self::Matches(predicate), None) => predicate.matches_absent(has_tombstone),
             (Self::Matches(predicate), Some(row)) => {
-                match (codec::decode_header(id, &row.bytes), row.idle) {
-                    (Ok(header), Ok(idle)) => predicate.matches_record(&header, idle),
-                    (Err(_), _) | (_, Err(_)) => false,
-                }
+                let Ok(header) = codec::decode_header(id, &row.bytes) else {
+                    return false;
+                };
+                let Ok(idle) = row.idle else {
+                    return false;
+                };
+                predicate.matches_record(&header, idle)
             }
-            (Self::HasHead(head), current) => current.is_some_and(|row| row.bytes == head),
+            (Self::HasHead(_), None) => false,
+            (Self::HasHead(head), Some(row)) => row.bytes == head,
         }
     }
 
@@ -161,11 +168,11 @@ pub struct Change<'a> {
 /// A row to store.
 #[derive(Clone, Debug)]
 pub struct NewRow<'a> {
-    /// The source of any columns that the backend wants. It is not encrypted, so its response and
-    /// request details must not be stored.
+    /// The record, from which a backend can fill columns such as the state and the expiry. It is
+    /// not encrypted, so its response and request details must not be stored.
     pub record: &'a Record,
-    /// The encoded record. A large one blocks other large writes until it is dropped, so keep a
-    /// copy, not a clone.
+    /// The encoded record. A large one holds a permit that other large writes wait for, and so do
+    /// its clones. A backend that keeps the bytes after the write must therefore copy them.
     pub bytes: Bytes,
 }
 
@@ -223,7 +230,7 @@ pub enum Selection {
 /// The result of [`Backend::scan`].
 pub type RowPage = Page<(RecordId, Row)>;
 
-/// Far more than the number of executions that are ever released while still running.
+/// The most tombstones that are kept. Far fewer executions are ever released while still running.
 const MAX_TOMBSTONES: usize = 4096;
 
 /// Tombstones for a backend that only one process uses. They need not be durable, because a claim's
@@ -234,21 +241,27 @@ pub(super) struct Tombstones(VecDeque<(RecordId, ClaimToken)>);
 impl Tombstones {
     /// Returns the result of a write to the row `current`, without applying it.
     pub(super) fn evaluate(&self, id: &RecordId, when: When<'_>, current: Option<Row>) -> Written {
-        match (
-            when.holds(id, current.as_ref(), |token| self.0.contains(&(*id, token))),
-            current,
-        ) {
-            (true, None) => Written::Created,
-            (true, Some(_)) => Written::Changed,
-            (false, current) => Written::Conflict(current),
+        let has_tombstone = |token| self.0.contains(&(*id, token));
+        if !when.holds(id, current.as_ref(), has_tombstone) {
+            return Written::Conflict(current);
+        }
+
+        match current {
+            Some(_) => Written::Changed,
+            None => Written::Created,
         }
     }
 
     /// Returns the token that gets a tombstone if the write is applied.
     pub(super) fn token_for(when: When<'_>, change: &Change<'_>) -> Option<ClaimToken> {
-        when.token().filter(|_| change.kind.leaves_tombstone())
+        if change.kind.leaves_tombstone() {
+            when.token()
+        } else {
+            None
+        }
     }
 
+    /// Adds a tombstone, and forgets the oldest one if there are too many.
     pub(super) fn add(&mut self, id: &RecordId, token: ClaimToken) {
         if self.0.len() == MAX_TOMBSTONES {
             self.0.pop_front();

@@ -8,7 +8,8 @@ use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 
-/// During a rotation, the nodes of one deployment may accept either the old or the new credentials.
+/// How many accepted credentials are remembered. During a rotation, the nodes of one deployment may
+/// accept either the old or the new ones.
 const MAX_ACCEPTED: usize = 2;
 
 /// A username and password. `Debug` redacts the password.
@@ -16,7 +17,7 @@ const MAX_ACCEPTED: usize = 2;
 pub struct Credentials {
     /// The user. For Redis, `None` is `default`.
     pub username: Option<String>,
-    /// Password.
+    /// The password, if the server needs one.
     #[debug("{:?}", password.as_ref().map(|_| "***"))]
     pub password: Option<String>,
 }
@@ -55,6 +56,7 @@ pub struct CredentialSource {
 
 #[derive(Default)]
 struct State {
+    /// `None` if the setting refers to no file.
     reader: Option<CredentialReader>,
     /// The value at the latest reload.
     reloaded: Option<Credentials>,
@@ -77,8 +79,10 @@ impl CredentialSource {
     /// Switches to the value and the files of a reloaded configuration.
     pub(super) fn reload(&self, credentials: Credentials, new: &Self) {
         let reader = new.state.lock().reader.clone();
+
         let mut state = self.state.lock();
-        (state.reloaded, state.reader) = (Some(credentials), reader);
+        state.reloaded = Some(credentials);
+        state.reader = reader;
     }
 
     /// Returns the credentials to try, in order: at least one, without duplicates. `initial` is the
@@ -88,17 +92,23 @@ impl CredentialSource {
         initial: &Credentials,
         timeout: Duration,
     ) -> Vec<Credentials> {
-        let mut candidates = Vec::from_iter(self.read(timeout).await);
+        let mut candidates = Vec::new();
+        if let Some(from_files) = self.read(timeout).await {
+            candidates.push(from_files);
+        }
+
         let state = self.state.lock();
-        for known in [state.reloaded.as_ref().unwrap_or(initial)]
-            .into_iter()
-            .chain(&state.accepted)
-        {
-            if !candidates.contains(known) {
-                candidates.push(known.clone());
+        let configured = state.reloaded.as_ref().unwrap_or(initial);
+        if !candidates.contains(configured) {
+            candidates.push(configured.clone());
+        }
+        for accepted in &state.accepted {
+            if !candidates.contains(accepted) {
+                candidates.push(accepted.clone());
             }
         }
-        // Try credentials without a password last. They may come from a truncated file, and since
+
+        // Credentials without a password come last. They may come from a truncated file, and since
         // they send no `AUTH`, Redis would not reject the login and the other candidates would
         // never be tried.
         candidates.sort_by_key(|credentials| credentials.password.is_none());
@@ -112,8 +122,10 @@ impl CredentialSource {
         state.accepted.retain(|known| known != credentials);
         state.accepted.insert(0, credentials.clone());
         state.accepted.truncate(MAX_ACCEPTED);
+
         let is_fallback = credentials != preferred && credentials.password.is_some();
-        if is_fallback && state.rejected.as_ref() != Some(preferred) {
+        let is_logged = state.rejected.as_ref() == Some(preferred);
+        if is_fallback && !is_logged {
             state.rejected = Some(preferred.clone());
             tracing::warn!(
                 "the store rejected the current credentials and accepted earlier ones: correct \
@@ -123,31 +135,39 @@ impl CredentialSource {
         }
     }
 
-    /// Returns `None` if the setting refers to no file, or after logging why it cannot be read.
+    /// Reads the credentials from their files. Returns `None` if the setting refers to no file, or
+    /// after logging why it cannot be read.
     async fn read(&self, timeout: Duration) -> Option<Credentials> {
         let reader = self.state.lock().reader.clone()?;
-        let read = async {
-            let guard = Arc::clone(&self.reading).lock_owned().await;
-            let task = tokio::task::spawn_blocking(move || {
-                let _guard = guard;
-                reader()
-            });
-            task.await
-                .unwrap_or_else(|_| Err("the task reading the file failed".to_owned()))
+        let result = match tokio::time::timeout(timeout, self.run_reader(reader)).await {
+            Ok(result) => result,
+            Err(_) => Err("reading the file timed out".to_owned()),
         };
-        let result = tokio::time::timeout(timeout, read).await;
-        let result = result.unwrap_or_else(|_| Err("reading the file timed out".to_owned()));
-        let previous = std::mem::replace(
-            &mut self.state.lock().read_error,
-            result.as_ref().err().cloned(),
-        );
+
+        let new_error = result.as_ref().err().cloned();
+        let previous_error = std::mem::replace(&mut self.state.lock().read_error, new_error);
         if let Err(error) = &result
-            && previous.as_ref() != Some(error)
+            && previous_error.as_ref() != Some(error)
         {
             tracing::warn!(
                 "cannot re-read the store credentials, using the previous ones: {error}"
             );
         }
         result.ok()
+    }
+
+    /// Calls `reader` on a thread that may block, once the previous read has ended.
+    async fn run_reader(&self, reader: CredentialReader) -> Result<Credentials, String> {
+        let guard = Arc::clone(&self.reading).lock_owned().await;
+        let task = tokio::task::spawn_blocking(move || {
+            // The thread owns the guard, so the lock stays held if the caller times out.
+            let _guard = guard;
+            reader()
+        });
+
+        match task.await {
+            Ok(result) => result,
+            Err(_) => Err("the task reading the file failed".to_owned()),
+        }
     }
 }

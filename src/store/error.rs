@@ -91,21 +91,36 @@ impl StoreError {
         }
     }
 
-    /// Converts the error of a later step, once an earlier one has written or found a record. It
-    /// must no longer say that nothing happened.
+    /// Returns whether a claim that failed with this error is followed by a read of its record.
+    /// These errors come from a store that refuses writes, but is expected to answer reads.
+    pub(super) fn allows_read_instead(&self) -> bool {
+        match self {
+            Self::Suspended(_) | Self::Refused(_) | Self::ReadOnly(_) => true,
+            Self::Unreachable(_)
+            | Self::Frozen(_)
+            | Self::UnsafeClaim(_)
+            | Self::Busy
+            | Self::Indeterminate(_)
+            | Self::NotLoaded(_)
+            | Self::Corrupt(_) => false,
+        }
+    }
+
+    /// Converts the error of a later step, once an earlier step has written or found a record. An
+    /// error that says that nothing happened becomes [`Self::Indeterminate`].
     #[must_use]
     pub(super) fn for_existing_record(self) -> Self {
-        if matches!(
-            self,
+        match self {
             Self::Unreachable(_)
-                | Self::Refused(_)
-                | Self::ReadOnly(_)
-                | Self::Frozen(_)
-                | Self::Busy
-        ) {
-            Self::Indeterminate(self.into())
-        } else {
-            self
+            | Self::Refused(_)
+            | Self::ReadOnly(_)
+            | Self::Frozen(_)
+            | Self::Busy => Self::Indeterminate(self.into()),
+            Self::Suspended(_)
+            | Self::UnsafeClaim(_)
+            | Self::Indeterminate(_)
+            | Self::NotLoaded(_)
+            | Self::Corrupt(_) => self,
         }
     }
 }
@@ -117,7 +132,8 @@ pub enum OpenError {
     /// Another process uses the file (exit code 73).
     #[error(
         "the store {} is in use by another process. Only one oncegate may use an embedded store: \
-         stop the other process, or set store.url to PostgreSQL or Redis to run several instances", .0.display()
+         stop the other process, or set store.url to PostgreSQL or Redis to run several instances",
+        .0.display()
     )]
     InUse(PathBuf),
     /// The file cannot be opened or created, or is not a store (exit code 73).

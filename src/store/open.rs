@@ -1,7 +1,11 @@
 //! Selects the backend that `store.url` names, to open it or to inspect it. A new backend is added
 //! here.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    path::Path,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use tokio::{runtime::Handle, task::spawn_blocking, time::sleep};
@@ -34,24 +38,34 @@ pub async fn open_backend(
 ) -> Result<Box<dyn Backend>, OpenError> {
     let backend: Box<dyn Backend> = match &settings.location {
         Location::Memory => Box::new(MemoryBackend::default()),
-        Location::File(path) => {
-            let (file, timeout, max_size) = (path.clone(), settings.timeout, settings.max_size);
-            let opened = spawn_blocking(move || embedded::open(&file, timeout, max_size)).await;
-            Box::new(opened.map_err(|error| OpenError::File {
-                path: path.clone(),
-                source: error.into(),
-            })??)
-        }
+        Location::File(path) => open_file(path, settings).await?,
         Location::Postgres(address) => {
-            Box::new(Box::pin(PostgresBackend::open(settings, address)).await?)
+            let postgres = Box::pin(PostgresBackend::open(settings, address)).await?;
+            Box::new(postgres)
         }
         Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {
             Box::new(RedisBackend::open(settings, workers).await?)
         }
     };
+
     #[cfg(any(test, feature = "failpoints"))]
     let backend = super::backend::failpoints::wrap(backend);
     Ok(backend)
+}
+
+/// Opens the embedded store on a thread that may block.
+async fn open_file(path: &Path, settings: &Settings) -> Result<Box<dyn Backend>, OpenError> {
+    let file = path.to_owned();
+    let timeout = settings.timeout;
+    let max_size = settings.max_size;
+
+    match spawn_blocking(move || embedded::open(&file, timeout, max_size)).await {
+        Ok(opened) => Ok(Box::new(opened?)),
+        Err(join_error) => Err(OpenError::File {
+            path: path.to_owned(),
+            source: join_error.into(),
+        }),
+    }
 }
 
 /// Opens a backend only to read it. A missing store is not created, and appears empty. May block on
@@ -65,15 +79,14 @@ pub(super) async fn open_read_only(settings: &Settings) -> Result<Box<dyn Backen
     {
         return Ok(Box::new(MemoryBackend::default()));
     }
+
     // A wait for replicas would write a dummy key to Redis.
-    open_backend(
-        &Settings {
-            wait_replicas: 0,
-            ..settings.clone()
-        },
-        &Arc::default(),
-    )
-    .await
+    let without_wait = Settings {
+        wait_replicas: 0,
+        ..settings.clone()
+    };
+    let no_workers = Arc::default();
+    open_backend(&without_wait, &no_workers).await
 }
 
 /// Opens the configured store with no memory limit on the responses read from it.
@@ -81,7 +94,9 @@ pub(super) async fn open_read_only(settings: &Settings) -> Result<Box<dyn Backen
 /// # Errors
 /// See [`open_backend`].
 pub async fn open(settings: &Settings) -> Result<Arc<Store>, OpenError> {
-    open_with_budget(settings, &MemoryBudget::new(u64::MAX), &Arc::default()).await
+    let unlimited = MemoryBudget::new(u64::MAX);
+    let no_workers = Arc::default();
+    open_with_budget(settings, &unlimited, &no_workers).await
 }
 
 /// Opens the configured store, counting the responses read from it against the memory `budget`.
@@ -93,11 +108,8 @@ pub async fn open_with_budget(
     budget: &MemoryBudget,
     workers: &Arc<[Handle]>,
 ) -> Result<Arc<Store>, OpenError> {
-    Ok(Arc::new(Store::new(
-        open_backend(settings, workers).await?,
-        settings,
-        budget,
-    )))
+    let backend = open_backend(settings, workers).await?;
+    Ok(Arc::new(Store::new(backend, settings, budget)))
 }
 
 /// Like [`open_with_budget`], but logs a locked, damaged or misconfigured store and keeps trying in
@@ -108,44 +120,52 @@ pub async fn open_or_retry(
     budget: &MemoryBudget,
     workers: &Arc<[Handle]>,
 ) -> Arc<Store> {
-    let mut last_error = match open_with_budget(settings, budget, workers).await {
+    let error = match open_with_budget(settings, budget, workers).await {
         Ok(store) => return store,
         Err(error) => error.to_string(),
     };
-    tracing::error!(
-        "starting without the store, because no route enforces idempotency: {last_error}"
-    );
+    tracing::error!("starting without the store, because no route enforces idempotency: {error}");
+
     let store = Arc::new(Store::without_backend(settings, budget));
-    let (waiting, settings, workers) = (
+    tokio::spawn(retry_until_open(
         Arc::downgrade(&store),
         settings.clone(),
         Arc::clone(workers),
-    );
-    tokio::spawn(async move {
-        let mut delay = INITIAL_BACKOFF;
-        loop {
-            sleep(delay).await;
-            delay = (delay * 2).min(MAX_BACKOFF);
-            let Some(store) = waiting.upgrade() else {
-                return;
-            };
-            match open_backend(&settings, &workers)
-                .await
-                .map_err(|error| error.to_string())
-            {
-                Ok(backend) => {
-                    store.backend.get_or_init(|| backend);
-                    return tracing::info!("the store is available again");
-                }
-                Err(error) if error == last_error => {}
-                Err(error) => {
-                    tracing::error!("{error}");
-                    last_error = error;
-                }
-            }
-        }
-    });
+        error,
+    ));
     store
+}
+
+/// Tries to open the store's backend until that succeeds or the store is dropped. An error is
+/// logged only if it differs from the last one.
+async fn retry_until_open(
+    weak_store: Weak<Store>,
+    settings: Settings,
+    workers: Arc<[Handle]>,
+    mut last_error: String,
+) {
+    let mut delay = INITIAL_BACKOFF;
+    loop {
+        sleep(delay).await;
+        delay = (delay * 2).min(MAX_BACKOFF);
+
+        let Some(store) = weak_store.upgrade() else {
+            return;
+        };
+        let error = match open_backend(&settings, &workers).await {
+            Ok(backend) => {
+                store.backend.get_or_init(|| backend);
+                tracing::info!("the store is available again");
+                return;
+            }
+            Err(error) => error.to_string(),
+        };
+
+        if error != last_error {
+            tracing::error!("{error}");
+            last_error = error;
+        }
+    }
 }
 
 /// Runs the diagnostics for the configured store. Performs blocking I/O for the embedded store.
@@ -170,12 +190,12 @@ pub async fn inspect(settings: &Settings) -> Vec<Finding> {
 /// # Errors
 /// Returns a message without secrets if a server rejects the credentials or cannot be reached.
 pub async fn check_credentials(settings: Settings) -> Result<(), String> {
-    // Clear the sources of rotated credentials, so that only the credentials in `settings` are
-    // tried.
+    // Without the sources of rotated credentials, only the credentials in `settings` are tried.
     let settings = Settings {
         rotation: Rotation::default(),
         ..settings
     };
+
     match &settings.location {
         Location::Memory | Location::File(_) => Ok(()),
         Location::Postgres(address) => postgres::check_credentials(&settings, address).await,
@@ -185,8 +205,8 @@ pub async fn check_credentials(settings: Settings) -> Result<(), String> {
     }
 }
 
-/// Returns the encoded [ID settings](super::checks::id_settings) that the store holds, without writing to
-/// it or locking it.
+/// Returns the encoded [ID settings](super::checks::id_settings) that the store holds, without
+/// writing to it or locking it.
 ///
 /// # Errors
 /// Fails if the store cannot be read.
@@ -194,8 +214,9 @@ pub async fn read_settings(settings: &Settings) -> Result<Option<Bytes>, BoxErro
     if let Location::File(path) = &settings.location {
         return embedded::read_settings(path);
     }
-    Ok(open_read_only(settings)
-        .await?
-        .swap_settings(None, None)
-        .await?)
+
+    // A swap without a new value only reads.
+    let backend = open_read_only(settings).await?;
+    let stored = backend.swap_settings(None, None).await?;
+    Ok(stored)
 }

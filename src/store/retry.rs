@@ -10,6 +10,9 @@ use super::{Store, StoreError};
 /// The retry deadline, as a multiple of `store.timeout`.
 const MAX_TIMEOUTS: u32 = 4;
 
+/// The pause between two attempts, which avoids a busy loop when they fail immediately.
+const RETRY_DELAY: Duration = Duration::from_millis(10);
+
 /// The result of [`swap_with_retry`].
 #[derive(Debug)]
 pub(crate) struct RetriedSwap {
@@ -34,8 +37,9 @@ pub(crate) async fn swap_with_retry(
     timeout: Duration,
 ) -> Result<RetriedSwap, StoreError> {
     let deadline = Instant::now() + timeout * MAX_TIMEOUTS;
-    // The latest error that left a write in doubt.
+    // This holds the latest error after which the write may still be applied.
     let mut in_doubt = None;
+
     loop {
         let error = match store.swap(id, expect, write).await {
             Ok(swapped) => {
@@ -44,24 +48,32 @@ pub(crate) async fn swap_with_retry(
                     delayed_write: in_doubt.is_some(),
                 });
             }
-            // Both say what became of any earlier attempt.
-            Err(error @ (StoreError::Corrupt(_) | StoreError::UnsafeClaim(_))) => {
-                return Err(error);
-            }
-            // A repeated claim would succeed if the record that was found has been deleted.
-            Err(error @ StoreError::NotLoaded(_)) => return Err(in_doubt.unwrap_or(error)),
             Err(error) => error,
         };
-        // Other errors fail at once, instead of queueing requests for a store that is down.
-        let should_retry =
-            in_doubt.is_some() || matches!(error, StoreError::Indeterminate(_) | StoreError::Busy);
+
+        let should_retry = match error {
+            // These errors describe what the store holds now, so they replace the doubt about an
+            // earlier attempt.
+            StoreError::Corrupt(_) | StoreError::UnsafeClaim(_) => return Err(error),
+            // A repeated claim would succeed if the record that was found has been deleted.
+            StoreError::NotLoaded(_) => false,
+            StoreError::Indeterminate(_) | StoreError::Busy => true,
+            // Requests must not queue for a store that is down, so these errors are retried only
+            // to learn the result of an earlier attempt.
+            StoreError::Unreachable(_)
+            | StoreError::Refused(_)
+            | StoreError::ReadOnly(_)
+            | StoreError::Frozen(_)
+            | StoreError::Suspended(_) => in_doubt.is_some(),
+        };
         if !should_retry || Instant::now() >= deadline {
             return Err(in_doubt.unwrap_or(error));
         }
+
         if let StoreError::Indeterminate(_) = error {
             in_doubt = Some(error);
         }
-        // Avoid a busy loop when attempts fail immediately. Boxed because retries are rare.
-        Box::pin(tokio::time::sleep(Duration::from_millis(10))).await;
+        // Retries are rare, so the timer is boxed to keep this future small.
+        Box::pin(tokio::time::sleep(RETRY_DELAY)).await;
     }
 }

@@ -46,7 +46,11 @@ impl Settings {
     /// address.
     pub fn with_credentials_of(&self, new: &Self) -> Option<Self> {
         let is_changed = self.location != new.location || self.sentinel_auth != new.sentinel_auth;
-        (is_changed && self.location.has_same_address(&new.location)).then(|| Self {
+        if !is_changed || !self.location.has_same_address(&new.location) {
+            return None;
+        }
+
+        Some(Self {
             location: new.location.clone(),
             sentinel_auth: new.sentinel_auth.clone(),
             ..self.clone()
@@ -59,14 +63,17 @@ impl Settings {
         if !self.location.has_same_address(&new.location) {
             return;
         }
-        (self.location, self.sentinel_auth) = (new.location.clone(), new.sentinel_auth.clone());
+
+        self.location = new.location.clone();
+        self.sentinel_auth = new.sentinel_auth.clone();
+
+        let url_credentials = new.location.credentials();
+        self.rotation.url.reload(url_credentials, &new.rotation.url);
+
+        let sentinel_credentials = new.sentinel_auth.clone().unwrap_or_default();
         self.rotation
-            .url
-            .reload(new.location.credentials(), &new.rotation.url);
-        self.rotation.sentinel.reload(
-            new.sentinel_auth.clone().unwrap_or_default(),
-            &new.rotation.sentinel,
-        );
+            .sentinel
+            .reload(sentinel_credentials, &new.rotation.sentinel);
     }
 }
 
@@ -105,38 +112,36 @@ impl Location {
             Self::Memory => String::new(),
             Self::File(path) => path.display().to_string(),
             Self::Postgres(postgres) => {
-                format!(
-                    "{}/{}",
-                    format_addresses(&postgres.hosts),
-                    postgres.database.as_deref().unwrap_or_default()
-                )
+                let hosts = format_addresses(&postgres.hosts);
+                let database = postgres.database.as_deref().unwrap_or_default();
+                format!("{hosts}/{database}")
             }
             Self::Redis(RedisAddress {
-                endpoint: RedisEndpoint::Unix(path),
-                database,
-                ..
-            }) => {
-                format!("unix:{}/{database}", path.display())
-            }
-            Self::Redis(redis) => format!("{}/{}", redis.endpoint, redis.database),
+                endpoint, database, ..
+            }) => match endpoint {
+                RedisEndpoint::Unix(_) => format!("unix:{endpoint}/{database}"),
+                RedisEndpoint::Tcp(..) | RedisEndpoint::Tls(..) => format!("{endpoint}/{database}"),
+            },
             Self::Sentinel(redis) => {
-                format!(
-                    "{}/{}/{}",
-                    format_addresses(&redis.sentinels),
-                    redis.master,
-                    redis.database
-                )
+                let sentinels = format_addresses(&redis.sentinels);
+                format!("{sentinels}/{}/{}", redis.master, redis.database)
             }
             Self::Cluster(redis) => format_addresses(&redis.seeds),
         }
     }
 
-    /// Returns the username and password in the URL.
+    /// Returns the username and password in the URL. Both are `None` for a store that has no login.
     pub fn credentials(&self) -> Credentials {
-        self.clone().split_credentials().1
+        match self {
+            Self::Memory | Self::File(_) => Credentials::default(),
+            Self::Postgres(PostgresAddress { credentials, .. })
+            | Self::Redis(RedisAddress { credentials, .. })
+            | Self::Sentinel(SentinelAddress { credentials, .. })
+            | Self::Cluster(ClusterAddress { credentials, .. }) => credentials.clone(),
+        }
     }
 
-    /// Returns `None` for a store that has no login.
+    /// Returns the credentials for modification, or `None` for a store that has no login.
     pub fn credentials_mut(&mut self) -> Option<&mut Credentials> {
         match self {
             Self::Memory | Self::File(_) => None,
@@ -149,18 +154,19 @@ impl Location {
 
     /// Returns whether the URLs are equal apart from their credentials.
     pub fn has_same_address(&self, other: &Self) -> bool {
-        self.clone().split_credentials().0 == other.clone().split_credentials().0
+        self.without_credentials() == other.without_credentials()
     }
 
-    fn split_credentials(mut self) -> (Self, Credentials) {
-        let credentials = self
-            .credentials_mut()
-            .map(std::mem::take)
-            .unwrap_or_default();
-        (self, credentials)
+    fn without_credentials(&self) -> Self {
+        let mut location = self.clone();
+        if let Some(credentials) = location.credentials_mut() {
+            *credentials = Credentials::default();
+        }
+        location
     }
 }
 
+/// Formats hosts and ports as `host:port,host:port`.
 fn format_addresses(addresses: &[(String, u16)]) -> String {
     addresses
         .iter()

@@ -1,8 +1,11 @@
+//! Tests of [`Store`] over a stub backend, which the tests of other modules use too.
+
 use std::{collections::VecDeque, time::Duration};
 
 use async_trait::async_trait;
 use oncegate_core::idempotency::{
-    Disposition, HashKey, Keyring, StoreFailure, StoredBody, StoredResponse, UnknownReason, samples,
+    Claim, Disposition, HashKey, Keyring, StoreFailure, StoredBody, StoredResponse, UnknownReason,
+    samples,
 };
 use parking_lot::Mutex;
 
@@ -13,6 +16,7 @@ use super::{
 };
 use crate::telemetry::metrics::Metrics;
 
+/// Returns the settings of a memory store.
 pub(crate) fn settings() -> Settings {
     Settings {
         location: Location::Memory,
@@ -32,40 +36,46 @@ pub(crate) fn settings() -> Settings {
     }
 }
 
+/// Returns a store over `backend`, without a memory limit.
 pub(crate) fn store_over(backend: impl Backend) -> Arc<Store> {
-    Arc::new(Store::new(
-        Box::new(backend),
-        &settings(),
-        &MemoryBudget::new(u64::MAX),
-    ))
+    let unlimited = MemoryBudget::new(u64::MAX);
+    Arc::new(Store::new(Box::new(backend), &settings(), &unlimited))
 }
 
 /// The behaviour of a [`Stub`], which a test can change at any time.
 #[derive(Default)]
 pub(crate) struct Faults {
     pub(crate) ping_error: Option<fn() -> StoreError>,
+    /// The number of pings so far.
     pub(crate) pings: usize,
     pub(crate) settings_error: Option<fn() -> StoreError>,
     write_error: Option<fn() -> StoreError>,
     read_error: Option<fn() -> StoreError>,
-    /// Replies to the next reads and to the next write, which then do not reach the records.
+    /// The replies to the next reads, which then do not reach the records.
     next_reads: VecDeque<Result<Option<Row>, StoreError>>,
+    /// The reply to the next write, which then does not reach the records.
     next_write: Option<Written>,
     has_quarantined_shard: bool,
+    /// Runs after the next write has been applied, and before it is acknowledged.
     after_next_write: Option<Box<dyn FnOnce() + Send>>,
-    /// `None` makes the check fail.
+    /// The result of the health check. `None` makes the check fail.
     health: Option<Health>,
 }
 
 /// A memory backend with [`Faults`].
-struct Stub(MemoryBackend, Arc<Mutex<Faults>>);
+struct Stub {
+    memory: MemoryBackend,
+    faults: Arc<Mutex<Faults>>,
+}
 
+/// Returns an empty store, and the faults of its backend.
 pub(crate) fn stub() -> (Arc<Store>, Arc<Mutex<Faults>>) {
     let faults = Arc::default();
-    (
-        store_over(Stub(MemoryBackend::default(), Arc::clone(&faults))),
-        faults,
-    )
+    let backend = Stub {
+        memory: MemoryBackend::default(),
+        faults: Arc::clone(&faults),
+    };
+    (store_over(backend), faults)
 }
 
 #[async_trait]
@@ -76,30 +86,32 @@ impl Backend for Stub {
         when: When<'_>,
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
-        if let Some(error) = self.1.lock().write_error {
+        if let Some(error) = self.faults.lock().write_error {
             return Err(error());
         }
-        if let Some(written) = self.1.lock().next_write.take() {
+        let scripted_reply = self.faults.lock().next_write.take();
+        if let Some(written) = scripted_reply {
             return Ok(written);
         }
-        let written = self.0.write(id, when, change).await;
-        self.1
-            .lock()
-            .after_next_write
-            .take()
-            .into_iter()
-            .for_each(|hook| hook());
+
+        let written = self.memory.write(id, when, change).await;
+        let hook = self.faults.lock().after_next_write.take();
+        if let Some(hook) = hook {
+            hook();
+        }
         written
     }
 
     async fn read(&self, id: &RecordId, part: Part<'_>) -> Result<Option<Row>, StoreError> {
-        if let Some(error) = self.1.lock().read_error {
+        if let Some(error) = self.faults.lock().read_error {
             return Err(error());
         }
-        if let Some(reply) = self.1.lock().next_reads.pop_front() {
+        let scripted_reply = self.faults.lock().next_reads.pop_front();
+        if let Some(reply) = scripted_reply {
             return reply;
         }
-        self.0.read(id, part).await
+
+        self.memory.read(id, part).await
     }
 
     async fn scan(
@@ -108,32 +120,36 @@ impl Backend for Stub {
         from: &Cursor,
         limit: usize,
     ) -> Result<Option<RowPage>, StoreError> {
-        self.0.scan(which, from, limit).await
+        self.memory.scan(which, from, limit).await
     }
 
     async fn swap_settings(
         &self,
-        old: Option<&[u8]>,
+        expected: Option<&[u8]>,
         new: Option<&[u8]>,
     ) -> Result<Option<Bytes>, StoreError> {
-        if let Some(error) = self.1.lock().settings_error {
+        if let Some(error) = self.faults.lock().settings_error {
             return Err(error());
         }
-        self.0.swap_settings(old, new).await
+        self.memory.swap_settings(expected, new).await
     }
 
     async fn health(&self) -> Result<Health, StoreError> {
-        self.1.lock().health.clone().ok_or_else(unreachable)
+        self.faults.lock().health.clone().ok_or_else(unreachable)
     }
 
     async fn ping(&self) -> Result<(), StoreError> {
-        let mut faults = self.1.lock();
+        let mut faults = self.faults.lock();
         faults.pings += 1;
-        faults.ping_error.map_or(Ok(()), |error| Err(error()))
+
+        match faults.ping_error {
+            Some(error) => Err(error()),
+            None => Ok(()),
+        }
     }
 
     fn is_suspended_for(&self, reason: SuspendReason) -> bool {
-        reason == SuspendReason::DataLoss && self.1.lock().has_quarantined_shard
+        reason == SuspendReason::DataLoss && self.faults.lock().has_quarantined_shard
     }
 }
 
@@ -141,71 +157,89 @@ fn unreachable() -> StoreError {
     StoreError::Unreachable("connection refused".into())
 }
 
-fn claim(id: u8, token: u8) -> oncegate_core::idempotency::Claim {
+// These numbers stand for the record IDs and the claim tokens of the tests.
+const KEY: u8 = 1;
+const OTHER_KEY: u8 = 2;
+const TOKEN: u8 = 1;
+const OTHER_TOKEN: u8 = 2;
+
+fn claim(key: u8, token: u8) -> Claim {
     let mut claim = samples::claim(token, &samples::policy());
-    claim.request.id = RecordId([id; 32]);
+    claim.request.id = RecordId([key; 32]);
     claim
 }
 
-pub(super) async fn try_claim(store: &Store, id: u8, token: u8) -> Result<SwapResult, StoreError> {
+/// Claims `key` with `token`, on the condition that it has no record.
+pub(super) async fn try_claim(store: &Store, key: u8, token: u8) -> Result<SwapResult, StoreError> {
+    let claim = claim(key, token);
     store
-        .swap(
-            &claim(id, token).id,
-            Expect::Absent,
-            &claim(id, token).acquire(),
-        )
+        .swap(&claim.id, Expect::Absent, &claim.acquire())
         .await
 }
 
-/// The reasons for which the existing records may be the wrong ones.
-const HIDE_RECORDS: [SuspendReason; 2] = [SuspendReason::Moved, SuspendReason::ConfigUnverified];
+/// Claims [`KEY`] with [`TOKEN`], which must fail, and returns the kind of failure.
+async fn failure_of_claim(store: &Store) -> StoreFailure {
+    let error = try_claim(store, KEY, TOKEN).await.unwrap_err();
+    error.failure()
+}
+
+/// The reasons for which the existing records may be the wrong ones, and are not returned.
+const REASONS_WITHOUT_REPLAY: [SuspendReason; 2] =
+    [SuspendReason::Moved, SuspendReason::ConfigUnverified];
 
 fn is_suspended<T>(result: &Result<T, StoreError>, expected: SuspendReason) -> bool {
     matches!(result, Err(StoreError::Suspended(reason)) if *reason == expected)
 }
 
+fn is_conflict_with_a_record(result: &Result<SwapResult, StoreError>) -> bool {
+    matches!(result, Ok(SwapResult::Conflict { current: Some(_) }))
+}
+
+/// Makes a suspension begin while the next write is waiting for its acknowledgement.
+fn suspend_during_next_write(store: &Arc<Store>, faults: &Mutex<Faults>, reason: SuspendReason) {
+    let store = Arc::clone(store);
+    let suspend = move || store.suspensions.suspend(reason, "a test");
+    faults.lock().after_next_write = Some(Box::new(suspend));
+}
+
 #[tokio::test]
 async fn suspension_rejects_claims_and_takeovers_but_no_other_write() {
     for reason in SuspendReason::ALL {
-        let ((store, _), running) = (stub(), claim(1, 1));
-        assert_eq!(try_claim(&store, 1, 1).await.unwrap(), SwapResult::Applied);
+        let (store, _) = stub();
+        let running = claim(KEY, TOKEN);
+        let claimed = try_claim(&store, KEY, TOKEN).await;
+        assert_eq!(claimed.unwrap(), SwapResult::Applied);
+
+        // A new claim is rejected and leaves no record.
         store.suspensions.suspend(reason, "a test");
-        assert!(
-            is_suspended(&try_claim(&store, 2, 2).await, reason),
-            "{reason:?}"
-        );
-        assert_eq!(store.read(&claim(2, 2).id).await.unwrap(), None);
+        let rejected = try_claim(&store, OTHER_KEY, OTHER_TOKEN).await;
+        assert!(is_suspended(&rejected, reason), "{reason:?}");
+        let other_id = claim(OTHER_KEY, OTHER_TOKEN).id;
+        assert_eq!(store.read(&other_id).await.unwrap(), None);
         assert!(is_suspended(&store.ping().await, reason));
 
+        // The running execution can renew its lease and store an outcome.
         let holder = Expect::HeldBy(running.token);
-        let unknown = running.finish(Disposition::Unknown {
+        let mark_unknown = running.finish(Disposition::Unknown {
             reason: UnknownReason::ResponseLost,
             response: None,
         });
-        for write in [running.renew(), unknown] {
-            assert_eq!(
-                store.swap(&running.id, holder, &write).await.unwrap(),
-                SwapResult::Applied
-            );
+        for write in [running.renew(), mark_unknown] {
+            let swapped = store.swap(&running.id, holder, &write).await;
+            assert_eq!(swapped.unwrap(), SwapResult::Applied);
         }
-        let takeover = store
-            .swap(
-                &running.id,
-                Expect::OutcomeUnknown(running.token),
-                &claim(1, 3).acquire(),
-            )
-            .await;
+
+        // Another request cannot take over that outcome, but its holder can release it.
+        let if_unknown = Expect::OutcomeUnknown(running.token);
+        let new_claim = claim(KEY, OTHER_TOKEN).acquire();
+        let takeover = store.swap(&running.id, if_unknown, &new_claim).await;
         assert!(is_suspended(&takeover, reason), "{reason:?}");
-        assert_eq!(
-            store
-                .swap(&running.id, holder, &Write::Delete)
-                .await
-                .unwrap(),
-            SwapResult::Applied
-        );
+        let released = store.swap(&running.id, holder, &Write::Delete).await;
+        assert_eq!(released.unwrap(), SwapResult::Applied);
 
         store.suspensions.resume(reason);
-        assert_eq!(try_claim(&store, 2, 2).await.unwrap(), SwapResult::Applied);
+        let accepted = try_claim(&store, OTHER_KEY, OTHER_TOKEN).await;
+        assert_eq!(accepted.unwrap(), SwapResult::Applied);
         store.ping().await.unwrap();
     }
 }
@@ -214,16 +248,20 @@ async fn suspension_rejects_claims_and_takeovers_but_no_other_write() {
 async fn existing_record_is_returned_unless_ids_may_be_wrong() {
     for reason in SuspendReason::ALL {
         let (store, _) = stub();
-        try_claim(&store, 1, 1).await.unwrap();
+        try_claim(&store, KEY, TOKEN).await.unwrap();
         store.suspensions.suspend(reason, "a test");
-        match try_claim(&store, 1, 2).await {
-            swapped if HIDE_RECORDS.contains(&reason) => {
-                assert!(is_suspended(&swapped, reason))
-            }
-            Ok(SwapResult::Conflict {
-                current: Some(found),
-            }) => assert_eq!(found.record.token, claim(1, 1).token),
-            swapped => panic!("{reason:?}: {swapped:?}"),
+
+        let swapped = try_claim(&store, KEY, OTHER_TOKEN).await;
+
+        if REASONS_WITHOUT_REPLAY.contains(&reason) {
+            assert!(is_suspended(&swapped, reason));
+        } else if let Ok(SwapResult::Conflict {
+            current: Some(found),
+        }) = swapped
+        {
+            assert_eq!(found.record.token, claim(KEY, TOKEN).token);
+        } else {
+            panic!("{reason:?}: {swapped:?}");
         }
     }
 }
@@ -232,20 +270,17 @@ async fn existing_record_is_returned_unless_ids_may_be_wrong() {
 async fn claim_that_races_with_a_suspension_is_unsafe_unless_space_is_low() {
     for reason in SuspendReason::ALL {
         let (store, faults) = stub();
-        let shared = Arc::clone(&store);
-        faults.lock().after_next_write = Some(Box::new(move || {
-            shared.suspensions.suspend(reason, "a test")
-        }));
-        let is_capacity = matches!(reason, SuspendReason::Full | SuspendReason::LowDisk);
-        let expected = if is_capacity {
+        suspend_during_next_write(&store, &faults, reason);
+
+        let swapped = try_claim(&store, KEY, TOKEN).await;
+
+        let expected = if [SuspendReason::Full, SuspendReason::LowDisk].contains(&reason) {
             Ok(SwapResult::Applied)
         } else {
             Err(StoreFailure::UnsafeClaim)
         };
         assert_eq!(
-            try_claim(&store, 1, 1)
-                .await
-                .map_err(|error| error.failure()),
+            swapped.map_err(|error| error.failure()),
             expected,
             "{reason:?}"
         );
@@ -253,40 +288,65 @@ async fn claim_that_races_with_a_suspension_is_unsafe_unless_space_is_low() {
 }
 
 #[tokio::test]
+async fn conflict_that_races_with_a_suspension_is_checked_too() {
+    let reasons = SuspendReason::ALL
+        .into_iter()
+        .filter(|reason| reason.may_hide_records());
+
+    for reason in reasons {
+        for token in [TOKEN, OTHER_TOKEN] {
+            let (store, faults) = stub();
+            try_claim(&store, KEY, TOKEN).await.unwrap();
+            suspend_during_next_write(&store, &faults, reason);
+
+            let swapped = try_claim(&store, KEY, token).await;
+
+            if token == TOKEN {
+                // The conflict is with an earlier attempt of the same claim.
+                assert_eq!(swapped.unwrap_err().failure(), StoreFailure::UnsafeClaim);
+            } else if REASONS_WITHOUT_REPLAY.contains(&reason) {
+                assert!(is_suspended(&swapped, reason));
+            } else {
+                assert!(is_conflict_with_a_record(&swapped));
+            }
+        }
+    }
+}
+
+#[tokio::test]
 async fn earlier_copy_of_a_refused_claim_is_never_used() {
     let (store, faults) = stub();
-    try_claim(&store, 1, 1).await.unwrap();
-    faults.lock().write_error = Some(|| StoreError::Refused("replicas are missing".to_owned()));
-    assert_eq!(
-        try_claim(&store, 1, 1).await.unwrap_err().failure(),
-        StoreFailure::Indeterminate
-    );
-    assert!(matches!(
-        try_claim(&store, 1, 2).await,
-        Ok(SwapResult::Conflict { current: Some(_) })
-    ));
+    try_claim(&store, KEY, TOKEN).await.unwrap();
+
+    faults.lock().write_error = Some(|| StoreError::Refused("replicas are missing".into()));
+    assert_eq!(failure_of_claim(&store).await, StoreFailure::Indeterminate);
+    let other_request = try_claim(&store, KEY, OTHER_TOKEN).await;
+    assert!(is_conflict_with_a_record(&other_request));
+
     store.suspensions.suspend(SuspendReason::DataLoss, "a test");
-    assert_eq!(
-        try_claim(&store, 1, 1).await.unwrap_err().failure(),
-        StoreFailure::UnsafeClaim
-    );
+    assert_eq!(failure_of_claim(&store).await, StoreFailure::UnsafeClaim);
 }
 
 #[tokio::test]
 async fn suspended_store_is_unreachable_only_in_an_outage_without_a_quarantine_or_a_mark() {
     for reason in SuspendReason::ALL {
         let (store, faults) = stub();
-        let failure = async || try_claim(&store, 1, 1).await.unwrap_err().failure();
+        let failure = async || failure_of_claim(&store).await;
+
         store.suspensions.suspend(reason, "a test");
         assert_eq!(failure().await, StoreFailure::Refused, "{reason:?}");
+
         faults.lock().read_error = Some(|| StoreError::Indeterminate("no reply".into()));
         assert_eq!(failure().await, StoreFailure::Refused, "{reason:?}");
+
         faults.lock().read_error = Some(unreachable);
-        assert_eq!(
-            failure().await == StoreFailure::Unreachable,
-            ![SuspendReason::DataLoss, SuspendReason::Moved].contains(&reason),
-            "{reason:?}"
-        );
+        let expected = if [SuspendReason::DataLoss, SuspendReason::Moved].contains(&reason) {
+            StoreFailure::Refused
+        } else {
+            StoreFailure::Unreachable
+        };
+        assert_eq!(failure().await, expected, "{reason:?}");
+
         store.suspensions.suspend(SuspendReason::DataLoss, "a test");
         assert_eq!(failure().await, StoreFailure::Refused, "{reason:?}");
     }
@@ -295,38 +355,49 @@ async fn suspended_store_is_unreachable_only_in_an_outage_without_a_quarantine_o
 #[tokio::test]
 async fn store_is_not_unreachable_if_it_refused_the_claim_or_has_a_quarantined_shard() {
     let (store, faults) = stub();
-    let failure = async || try_claim(&store, 1, 1).await.unwrap_err().failure();
     faults.lock().read_error = Some(unreachable);
-    faults.lock().write_error = Some(|| StoreError::Refused("read-only".to_owned()));
-    assert_eq!(failure().await, StoreFailure::Refused);
+
+    faults.lock().write_error = Some(|| StoreError::Refused("read-only".into()));
+    assert_eq!(failure_of_claim(&store).await, StoreFailure::Refused);
+
     faults.lock().write_error = Some(unreachable);
-    assert_eq!(failure().await, StoreFailure::Unreachable);
+    assert_eq!(failure_of_claim(&store).await, StoreFailure::Unreachable);
+
     faults.lock().has_quarantined_shard = true;
-    assert_eq!(failure().await, StoreFailure::Refused);
+    assert_eq!(failure_of_claim(&store).await, StoreFailure::Refused);
 }
 
 #[test]
 fn most_restrictive_reason_is_reported() {
     let suspensions = Suspensions::default();
-    for reason in [SuspendReason::Full, SuspendReason::ConfigUnverified] {
-        suspensions.suspend(reason, "a test");
-    }
-    for reason in [SuspendReason::ConfigUnverified, SuspendReason::Full] {
-        assert_eq!(suspensions.reason(), Some(reason));
-        suspensions.resume(reason);
-    }
+    suspensions.suspend(SuspendReason::Full, "a test");
+    suspensions.suspend(SuspendReason::ConfigUnverified, "a test");
+    assert_eq!(suspensions.reason(), Some(SuspendReason::ConfigUnverified));
+
+    suspensions.resume(SuspendReason::ConfigUnverified);
+    assert_eq!(suspensions.reason(), Some(SuspendReason::Full));
+
+    suspensions.resume(SuspendReason::Full);
     assert_eq!(suspensions.reason(), None);
 }
 
-/// Starts the health checks with the result `first`, which then changes to `later`.
-async fn checked(first: Option<Health>, later: Health) -> (Arc<Store>, Arc<Mutex<Faults>>) {
+/// Returns a stub whose health checks have started. The first check reports `first`, or fails if
+/// that is `None`. The later ones find no problem.
+async fn stub_with_health_checks(first: Option<Health>) -> (Arc<Store>, Arc<Mutex<Faults>>) {
     let (store, faults) = stub();
+    let metrics = Metrics::new().register_store("memory");
+
     faults.lock().health = first;
-    store
-        .start_health_checks(Metrics::new().register_store("memory"))
-        .await;
-    faults.lock().health = Some(later);
+    store.start_health_checks(metrics).await;
+    faults.lock().health = Some(Health::default());
     (store, faults)
+}
+
+/// Waits slightly longer than `seconds`, so that the check at that time has run, and returns why
+/// claims are suspended.
+async fn reason_after(seconds: u64, store: &Store) -> Option<SuspendReason> {
+    tokio::time::sleep(Duration::from_secs(seconds) + Duration::from_millis(100)).await;
+    store.suspensions.reason()
 }
 
 #[tokio::test]
@@ -336,51 +407,45 @@ async fn health_check_works_without_metrics() {
         data_losses: 2,
         ..Health::default()
     });
-    store.check_health(&mut HealthTracker::default()).await;
-    assert_eq!(store.data_loss_count(), 2);
-}
 
-async fn reason_after(seconds: u64, store: &Store) -> Option<SuspendReason> {
-    tokio::time::sleep(Duration::from_millis(seconds * 1000 + 100)).await;
-    store.suspensions.reason()
+    store.check_health(&mut HealthTracker::default()).await;
+
+    assert_eq!(store.data_loss_count(), 2);
 }
 
 #[tokio::test]
 async fn suspension_by_the_backend_does_not_apply_to_other_claims() {
-    let (store, faults) = checked(Some(Health::default()), Health::default()).await;
+    let (store, faults) = stub_with_health_checks(Some(Health::default())).await;
     faults.lock().write_error = Some(|| StoreError::Suspended(SuspendReason::DataLoss));
-    assert!(is_suspended(
-        &try_claim(&store, 1, 1).await,
-        SuspendReason::DataLoss
-    ));
+
+    let swapped = try_claim(&store, KEY, TOKEN).await;
+
+    assert!(is_suspended(&swapped, SuspendReason::DataLoss));
     assert_eq!(store.suspensions.reason(), None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn claims_resume_after_the_first_successful_check() {
+    let (healthy, _) = stub_with_health_checks(Some(Health::default())).await;
+    assert_eq!(healthy.suspensions.reason(), None);
+
+    let (recovering, _) = stub_with_health_checks(None).await;
     assert_eq!(
-        checked(Some(Health::default()), Health::default())
-            .await
-            .0
-            .suspensions
-            .reason(),
-        None
-    );
-    let (store, _) = checked(None, Health::default()).await;
-    assert_eq!(
-        store.suspensions.reason(),
+        recovering.suspensions.reason(),
         Some(SuspendReason::DataUnverified)
     );
-    assert_eq!(reason_after(1, &store).await, None);
+    assert_eq!(reason_after(1, &recovering).await, None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn claims_wait_on_a_store_that_was_found_empty() {
-    let empty = Health {
+    let found_empty = Health {
         grace_period: Duration::from_secs(4),
         ..Health::default()
     };
-    let (store, _) = checked(Some(empty), Health::default()).await;
+
+    let (store, _) = stub_with_health_checks(Some(found_empty)).await;
+
     assert_eq!(
         reason_after(3, &store).await,
         Some(SuspendReason::DataUnverified)
@@ -390,47 +455,19 @@ async fn claims_wait_on_a_store_that_was_found_empty() {
 
 #[tokio::test(start_paused = true)]
 async fn low_capacity_lasts_until_cleared() {
-    let low_capacity = Some(LowCapacity {
-        reason: SuspendReason::LowDisk,
-        message: "a test".to_owned(),
+    let (store, faults) = stub_with_health_checks(Some(Health::default())).await;
+
+    faults.lock().health = Some(Health {
+        low_capacity: Some(LowCapacity {
+            reason: SuspendReason::LowDisk,
+            message: "a test".to_owned(),
+        }),
+        ..Health::default()
     });
-    let (store, faults) = checked(
-        Some(Health::default()),
-        Health {
-            low_capacity,
-            ..Health::default()
-        },
-    )
-    .await;
     assert_eq!(reason_after(60, &store).await, Some(SuspendReason::LowDisk));
+
     faults.lock().health = Some(Health::default());
     assert_eq!(reason_after(1, &store).await, None);
-}
-
-#[tokio::test]
-async fn conflict_that_races_with_a_suspension_is_checked_too() {
-    for reason in SuspendReason::ALL
-        .into_iter()
-        .filter(|reason| reason.may_hide_records())
-    {
-        for token in [1, 2] {
-            let (store, faults) = stub();
-            try_claim(&store, 1, 1).await.unwrap();
-            let shared = Arc::clone(&store);
-            faults.lock().after_next_write = Some(Box::new(move || {
-                shared.suspensions.suspend(reason, "a test")
-            }));
-            let swapped = try_claim(&store, 1, token).await;
-            match (token, HIDE_RECORDS.contains(&reason)) {
-                (1, _) => assert_eq!(swapped.unwrap_err().failure(), StoreFailure::UnsafeClaim),
-                (_, true) => assert!(is_suspended(&swapped, reason)),
-                (_, false) => assert!(matches!(
-                    swapped,
-                    Ok(SwapResult::Conflict { current: Some(_) })
-                )),
-            }
-        }
-    }
 }
 
 fn corrupt_row() -> Row {
@@ -441,33 +478,24 @@ fn corrupt_row() -> Row {
     }
 }
 
-/// Stores a completed record, and returns its row as if that were the head of a longer one that
-/// is expiring.
-async fn partial_row(store: &Store) -> Row {
-    let (running, body) = (
-        claim(1, 1),
-        StoredBody::Full {
+/// Stores a completed record under [`KEY`]. Returns its row, changed to look like the head of a
+/// longer row that is about to expire.
+async fn store_completed_record(store: &Store) -> Row {
+    let running = claim(KEY, TOKEN);
+    let completion = running.finish(Disposition::Complete(StoredResponse {
+        status: Some(http::StatusCode::OK),
+        headers: Vec::new(),
+        body: StoredBody::Full {
             bytes: "paid".into(),
             trailers: Vec::new(),
         },
-    );
-    let response = StoredResponse {
-        status: Some(http::StatusCode::OK),
-        headers: Vec::new(),
-        body,
-    };
-    let completion = running.finish(Disposition::Complete(response));
-    store
-        .swap(&running.id, Expect::HeldBy(running.token), &completion)
-        .await
-        .unwrap();
-    let row = store
-        .backend()
-        .unwrap()
-        .read(&running.id, Part::Head)
-        .await
-        .unwrap()
-        .unwrap();
+    }));
+    let holder = Expect::HeldBy(running.token);
+    store.swap(&running.id, holder, &completion).await.unwrap();
+
+    let backend = store.backend().unwrap();
+    let read = backend.read(&running.id, Part::Head).await;
+    let row = read.unwrap().unwrap();
     Row {
         length: row.length + 1,
         idle: Ok(running.retention),
@@ -480,127 +508,155 @@ async fn suspension_hides_an_unreadable_record_only_if_ids_may_be_wrong() {
     for reason in SuspendReason::ALL {
         let (store, faults) = stub();
         store.suspensions.suspend(reason, "a test");
+        let is_hidden = REASONS_WITHOUT_REPLAY.contains(&reason);
+
         faults.lock().next_reads.push_back(Ok(Some(corrupt_row())));
-        let is_hidden = HIDE_RECORDS.contains(&reason);
         let expected = if is_hidden {
             StoreFailure::Refused
         } else {
             StoreFailure::Unreadable
         };
-        assert_eq!(
-            try_claim(&store, 1, 1).await.unwrap_err().failure(),
-            expected,
-            "{reason:?}"
-        );
-        faults
-            .lock()
-            .next_reads
-            .push_back(Err(StoreError::NotLoaded(LoadError::MemoryLimit)));
-        assert_eq!(
-            is_suspended(&try_claim(&store, 1, 1).await, reason),
-            is_hidden,
-            "{reason:?}"
-        );
+        assert_eq!(failure_of_claim(&store).await, expected, "{reason:?}");
+
+        let too_large = StoreError::NotLoaded(LoadError::MemoryLimit);
+        faults.lock().next_reads.push_back(Err(too_large));
+        let swapped = try_claim(&store, KEY, TOKEN).await;
+        assert_eq!(is_suspended(&swapped, reason), is_hidden, "{reason:?}");
     }
 }
 
 #[tokio::test]
 async fn read_starts_over_a_limited_number_of_times() {
-    let ((store, faults), id) = (stub(), claim(1, 1).id);
-    let head = partial_row(&store).await;
-    let changes = |count| {
-        (0..count)
-            .flat_map(|_| [Ok(Some(head.clone())), Ok(None)])
-            .collect()
+    let (store, faults) = stub();
+    let id = claim(KEY, TOKEN).id;
+    let token = claim(KEY, TOKEN).token;
+    let head = store_completed_record(&store).await;
+
+    // Each interrupted attempt reads the head, and then finds that the row is gone.
+    let interrupt_attempts = |count| {
+        let mut replies = VecDeque::new();
+        for _ in 0..count {
+            replies.push_back(Ok(Some(head.clone())));
+            replies.push_back(Ok(None));
+        }
+        faults.lock().next_reads = replies;
     };
-    faults.lock().next_reads = changes(MAX_READ_ATTEMPTS - 1);
-    assert_eq!(
-        store.read(&id).await.unwrap().unwrap().record.token,
-        claim(1, 1).token
-    );
-    faults.lock().next_reads = changes(MAX_READ_ATTEMPTS);
-    assert_eq!(
-        store.read(&id).await.unwrap_err().failure(),
-        StoreFailure::Indeterminate
-    );
+
+    interrupt_attempts(MAX_READ_ATTEMPTS - 1);
+    let found = store.read(&id).await.unwrap().unwrap();
+    assert_eq!(found.record.token, token);
+
+    interrupt_attempts(MAX_READ_ATTEMPTS);
+    let error = store.read(&id).await.unwrap_err();
+    assert_eq!(error.failure(), StoreFailure::Indeterminate);
+
     // `Unreachable` would allow a bypass although a record was seen.
-    faults.lock().next_reads = changes(1);
+    interrupt_attempts(1);
     faults.lock().next_reads.push_back(Err(unreachable()));
-    assert_eq!(
-        store.read(&id).await.unwrap_err().failure(),
-        StoreFailure::Indeterminate
-    );
+    let error = store.read(&id).await.unwrap_err();
+    assert_eq!(error.failure(), StoreFailure::Indeterminate);
 }
 
 #[tokio::test]
 async fn record_is_not_deleted_as_unreadable_if_it_changes_or_cannot_be_checked() {
-    let ((store, faults), id) = (stub(), claim(1, 1).id);
-    let (head, corrupt) = (partial_row(&store).await, || Ok(Some(corrupt_row())));
-    let gone = || Ok(SwapResult::Conflict { current: None });
-    for (reads, written, expected) in [
-        (vec![Ok(None)], None, gone()),
-        (vec![corrupt()], Some(Written::Conflict(None)), gone()),
-        (vec![corrupt()], None, Err(StoreFailure::Indeterminate)),
-        (
-            vec![Ok(Some(head.clone())), Ok(None)],
-            None,
-            Err(StoreFailure::Indeterminate),
-        ),
-        (
-            vec![Ok(Some(head)), Err(unreachable())],
-            None,
-            Err(StoreFailure::Indeterminate),
-        ),
-        (
-            vec![Err(unreachable())],
-            None,
-            Err(StoreFailure::Unreachable),
-        ),
-    ] {
+    struct Case {
+        name: &'static str,
+        reads: Vec<Result<Option<Row>, StoreError>>,
+        /// With `None`, a write reaches the backend, which has a readable record.
+        write: Option<Written>,
+        expected: Result<SwapResult, StoreFailure>,
+    }
+
+    let (store, faults) = stub();
+    let id = claim(KEY, TOKEN).id;
+    let head = store_completed_record(&store).await;
+
+    let cases = [
+        Case {
+            name: "absent",
+            reads: vec![Ok(None)],
+            write: None,
+            expected: Ok(SwapResult::Conflict { current: None }),
+        },
+        Case {
+            name: "deleted before the write",
+            reads: vec![Ok(Some(corrupt_row()))],
+            write: Some(Written::Conflict(None)),
+            expected: Ok(SwapResult::Conflict { current: None }),
+        },
+        Case {
+            name: "replaced before the write",
+            reads: vec![Ok(Some(corrupt_row()))],
+            write: None,
+            expected: Err(StoreFailure::Indeterminate),
+        },
+        Case {
+            name: "gone after the head was read",
+            reads: vec![Ok(Some(head.clone())), Ok(None)],
+            write: None,
+            expected: Err(StoreFailure::Indeterminate),
+        },
+        Case {
+            name: "outage after the head was read",
+            reads: vec![Ok(Some(head)), Err(unreachable())],
+            write: None,
+            expected: Err(StoreFailure::Indeterminate),
+        },
+        Case {
+            name: "outage from the start",
+            reads: vec![Err(unreachable())],
+            write: None,
+            expected: Err(StoreFailure::Unreachable),
+        },
+    ];
+    for case in cases {
         *faults.lock() = Faults {
-            next_reads: reads.into(),
-            next_write: written,
+            next_reads: case.reads.into(),
+            next_write: case.write,
             ..Faults::default()
         };
+
         let swapped = store.swap(&id, Expect::Unreadable, &Write::Delete).await;
-        assert_eq!(swapped.map_err(|error| error.failure()), expected);
-        assert!(store.read(&id).await.unwrap().is_some());
+
+        let result = swapped.map_err(|error| error.failure());
+        assert_eq!(result, case.expected, "{}", case.name);
+        assert!(store.read(&id).await.unwrap().is_some(), "{}", case.name);
     }
 }
 
 #[tokio::test]
 async fn deletions_report_a_failed_write() {
-    let ((store, faults), running) = (stub(), claim(1, 1));
+    let (store, faults) = stub();
+    let id = claim(KEY, TOKEN).id;
+    let token = claim(KEY, TOKEN).token;
     faults.lock().write_error = Some(|| StoreError::Busy);
     faults.lock().next_reads.push_back(Ok(Some(corrupt_row())));
-    assert!(matches!(
-        store
-            .swap(&running.id, Expect::Unreadable, &Write::Delete)
-            .await,
-        Err(StoreError::Busy)
-    ));
-    assert!(matches!(
-        store.purge(&running.id, running.token).await,
-        Err(StoreError::Busy)
-    ));
+
+    let deleted = store.swap(&id, Expect::Unreadable, &Write::Delete).await;
+    assert!(matches!(deleted, Err(StoreError::Busy)));
+
+    let purged = store.purge(&id, token).await;
+    assert!(matches!(purged, Err(StoreError::Busy)));
 }
 
 #[tokio::test]
 async fn store_is_unreachable_until_it_is_open() {
-    let (store, running) = (
-        Store::without_backend(&settings(), &MemoryBudget::new(u64::MAX)),
-        claim(1, 1),
-    );
-    for error in [
-        try_claim(&store, 1, 1).await.err(),
+    let store = Store::without_backend(&settings(), &MemoryBudget::new(u64::MAX));
+    let id = claim(KEY, TOKEN).id;
+    let token = claim(KEY, TOKEN).token;
+
+    let errors = [
+        try_claim(&store, KEY, TOKEN).await.err(),
         store
-            .swap(&running.id, Expect::Unreadable, &Write::Delete)
+            .swap(&id, Expect::Unreadable, &Write::Delete)
             .await
             .err(),
-        store.purge(&running.id, running.token).await.err(),
-        store.read(&running.id).await.err(),
+        store.purge(&id, token).await.err(),
+        store.read(&id).await.err(),
         store.ping().await.err(),
-    ] {
+    ];
+
+    for error in errors {
         assert!(
             matches!(error, Some(StoreError::Unreachable(_))),
             "{error:?}"

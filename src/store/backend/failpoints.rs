@@ -18,15 +18,28 @@ use crate::{
     store::{Cursor, Health, IndexProgress, StoreError, checks::suspension::SuspendReason},
 };
 
-/// How long the `ResponseBeforeRecord` defect delays storing a response. Long enough for the client
-/// to receive the response and retry.
+/// How long the `ResponseBeforeRecord` defect delays storing a response. The client has time to
+/// receive the response and retry.
 const COMPLETION_DELAY: Duration = Duration::from_secs(10);
 
-struct Failpoints(Arc<dyn Backend>);
+/// The precondition of the `UnfencedCompletion` defect accepts a record in any phase.
+const ALL_PHASES: &[RecordPhase] = &[
+    RecordPhase::Absent,
+    RecordPhase::Running,
+    RecordPhase::LeaseExpired,
+    RecordPhase::Unknown,
+    RecordPhase::Completed,
+];
+
+struct Failpoints {
+    inner: Arc<dyn Backend>,
+}
 
 /// Wraps `backend` with failpoints.
 pub(in crate::store) fn wrap(backend: Box<dyn Backend>) -> Box<dyn Backend> {
-    Box::new(Failpoints(backend.into()))
+    Box::new(Failpoints {
+        inner: backend.into(),
+    })
 }
 
 #[async_trait]
@@ -38,8 +51,9 @@ impl Backend for Failpoints {
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
         let When::Matches(predicate) = when else {
-            return self.0.write(id, when, change).await;
+            return self.inner.write(id, when, change).await;
         };
+
         // An operator's decision has the same failpoints whether it stores a response or deletes
         // the record.
         let kind = if change.kind == WriteKind::OperatorRelease {
@@ -47,6 +61,7 @@ impl Backend for Failpoints {
         } else {
             change.kind
         };
+
         failpoint::hit(Point::Store(kind, Stage::Before));
         let result = self.write_with_defects(id, *predicate, change).await;
         failpoint::hit(Point::Store(kind, Stage::Sent));
@@ -57,7 +72,7 @@ impl Backend for Failpoints {
     }
 
     async fn read(&self, id: &RecordId, part: Part<'_>) -> Result<Option<Row>, StoreError> {
-        self.0.read(id, part).await
+        self.inner.read(id, part).await
     }
 
     async fn scan(
@@ -66,7 +81,7 @@ impl Backend for Failpoints {
         from: &Cursor,
         limit: usize,
     ) -> Result<Option<RowPage>, StoreError> {
-        self.0.scan(which, from, limit).await
+        self.inner.scan(which, from, limit).await
     }
 
     async fn swap_settings(
@@ -74,23 +89,23 @@ impl Backend for Failpoints {
         expected: Option<&[u8]>,
         new: Option<&[u8]>,
     ) -> Result<Option<Bytes>, StoreError> {
-        self.0.swap_settings(expected, new).await
+        self.inner.swap_settings(expected, new).await
     }
 
     async fn health(&self) -> Result<Health, StoreError> {
-        self.0.health().await
+        self.inner.health().await
     }
 
     async fn ping(&self) -> Result<(), StoreError> {
-        self.0.ping().await
+        self.inner.ping().await
     }
 
     fn is_suspended_for(&self, reason: SuspendReason) -> bool {
-        self.0.is_suspended_for(reason)
+        self.inner.is_suspended_for(reason)
     }
 
     async fn rebuild_index(&self, restart: bool) -> Result<IndexProgress, StoreError> {
-        self.0.rebuild_index(restart).await
+        self.inner.rebuild_index(restart).await
     }
 }
 
@@ -99,91 +114,89 @@ impl Failpoints {
     async fn write_with_defects(
         &self,
         id: &RecordId,
-        when: Predicate,
+        mut predicate: Predicate,
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
-        let forward = async |when: Predicate, row: Option<NewRow<'_>>| {
-            self.0
-                .write(
-                    id,
-                    When::Matches(&when),
-                    &Change {
-                        kind: change.kind,
-                        row,
-                    },
-                )
-                .await
+        let kind = change.kind;
+        let Some(row) = &change.row else {
+            return self.forward(id, predicate, kind, None).await;
         };
-        match (change.kind, &change.row) {
-            (WriteKind::Claim | WriteKind::Takeover | WriteKind::Renewal, Some(row))
-                if failpoint::is_injected(Defect::TtlIsLease) =>
-            {
-                let record = &Record {
-                    retention: row.record.lease,
-                    ..row.record.clone()
-                };
-                forward(
-                    when,
-                    Some(NewRow {
-                        record,
-                        bytes: codec::encode(id, record).into(),
-                    }),
-                )
-                .await
-            }
-            (WriteKind::MarkUnknown, Some(row))
-                if failpoint::is_injected(Defect::ReleaseOnTimeout)
-                    && matches!(
-                        row.record.state,
-                        State::Unknown {
-                            reason: UnknownReason::UpstreamTimeout,
-                            ..
-                        }
-                    ) =>
-            {
-                forward(when, None).await
-            }
-            (WriteKind::Completion, row) if failpoint::is_injected(Defect::UnfencedCompletion) => {
-                let phases = &[
-                    RecordPhase::Absent,
-                    RecordPhase::Running,
-                    RecordPhase::LeaseExpired,
-                    RecordPhase::Unknown,
-                    RecordPhase::Completed,
-                ];
-                forward(
-                    Predicate {
-                        phases,
-                        token: None,
-                        ..when
-                    },
-                    row.clone(),
-                )
-                .await
-            }
-            (kind @ WriteKind::Completion, Some(row))
-                if failpoint::is_injected(Defect::ResponseBeforeRecord) =>
-            {
-                let (inner, id, record, bytes) = (
-                    Arc::clone(&self.0),
-                    *id,
-                    row.record.clone(),
-                    row.bytes.clone(),
-                );
-                tokio::spawn(async move {
-                    tokio::time::sleep(COMPLETION_DELAY).await;
-                    let change = Change {
-                        kind,
-                        row: Some(NewRow {
-                            record: &record,
-                            bytes,
-                        }),
-                    };
-                    drop(inner.write(&id, When::Matches(&when), &change).await);
-                });
-                Ok(Written::Changed)
-            }
-            (_, row) => forward(when, row.clone()).await,
+
+        // The record expires with its lease, like a lock with a TTL.
+        let writes_claim =
+            [WriteKind::Claim, WriteKind::Takeover, WriteKind::Renewal].contains(&kind);
+        if writes_claim && failpoint::is_injected(Defect::TtlIsLease) {
+            let record = Record {
+                retention: row.record.lease,
+                ..row.record.clone()
+            };
+            let short_lived = NewRow {
+                record: &record,
+                bytes: codec::encode(id, &record).into(),
+            };
+            return self.forward(id, predicate, kind, Some(short_lived)).await;
         }
+
+        // The record is deleted instead of being marked as unknown.
+        if kind == WriteKind::MarkUnknown
+            && failpoint::is_injected(Defect::ReleaseOnTimeout)
+            && is_upstream_timeout(row.record)
+        {
+            return self.forward(id, predicate, kind, None).await;
+        }
+
+        if kind == WriteKind::Completion {
+            if failpoint::is_injected(Defect::UnfencedCompletion) {
+                // The response overwrites any record, whoever holds it.
+                predicate.phases = ALL_PHASES;
+                predicate.token = None;
+            } else if failpoint::is_injected(Defect::ResponseBeforeRecord) {
+                // The write is acknowledged before it has been made.
+                self.complete_later(*id, predicate, row);
+                return Ok(Written::Changed);
+            }
+        }
+
+        self.forward(id, predicate, kind, Some(row.clone())).await
+    }
+
+    async fn forward(
+        &self,
+        id: &RecordId,
+        predicate: Predicate,
+        kind: WriteKind,
+        row: Option<NewRow<'_>>,
+    ) -> Result<Written, StoreError> {
+        let change = Change { kind, row };
+        self.inner
+            .write(id, When::Matches(&predicate), &change)
+            .await
+    }
+
+    /// Stores the completed `row` in the background, after [`COMPLETION_DELAY`].
+    fn complete_later(&self, id: RecordId, predicate: Predicate, row: &NewRow<'_>) {
+        let inner = Arc::clone(&self.inner);
+        let record = row.record.clone();
+        let bytes = row.bytes.clone();
+
+        tokio::spawn(async move {
+            tokio::time::sleep(COMPLETION_DELAY).await;
+
+            let change = Change {
+                kind: WriteKind::Completion,
+                row: Some(NewRow {
+                    record: &record,
+                    bytes,
+                }),
+            };
+            let _ = inner.write(&id, When::Matches(&predicate), &change).await;
+        });
+    }
+}
+
+fn is_upstream_timeout(record: &Record) -> bool {
+    match record.state {
+        State::Unknown { reason, .. } => reason == UnknownReason::UpstreamTimeout,
+        State::Claimed | State::Completed(_) => false,
     }
 }

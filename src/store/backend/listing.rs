@@ -14,6 +14,15 @@ pub(crate) const MAX_PAGE_SIZE: usize = 500;
 pub(crate) const MAX_PENDING_IDS: usize = 100;
 
 /// A position in a listing. Only the store that returned it can interpret it.
+///
+/// In its text form, record IDs and Redis cursors are hexadecimal:
+///
+/// | Cursor | Text |
+/// |---|---|
+/// | `Start` | The empty string |
+/// | `After` | `b<record ID>` |
+/// | `Scan` that continues | `s<node>-<cursor>`, then `-<record ID>` for each pending ID |
+/// | `Scan` that has ended | `e`, then `-<record ID>` for each pending ID |
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cursor {
     /// The start of the listing.
@@ -39,8 +48,10 @@ pub struct ScanPosition {
 }
 
 impl Cursor {
-    /// For a backend that lists in ID order: returns the ID to continue after, which is
-    /// `Some(None)` at the start. Returns `None` for the cursor of another kind of backend.
+    /// Interprets the cursor for a backend that lists in ID order.
+    ///
+    /// Returns `Some(Some(id))` to continue after `id`, `Some(None)` to start at the beginning, and
+    /// `None` if the cursor is from another kind of backend.
     pub fn in_id_order(&self) -> Option<Option<RecordId>> {
         match self {
             Self::Start => Some(None),
@@ -95,7 +106,10 @@ impl fmt::Display for Cursor {
                     Some(ScanPosition { node, cursor }) => write!(f, "s{node}-{cursor:x}")?,
                     None => f.write_str("e")?,
                 }
-                pending.iter().try_for_each(|id| write!(f, "-{id}"))
+                for id in pending {
+                    write!(f, "-{id}")?;
+                }
+                Ok(())
             }
         }
     }
@@ -109,37 +123,53 @@ impl FromStr for Cursor {
         let cursor = match text.split_at_checked(1) {
             None => Self::Start,
             Some(("b", id)) => Self::After(id.parse().map_err(|_| InvalidCursor)?),
-            Some((kind @ ("s" | "e"), scan)) => {
-                let mut parts = scan.split('-');
-                let node = parts.next().and_then(|node| node.parse().ok());
-                let mut position = || {
-                    Some(ScanPosition {
-                        node: node?,
-                        cursor: u64::from_str_radix(parts.next()?, 16).ok()?,
-                    })
-                };
-                let next = if kind == "s" {
-                    Some(position().ok_or(InvalidCursor)?)
-                } else {
-                    None
-                };
-                let pending: Vec<RecordId> = parts
-                    .map(str::parse)
-                    .collect::<Result<_, _>>()
-                    .map_err(|_| InvalidCursor)?;
-                if pending.len() > MAX_PENDING_IDS {
-                    return Err(InvalidCursor);
+            Some(("s", fields)) => {
+                let mut fields = fields.split('-');
+                let position = parse_position(&mut fields).ok_or(InvalidCursor)?;
+                Self::Scan {
+                    next: Some(position),
+                    pending: parse_pending_ids(fields)?,
                 }
-                Self::Scan { next, pending }
             }
+            Some(("e", fields)) => Self::Scan {
+                next: None,
+                // Each ID follows a hyphen, so the first field is empty.
+                pending: parse_pending_ids(fields.split('-').skip(1))?,
+            },
             Some(_) => return Err(InvalidCursor),
         };
-        if cursor.to_string() == text {
-            Ok(cursor)
-        } else {
-            Err(InvalidCursor)
+
+        let is_canonical = cursor.to_string() == text;
+        if !is_canonical {
+            return Err(InvalidCursor);
         }
+        Ok(cursor)
     }
+}
+
+/// Takes the node and its cursor from the start of `fields`.
+fn parse_position<'a>(fields: &mut impl Iterator<Item = &'a str>) -> Option<ScanPosition> {
+    let node = fields.next()?;
+    let cursor = fields.next()?;
+    Some(ScanPosition {
+        node: node.parse().ok()?,
+        cursor: u64::from_str_radix(cursor, 16).ok()?,
+    })
+}
+
+fn parse_pending_ids<'a>(
+    fields: impl Iterator<Item = &'a str>,
+) -> Result<Vec<RecordId>, InvalidCursor> {
+    let mut ids = Vec::new();
+    for field in fields {
+        let id = field.parse().map_err(|_| InvalidCursor)?;
+        ids.push(id);
+    }
+
+    if ids.len() > MAX_PENDING_IDS {
+        return Err(InvalidCursor);
+    }
+    Ok(ids)
 }
 
 #[cfg(test)]
@@ -167,29 +197,25 @@ mod tests {
                 pending: vec![RecordId([1; 32]); MAX_PENDING_IDS],
             },
         ];
+        let is_url_safe = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
+
         for cursor in cursors {
-            assert_eq!(cursor.to_string().parse(), Ok(cursor.clone()), "{cursor}");
-            assert!(
-                cursor
-                    .to_string()
-                    .bytes()
-                    .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-'),
-                "{cursor}"
-            );
+            let text = cursor.to_string();
+            assert_eq!(text.parse(), Ok(cursor), "{text}");
+            assert!(text.bytes().all(is_url_safe), "{text}");
         }
     }
 
     #[test]
     fn malformed_cursors_are_rejected() {
-        let upper = format!("b{}", "AB".repeat(32));
-        let long = format!("b{}", "ab".repeat(33));
-        let many = format!(
-            "s0-0{}",
-            format!("-{}", "ab".repeat(32)).repeat(MAX_PENDING_IDS + 1)
-        );
+        let uppercase = format!("b{}", "AB".repeat(32));
+        let long_id = format!("b{}", "ab".repeat(33));
+        let pending_id = format!("-{}", "ab".repeat(32));
+        let too_many = format!("s0-0{}", pending_id.repeat(MAX_PENDING_IDS + 1));
+
         for text in [
             "x", "b", "b00", "s", "s0", "s-1", "s0-", "s0-xyz", "s00-1", "s0-01", "s+1-1",
-            "s70000-1", "é", "s0-1-", "s0-1-ab", "e0", "e-", &upper, &long, &many,
+            "s70000-1", "é", "s0-1-", "s0-1-ab", "e0", "e-", &uppercase, &long_id, &too_many,
         ] {
             assert_eq!(text.parse::<Cursor>(), Err(InvalidCursor), "{text}");
         }

@@ -13,12 +13,13 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use strum::IntoStaticStr;
 
 use crate::telemetry::LogLimiter;
 
 /// Why new claims are suspended, ordered from most to least restrictive.
 #[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr, thiserror::Error,
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, IntoStaticStr, thiserror::Error,
 )]
 #[strum(serialize_all = "snake_case")]
 pub enum SuspendReason {
