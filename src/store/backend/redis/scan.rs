@@ -8,6 +8,7 @@ use oncegate_core::idempotency::{RecordId, record::codec};
 use tokio::time::Instant;
 
 use super::{
+    conn::errors,
     record::RecordKey,
     router::{Purpose, Route, Router},
 };
@@ -85,7 +86,9 @@ fn record_id(router: &Router, key: &[u8]) -> Option<RecordId> {
 
 /// Replaces a `NOPERM` error with its remedy.
 fn explain_missing_permission(error: StoreError) -> StoreError {
-    if matches!(&error, StoreError::Refused(text) if text.starts_with("NOPERM:")) {
+    if let StoreError::Refused(message) = &error
+        && errors::is_denied_by_acl(message)
+    {
         let text =
             "the Redis user in store.url is not allowed to list keys: run ACL SETUSER <user> +scan";
         return StoreError::Refused(text.to_owned());

@@ -232,6 +232,11 @@ pub(crate) fn is_permission_error(message: &str) -> bool {
     matches!(code_of(message), Some("NOPERM" | "NOAUTH" | "ERR"))
 }
 
+/// Returns whether a [`rejection_message`] reports that the user's ACL rules forbid the command.
+pub(crate) fn is_denied_by_acl(message: &str) -> bool {
+    code_of(message) == Some("NOPERM")
+}
+
 /// Returns whether a [`rejection_message`] reports that `maxmemory` is reached.
 pub(crate) fn is_out_of_memory(message: &str) -> bool {
     code_of(message) == Some("OOM")
