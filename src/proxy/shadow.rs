@@ -5,15 +5,11 @@
 //! real one and keeps only a status, and reports its prediction: execute, replay or reject.
 //! Requests that cannot be observed are counted separately.
 
-use std::{
-    pin::{Pin, pin},
-    sync::Arc,
-    task::{Context, Poll, ready},
-};
+mod upload;
 
-use bytes::{Bytes, BytesMut};
+use std::{pin::pin, sync::Arc};
+
 use http::{Response, StatusCode};
-use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use hyper::upgrade::OnUpgrade;
 use oncegate_core::{
@@ -23,16 +19,17 @@ use oncegate_core::{
         identity::caller::VerifiedIdentity,
         protocol::{acquire::Event, decide},
         record::{UnknownReason, response::is_success},
-        shadow::{self, BodyHasher, ShadowDecision},
+        shadow::{self, ShadowDecision},
     },
     routes::Route,
 };
 use tokio::sync::{Semaphore, oneshot};
 
+use self::upload::{ObservedBody, ObservedUpload};
 use super::{
     ConfigSnapshot, Proxy,
     access_log::AccessLog,
-    body::{Body, MemoryBudget, Reservation, Upload},
+    body::{Body, MemoryBudget, Upload},
     limits,
     new_key_retries::FollowedRequest,
     passthrough::{self, ForwardOutcome},
@@ -46,7 +43,6 @@ use super::{
     suspected_duplicates::RequestHash,
 };
 use crate::{
-    BoxError,
     runtime::blocking,
     store::StoreError,
     telemetry::{shadow_stats::ShadowRegistry, timestamp},
@@ -585,132 +581,4 @@ enum NoClaim {
     NoKey,
     Rejected(Rejection),
     Skipped(&'static str),
-}
-
-/// What has been observed of a request body.
-enum ObservedBody {
-    Hashed(BodyHasher),
-    /// The whole body, for key sources and fingerprint modes that need it.
-    Buffered(BytesMut, Reservation),
-    /// The body exceeds `max_request_body`.
-    TooLarge,
-    /// The body had to be buffered but exceeded the shadow memory budget.
-    MemoryLimit,
-}
-
-/// A request body that is hashed or copied while it streams to the upstream.
-struct ObservedUpload<U> {
-    body: U,
-    length: u64,
-    limit: u64,
-    /// The length beyond which a buffered body is only hashed.
-    buffer_limit: u64,
-    /// The body so far, and where to send it at the end. `None` once the body has ended or failed.
-    observed: Option<(ObservedBody, oneshot::Sender<ObservedBody>)>,
-}
-
-impl<U: Upload> ObservedUpload<U> {
-    fn new(
-        body: U,
-        context: &RequestContext,
-        route: &Route,
-    ) -> (Self, oneshot::Receiver<ObservedBody>) {
-        let (sender, observed_body) = oneshot::channel();
-        let policy = &route.policy;
-
-        let key_needs_body = policy.key.has_body_field() || policy.key.has_request_hash();
-        let buffer_limit = if key_needs_body {
-            Some(u64::MAX)
-        } else {
-            shadow::buffer_limit(&policy.fingerprint, &context.inbound.parts.headers)
-        };
-        let state = if buffer_limit.is_some() {
-            ObservedBody::Buffered(BytesMut::new(), context.proxy.shadow.memory.reserve())
-        } else {
-            ObservedBody::Hashed(BodyHasher::default())
-        };
-
-        let mut upload = Self {
-            body,
-            length: 0,
-            limit: policy.max_request_body,
-            buffer_limit: buffer_limit.unwrap_or(0),
-            observed: Some((state, sender)),
-        };
-
-        // hyper never polls an empty body.
-        if upload.body.is_end_stream() {
-            upload.finish();
-        }
-        (upload, observed_body)
-    }
-
-    fn update(&mut self, data: &[u8]) {
-        let Some((state, _)) = &mut self.observed else {
-            return;
-        };
-        self.length += data.len() as u64;
-
-        match state {
-            _ if self.length > self.limit => *state = ObservedBody::TooLarge,
-            ObservedBody::Hashed(hasher) => hasher.update(data),
-            ObservedBody::Buffered(bytes, _) if self.length > self.buffer_limit => {
-                let mut hasher = BodyHasher::default();
-                hasher.update(bytes);
-                hasher.update(data);
-                *state = ObservedBody::Hashed(hasher);
-            }
-            ObservedBody::Buffered(bytes, reservation) => {
-                if reservation.grow(data.len()) {
-                    bytes.extend_from_slice(data);
-                } else {
-                    *state = ObservedBody::MemoryLimit;
-                }
-            }
-            ObservedBody::TooLarge | ObservedBody::MemoryLimit => {}
-        }
-    }
-
-    fn finish(&mut self) {
-        let Some((observed_body, sender)) = self.observed.take() else {
-            return;
-        };
-        // The observer task may already have ended.
-        let _ = sender.send(observed_body);
-    }
-}
-
-impl<U: Upload> http_body::Body for ObservedUpload<U> {
-    type Data = Bytes;
-    type Error = BoxError;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let this = &mut *self;
-        let frame = ready!(Pin::new(&mut this.body).poll_frame(cx));
-        match &frame {
-            Some(Ok(frame)) => {
-                if let Some(data) = frame.data_ref() {
-                    this.update(data);
-                }
-                // hyper does not poll a body of known length again after its last byte.
-                if this.body.is_end_stream() {
-                    this.finish();
-                }
-            }
-            Some(Err(_)) => this.observed = None,
-            None => this.finish(),
-        }
-        Poll::Ready(frame)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
 }
