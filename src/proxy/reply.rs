@@ -13,10 +13,7 @@ use oncegate_core::idempotency::{
     HeaderList, StoredBody, StoredResponse,
     message::request::remove_headers,
     policy::ReplayRules,
-    record::{
-        response as stored_response,
-        response::{REASON_HEADER, REPLAYED_HEADER, STATUS_HEADER, is_replayable},
-    },
+    record::response::{REASON_HEADER, REPLAYED_HEADER, STATUS_HEADER, is_replayable, trace_link},
 };
 
 use super::body::{self, Body};
@@ -27,6 +24,9 @@ use crate::{
 
 const STATUS: HeaderName = HeaderName::from_static(STATUS_HEADER);
 const REPLAYED: HeaderName = HeaderName::from_static(REPLAYED_HEADER);
+
+/// The spare capacity that a replay has for the headers that the proxy adds.
+const ADDED_HEADERS: usize = 4;
 
 /// A response, with the values to report for it in `Idempotency-Status` and in metrics.
 pub(super) struct Reply {
@@ -77,9 +77,6 @@ pub(super) fn is_idempotency_header(name: &str) -> bool {
     name == STATUS_HEADER || name == REPLAYED_HEADER
 }
 
-/// Spare capacity for the headers that the proxy adds.
-const ADDED_HEADERS: usize = 4;
-
 /// Adds `Idempotency-Status` and, for a replay, `Idempotent-Replayed`. If the `request` has an
 /// `Origin`, exposes both to browser scripts.
 pub(super) fn add_idempotency_headers(
@@ -87,18 +84,16 @@ pub(super) fn add_idempotency_headers(
     idempotency_status: IdempotencyStatus,
     request: &HeaderMap,
 ) {
-    headers.insert(
-        STATUS,
-        HeaderValue::from_static(idempotency_status.as_str()),
-    );
+    let status = HeaderValue::from_static(idempotency_status.as_str());
+    headers.insert(STATUS, status);
+
     if idempotency_status == IdempotencyStatus::Replayed {
         headers.insert(REPLAYED, HeaderValue::from_static("true"));
     }
+
     if request.contains_key(header::ORIGIN) {
-        headers.append(
-            header::ACCESS_CONTROL_EXPOSE_HEADERS,
-            HeaderValue::from_static("Idempotency-Status, Idempotent-Replayed"),
-        );
+        let names = HeaderValue::from_static("Idempotency-Status, Idempotent-Replayed");
+        headers.append(header::ACCESS_CONTROL_EXPOSE_HEADERS, names);
     }
 }
 
@@ -117,14 +112,16 @@ pub(super) fn buffered(
         header::TRANSFER_ENCODING | header::TRAILER => true,
         _ => false,
     });
+
     assemble(parts, bytes, trailers)
 }
 
 /// Returns the header that stores the reason phrase of `head` for [`replay`], unless the phrase is
 /// the standard one.
 pub(super) fn reason_header(head: &response::Parts) -> Option<(HeaderName, HeaderValue)> {
-    let reason = HeaderValue::from_bytes(head.extensions.get::<ReasonPhrase>()?.as_bytes()).ok()?;
-    Some((HeaderName::from_static(REASON_HEADER), reason))
+    let reason = head.extensions.get::<ReasonPhrase>()?;
+    let value = HeaderValue::from_bytes(reason.as_bytes()).ok()?;
+    Some((HeaderName::from_static(REASON_HEADER), value))
 }
 
 /// Builds a replay. Returns `None` if the status or body was not stored, although such records are
@@ -134,19 +131,25 @@ pub(super) fn replay(
     rules: &ReplayRules,
     wants_trailers: bool,
 ) -> Option<Response<Body>> {
-    let StoredBody::Full { bytes, trailers } = stored.body else {
+    let StoredBody::Full {
+        bytes,
+        mut trailers,
+    } = stored.body
+    else {
         return None;
     };
+    let status = stored.status?;
+
     let (mut parts, ()) = Response::new(()).into_parts();
-    (parts.status, parts.headers) = (
-        stored.status?,
-        HeaderMap::with_capacity(stored.headers.len() + ADDED_HEADERS),
-    );
+    parts.status = status;
+    parts.headers = HeaderMap::with_capacity(stored.headers.len() + ADDED_HEADERS);
+
+    // The headers are filtered again, because the rules may have changed since they were stored.
     for (name, value) in stored.headers {
-        // Filter again, because the rules may have changed since the response was stored.
         // `Content-Length` is stored only for a response to HEAD, which has no body to derive it
         // from.
         if is_replayable(&name, rules) || name == header::CONTENT_LENGTH {
+            // `append` would panic if the map were full.
             let _ = parts.headers.try_append(name, value);
         } else if name == REASON_HEADER
             && let Ok(reason) = ReasonPhrase::try_from(value.as_bytes())
@@ -154,21 +157,21 @@ pub(super) fn replay(
             parts.extensions.insert(reason);
         }
     }
-    let trailers = trailers
-        .into_iter()
-        .filter(|(name, _)| wants_trailers && is_replayable(name, rules))
-        .collect();
+
+    trailers.retain(|(name, _)| wants_trailers && is_replayable(name, rules));
     Some(assemble(parts, bytes, &trailers))
 }
 
 /// Returns the trace context of the request that produced the stored response.
 pub(super) fn original_trace(stored: &StoredResponse) -> Option<TraceContext> {
-    stored_response::trace_link(&stored.headers)
-        .and_then(|line| TraceContext::parse(line.as_bytes()))
+    let link = trace_link(&stored.headers)?;
+    TraceContext::parse(link.as_bytes())
 }
 
-/// Keeps the extensions of `parts`, from which hyper takes the reason phrase and the spelling of
-/// the header names.
+/// Joins the parts of a response, and announces any trailers in its `Trailer` header.
+///
+/// The extensions of `parts` are kept, because hyper takes the reason phrase and the spelling of
+/// the header names from them.
 fn assemble(mut parts: response::Parts, bytes: Bytes, trailers: &HeaderList) -> Response<Body> {
     let body = match body::trailer_names(trailers) {
         Some(names) => {
@@ -177,16 +180,16 @@ fn assemble(mut parts: response::Parts, bytes: Bytes, trailers: &HeaderList) -> 
         }
         None => body::full(bytes),
     };
+
     Response::from_parts(parts, body)
 }
 
 /// Returns whether the client sent `TE: trailers` (RFC 9110 §10.1.4).
 pub(crate) fn wants_trailers(headers: &HeaderMap) -> bool {
-    headers::list(headers, header::TE).any(|coding| {
-        let name = coding
-            .split(|&byte| byte == b';')
-            .next()
-            .unwrap_or_default();
+    headers::list(headers, header::TE).any(|member| {
+        // Parameters such as `;q=1` may follow the name.
+        let mut parts = member.split(|&byte| byte == b';');
+        let name = parts.next().unwrap_or_default();
         name.trim_ascii().eq_ignore_ascii_case(b"trailers")
     })
 }
@@ -199,15 +202,14 @@ mod tests {
     use super::*;
 
     fn list(headers: &[(&'static str, &'static str)]) -> HeaderList {
-        headers
-            .iter()
-            .map(|(name, value)| {
-                (
-                    HeaderName::from_static(name),
-                    HeaderValue::from_static(value),
-                )
-            })
-            .collect()
+        let mut list = HeaderList::new();
+        for (name, value) in headers {
+            list.push((
+                HeaderName::from_static(name),
+                HeaderValue::from_static(value),
+            ));
+        }
+        list
     }
 
     fn map(headers: &[(&'static str, &'static str)]) -> HeaderMap {
@@ -240,18 +242,19 @@ mod tests {
             ("idempotent-replayed", "true"),
             ("b", "3"),
         ]);
+
         strip_idempotency_headers(&mut headers);
+
         assert_eq!(lines(&headers), ["b: 1", "b: 3", "a: 2"]);
     }
 
     #[test]
     fn cors_exposure_is_appended_to_upstream_value() {
         let mut headers = map(&[("access-control-expose-headers", "ETag")]);
-        add_idempotency_headers(
-            &mut headers,
-            IdempotencyStatus::Replayed,
-            &map(&[("origin", "https://a.example")]),
-        );
+        let request = map(&[("origin", "https://a.example")]);
+
+        add_idempotency_headers(&mut headers, IdempotencyStatus::Replayed, &request);
+
         assert_eq!(
             lines(&headers),
             [
@@ -276,52 +279,43 @@ mod tests {
             IdempotencyStatus::NotExecuted,
         ] {
             let mut headers = HeaderMap::new();
+
             add_idempotency_headers(&mut headers, idempotency_status, &HeaderMap::new());
-            assert_eq!(
-                lines(&headers),
-                [format!(
-                    "idempotency-status: {}",
-                    idempotency_status.as_str()
-                )]
-            );
+
+            let expected = format!("idempotency-status: {}", idempotency_status.as_str());
+            assert_eq!(lines(&headers), [expected]);
         }
     }
 
     #[tokio::test]
     async fn trailers_are_sent_only_if_accepted() {
+        let bytes = Bytes::from_static(b"hi");
         let trailers = list(&[("grpc-status", "0"), ("x-sum", "1"), ("x-sum", "2")]);
-        let with = buffered(
-            parts(HeaderMap::new()),
-            Bytes::from_static(b"hi"),
-            &trailers,
-            &Method::POST,
-        );
-        assert_eq!(lines(with.headers()), ["trailer: grpc-status, x-sum"]);
-        let collected = with.into_body().collect().await.unwrap();
+
+        let head = parts(HeaderMap::new());
+        let first_response = buffered(head, bytes.clone(), &trailers, &Method::POST);
+
         assert_eq!(
-            collected.trailers().map(lines).unwrap(),
+            lines(first_response.headers()),
+            ["trailer: grpc-status, x-sum"]
+        );
+        let first_body = first_response.into_body().collect().await.unwrap();
+        assert_eq!(
+            lines(first_body.trailers().unwrap()),
             ["grpc-status: 0", "x-sum: 1", "x-sum: 2"]
         );
-        let body = StoredBody::Full {
-            bytes: Bytes::from_static(b"hi"),
-            trailers,
-        };
+
         let stored = StoredResponse {
             status: Some(StatusCode::OK),
             headers: Vec::new(),
-            body,
+            body: StoredBody::Full { bytes, trailers },
         };
-        let without = replay(stored, &ReplayRules::default(), false).unwrap();
-        assert_eq!(lines(without.headers()), Vec::<String>::new());
-        assert!(
-            without
-                .into_body()
-                .collect()
-                .await
-                .unwrap()
-                .trailers()
-                .is_none()
-        );
+        let wants_trailers = false;
+        let replayed = replay(stored, &ReplayRules::default(), wants_trailers).unwrap();
+
+        assert!(replayed.headers().is_empty());
+        let replayed_body = replayed.into_body().collect().await.unwrap();
+        assert!(replayed_body.trailers().is_none());
     }
 
     #[test]
@@ -332,15 +326,13 @@ mod tests {
             ("trailer", "x"),
             ("etag", "1"),
         ]);
-        let post = buffered(
-            parts(headers.clone()),
-            Bytes::new(),
-            &Vec::new(),
-            &Method::POST,
-        );
-        assert_eq!(lines(post.headers()), ["etag: 1"]);
-        let head = buffered(parts(headers), Bytes::new(), &Vec::new(), &Method::HEAD);
-        assert_eq!(lines(head.headers()), ["content-length: 9", "etag: 1"]);
+        let headers_for = |method: Method| {
+            let response = buffered(parts(headers.clone()), Bytes::new(), &Vec::new(), &method);
+            lines(response.headers())
+        };
+
+        assert_eq!(headers_for(Method::POST), ["etag: 1"]);
+        assert_eq!(headers_for(Method::HEAD), ["content-length: 9", "etag: 1"]);
     }
 
     #[test]
@@ -358,18 +350,23 @@ mod tests {
             keep_headers: Vec::new(),
             authorize: None,
         };
-        let replayed = replay(stored, &rules, false).unwrap();
+
+        let wants_trailers = false;
+        let replayed = replay(stored, &rules, wants_trailers).unwrap();
+
         assert_eq!(replayed.status(), 201);
         assert_eq!(lines(replayed.headers()), ["x-b: 1", "x-b: 2"]);
     }
 
     #[test]
     fn te_header_is_parsed_as_list() {
-        assert!(wants_trailers(&map(&[("te", "gzip;q=0.5, Trailers")])));
-        assert!(wants_trailers(&map(&[
-            ("te", "gzip"),
-            ("te", "trailers;q=1")
-        ])));
-        assert!(!wants_trailers(&map(&[("te", "xtrailers")])));
+        let one_line = map(&[("te", "gzip;q=0.5, Trailers")]);
+        assert!(wants_trailers(&one_line));
+
+        let two_lines = map(&[("te", "gzip"), ("te", "trailers;q=1")]);
+        assert!(wants_trailers(&two_lines));
+
+        let other_name = map(&[("te", "xtrailers")]);
+        assert!(!wants_trailers(&other_name));
     }
 }

@@ -35,6 +35,14 @@ pub struct Settings {
     pub key_headers: Vec<HeaderName>,
 }
 
+impl Settings {
+    fn is_key_header(&self, name: &str) -> bool {
+        self.key_headers
+            .iter()
+            .any(|key_header| name.eq_ignore_ascii_case(key_header.as_str()))
+    }
+}
+
 /// The parts of a request that determine the CORS headers of its response.
 pub(crate) struct CorsRequest {
     /// The request's `Origin`, if it is in `allow_origins`.
@@ -43,37 +51,131 @@ pub(crate) struct CorsRequest {
     preflight: Option<Preflight>,
 }
 
+impl CorsRequest {
+    /// Reads `request`, and rewrites it if it is a preflight. Returns `None` if no origin is
+    /// configured.
+    pub(crate) fn prepare<B>(settings: &Settings, request: &mut Request<B>) -> Option<Box<Self>> {
+        if settings.allow_origins.is_empty() {
+            return None;
+        }
+
+        let origin = allowed_origin(settings, request.headers()).cloned();
+        let preflight = if origin.is_some() && is_preflight(request.method(), request.headers()) {
+            Preflight::take(settings, request.headers_mut())
+        } else {
+            None
+        };
+
+        Some(Box::new(Self {
+            origin,
+            allow_credentials: settings.allow_credentials,
+            preflight,
+        }))
+    }
+
+    /// Adds the CORS headers to the request's response.
+    pub(crate) fn apply(&self, response: &mut Response<Body>) {
+        // The proxy's own error responses have no CORS headers from the upstream.
+        let is_own_error = response.extensions().get::<IsProblem>().is_some();
+
+        // After a failed preflight the browser would not send the request, and the script would get
+        // a network error instead of the problem document.
+        if let Some(preflight) = &self.preflight
+            && is_own_error
+            && response.status().is_server_error()
+        {
+            *response = preflight.temporary_approval();
+        }
+
+        if is_own_error || is_replay_or_denial(response.headers()) {
+            self.allow_origin(response.headers_mut());
+        }
+
+        // The upstream did not see the key headers, so its approval does not list them.
+        if let Some(preflight) = &self.preflight
+            && self.is_approved_by(response)
+        {
+            let names = preflight.key_headers.join(", ");
+            extend_list(response.headers_mut(), ACCESS_CONTROL_ALLOW_HEADERS, &names);
+        }
+    }
+
+    /// Returns whether `response` approves a preflight from this request's origin.
+    fn is_approved_by(&self, response: &Response<Body>) -> bool {
+        if !response.status().is_success() {
+            return false;
+        }
+
+        match response.headers().get(ACCESS_CONTROL_ALLOW_ORIGIN) {
+            Some(allowed) => allowed == "*" || Some(allowed) == self.origin.as_ref(),
+            None => false,
+        }
+    }
+
+    /// Lets scripts on the request's origin read a response, if that origin is allowed.
+    fn allow_origin(&self, headers: &mut HeaderMap) {
+        let varies_by_origin = list(headers, VARY).any(|name| name.eq_ignore_ascii_case(b"origin"));
+        if !varies_by_origin {
+            extend_list(headers, VARY, "Origin");
+        }
+
+        let Some(origin) = &self.origin else {
+            return;
+        };
+
+        // `insert` would panic if the upstream's headers had filled the map.
+        let replaced = headers.try_insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
+        let was_already_allowed = matches!(&replaced, Ok(Some(previous)) if previous == origin);
+
+        if self.allow_credentials {
+            let allowed = HeaderValue::from_static("true");
+            let _ = headers.try_insert(ACCESS_CONTROL_ALLOW_CREDENTIALS, allowed);
+        } else if !was_already_allowed {
+            // If the upstream allowed credentials, it did not do so for this origin.
+            headers.remove(ACCESS_CONTROL_ALLOW_CREDENTIALS);
+        }
+
+        let exposed = "Retry-After, WWW-Authenticate";
+        extend_list(headers, ACCESS_CONTROL_EXPOSE_HEADERS, exposed);
+    }
+}
+
 /// A preflight from an allowed origin that asks to send a key header.
 struct Preflight {
+    /// The value of `Access-Control-Request-Method`.
     method: HeaderValue,
+    /// The requested header names that are in [`Settings::key_headers`].
     key_headers: Vec<String>,
+    /// The other requested header names.
     other_headers: Vec<String>,
 }
 
 impl Preflight {
     /// Removes the key headers from `Access-Control-Request-Headers`, because many frameworks
-    /// refuse the whole preflight if it lists a header that they do not know.
+    /// refuse the whole preflight if it lists a header that they do not know. Returns `None` if it
+    /// lists no key header.
     fn take(settings: &Settings, headers: &mut HeaderMap) -> Option<Self> {
         let method = headers.get(ACCESS_CONTROL_REQUEST_METHOD)?.clone();
-        let requested = list(headers, ACCESS_CONTROL_REQUEST_HEADERS);
-        let (key_headers, other_headers): (Vec<String>, Vec<String>) = requested
-            .map(|name| String::from_utf8_lossy(name).into_owned())
-            .partition(|name| {
-                settings
-                    .key_headers
-                    .iter()
-                    .any(|key| name.eq_ignore_ascii_case(key.as_str()))
-            });
+
+        let mut key_headers = Vec::new();
+        let mut other_headers = Vec::new();
+        for member in list(headers, ACCESS_CONTROL_REQUEST_HEADERS) {
+            let name = String::from_utf8_lossy(member).into_owned();
+            if settings.is_key_header(&name) {
+                key_headers.push(name);
+            } else {
+                other_headers.push(name);
+            }
+        }
         if key_headers.is_empty() {
             return None;
         }
-        headers.remove(ACCESS_CONTROL_REQUEST_HEADERS);
+
         // Browsers put no space after the commas, and some servers rely on that.
-        extend_list(
-            headers,
-            ACCESS_CONTROL_REQUEST_HEADERS,
-            &other_headers.join(","),
-        );
+        let remaining = other_headers.join(",");
+        headers.remove(ACCESS_CONTROL_REQUEST_HEADERS);
+        extend_list(headers, ACCESS_CONTROL_REQUEST_HEADERS, &remaining);
+
         Some(Self {
             method,
             key_headers,
@@ -86,100 +188,29 @@ impl Preflight {
     fn temporary_approval(&self) -> Response<Body> {
         let mut response = Response::new(body::full(Bytes::new()));
         *response.status_mut() = StatusCode::NO_CONTENT;
+
         let headers = response.headers_mut();
         headers.insert(ACCESS_CONTROL_ALLOW_METHODS, self.method.clone());
         headers.insert(ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("0"));
-        extend_list(
-            headers,
-            ACCESS_CONTROL_ALLOW_HEADERS,
-            &self.other_headers.join(", "),
-        );
+        let names = self.other_headers.join(", ");
+        extend_list(headers, ACCESS_CONTROL_ALLOW_HEADERS, &names);
+
         response
     }
 }
 
-impl CorsRequest {
-    /// Reads `request`, and rewrites it if it is a preflight. Returns `None` if no origin is
-    /// configured.
-    pub(crate) fn prepare<B>(settings: &Settings, request: &mut Request<B>) -> Option<Box<Self>> {
-        if settings.allow_origins.is_empty() {
-            return None;
-        }
-        let mut origins = request.headers().get_all(ORIGIN).iter();
-        let only_origin = origins.next().filter(|_| origins.next().is_none()).cloned();
-        let origin = only_origin.filter(|origin| {
-            settings
-                .allow_origins
-                .iter()
-                .any(|allowed| origin == allowed)
-        });
-        let preflight = if origin.is_some() && is_preflight(request.method(), request.headers()) {
-            Preflight::take(settings, request.headers_mut())
-        } else {
-            None
-        };
-        Some(Box::new(Self {
-            origin,
-            allow_credentials: settings.allow_credentials,
-            preflight,
-        }))
+/// Returns the request's `Origin` if it has exactly one, and that one is in `allow_origins`.
+fn allowed_origin<'a>(settings: &Settings, headers: &'a HeaderMap) -> Option<&'a HeaderValue> {
+    let mut origins = headers.get_all(ORIGIN).iter();
+    let origin = origins.next()?;
+    let is_repeated = origins.next().is_some();
+    if is_repeated {
+        return None;
     }
 
-    /// Adds the CORS headers to the request's response.
-    pub(crate) fn apply(&self, response: &mut Response<Body>) {
-        // `IsProblem` marks the proxy's own error responses, which have no CORS headers from the
-        // upstream.
-        if response.extensions().get::<IsProblem>().is_some() {
-            // After a failed preflight the browser would not send the request, and the script would
-            // get a network error instead of the problem document.
-            if let Some(preflight) = &self.preflight
-                && response.status().is_server_error()
-            {
-                *response = preflight.temporary_approval();
-            }
-            self.allow_origin(response.headers_mut());
-        } else if is_replay_or_denial(response.headers()) {
-            self.allow_origin(response.headers_mut());
-        }
-        // If the preflight was approved for this origin, also allow the key headers that were
-        // removed from it.
-        if let Some(preflight) = &self.preflight
-            && response.status().is_success()
-            && let Some(allowed) = response.headers().get(ACCESS_CONTROL_ALLOW_ORIGIN)
-            && (allowed == "*" || Some(allowed) == self.origin.as_ref())
-        {
-            extend_list(
-                response.headers_mut(),
-                ACCESS_CONTROL_ALLOW_HEADERS,
-                &preflight.key_headers.join(", "),
-            );
-        }
-    }
-
-    fn allow_origin(&self, headers: &mut HeaderMap) {
-        if !list(headers, VARY).any(|name| name.eq_ignore_ascii_case(b"origin")) {
-            extend_list(headers, VARY, "Origin");
-        }
-        let Some(origin) = &self.origin else { return };
-        let previous = headers
-            .try_insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone())
-            .ok()
-            .flatten();
-        if self.allow_credentials {
-            let _ = headers.try_insert(
-                ACCESS_CONTROL_ALLOW_CREDENTIALS,
-                HeaderValue::from_static("true"),
-            );
-        } else if previous.as_ref() != Some(origin) {
-            // If the upstream allowed credentials, it did not do so for this origin.
-            headers.remove(ACCESS_CONTROL_ALLOW_CREDENTIALS);
-        }
-        extend_list(
-            headers,
-            ACCESS_CONTROL_EXPOSE_HEADERS,
-            "Retry-After, WWW-Authenticate",
-        );
-    }
+    let mut allowed_origins = settings.allow_origins.iter();
+    let is_allowed = allowed_origins.any(|allowed| origin == allowed);
+    if is_allowed { Some(origin) } else { None }
 }
 
 /// Returns whether the response is a replay, or a denial by `forward_auth` or `replay.authorize`.
@@ -197,10 +228,11 @@ fn extend_list(headers: &mut HeaderMap, name: HeaderName, members: &str) {
     if members.is_empty() {
         return;
     }
-    let all: Vec<&[u8]> = list(headers, name.clone())
-        .chain([members.as_bytes()])
-        .collect();
-    let joined: Vec<u8> = all.join(b", ".as_slice());
+
+    let mut all_members: Vec<&[u8]> = list(headers, name.clone()).collect();
+    all_members.push(members.as_bytes());
+    let joined = all_members.join(b", ".as_slice());
+
     if let Ok(value) = HeaderValue::from_bytes(&joined) {
         let _ = headers.try_insert(name, value);
     }

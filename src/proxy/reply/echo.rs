@@ -1,4 +1,7 @@
 //! Puts a retry's value of the `replay.echo` field into a stored response.
+//!
+//! In protocols such as JSON-RPC, each attempt has a new `id`, and the client accepts only a
+//! response that repeats it. A replay of the first response must therefore have the retry's value.
 
 use std::ops::Range;
 
@@ -65,6 +68,8 @@ async fn rewrite(
         Rewrite::Unnecessary => return Ok(()),
         Rewrite::Impossible => return Err(not_replayable),
     };
+
+    // A browser might render a response of another type, so the value must not add markup to it.
     let value = if is_labelled_as_json(&stored.headers) {
         echo.as_written()
     } else {
@@ -86,10 +91,11 @@ async fn plan(echo: Echo, content: Bytes) -> Result<Rewrite, Rejection> {
 }
 
 fn is_labelled_as_json(headers: &HeaderList) -> bool {
-    let content_types = headers
+    let content_types: HeaderMap = headers
         .iter()
-        .filter(|(name, _)| name == header::CONTENT_TYPE);
-    let content_types: HeaderMap = content_types.cloned().collect();
+        .filter(|(name, _)| name == header::CONTENT_TYPE)
+        .cloned()
+        .collect();
 
     has_json_type(&content_types)
 }
@@ -104,7 +110,8 @@ async fn replace(
 ) -> Result<Bytes, Rejection> {
     let length = content.len() - range.len() + value.len();
     let mut reservation = budget.reserve();
-    if !reservation.ensure_for_replay(length, length as u64) {
+    let has_memory = reservation.ensure_for_replay(length, length as u64);
+    if !has_memory {
         return Err(Rejection::Overloaded(Overload::BodyMemory));
     }
 

@@ -38,6 +38,7 @@ pub(crate) struct Problem {
     pub(crate) idempotency_status: IdempotencyStatus,
     /// Headers that only some problems have, such as `Retry-After`.
     headers: HeaderList,
+    /// The extension members of the document (RFC 9457 §3.2), such as `record_id`.
     members: Map<String, Value>,
     /// Whether the connection must be closed after this response.
     pub(crate) close: bool,
@@ -53,7 +54,7 @@ struct Document<'a> {
     detail: &'a str,
     #[serde(flatten)]
     members: &'a Map<String, Value>,
-    // The same problem in the shape that Stripe-style SDKs expect.
+    /// The same problem in the shape that Stripe-style SDKs expect.
     error: SdkError<'a>,
 }
 
@@ -65,8 +66,10 @@ pub(super) struct IsProblem;
 const ALLOWED_METHODS: &str = "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS";
 
 impl Problem {
+    /// Returns a problem with the usual status and title of `kind`, for a request that was not
+    /// executed.
     pub(crate) fn new(kind: ProblemType, detail: impl Into<Cow<'static, str>>) -> Self {
-        let (status, title) = kind.defaults();
+        let (status, title) = kind.status_and_title();
         Self {
             status,
             kind,
@@ -79,14 +82,17 @@ impl Problem {
         }
     }
 
+    #[must_use]
     pub(crate) fn with_title(self, title: &'static str) -> Self {
         Self { title, ..self }
     }
 
+    #[must_use]
     pub(crate) fn with_status(self, status: StatusCode) -> Self {
         Self { status, ..self }
     }
 
+    #[must_use]
     pub(crate) fn idempotency_status(self, idempotency_status: IdempotencyStatus) -> Self {
         Self {
             idempotency_status,
@@ -94,16 +100,21 @@ impl Problem {
         }
     }
 
+    #[must_use]
     fn with_header(mut self, name: HeaderName, value: impl TryInto<HeaderValue>) -> Self {
-        self.headers
-            .extend(value.try_into().ok().map(|value| (name, value)));
+        if let Ok(value) = value.try_into() {
+            self.headers.push((name, value));
+        }
         self
     }
 
+    #[must_use]
     pub(crate) fn with_retry_after(self, seconds: u64) -> Self {
         self.with_header(header::RETRY_AFTER, seconds)
     }
 
+    /// Adds an extension member, unless `value` is `None`.
+    #[must_use]
     pub(crate) fn with_member(mut self, name: &str, value: Option<Value>) -> Self {
         if let Some(value) = value {
             self.members.insert(name.to_owned(), value);
@@ -112,158 +123,133 @@ impl Problem {
     }
 
     /// Adds the `record_id` member if the problem is about an existing record.
+    #[must_use]
     pub(crate) fn with_record_id(self, id: Option<RecordId>) -> Self {
-        let id = id.filter(|_| self.kind.has_record());
-        self.with_member("record_id", id.map(|id| json!(id.to_string())))
+        if !self.kind.has_record() {
+            return self;
+        }
+
+        let member = id.map(|id| json!(id.to_string()));
+        self.with_member("record_id", member)
+    }
+
+    #[must_use]
+    fn closing_connection(self) -> Self {
+        Self {
+            close: true,
+            ..self
+        }
     }
 
     /// Returns the problem for a request that failed HTTP validation.
     pub(crate) fn protocol_error(protocol_error: ProtocolError) -> Self {
         match protocol_error {
             ProtocolError::Invalid(description) => Self::request_invalid(description),
-            ProtocolError::Framing(description) => Self {
-                close: true,
-                ..Self::request_invalid(description)
-            },
-            ProtocolError::MethodNotAllowed { close } => Self {
-                close,
-                ..Self::new(
-                    ProblemType::MethodNotAllowed,
-                    "The CONNECT and TRACE methods are not supported.",
-                )
-                .with_header(header::ALLOW, ALLOWED_METHODS)
-            },
-            ProtocolError::UnsupportedCoding => Self {
-                close: true,
-                ..Self::new(
-                    ProblemType::NotImplemented,
-                    "The only supported Transfer-Encoding is chunked.",
-                )
-            },
-            ProtocolError::Loop => Self::new(
-                ProblemType::LoopDetected,
-                "The request has already passed through this proxy. The proxy's upstream is \
-                 misconfigured and routes back to it.",
-            ),
+            ProtocolError::Framing(description) => {
+                Self::request_invalid(description).closing_connection()
+            }
+            ProtocolError::MethodNotAllowed { close } => {
+                let problem = Self::new(ProblemType::MethodNotAllowed, detail::METHOD_NOT_ALLOWED)
+                    .with_header(header::ALLOW, ALLOWED_METHODS);
+                Self { close, ..problem }
+            }
+            ProtocolError::UnsupportedCoding => {
+                Self::new(ProblemType::NotImplemented, detail::UNSUPPORTED_CODING)
+                    .closing_connection()
+            }
+            ProtocolError::Loop => Self::new(ProblemType::LoopDetected, detail::LOOP_DETECTED),
         }
-    }
-
-    fn request_invalid(description: &'static str) -> Self {
-        Self::new(
-            ProblemType::RequestInvalid,
-            format!("The request is invalid: {description}."),
-        )
     }
 
     /// Returns the problem for a rejected request with these `headers`.
     pub(crate) fn rejection(rejection: &Rejection, policy: &Policy, headers: &HeaderMap) -> Self {
         match rejection {
-            Rejection::KeyMissing => Self::new(
-                ProblemType::KeyMissing,
-                format!(
-                    "This operation requires the {}. Send a new random key, such as a UUID, for \
-                     each operation, and reuse that key when retrying.",
-                    detail::key_location(policy)
-                ),
-            ),
+            Rejection::KeyMissing => {
+                Self::new(ProblemType::KeyMissing, detail::key_missing(policy))
+            }
             Rejection::KeyInvalid(error) => {
                 Self::new(ProblemType::KeyInvalid, detail::key_invalid(policy, *error))
             }
-            Rejection::CallerUnknown => Self::new(
-                ProblemType::CallerUnknown,
-                detail::caller_unknown(policy, headers),
-            ),
+            Rejection::CallerUnknown => {
+                let detail = detail::caller_unknown(policy, headers);
+                Self::new(ProblemType::CallerUnknown, detail)
+            }
             Rejection::CallerUnverified(reason) => Self::unauthenticated(*reason),
-            Rejection::IdentityUnavailable => Self::unavailable(
-                ProblemType::IdentityUnavailable,
-                detail::identity_unavailable(policy),
-            ),
-            Rejection::CallerChanged => Self::new(
-                ProblemType::CallerChanged,
-                detail::caller_changed(policy, headers),
-            ),
+            Rejection::IdentityUnavailable => {
+                let detail = detail::identity_unavailable(policy);
+                Self::unavailable(ProblemType::IdentityUnavailable, detail)
+            }
+            Rejection::CallerChanged => {
+                let detail = detail::caller_changed(policy, headers);
+                Self::new(ProblemType::CallerChanged, detail)
+            }
             Rejection::RequestInvalid(reason) => {
                 Self::request_invalid(detail::invalid_request(*reason))
             }
-            Rejection::RequestTimeout => Self::new(
-                ProblemType::RequestTimeout,
-                "The request body was not received in time. This request was not executed; retry \
-                 with the same idempotency key.",
-            ),
-            Rejection::RequestTooLarge { limit } => Self::new(
-                ProblemType::RequestTooLarge,
-                format!(
-                    "The request body exceeds the limit of {limit} bytes for requests with an \
-                     idempotency key (max_request_body). This request was not executed."
-                ),
-            ),
-            Rejection::KeyReused => Self::new(
-                ProblemType::KeyReused,
-                "This idempotency key was already used for a different request, which may have \
-                 been executed. Resend that request unchanged to get its result. Use a new key \
-                 only for a separate, additional operation.",
-            )
-            .with_status(policy.mismatch_status)
-            .idempotency_status(IdempotencyStatus::Mismatch),
-            Rejection::InProgress { started_at } => Self::new(
-                ProblemType::InProgress,
-                "An earlier request with this idempotency key is still in progress. Retry later \
-                 with the same key to get its response.",
-            )
-            .idempotency_status(IdempotencyStatus::InProgress)
-            .with_retry_after(retry_after(timestamp::now().since(*started_at))),
-            Rejection::OutcomeUnknown { since } => Self::new(
-                ProblemType::OutcomeUnknown,
-                detail::outcome_unknown(policy, *since),
-            )
-            .idempotency_status(IdempotencyStatus::Unknown)
-            .with_member("since", since.map(|since| json!(rfc3339_seconds(since)))),
-            Rejection::ResponseNotStored { original_status } => Self::new(
-                ProblemType::ResponseNotStored,
-                detail::response_not_stored(policy),
-            )
-            .idempotency_status(IdempotencyStatus::Executed)
-            .with_member(
-                "original_status",
-                original_status.map(|status| json!(status.as_u16())),
-            ),
-            Rejection::Cancelled => Self::new(
-                ProblemType::Cancelled,
-                "The operation with this idempotency key was cancelled. It was not executed, and \
-                 a retry will not execute it. Use a new key to start the operation again.",
-            )
-            .idempotency_status(IdempotencyStatus::Cancelled),
-            Rejection::CancelUnsupported(reason) => Self::new(
-                ProblemType::CancelUnsupported,
-                format!(
-                    "The operation cannot be cancelled: {reason}. This request was not executed, \
-                     but an earlier one may have been, or may still be."
-                ),
-            ),
-            Rejection::StoreUnavailable => Self::unavailable(
-                ProblemType::StoreUnavailable,
-                "The idempotency store is unavailable. This request was not executed; retry with \
-                 the same idempotency key.",
-            ),
-            Rejection::Overloaded(overload) => Self {
-                // Draining the rest of the upload would keep its read buffer allocated.
-                close: *overload == Overload::BodyMemory,
-                ..Self::unavailable(ProblemType::Overloaded, detail::overloaded(*overload))
-            },
+            Rejection::RequestTimeout => {
+                Self::new(ProblemType::RequestTimeout, detail::REQUEST_TIMEOUT)
+            }
+            Rejection::RequestTooLarge { limit } => {
+                let detail = detail::request_too_large(*limit);
+                Self::new(ProblemType::RequestTooLarge, detail)
+            }
+            Rejection::KeyReused => Self::new(ProblemType::KeyReused, detail::KEY_REUSED)
+                .with_status(policy.mismatch_status)
+                .idempotency_status(IdempotencyStatus::Mismatch),
+            Rejection::InProgress { started_at } => {
+                let running_time = timestamp::now().since(*started_at);
+                Self::new(ProblemType::InProgress, detail::IN_PROGRESS)
+                    .idempotency_status(IdempotencyStatus::InProgress)
+                    .with_retry_after(retry_after(running_time))
+            }
+            Rejection::OutcomeUnknown { since } => {
+                let detail = detail::outcome_unknown(policy, *since);
+                let member = since.map(|time| json!(rfc3339_seconds(time)));
+                Self::new(ProblemType::OutcomeUnknown, detail)
+                    .idempotency_status(IdempotencyStatus::Unknown)
+                    .with_member("since", member)
+            }
+            Rejection::ResponseNotStored { original_status } => {
+                let detail = detail::response_not_stored(policy);
+                let member = original_status.map(|status| json!(status.as_u16()));
+                Self::new(ProblemType::ResponseNotStored, detail)
+                    .idempotency_status(IdempotencyStatus::Executed)
+                    .with_member("original_status", member)
+            }
+            Rejection::Cancelled => Self::new(ProblemType::Cancelled, detail::CANCELLED)
+                .idempotency_status(IdempotencyStatus::Cancelled),
+            Rejection::CancelUnsupported(reason) => {
+                let detail = detail::cancel_unsupported(*reason);
+                Self::new(ProblemType::CancelUnsupported, detail)
+            }
+            Rejection::StoreUnavailable => {
+                Self::unavailable(ProblemType::StoreUnavailable, detail::STORE_UNAVAILABLE)
+            }
+            Rejection::Overloaded(overload) => Self::overloaded(*overload),
             Rejection::Draining => {
-                let detail = "The proxy is shutting down. This request was not executed; retry \
-                     with the same idempotency key.";
-                Self {
-                    close: true,
-                    ..Self::unavailable(ProblemType::Draining, detail)
-                }
+                Self::unavailable(ProblemType::Draining, detail::DRAINING).closing_connection()
             }
         }
+    }
+
+    fn request_invalid(description: &'static str) -> Self {
+        let detail = format!("The request is invalid: {description}.");
+        Self::new(ProblemType::RequestInvalid, detail)
     }
 
     /// Returns a 503 that asks the client to retry after one second.
     fn unavailable(kind: ProblemType, detail: impl Into<Cow<'static, str>>) -> Self {
         Self::new(kind, detail).with_retry_after(1)
+    }
+
+    fn overloaded(overload: Overload) -> Self {
+        let problem = Self::unavailable(ProblemType::Overloaded, detail::overloaded(overload));
+
+        // Draining the rest of the upload would keep its read buffer allocated.
+        if overload == Overload::BodyMemory {
+            return problem.closing_connection();
+        }
+        problem
     }
 
     /// Returns a 401 for a missing or invalid Bearer token on a route with a `jwt:` scope (RFC 6750
@@ -276,10 +262,13 @@ impl Problem {
                 "the claim that identifies the caller is missing, or is not a string or integer"
             }
         };
+
+        // A request without a token gets no error code (RFC 6750 §3.1).
         let mut challenge = "Bearer realm=\"oncegate\"".to_owned();
         if reason != TokenRejection::Missing {
             challenge += &format!(", error=\"invalid_token\", error_description=\"{description}\"");
         }
+
         let detail = format!(
             "Requests with an idempotency key require a valid Bearer token: {description}. This \
              request was not executed."
@@ -291,34 +280,38 @@ impl Problem {
 
     /// Serializes the problem. `base` is the prefix of its `type` URI.
     pub(crate) fn into_response(self, base: &str) -> Response<Body> {
-        let slug = self.kind.into();
+        let json = self.to_json(base);
+        let mut response = Response::new(body::full(json));
+        *response.status_mut() = self.status;
+        response.extensions_mut().insert(IsProblem);
+
+        let content_type = HeaderValue::from_static("application/problem+json");
+        let headers = response.headers_mut();
+        headers.insert(header::CONTENT_TYPE, content_type);
+        headers.insert(header::CONTENT_LANGUAGE, HeaderValue::from_static("en"));
+        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        headers.extend(self.headers);
+
+        response
+    }
+
+    fn to_json(&self, base: &str) -> Bytes {
+        let type_name: &str = self.kind.into();
         let document = Document {
-            type_uri: [base, slug].concat(),
+            type_uri: [base, type_name].concat(),
             title: self.title,
             status: self.status.as_u16(),
             detail: &self.detail,
             members: &self.members,
             error: SdkError {
                 category: self.kind.sdk_category(),
-                code: slug,
+                code: type_name,
                 message: &self.detail,
             },
         };
+
         // Serialization cannot fail, because all keys are strings.
-        let mut response = Response::new(body::full(Bytes::from(
-            serde_json::to_vec(&document).unwrap_or_default(),
-        )));
-        *response.status_mut() = self.status;
-        response.extensions_mut().insert(IsProblem);
-        let headers = response.headers_mut();
-        headers.insert(
-            header::CONTENT_TYPE,
-            HeaderValue::from_static("application/problem+json"),
-        );
-        headers.insert(header::CONTENT_LANGUAGE, HeaderValue::from_static("en"));
-        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        headers.extend(self.headers);
-        response
+        serde_json::to_vec(&document).unwrap_or_default().into()
     }
 }
 

@@ -1,5 +1,5 @@
-//! The parts of a problem's `detail` text that depend on the exact cause or on the route's
-//! settings.
+//! The `detail` texts of problem documents. Those that depend on the exact cause or on the route's
+//! settings are functions.
 
 use http::HeaderMap;
 use oncegate_core::idempotency::{
@@ -9,10 +9,59 @@ use oncegate_core::idempotency::{
         key::KeyError,
     },
     policy::{Anonymous, OnUnknown, Uniqueness},
+    protocol::rejection::CancelRefusal,
 };
 
+pub(super) const METHOD_NOT_ALLOWED: &str = "The CONNECT and TRACE methods are not supported.";
+
+pub(super) const UNSUPPORTED_CODING: &str = "The only supported Transfer-Encoding is chunked.";
+
+pub(super) const LOOP_DETECTED: &str = "The request has already passed through this proxy. The \
+     proxy's upstream is misconfigured and routes back to it.";
+
+pub(super) const REQUEST_TIMEOUT: &str = "The request body was not received in time. This request \
+     was not executed; retry with the same idempotency key.";
+
+pub(super) const KEY_REUSED: &str = "This idempotency key was already used for a different \
+     request, which may have been executed. Resend that request unchanged to get its result. Use a \
+     new key only for a separate, additional operation.";
+
+pub(super) const IN_PROGRESS: &str = "An earlier request with this idempotency key is still in \
+     progress. Retry later with the same key to get its response.";
+
+pub(super) const CANCELLED: &str = "The operation with this idempotency key was cancelled. It was \
+     not executed, and a retry will not execute it. Use a new key to start the operation again.";
+
+pub(super) const STORE_UNAVAILABLE: &str = "The idempotency store is unavailable. This request was \
+     not executed; retry with the same idempotency key.";
+
+pub(super) const DRAINING: &str = "The proxy is shutting down. This request was not executed; \
+     retry with the same idempotency key.";
+
+pub(super) fn request_too_large(limit: u64) -> String {
+    format!(
+        "The request body exceeds the limit of {limit} bytes for requests with an idempotency key \
+         (max_request_body). This request was not executed."
+    )
+}
+
+pub(super) fn cancel_unsupported(reason: CancelRefusal) -> String {
+    format!(
+        "The operation cannot be cancelled: {reason}. This request was not executed, but an \
+         earlier one may have been, or may still be."
+    )
+}
+
+pub(super) fn key_missing(policy: &Policy) -> String {
+    format!(
+        "This operation requires the {}. Send a new random key, such as a UUID, for each \
+         operation, and reuse that key when retrying.",
+        key_location(policy)
+    )
+}
+
 /// Lists where a client can send the key, such as `idempotency-key header or JSON member /id`.
-pub(super) fn key_location(policy: &Policy) -> String {
+fn key_location(policy: &Policy) -> String {
     let describe = |field: &FieldSource| match field {
         FieldSource::Header(name) => format!("{name} header"),
         FieldSource::Json(pointer) => format!("JSON member {}", pointer.as_str()),
@@ -31,6 +80,7 @@ pub(super) fn key_invalid(policy: &Policy, error: KeyError) -> String {
              format."
         );
     }
+
     format!("The {} is invalid: {error}.", key_location(policy))
 }
 
@@ -61,7 +111,7 @@ pub(super) fn outcome_unknown(policy: &Policy, since: Option<WallMillis>) -> &'s
             "An earlier request with this idempotency key may or may not have been executed, so it \
              cannot be cancelled. A retry without Idempotency-Cancel will execute it again."
         }
-        (OnUnknown::Hold | OnUnknown::Retry | OnUnknown::Probe(_), _) => {
+        (OnUnknown::Hold, _) | (OnUnknown::Retry | OnUnknown::Probe(_), None) => {
             "An earlier request with this idempotency key may or may not have been executed. It \
              will not be executed again. Check the result through the API before using a new key."
         }
@@ -84,23 +134,34 @@ pub(super) fn response_not_stored(policy: &Policy) -> String {
     )
 }
 
-/// Names the credentials among the request's `headers` that are not in `scope`.
+/// Names the credentials that `scope` expects, and says how the request can be accepted.
 pub(super) fn caller_unknown(policy: &Policy, headers: &HeaderMap) -> String {
-    let sources: Vec<String> = policy
-        .scope
-        .sources
-        .iter()
-        .map(ToString::to_string)
-        .collect();
-    let seen = compared_headers(&policy.scope, headers)
+    let sources = policy.scope.sources.iter();
+    let expected: Vec<String> = sources.map(ToString::to_string).collect();
+
+    let other_credentials: Vec<String> = compared_headers(&policy.scope, headers)
         .into_iter()
-        .filter(|name| is_credential_header(name));
-    let seen: Vec<String> = seen.map(|name| format!("`header:{name}`")).collect();
-    let remedy = match policy.scope.anonymous {
-        _ if !seen.is_empty() => &format!(
+        .filter(|name| is_credential_header(name))
+        .map(|name| format!("`header:{name}`"))
+        .collect();
+    let remedy = if other_credentials.is_empty() {
+        remedy_without_credentials(policy)
+    } else {
+        &format!(
             "It has another credential header: the API operator must add {} to `scope`.",
-            seen.join(" or ")
-        ),
+            other_credentials.join(" or ")
+        )
+    };
+
+    format!(
+        "Idempotency keys are tracked per caller, but this request has none of the credentials \
+         configured in `scope`: {}. {remedy}",
+        expected.join(", ")
+    )
+}
+
+fn remedy_without_credentials(policy: &Policy) -> &'static str {
+    match policy.scope.anonymous {
         Anonymous::Reject => {
             "Send credentials with the request. If they are in another place, the API operator \
              must add it to `scope` as `header:NAME`, `cookie:NAME` or `query:NAME`. If the API \
@@ -112,16 +173,11 @@ pub(super) fn caller_unknown(policy: &Policy, headers: &HeaderMap) -> String {
              \"share\"` does not apply. The API operator must add the session cookie to `scope` as \
              `cookie:NAME`."
         }
-    };
-    format!(
-        "Idempotency keys are tracked per caller, but this request has none of the credentials \
-         configured in `scope`: {}. {remedy}",
-        sources.join(", ")
-    )
+    }
 }
 
-/// The record holds only a hash, so the text names all of the request's `headers` that may be the
-/// cause.
+/// Names all of the request's `headers` that may have changed. The record holds only a hash, so it
+/// does not show which one did.
 pub(super) fn caller_changed(policy: &Policy, headers: &HeaderMap) -> String {
     let names: Vec<&str> = compared_headers(&policy.scope, headers)
         .iter()
@@ -135,23 +191,27 @@ pub(super) fn caller_changed(policy: &Policy, headers: &HeaderMap) -> String {
             names.join(", ")
         )
     };
+
     let cookies = if policy.scope.caller_headers.compares_cookies {
         "different cookies (if it has no key), "
     } else {
         ""
     };
+
     let separation = match policy.scope.uniqueness {
         Uniqueness::Caller => "add a header to `scope` to keep separate keys for each value",
         Uniqueness::Global => {
             "remove `key.uniqueness = \"global\"` to keep separate keys for each caller"
         }
     };
+
     let is_verified = policy.scope.requires_jwt() || policy.scope.forward_auth.is_some();
     let refresh = if is_verified {
         ""
     } else {
         " The scopes `jwt:sub` and `forward-auth` accept refreshed tokens."
     };
+
     format!(
         "This idempotency key was first used with {cookies}a different credential, or with \
          {cause}. This request was not executed, but the first one may have been; retry with the \
@@ -166,6 +226,7 @@ pub(super) fn identity_unavailable(policy: &Policy) -> String {
     } else {
         "The Bearer token cannot be verified because the issuer's signing keys are unavailable"
     };
+
     format!("{cause}. This request was not executed; retry with the same idempotency key.")
 }
 

@@ -4,6 +4,7 @@ use http::StatusCode;
 use oncegate_core::idempotency::protocol::rejection::SdkCategory;
 
 /// The kind of a problem. It converts to the end of the `type` URI, such as `key-missing`.
+// A test compares the words between the braces with the reference, so variants have no comments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
 pub(crate) enum ProblemType {
@@ -32,8 +33,8 @@ pub(crate) enum ProblemType {
 }
 
 impl ProblemType {
-    /// Returns the usual status and title.
-    pub(super) fn defaults(self) -> (StatusCode, &'static str) {
+    /// Returns the status and title that a problem of this type has unless it sets others.
+    pub(super) fn status_and_title(self) -> (StatusCode, &'static str) {
         match self {
             Self::KeyMissing => (StatusCode::BAD_REQUEST, "Idempotency key missing"),
             Self::KeyInvalid => (StatusCode::BAD_REQUEST, "Idempotency key invalid"),
@@ -93,20 +94,32 @@ impl ProblemType {
 
     /// Returns the kind of error that a Stripe-style SDK raises.
     pub(super) fn sdk_category(self) -> SdkCategory {
-        if matches!(
-            self,
+        match self {
             Self::KeyMissing
-                | Self::KeyInvalid
-                | Self::KeyReused
-                | Self::InProgress
-                | Self::CallerChanged
-        ) {
-            SdkCategory::Idempotency
-        } else if matches!(self, Self::OutcomeUnknown | Self::ResponseNotStored) {
+            | Self::KeyInvalid
+            | Self::KeyReused
+            | Self::InProgress
+            | Self::CallerChanged => SdkCategory::Idempotency,
             // These can have status 409, but are not caused by the request.
-            SdkCategory::Api
-        } else {
-            self.defaults().0.into()
+            Self::OutcomeUnknown | Self::ResponseNotStored => SdkCategory::Api,
+            Self::CallerUnknown
+            | Self::RequestInvalid
+            | Self::MethodNotAllowed
+            | Self::RequestTimeout
+            | Self::Cancelled
+            | Self::CancelUnsupported
+            | Self::RequestTooLarge
+            | Self::NotImplemented
+            | Self::UpstreamUnreachable
+            | Self::StoreUnavailable
+            | Self::IdentityUnavailable
+            | Self::Overloaded
+            | Self::Draining
+            | Self::UpstreamTimeout
+            | Self::LoopDetected => {
+                let (status, _) = self.status_and_title();
+                SdkCategory::from(status)
+            }
         }
     }
 }
