@@ -9,6 +9,7 @@ mod upload;
 
 use std::{pin::pin, sync::Arc};
 
+use bytes::BytesMut;
 use http::{Response, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::upgrade::OnUpgrade;
@@ -48,16 +49,23 @@ use crate::{
     telemetry::{shadow_stats::ShadowRegistry, timestamp},
 };
 
-/// Maximum number of concurrent observations. Further requests are forwarded without one.
+/// The maximum number of concurrent observations. Further requests are forwarded without one.
 const MAX_OBSERVED_REQUESTS: usize = 1024;
+
 /// Shadow mode's memory budget is `limits.body_memory` divided by this.
 const MEMORY_DIVISOR: u64 = 4;
-/// Attempts per store operation.
+
+/// How often a store operation is attempted.
 const STORE_ATTEMPTS: u32 = 3;
+
+/// All attempts at one claim may take this multiple of `store_timeout`, as on an enforcing route.
+const CLAIM_TIMEOUT_FACTOR: u32 = 4;
 
 /// The state shared by all shadow-mode requests.
 pub(super) struct ShadowState {
+    /// The counts of each route's predictions.
     pub(super) report: ShadowRegistry,
+    /// Each running [`Observer`] holds one of these.
     permits: Arc<Semaphore>,
     /// The memory budget for bodies that must be buffered to compute their fingerprint. It is
     /// separate from the main budget so that enforcing routes are unaffected.
@@ -73,6 +81,7 @@ impl ShadowState {
         }
     }
 
+    /// Applies a new value of `limits.body_memory`, in bytes.
     pub(super) fn resize(&self, body_memory: u64) {
         self.memory.resize(body_memory / MEMORY_DIVISOR);
     }
@@ -88,53 +97,67 @@ pub(super) async fn forward(
     upgrade: Option<OnUpgrade>,
     access: &mut AccessLog,
 ) -> Response<Body> {
-    let (sender, forwarded) = oneshot::channel();
-    let upload = start_observer(context, Arc::clone(&route), key, upload, forwarded);
+    let (sender, receiver) = oneshot::channel();
+    let upload = start_observer(context, Arc::clone(&route), key, upload, receiver);
     let inbound = Arc::clone(&context.inbound);
     let connection = Arc::clone(&context.client);
 
     let forwarding = pin!(passthrough::forward(context, upload, upgrade, access));
     let awaited = client::await_response(&*connection, forwarding).await;
     let (response, outcome) = awaited.response;
-    let is_delivered = outcome == ForwardOutcome::Responded && !awaited.has_client_left;
 
-    let (status, headers) = (response.status(), response.headers());
-    let (status, outcome) = match outcome {
-        // The body is not observed. It counts as empty, so that `outcome` ignores conditions on it.
-        ForwardOutcome::Responded => (
-            Some(status),
-            Outcome::Responded {
-                status,
-                headers,
-                content: Some(&[]),
-                response: shadow::status_only(status),
-            },
-        ),
-        ForwardOutcome::NotSent => (None, Outcome::NotSent),
-        ForwardOutcome::Lost => (None, Outcome::Lost(UnknownReason::ResponseLost)),
+    let status = match outcome {
+        ForwardOutcome::Responded => Some(response.status()),
+        ForwardOutcome::NotSent | ForwardOutcome::Lost => None,
     };
-    let disposition = decide::on_outcome(&route.policy, &request::request_head(&inbound), outcome);
-
-    // The receiver is gone if the observation was skipped.
-    let _ = sender.send(Forwarded {
+    let forwarded = Forwarded {
         status,
-        disposition,
-        is_delivered,
-    });
+        disposition: predict_disposition(&route, &inbound, &response, outcome),
+        is_delivered: outcome == ForwardOutcome::Responded && !awaited.has_client_left,
+    };
+    // The receiver is gone if the observation was skipped.
+    let _ = sender.send(forwarded);
+
     key_forwarding::warn_about_resending_proxy(&route, response.headers());
     response
 }
 
-/// The upstream's status, if it responded, and what enforcement would have recorded.
+/// Returns how enforcement would have recorded the result of a forwarded request.
+fn predict_disposition(
+    route: &Route,
+    inbound: &InboundHead,
+    response: &Response<Body>,
+    forward_outcome: ForwardOutcome,
+) -> Disposition {
+    let outcome = match forward_outcome {
+        ForwardOutcome::Responded => Outcome::Responded {
+            status: response.status(),
+            headers: response.headers(),
+            // The response body is not observed. It counts as empty, so that the route's conditions
+            // on it are ignored.
+            content: Some(&[]),
+            response: shadow::status_only(response.status()),
+        },
+        ForwardOutcome::NotSent => Outcome::NotSent,
+        ForwardOutcome::Lost => Outcome::Lost(UnknownReason::ResponseLost),
+    };
+
+    let head = request::request_head(inbound);
+    decide::on_outcome(&route.policy, &head, outcome)
+}
+
+/// The result of forwarding a request, which [`forward`] sends to the [`Observer`].
 struct Forwarded {
+    /// The upstream's status, or `None` if it did not respond.
     status: Option<StatusCode>,
+    /// What enforcement would have recorded.
     disposition: Disposition,
     /// Whether the upstream's response goes to a client that is still connected.
     is_delivered: bool,
 }
 
 impl Forwarded {
-    /// Stands in for the result of a request that was cancelled.
+    /// The result that is assumed if [`forward`] is dropped before it has one.
     const CANCELLED: Self = Self {
         status: None,
         disposition: Disposition::Unknown {
@@ -154,39 +177,29 @@ fn start_observer(
     forwarded: oneshot::Receiver<Forwarded>,
 ) -> Body {
     let proxy = &context.proxy;
+
     if limits::refuses_new_keys(&proxy.store, &context.config.routes, &route) {
-        proxy.shadow.report.record_not_observed(
-            &route.name,
-            "the rest of the store is reserved for enforcing routes",
-        );
+        let reason = "the rest of the store is reserved for enforcing routes";
+        proxy.shadow.report.record_not_observed(&route.name, reason);
         return upload.boxed_unsync();
     }
+
     let Ok(permit) = Arc::clone(&proxy.shadow.permits).try_acquire_owned() else {
-        proxy
-            .shadow
-            .report
-            .record_not_observed(&route.name, "too many concurrent shadow observations");
+        let reason = "too many concurrent shadow observations";
+        proxy.shadow.report.record_not_observed(&route.name, reason);
         return upload.boxed_unsync();
     };
-    // A caller that cannot be identified matters only if the request turns out to have a key.
-    let pending = match key {
-        Some(Err(rejection)) => Err(rejection),
-        Some(Ok(key)) => identify(context, &route).map(|caller| PendingRequest {
-            key: Some(key),
-            caller: Ok(caller),
-        }),
-        None => Ok(PendingRequest {
-            key: None,
-            caller: identify(context, &route),
-        }),
-    };
-    let (upload, request) = match pending {
-        Ok(pending) => {
-            let (upload, observed_body) = ObservedUpload::new(upload, context, &route);
-            (upload.boxed_unsync(), Ok((pending, observed_body)))
+
+    // The body of a request that would be rejected is not needed.
+    let (upload, request) = match PendingIdentity::from_head(context, &route, key) {
+        Ok(identity) => {
+            let (observed_upload, body) = ObservedUpload::new(upload, context, &route);
+            let request = PendingRequest { identity, body };
+            (observed_upload.boxed_unsync(), Ok(request))
         }
         Err(rejection) => (upload.boxed_unsync(), Err(rejection)),
     };
+
     let observer = Observer {
         proxy: Arc::clone(proxy),
         config: Arc::clone(&context.config),
@@ -197,18 +210,49 @@ fn start_observer(
         observer.run(request, forwarded).await;
         drop(permit);
     });
+
     upload
 }
 
-fn identify(context: &RequestContext, route: &Route) -> Result<PendingCaller, Rejection> {
-    let policy = &route.policy;
-    let credentials = identify::verify_with_cached_keys(context, policy)?;
-    if policy.scope.forward_auth.is_some() {
-        return Ok(PendingCaller::ForwardAuth(context.clone(), credentials));
-    }
-    from_request(context, policy, &credentials).map(PendingCaller::Known)
+/// A request whose body is still being forwarded.
+struct PendingRequest {
+    identity: PendingIdentity,
+    body: oneshot::Receiver<ObservedBody>,
 }
 
+/// What is known about a request's key and caller before its body has been read.
+struct PendingIdentity {
+    /// `None` if the key depends on the body.
+    key: Option<IdempotencyKey>,
+    /// An error here matters only if the body turns out to have a key.
+    caller: Result<PendingCaller, Rejection>,
+}
+
+impl PendingIdentity {
+    /// Fails if enforcement would reject the request whatever its body is.
+    fn from_head(
+        context: &RequestContext,
+        route: &Route,
+        key: Option<Result<IdempotencyKey, Rejection>>,
+    ) -> Result<Self, Rejection> {
+        match key {
+            Some(Err(rejection)) => Err(rejection),
+            Some(Ok(key)) => {
+                let caller = PendingCaller::identify(context, route)?;
+                Ok(Self {
+                    key: Some(key),
+                    caller: Ok(caller),
+                })
+            }
+            None => Ok(Self {
+                key: None,
+                caller: PendingCaller::identify(context, route),
+            }),
+        }
+    }
+}
+
+/// A caller, as far as it can be identified without waiting.
 enum PendingCaller {
     Known(Caller),
     /// The observer task asks the upstream, so that the request is not delayed.
@@ -216,11 +260,25 @@ enum PendingCaller {
 }
 
 impl PendingCaller {
+    fn identify(context: &RequestContext, route: &Route) -> Result<Self, Rejection> {
+        let policy = &route.policy;
+
+        let credentials = identify::verify_with_cached_keys(context, policy)?;
+        if policy.scope.forward_auth.is_some() {
+            return Ok(Self::ForwardAuth(context.clone(), credentials));
+        }
+
+        let caller = from_request(context, policy, &credentials)?;
+        Ok(Self::Known(caller))
+    }
+
+    /// Returns the caller, after asking the upstream if that is necessary.
     async fn resolve(self, route: &Route) -> Result<Caller, Rejection> {
         let (context, credentials) = match self {
             Self::Known(caller) => return Ok(caller),
             Self::ForwardAuth(context, credentials) => (context, credentials),
         };
+
         match Box::pin(with_forward_auth(&context, route, credentials)).await? {
             Identified::Caller(caller) => Ok(caller),
             Identified::Denied(_) => Err(Rejection::CallerUnknown),
@@ -228,11 +286,28 @@ impl PendingCaller {
     }
 }
 
-/// What is known about a request before its body has been read.
-struct PendingRequest {
-    /// `None` if the key depends on the body.
-    key: Option<IdempotencyKey>,
-    caller: Result<PendingCaller, Rejection>,
+/// A shadow claim, and what the report needs to compare its request with others.
+struct BuiltClaim {
+    claim: Claim,
+    request_hash: Option<RequestHash>,
+    followed: Option<FollowedRequest>,
+}
+
+/// Why no shadow claim is attempted.
+enum NoClaim {
+    /// The body has no key, and the route requires none.
+    NoKey,
+    /// Enforcement would have rejected the request before its claim.
+    Rejected(Rejection),
+    /// The request cannot be observed. The text is the reason, for the log.
+    Skipped(&'static str),
+}
+
+/// What an attempt to claim a shadow record has shown.
+struct ClaimResult {
+    prediction: ShadowDecision,
+    /// Whether the claim was written. Otherwise the key already had a record.
+    owns_claim: bool,
 }
 
 /// Determines how enforcement would have handled one request.
@@ -244,41 +319,40 @@ struct Observer {
 }
 
 impl Observer {
+    /// Claims the shadow record, waits for the upstream's response, stores its outcome, and reports
+    /// the prediction.
     async fn run(
         self,
-        request: Result<(PendingRequest, oneshot::Receiver<ObservedBody>), Rejection>,
+        request: Result<PendingRequest, Rejection>,
         forwarded: oneshot::Receiver<Forwarded>,
     ) {
-        let claim = match request {
-            Ok((pending, observed_body)) => {
-                self.build_claim(pending, observed_body.await.ok()).await
-            }
+        let built = match request {
+            Ok(pending) => self.build_claim(pending).await,
             Err(rejection) => Err(NoClaim::Rejected(rejection)),
         };
         let BuiltClaim {
             claim,
             request_hash,
             followed,
-        } = match claim {
+        } = match built {
             Ok(built) => built,
-            Err(NoClaim::Rejected(Rejection::IdentityUnavailable | Rejection::Overloaded(_))) => {
-                return self.report_skipped("the caller's identity could not be looked up");
+            Err(no_claim) => {
+                self.report_unclaimed(no_claim, forwarded).await;
+                return;
             }
-            Err(NoClaim::Rejected(rejection)) => {
-                return self.report_rejected(&rejection, forwarded).await;
-            }
-            Err(NoClaim::NoKey) => return self.report_without_key(forwarded).await,
-            Err(NoClaim::Skipped(reason)) => return self.report_skipped(reason),
         };
-        // The time for all claim attempts is the same as on an enforcing route.
-        let attempt = tokio::time::timeout(
-            self.config.settings.store_timeout * 4,
-            self.attempt_claim(&claim),
-        )
-        .await;
-        let Ok(Some((prediction, owns_claim))) = attempt else {
-            return self.report_skipped("the store is unavailable or is not accepting new keys");
+
+        let time_limit = self.config.settings.store_timeout * CLAIM_TIMEOUT_FACTOR;
+        let attempt = tokio::time::timeout(time_limit, self.attempt_claim(&claim)).await;
+        let Ok(Some(ClaimResult {
+            prediction,
+            owns_claim,
+        })) = attempt
+        else {
+            self.report_skipped("the store is unavailable or is not accepting new keys");
+            return;
         };
+
         let Forwarded {
             status,
             disposition,
@@ -297,14 +371,11 @@ impl Observer {
         }
 
         // Any other prediction is already reported as a duplicate or a rejection.
-        if let (Some(request), ShadowDecision::Execute) = (request_hash, &prediction) {
-            self.proxy.recent_executions.record(
-                &self.config,
-                &self.route,
-                request,
-                &claim,
-                &disposition,
-            );
+        if prediction == ShadowDecision::Execute
+            && let Some(hash) = request_hash
+        {
+            let executions = &self.proxy.recent_executions;
+            executions.record(&self.config, &self.route, hash, &claim, &disposition);
         }
 
         let stored_success = if owns_claim {
@@ -316,13 +387,168 @@ impl Observer {
             self.config.evidence(&self.route).record_success();
         }
 
-        self.proxy.shadow.report.record_verdict(
+        self.registry().record_verdict(
             &self.route.name,
             Some(&claim.id),
             &prediction,
             status,
             stored_success,
         );
+    }
+
+    /// Waits for the end of the request body and for the caller, and builds the shadow claim.
+    async fn build_claim(&self, request: PendingRequest) -> Result<BuiltClaim, NoClaim> {
+        // If the upload failed or the upstream stopped reading it, there is no fingerprint.
+        let Ok(body) = request.body.await else {
+            return Err(NoClaim::Skipped("the request body was not read to its end"));
+        };
+        let (key, fingerprint) = self.key_and_fingerprint(request.identity.key, body).await?;
+
+        let pending_caller = request.identity.caller.map_err(NoClaim::Rejected)?;
+        let resolved = pending_caller.resolve(&self.route).await;
+        let caller = resolved.map_err(NoClaim::Rejected)?;
+
+        Ok(self.new_claim(&caller, &key, fingerprint))
+    }
+
+    /// Computes the request's fingerprint. If `key` is `None`, also looks for the key in `body`.
+    async fn key_and_fingerprint(
+        &self,
+        mut key: Option<IdempotencyKey>,
+        body: ObservedBody,
+    ) -> Result<(IdempotencyKey, Fingerprint), NoClaim> {
+        let policy = &self.route.policy;
+
+        let fingerprint = match body {
+            ObservedBody::Hashed(hasher) => {
+                let head = request::request_head(&self.inbound);
+                hasher.fingerprint(&policy.fingerprint, &head)
+            }
+            ObservedBody::Buffered(bytes, _reservation) => self.parse_body(bytes, &mut key).await?,
+            ObservedBody::TooLarge => {
+                let limit = policy.max_request_body;
+                return Err(NoClaim::Rejected(Rejection::RequestTooLarge { limit }));
+            }
+            ObservedBody::MemoryLimit => {
+                let reason = "the request body exceeds the memory available to shadow mode \
+                     (limits.body_memory)";
+                return Err(NoClaim::Skipped(reason));
+            }
+        };
+
+        let key = key.ok_or(NoClaim::NoKey)?;
+        Ok((key, fingerprint))
+    }
+
+    /// Returns the fingerprint of a buffered body, which is parsed on another thread if it is
+    /// large. If `key` is `None`, sets it to the key that the body has.
+    async fn parse_body(
+        &self,
+        body: BytesMut,
+        key: &mut Option<IdempotencyKey>,
+    ) -> Result<Fingerprint, NoClaim> {
+        let route = Arc::clone(&self.route);
+        let inbound = Arc::clone(&self.inbound);
+        let needs_key = key.is_none();
+        let length = body.len();
+
+        let parse = move || {
+            let head = request::request_head(&inbound);
+            let admission = if needs_key {
+                Some(route.admit(&head, Some(&body[..])))
+            } else {
+                None
+            };
+            let fingerprint = Fingerprint::compute(&route.policy.fingerprint, &head, &body);
+            (admission, fingerprint)
+        };
+        let Ok((admission, fingerprint)) = blocking::run_for_body(length, parse).await else {
+            return Err(NoClaim::Skipped("oncegate is shutting down"));
+        };
+
+        if let Some(Admission::Shadow(found)) = admission {
+            *key = Some(found.map_err(NoClaim::Rejected)?);
+        }
+        Ok(fingerprint)
+    }
+
+    /// Creates the shadow claim, and starts to follow its request for the report.
+    fn new_claim(
+        &self,
+        caller: &Caller,
+        key: &IdempotencyKey,
+        fingerprint: Fingerprint,
+    ) -> BuiltClaim {
+        let policy = &self.route.policy;
+
+        let request = ClaimRequest {
+            id: shadow::record_id(&self.config.settings.namespace, caller, key),
+            fingerprint,
+            caller: caller.tag_for(key, &policy.scope, &self.inbound.parts.headers),
+            route: self.route.name.clone(),
+            started_at: timestamp::now(),
+            details: None,
+            lease: policy.lease,
+            retention: policy.retention,
+            window: key.window(&policy.key),
+        };
+        let followed = FollowedRequest::begin(&self.config, &self.route, caller, key, &request);
+
+        let max_execution = self.config.upstream.settings().max_execution;
+        let shadow_request = shadow::claim_request(request, policy, max_execution);
+        let taken_over_record = None;
+        let claim = shadow_request
+            .keyed(&self.proxy.hash_key)
+            .to_claim(claim::random_token(), taken_over_record);
+
+        let executions = &self.proxy.recent_executions;
+        BuiltClaim {
+            claim,
+            request_hash: executions.hash(&self.route, caller, key, fingerprint),
+            followed,
+        }
+    }
+
+    /// Claims the shadow record. Returns `None` if every attempt failed.
+    async fn attempt_claim(&self, claim: &Claim) -> Option<ClaimResult> {
+        let store = &self.proxy.store;
+
+        for _ in 0..STORE_ATTEMPTS {
+            let result = store
+                .swap(&claim.id, Expect::Absent, &claim.acquire())
+                .await;
+
+            match result.map(|swapped| Event::from_claim(claim, swapped)) {
+                // `UnsafeClaim` means that the claim was written, but the store may have lost an
+                // earlier record. The request is forwarded in any case, so that claim is kept and
+                // gets its outcome.
+                Ok(Event::Done) | Err(StoreError::UnsafeClaim(_)) => {
+                    return Some(ClaimResult {
+                        prediction: ShadowDecision::Execute,
+                        owns_claim: true,
+                    });
+                }
+                Ok(Event::Found(Some(current))) => {
+                    let policy = &self.route.policy;
+                    let decision =
+                        decide::on_existing(policy, claim.caller, claim.fingerprint, &current);
+                    return Some(ClaimResult {
+                        prediction: ShadowDecision::from_decision(&decision),
+                        owns_claim: false,
+                    });
+                }
+                // The conflicting record has disappeared, so the next attempt may succeed.
+                Ok(_) => {}
+                Err(error) => {
+                    tracing::debug!(
+                        record_id = %claim.id, %error,
+                        "failed to claim a shadow record"
+                    );
+                }
+            }
+        }
+
+        None
     }
 
     /// Stores the outcome of a key's first use. Returns whether the store has acknowledged a 2xx or
@@ -341,6 +567,7 @@ impl Observer {
         };
 
         let is_stored = self.store_outcome(claim, disposition).await;
+
         let evidence = self.config.evidence(&self.route);
         if !is_stored {
             evidence.record_failure(status, IdempotencyStatus::Unrecorded.as_str());
@@ -350,20 +577,58 @@ impl Observer {
         is_stored && stores_success
     }
 
+    /// Stores the outcome in the shadow record, and returns whether it has been stored. If not, a
+    /// later retry is reported as a concurrent duplicate.
+    async fn store_outcome(&self, claim: &Claim, disposition: Disposition) -> bool {
+        let store = &self.proxy.store;
+        let write = claim.finish(disposition);
+
+        for _ in 0..STORE_ATTEMPTS {
+            let expect = Expect::HeldBy(claim.token);
+            match store.swap(&claim.id, expect, &write).await {
+                Ok(SwapResult::Applied | SwapResult::Recreated) => return true,
+                Ok(SwapResult::Conflict { .. }) => return false,
+                Err(error) => {
+                    tracing::debug!(
+                        record_id = %claim.id, %error,
+                        "failed to store a shadow outcome"
+                    );
+                }
+            }
+        }
+
+        false
+    }
+
     /// Records a request whose key already has a shadow record. Returns whether it would have got a
     /// stored 2xx or 3xx.
     fn record_repeat(&self, prediction: &ShadowDecision, status: Option<StatusCode>) -> bool {
         let evidence = self.config.evidence(&self.route);
+
         match prediction {
-            ShadowDecision::Replay { first_status } if first_status.is_some_and(is_success) => {
-                return true;
+            ShadowDecision::Replay { first_status } if first_status.is_some_and(is_success) => true,
+            ShadowDecision::Reject(problem_type) => {
+                evidence.record_rejection(problem_type);
+                false
             }
-            ShadowDecision::Reject(problem_type) => evidence.record_rejection(problem_type),
             ShadowDecision::Execute | ShadowDecision::Replay { .. } | ShadowDecision::Block => {
                 evidence.record_failure(status, "repeated");
+                false
             }
         }
-        false
+    }
+
+    /// Reports a request for which no claim was attempted.
+    async fn report_unclaimed(&self, cause: NoClaim, forwarded: oneshot::Receiver<Forwarded>) {
+        match cause {
+            // These failures are temporary, and say nothing about the request itself.
+            NoClaim::Rejected(Rejection::IdentityUnavailable | Rejection::Overloaded(_)) => {
+                self.report_skipped("the caller's identity could not be looked up");
+            }
+            NoClaim::Rejected(rejection) => self.report_rejected(&rejection, forwarded).await,
+            NoClaim::NoKey => self.report_without_key(forwarded).await,
+            NoClaim::Skipped(reason) => self.report_skipped(reason),
+        }
     }
 
     /// Reports a request that would have been rejected before its claim.
@@ -382,7 +647,7 @@ impl Observer {
 
         let record_id = None;
         let stored_success = false;
-        self.proxy.shadow.report.record_verdict(
+        self.registry().record_verdict(
             &self.route.name,
             record_id,
             &ShadowDecision::Reject(rejection.label()),
@@ -394,191 +659,36 @@ impl Observer {
     /// Reports a request whose body turned out to have no key, on a route that requires none.
     async fn report_without_key(&self, forwarded: oneshot::Receiver<Forwarded>) {
         // Waiting holds a permit, and the status matters only if a header seems to have the key.
-        let mut status = None;
-        if find_key_header(&self.inbound.parts.headers).is_some() {
-            status = forwarded.await.unwrap_or(Forwarded::CANCELLED).status;
-        }
+        let has_key_header = find_key_header(&self.inbound.parts.headers).is_some();
+        let status = if has_key_header {
+            forwarded.await.unwrap_or(Forwarded::CANCELLED).status
+        } else {
+            None
+        };
 
         self.record_missing_key(status);
-        self.proxy
-            .shadow
-            .report
-            .record_without_key(&self.route.name);
+        self.registry().record_without_key(&self.route.name);
     }
 
+    /// Records a request without a key, and any header in which it seems to have had one.
     fn record_missing_key(&self, status: Option<StatusCode>) {
         let evidence = self.config.evidence(&self.route);
         let unread_header = find_key_header(&self.inbound.parts.headers);
 
         evidence.record_without_key(unread_header);
-        if let (Some(header), Some(status)) = (unread_header, status) {
+        if let Some(header) = unread_header
+            && let Some(status) = status
+        {
             evidence.record_unread_key(&self.route, header, status);
         }
     }
 
     fn report_skipped(&self, reason: &str) {
-        self.proxy
-            .shadow
-            .report
+        self.registry()
             .record_not_observed(&self.route.name, reason);
     }
 
-    /// Builds the shadow claim, once the observed body provides the fingerprint and any key that
-    /// depends on it.
-    async fn build_claim(
-        &self,
-        pending: PendingRequest,
-        observed_body: Option<ObservedBody>,
-    ) -> Result<BuiltClaim, NoClaim> {
-        // If the upload failed or the upstream stopped reading it, there is no fingerprint.
-        let observed_body =
-            observed_body.ok_or(NoClaim::Skipped("the request body was not read to its end"))?;
-        let (policy, mut key) = (&self.route.policy, pending.key);
-        let rules = &policy.fingerprint;
-        let head = request::request_head(&self.inbound);
-        let fingerprint = match observed_body {
-            ObservedBody::Hashed(hasher) => hasher.fingerprint(rules, &head),
-            ObservedBody::Buffered(bytes, _reservation) => {
-                let (route, inbound, needs_key) = (
-                    Arc::clone(&self.route),
-                    Arc::clone(&self.inbound),
-                    key.is_none(),
-                );
-                let parsed = blocking::run_for_body(bytes.len(), move || {
-                    let head = request::request_head(&inbound);
-                    let admission = needs_key.then(|| route.admit(&head, Some(&bytes[..])));
-                    (
-                        admission,
-                        Fingerprint::compute(&route.policy.fingerprint, &head, &bytes),
-                    )
-                });
-                let (admission, fingerprint) = parsed
-                    .await
-                    .map_err(|_| NoClaim::Skipped("oncegate is shutting down"))?;
-                if let Some(Admission::Shadow(found)) = admission {
-                    key = Some(found.map_err(NoClaim::Rejected)?);
-                }
-                fingerprint
-            }
-            ObservedBody::TooLarge => {
-                let limit = self.route.policy.max_request_body;
-                return Err(NoClaim::Rejected(Rejection::RequestTooLarge { limit }));
-            }
-            ObservedBody::MemoryLimit => {
-                let reason = "the request body exceeds the memory available to shadow mode \
-                     (limits.body_memory)";
-                return Err(NoClaim::Skipped(reason));
-            }
-        };
-        let key = key.ok_or(NoClaim::NoKey)?;
-        let caller = pending
-            .caller
-            .map_err(NoClaim::Rejected)?
-            .resolve(&self.route)
-            .await
-            .map_err(NoClaim::Rejected)?;
-        let claim_request = ClaimRequest {
-            id: shadow::record_id(&self.config.settings.namespace, &caller, &key),
-            fingerprint,
-            caller: caller.tag_for(&key, &policy.scope, head.headers),
-            route: self.route.name.clone(),
-            started_at: timestamp::now(),
-            details: None,
-            lease: policy.lease,
-            retention: policy.retention,
-            window: key.window(&policy.key),
-        };
-        let followed =
-            FollowedRequest::begin(&self.config, &self.route, &caller, &key, &claim_request);
-
-        let request = shadow::claim_request(
-            claim_request,
-            policy,
-            self.config.upstream.settings().max_execution,
-        );
-        let taken_over_record = None;
-        let claim = request
-            .keyed(&self.proxy.hash_key)
-            .to_claim(claim::random_token(), taken_over_record);
-        let request_hash =
-            self.proxy
-                .recent_executions
-                .hash(&self.route, &caller, &key, fingerprint);
-
-        Ok(BuiltClaim {
-            claim,
-            request_hash,
-            followed,
-        })
+    fn registry(&self) -> &ShadowRegistry {
+        &self.proxy.shadow.report
     }
-
-    /// Claims the shadow record. Returns the prediction and whether the claim succeeded, or `None`
-    /// if every attempt failed.
-    async fn attempt_claim(&self, claim: &Claim) -> Option<(ShadowDecision, bool)> {
-        for _ in 0..STORE_ATTEMPTS {
-            let result = self
-                .proxy
-                .store
-                .swap(&claim.id, Expect::Absent, &claim.acquire())
-                .await;
-            match result.map(|swapped| Event::from_claim(claim, swapped)) {
-                // `UnsafeClaim` means that the claim was written, but the store may have lost an
-                // earlier record. The request is forwarded in any case, so that claim is kept and
-                // gets its outcome.
-                Ok(Event::Done) | Err(StoreError::UnsafeClaim(_)) => {
-                    return Some((ShadowDecision::Execute, true));
-                }
-                Ok(Event::Found(Some(current))) => {
-                    let decision = decide::on_existing(
-                        &self.route.policy,
-                        claim.caller,
-                        claim.fingerprint,
-                        &current,
-                    );
-                    return Some((ShadowDecision::from_decision(&decision), false));
-                }
-                // The conflicting record has disappeared.
-                Ok(_) => {}
-                Err(error) => {
-                    tracing::debug!(record_id = %claim.id, %error, "failed to claim a shadow record")
-                }
-            }
-        }
-        None
-    }
-
-    /// Stores the outcome in the shadow record, and returns whether it has been stored. If not, a
-    /// later retry is reported as a concurrent duplicate.
-    async fn store_outcome(&self, claim: &Claim, disposition: Disposition) -> bool {
-        let write = claim.finish(disposition);
-        for _ in 0..STORE_ATTEMPTS {
-            match self
-                .proxy
-                .store
-                .swap(&claim.id, Expect::HeldBy(claim.token), &write)
-                .await
-            {
-                Ok(SwapResult::Applied | SwapResult::Recreated) => return true,
-                Ok(SwapResult::Conflict { .. }) => return false,
-                Err(error) => {
-                    tracing::debug!(record_id = %claim.id, %error, "failed to store a shadow outcome")
-                }
-            }
-        }
-        false
-    }
-}
-
-/// A shadow claim, and what the report needs to compare its request with others.
-struct BuiltClaim {
-    claim: Claim,
-    request_hash: Option<RequestHash>,
-    followed: Option<FollowedRequest>,
-}
-
-/// Why no shadow claim is attempted.
-enum NoClaim {
-    NoKey,
-    Rejected(Rejection),
-    Skipped(&'static str),
 }

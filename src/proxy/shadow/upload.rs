@@ -24,6 +24,7 @@ use crate::{
 
 /// What has been observed of a request body.
 pub(super) enum ObservedBody {
+    /// The hash of the body, which is all that the route needs.
     Hashed(BodyHasher),
     /// The whole body, for key sources and fingerprint modes that need it.
     Buffered(BytesMut, Reservation),
@@ -36,21 +37,31 @@ pub(super) enum ObservedBody {
 /// A request body that is hashed or copied while it streams to the upstream.
 pub(super) struct ObservedUpload<U> {
     body: U,
+    /// The number of bytes that have been forwarded so far.
     length: u64,
+    /// The route's `max_request_body`.
     limit: u64,
     /// The length beyond which a buffered body is only hashed.
     buffer_limit: u64,
-    /// The body so far, and where to send it at the end. `None` once the body has ended or failed.
-    observed: Option<(ObservedBody, oneshot::Sender<ObservedBody>)>,
+    /// `None` once the body has ended or failed.
+    observation: Option<Observation>,
+}
+
+/// The body so far, and where to send it when it ends.
+struct Observation {
+    state: ObservedBody,
+    sender: oneshot::Sender<ObservedBody>,
 }
 
 impl<U: Upload> ObservedUpload<U> {
+    /// Wraps `body`. The receiver gets the result when the body ends, or an error if the body fails
+    /// or is dropped before its end.
     pub(super) fn new(
         body: U,
         context: &RequestContext,
         route: &Route,
     ) -> (Self, oneshot::Receiver<ObservedBody>) {
-        let (sender, observed_body) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let policy = &route.policy;
 
         let key_needs_body = policy.key.has_body_field() || policy.key.has_request_hash();
@@ -70,24 +81,28 @@ impl<U: Upload> ObservedUpload<U> {
             length: 0,
             limit: policy.max_request_body,
             buffer_limit: buffer_limit.unwrap_or(0),
-            observed: Some((state, sender)),
+            observation: Some(Observation { state, sender }),
         };
 
         // hyper never polls an empty body.
         if upload.body.is_end_stream() {
             upload.finish();
         }
-        (upload, observed_body)
+        (upload, receiver)
     }
 
     fn update(&mut self, data: &[u8]) {
-        let Some((state, _)) = &mut self.observed else {
+        let Some(Observation { state, .. }) = &mut self.observation else {
             return;
         };
+
         self.length += data.len() as u64;
+        if self.length > self.limit {
+            *state = ObservedBody::TooLarge;
+            return;
+        }
 
         match state {
-            _ if self.length > self.limit => *state = ObservedBody::TooLarge,
             ObservedBody::Hashed(hasher) => hasher.update(data),
             ObservedBody::Buffered(bytes, _) if self.length > self.buffer_limit => {
                 let mut hasher = BodyHasher::default();
@@ -96,7 +111,8 @@ impl<U: Upload> ObservedUpload<U> {
                 *state = ObservedBody::Hashed(hasher);
             }
             ObservedBody::Buffered(bytes, reservation) => {
-                if reservation.grow(data.len()) {
+                let has_memory = reservation.grow(data.len());
+                if has_memory {
                     bytes.extend_from_slice(data);
                 } else {
                     *state = ObservedBody::MemoryLimit;
@@ -107,11 +123,12 @@ impl<U: Upload> ObservedUpload<U> {
     }
 
     fn finish(&mut self) {
-        let Some((observed_body, sender)) = self.observed.take() else {
+        let Some(Observation { state, sender }) = self.observation.take() else {
             return;
         };
+
         // The observer task may already have ended.
-        let _ = sender.send(observed_body);
+        let _ = sender.send(state);
     }
 }
 
@@ -121,24 +138,27 @@ impl<U: Upload> http_body::Body for ObservedUpload<U> {
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
+        context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let this = &mut *self;
-        let frame = ready!(Pin::new(&mut this.body).poll_frame(cx));
-        match &frame {
+        let next = ready!(Pin::new(&mut this.body).poll_frame(context));
+
+        match &next {
             Some(Ok(frame)) => {
                 if let Some(data) = frame.data_ref() {
                     this.update(data);
                 }
+
                 // hyper does not poll a body of known length again after its last byte.
                 if this.body.is_end_stream() {
                     this.finish();
                 }
             }
-            Some(Err(_)) => this.observed = None,
+            Some(Err(_)) => this.observation = None,
             None => this.finish(),
         }
-        Poll::Ready(frame)
+
+        Poll::Ready(next)
     }
 
     fn is_end_stream(&self) -> bool {
