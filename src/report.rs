@@ -1,8 +1,8 @@
 //! What each route guarantees: the document that `GET /report` returns, and `oncegate report` and
 //! the console print.
 //!
-//! `proxy::report` builds it for a running instance. The findings here are those that a log can
-//! show too.
+//! `proxy::report` builds it for a running instance, and `oncegate report --log` builds it from log
+//! files. This module has the findings that both of them add.
 
 mod arrivals;
 mod examples;
@@ -24,7 +24,8 @@ pub(crate) use self::{
 pub(crate) const SUSPECTED_LOG_TARGET: &str =
     concat!(env!("CARGO_CRATE_NAME"), "::suspected_duplicates");
 
-/// Uses single quotes, so that it can be copied from a JSON log.
+/// The remedy for a suspected duplicate. It uses single quotes, so that its settings can be copied
+/// from a JSON log.
 pub(crate) const SUSPECTED_REMEDY: &str = "if credentials change between attempts, set scope = \
      ['forward-auth'] or ['jwt:sub'], or key.uniqueness = 'global' for random keys \
      (docs/guides/caller-scope.md)";
@@ -32,6 +33,7 @@ pub(crate) const SUSPECTED_REMEDY: &str = "if credentials change between attempt
 /// The log target of the warning that a route has the problem `key-ignored`.
 pub(crate) const KEY_IGNORED_LOG_TARGET: &str = concat!(env!("CARGO_CRATE_NAME"), "::key_ignored");
 
+/// The remedy for the problem `key-ignored`.
 pub(crate) const KEY_IGNORED_REMEDY: &str =
     "add the header to key.sources, or correct the clients (docs/guides/key-sources.md)";
 
@@ -40,6 +42,8 @@ pub(crate) const IGNORED_KEYS_FOR_PROBLEM: u64 = 3;
 
 /// The warning and the note about a configuration in which every route is off.
 pub(crate) const ALL_OFF: &str = "no route enforces or shadows, so nothing is protected";
+
+/// The remedy for [`ALL_OFF`].
 pub(crate) const ALL_OFF_REMEDY: &str =
     "set `mode` to `enforce` or `shadow` in `[defaults]` or a `[[route]]`";
 
@@ -47,8 +51,9 @@ pub(crate) const ALL_OFF_REMEDY: &str =
 /// RFC 3339 in UTC.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Report {
+    /// The start of the period that the report covers.
     pub(crate) since: Option<String>,
-    /// `None` for a running instance.
+    /// The end of that period, or `None` for a running instance.
     pub(crate) until: Option<String>,
     /// The store's random ID. `None` for logs, and until the store has one.
     pub(crate) store_id: Option<String>,
@@ -65,7 +70,7 @@ pub(crate) struct Report {
 pub(crate) struct RouteReport {
     pub(crate) name: String,
     pub(crate) protection: Protection,
-    /// What has arrived instead of a request that shows protection. Empty once there has been one.
+    /// Why no request has shown that the route protects anything. It is empty once one has.
     pub(crate) causes: Vec<Finding>,
     pub(crate) mode: String,
     pub(crate) requests: Option<Requests>,
@@ -102,6 +107,8 @@ impl Finding {
         }
     }
 
+    /// Adds what the user can do about the finding.
+    #[must_use]
     pub(crate) fn remedy(self, remedy: &str) -> Self {
         Self {
             remedy: Some(remedy.to_owned()),
@@ -113,14 +120,16 @@ impl Finding {
 impl RouteReport {
     /// Adds the problem of `count` suspected duplicates, if there are any.
     pub(crate) fn add_suspected_duplicates(&mut self, count: u64) {
-        if count > 0 {
-            let repeats = requests(count);
-            let message = format!(
-                "at least {repeats} executed again with the same key, under another credential"
-            );
-            self.problems
-                .push(Finding::new("suspected-duplicates", message).remedy(SUSPECTED_REMEDY));
+        if count == 0 {
+            return;
         }
+
+        let message = format!(
+            "at least {} executed again with the same key, under another credential",
+            requests(count)
+        );
+        let problem = Finding::new("suspected-duplicates", message).remedy(SUSPECTED_REMEDY);
+        self.problems.push(problem);
     }
 
     /// Adds the problem of `count` successful requests without a key that had one of `headers`, if
@@ -140,23 +149,23 @@ impl RouteReport {
 
     /// Adds the results of shadow mode, and the problems that they show.
     pub(crate) fn add_shadow(&mut self, stats: ShadowStats) {
-        let missing = stats.would_reject.get(Rejection::KeyMissing.label());
-        let missing = missing.copied().unwrap_or(0);
-        let with_key = stats.observed() + stats.not_observed - missing;
+        // A request that lacks a required key is observed, and counted as a rejection.
+        let key_missing = Rejection::KeyMissing.label();
+        let rejected_without_key = stats.would_reject.get(key_missing).copied().unwrap_or(0);
         self.requests = Some(Requests {
-            with_key,
-            without_key: Some(stats.without_key + missing),
+            with_key: stats.observed() + stats.not_observed - rejected_without_key,
+            without_key: Some(stats.without_key + rejected_without_key),
         });
 
-        if let duplicates @ 1.. = stats.accepted_duplicates {
+        if stats.accepted_duplicates > 0 {
             let message = format!(
                 "{} repeated an earlier one and reached the API",
-                requests(duplicates)
+                requests(stats.accepted_duplicates)
             );
             let remedy = "check the API for duplicates, and set mode = 'enforce' \
                  (docs/guides/shadow-rollout.md)";
-            self.problems
-                .push(Finding::new("shadow-duplicates", message).remedy(remedy));
+            let problem = Finding::new("shadow-duplicates", message).remedy(remedy);
+            self.problems.push(problem);
         }
 
         self.shadow = Some(stats);
@@ -165,7 +174,8 @@ impl RouteReport {
 
 /// Formats a count as `1 request` or `2 requests`.
 pub(crate) fn requests(count: u64) -> String {
-    format!("{count} request{}", if count == 1 { "" } else { "s" })
+    let noun = if count == 1 { "request" } else { "requests" };
+    format!("{count} {noun}")
 }
 
 #[cfg(test)]

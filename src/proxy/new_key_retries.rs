@@ -6,7 +6,7 @@ use std::sync::Arc;
 use oncegate_core::{
     idempotency::{
         Caller, ClaimRequest, Disposition, IdempotencyKey,
-        new_key_retries::{Conclusion, Ending, KeyedRequest},
+        new_key_retries::{Conclusion, Ending, KeyedRequest, OutcomeCheck},
         policy::{BodyFormat, Mode},
     },
     routes::Route,
@@ -23,7 +23,7 @@ use crate::telemetry::{metrics::RouteMetrics, timestamp};
 pub(super) struct FollowedRequest {
     metrics: Arc<RouteMetrics>,
     request: KeyedRequest,
-    has_unread_conditions: bool,
+    outcome_check: OutcomeCheck,
     conclusion: Mutex<Conclusion>,
 }
 
@@ -45,19 +45,22 @@ impl FollowedRequest {
 
         let metrics = config.route_metrics(route);
         let request = KeyedRequest::new(claim.id, claim.fingerprint, caller.id(), claim.caller);
-        let is_followed = metrics
-            .tally
-            .recent_keys
-            .lock()
-            .begin(request, claim.started_at);
+        let recent_keys = &metrics.tally.recent_keys;
+        let is_followed = recent_keys.lock().begin(request, claim.started_at);
         if !is_followed {
             return None;
         }
 
+        // Shadow mode does not read response bodies.
+        let outcome_check = if policy.mode == Mode::Shadow && policy.outcome_reads_body() {
+            OutcomeCheck::BodyNotRead
+        } else {
+            OutcomeCheck::Complete
+        };
         Some(Self {
             metrics: Arc::clone(metrics),
             request,
-            has_unread_conditions: policy.mode == Mode::Shadow && policy.outcome_reads_body(),
+            outcome_check,
             conclusion: Mutex::default(),
         })
     }
@@ -69,7 +72,7 @@ impl FollowedRequest {
 
     /// Records how the request's execution has ended.
     pub(super) fn record_execution(&self, disposition: &Disposition) {
-        self.conclusion.lock().ending = Ending::of(disposition, self.has_unread_conditions);
+        self.conclusion.lock().ending = Ending::of(disposition, self.outcome_check);
     }
 
     /// Records that the API's response goes to a client that is still connected.

@@ -3,6 +3,10 @@
 //!
 //! To add a problem or a note, push a [`Finding`] in `route_report`. The route's `protection` is
 //! derived afterwards.
+//!
+//! Several findings come from the *checks* of a probe. A check runs the probe for an operation that
+//! has just executed, to test whether the probe finds it
+//! ([`check`](super::protect::probe::check)).
 
 mod evidence;
 mod traffic;
@@ -30,11 +34,14 @@ use crate::{
         ALL_OFF, ALL_OFF_REMEDY, Finding, Report, Requests, RouteReport, SUSPECTED_REMEDY, requests,
     },
     runtime::boot_time::BootTime,
-    telemetry::{metrics::RouteEvent, timestamp},
+    telemetry::{
+        metrics::{RouteEvent, RouteMetrics},
+        timestamp,
+    },
 };
 
-/// A route's own field is a problem once this many successful requests have lacked it, and none
-/// has had it.
+/// A `reference` or `stamp` field is a problem once this many successful requests have lacked it,
+/// and none has had it.
 const MISSING_FIELD_REQUESTS: u64 = 10;
 
 /// This many inconclusive checks in a row are a problem. Fewer may be due to a restart of the
@@ -53,22 +60,7 @@ impl Proxy {
             routes.push(report);
         }
 
-        let mut notes = Vec::new();
-        if config.routes.is_all_off() {
-            notes.push(Finding::new("all-off", ALL_OFF).remedy(ALL_OFF_REMEDY));
-        }
-        if let count @ 1.. = self.metrics.unparsable_requests.get() {
-            let message = format!(
-                "{} could not be parsed, and did not reach the API",
-                requests(count)
-            );
-            let remedy =
-                "the log has the causes and clients (docs/reference/http.md#unparsable-requests)";
-            notes.push(Finding::new("unparsable-requests", message).remedy(remedy));
-        }
-        let limits = "an instance cannot see every duplicate that has no key, or has another key \
-             or body; it sees one under another credential only if it handled both attempts";
-        notes.push(Finding::new("coverage", limits));
+        let notes = self.general_notes(&config);
         let unmatched = self.shadow.report.unmatched().busiest();
         Report {
             since: Some(timestamp::rfc3339(self.metrics.started_at)),
@@ -80,16 +72,41 @@ impl Proxy {
         }
     }
 
+    /// Returns the notes that are not about one route.
+    fn general_notes(&self, config: &ConfigSnapshot) -> Vec<Finding> {
+        let mut notes = Vec::new();
+
+        if config.routes.is_all_off() {
+            notes.push(Finding::new("all-off", ALL_OFF).remedy(ALL_OFF_REMEDY));
+        }
+
+        let unparsable = self.metrics.unparsable_requests.get();
+        if unparsable > 0 {
+            let message = format!(
+                "{} could not be parsed, and did not reach the API",
+                requests(unparsable)
+            );
+            let remedy =
+                "the log has the causes and clients (docs/reference/http.md#unparsable-requests)";
+            notes.push(Finding::new("unparsable-requests", message).remedy(remedy));
+        }
+
+        let coverage = "an instance cannot see every duplicate that has no key, or has another key \
+             or body; it sees one under another credential only if it handled both attempts";
+        notes.push(Finding::new("coverage", coverage));
+
+        notes
+    }
+
     /// Returns the counts, problems and notes of `route`, and what happens after a lost response.
     fn route_report(&self, config: &ConfigSnapshot, route: &Arc<Route>) -> RouteReport {
-        let (policy, metrics) = (&route.policy, config.route_metrics(route));
+        let policy = &route.policy;
+        let metrics = config.route_metrics(route);
+        let tally = &metrics.tally;
+
         let mut report = RouteReport {
             name: route.name.to_string(),
             mode: policy.mode.as_str().to_owned(),
-            lost_response: Some(Finding::new(
-                "unprotected",
-                "every retry is forwarded, and may execute again",
-            )),
             ..RouteReport::default()
         };
 
@@ -98,73 +115,55 @@ impl Proxy {
             report.notes.push(note);
         }
 
-        report.add_suspected_duplicates(metrics.tally.suspected_duplicates.get());
-        add_redirected_duplicates(&mut report, metrics.tally.redirected_duplicates.get());
-        let cases = metrics.tally.recent_keys.lock().cases();
+        report.add_suspected_duplicates(tally.suspected_duplicates.get());
+        add_redirected_duplicates(&mut report, tally.redirected_duplicates.get());
+        let cases = tally.recent_keys.lock().cases();
         add_new_key_retries(&mut report, cases);
+        add_undecided_requests(&mut report, metrics.count(RouteEvent::Undecided));
 
-        if let count @ 1.. = metrics.count(RouteEvent::Undecided) {
-            let message = format!(
-                "{} without a key had a `when` field that could not be read",
-                requests(count)
-            );
-            let remedy = "these were forwarded unprotected; with a key, an enforcing route would \
-                 reject them";
-            report
-                .notes
-                .push(Finding::new("undecided-requests", message).remedy(remedy));
-        }
         if policy.mode == Mode::Shadow {
             report.add_shadow(self.shadow.report.stats(&route.name.0));
         }
-        if !route.is_enforcing() {
-            return report;
+
+        if route.is_enforcing() {
+            report.requests = Some(Requests {
+                with_key: tally.with_key.get(),
+                without_key: Some(tally.without_key.get()),
+            });
+            self.add_recovery(&mut report, route);
+            add_missing_fields(&mut report, route, metrics);
+        } else {
+            let message = "every retry is forwarded, and may execute again";
+            report.lost_response = Some(Finding::new("unprotected", message));
         }
-        let tally = &metrics.tally;
-        report.requests = Some(Requests {
-            with_key: tally.with_key.get(),
-            without_key: Some(tally.without_key.get()),
-        });
-        report.lost_response = Some(match &policy.unknown {
-            OnUnknown::Hold => Finding::new(
-                "operator",
-                "an operator decides, and retries get 409 until then",
-            ),
-            OnUnknown::Retry => Finding::new(
-                "executes-again",
-                "a retry executes again, because unknown = 'retry'",
-            ),
+
+        report
+    }
+
+    /// Adds what happens after a lost response on an enforcing route, and the findings about its
+    /// probe if it has one.
+    fn add_recovery(&self, report: &mut RouteReport, route: &Arc<Route>) {
+        let recovery = match &route.policy.unknown {
+            OnUnknown::Hold => {
+                let message = "an operator decides, and retries get 409 until then";
+                Finding::new("operator", message)
+            }
+            OnUnknown::Retry => {
+                let message = "a retry executes again, because unknown = 'retry'";
+                Finding::new("executes-again", message)
+            }
             OnUnknown::Probe(plan) => {
-                let (history, now) = (self.probe_checks.history(route), BootTime::now());
-                add_checks(&mut report, &history, now);
-                add_replay_difference(&mut report, plan, &history);
-                add_wrong_releases(&mut report, &self.release_checks.wrong_causes(route));
+                let history = self.probe_checks.history(route);
+                let now = BootTime::now();
+
+                add_checks(report, &history, now);
+                add_replay_difference(report, plan, &history);
+                add_wrong_releases(report, &self.release_checks.wrong_causes(route));
                 recovery_by_probe(plan, &history, now)
             }
-        });
-        let references = route
-            .own_fields
-            .references
-            .iter()
-            .map(|field| ("reference", field, &tally.references));
-        let stamps = route
-            .own_fields
-            .stamp
-            .iter()
-            .map(|field| ("stamp", field, &tally.stamps));
-        for (setting, field, missing) in references.chain(stamps) {
-            if let count @ MISSING_FIELD_REQUESTS.. = missing.never_present_in(field) {
-                let message = format!(
-                    "none of {count} successful requests could supply the {setting} `{field}`"
-                );
-                let remedy =
-                    "correct the setting, and try it on a real request with `oncegate explain`";
-                report
-                    .problems
-                    .push(Finding::new(&format!("{setting}-missing"), message).remedy(remedy));
-            }
-        }
-        report
+        };
+
+        report.lost_response = Some(recovery);
     }
 }
 
@@ -208,34 +207,77 @@ fn add_new_key_retries(report: &mut RouteReport, cases: Cases) {
     }
 }
 
+/// Adds the requests for which a `when` condition could not be evaluated, if there are any.
+fn add_undecided_requests(report: &mut RouteReport, count: u64) {
+    if count == 0 {
+        return;
+    }
+
+    let message = format!(
+        "{} without a key had a `when` field that could not be read",
+        requests(count)
+    );
+    let remedy = "these were forwarded unprotected; with a key, an enforcing route would reject \
+         them";
+    let note = Finding::new("undecided-requests", message).remedy(remedy);
+    report.notes.push(note);
+}
+
+/// Adds a problem for each of the route's `reference` and `stamp` fields that no request has had.
+fn add_missing_fields(report: &mut RouteReport, route: &Route, metrics: &RouteMetrics) {
+    for field in &route.own_fields.references {
+        let count = metrics.tally.references.never_present_in(field);
+        add_missing_field(report, "reference", field, count);
+    }
+
+    if let Some(field) = &route.own_fields.stamp {
+        let count = metrics.tally.stamps.never_present_in(field);
+        add_missing_field(report, "stamp", field, count);
+    }
+}
+
+/// Adds the problem that `count` requests have all lacked the `field` of `setting`, if there are
+/// enough.
+fn add_missing_field(report: &mut RouteReport, setting: &str, field: &str, count: u64) {
+    if count < MISSING_FIELD_REQUESTS {
+        return;
+    }
+
+    let kind = format!("{setting}-missing");
+    let message =
+        format!("none of {count} successful requests could supply the {setting} `{field}`");
+    let remedy = "correct the setting, and try it on a real request with `oncegate explain`";
+    let problem = Finding::new(&kind, message).remedy(remedy);
+    report.problems.push(problem);
+}
+
 /// Adds what the checks of a probe have found.
 fn add_checks(report: &mut RouteReport, history: &History, now: BootTime) {
+    let problems = &mut report.problems;
+
     if history.has_missed(now) {
         let message =
             "in the last hour, a check of the probe missed an operation that had just executed";
         let remedy = "if the API reports failures inside a 2xx, also in `result` or `data`, list \
              them in outcome.unknown_if; otherwise correct probe.path and probe.match, and use a \
              lookup that reads committed rows";
-        report
-            .problems
-            .push(Finding::new("probe-missed", message).remedy(remedy));
+        problems.push(Finding::new("probe-missed", message).remedy(remedy));
     }
+
     if history.has_failed_control(now) {
         let message = "in the last hour, the probe's control said \"executed\" for an operation \
              that does not exist";
         let remedy =
             "correct probe.path, or set probe.match so that the body decides instead of the status";
-        report
-            .problems
-            .push(Finding::new("probe-control", message).remedy(remedy));
+        problems.push(Finding::new("probe-control", message).remedy(remedy));
     }
-    if let count @ INCONCLUSIVE_CHECKS.. = history.inconclusive_in_a_row {
-        let message = format!("the last {count} checks of the probe were inconclusive");
+
+    let inconclusive = history.inconclusive_in_a_row;
+    if inconclusive >= INCONCLUSIVE_CHECKS {
+        let message = format!("the last {inconclusive} checks of the probe were inconclusive");
         let remedy = "find the cause in the log, under \"check of the probe was inconclusive\", \
              and correct the probe";
-        report
-            .problems
-            .push(Finding::new("probe-inconclusive", message).remedy(remedy));
+        problems.push(Finding::new("probe-inconclusive", message).remedy(remedy));
     }
 }
 
@@ -250,7 +292,8 @@ fn add_replay_difference(report: &mut RouteReport, plan: &ProbePlan, history: &H
     let message = format!("compared with the API's response, a recovered response {description}");
     let finding = Finding::new("replay-differs", message);
 
-    if plan.upstream.is_some() && difference.is_lacking {
+    let uses_lookup_service = plan.upstream.is_some();
+    if uses_lookup_service && difference.is_lacking {
         let remedy = "make the lookup service return what the API does, with its Content-Type \
              (docs/guides/lookup-service.md)";
         report.problems.push(finding.remedy(remedy));
@@ -278,41 +321,48 @@ fn add_wrong_releases(report: &mut RouteReport, causes: &[ReleaseCause]) {
 
 /// Returns what happens after a lost response on a route with this probe.
 fn recovery_by_probe(plan: &ProbePlan, history: &History, now: BootTime) -> Finding {
-    let confirms = |cause| {
-        Finding::new(
-            "confirms-only",
-            format!("the probe only confirms executions, because {cause}"),
-        )
-    };
-    let automatic = |caveat| Finding::new("automatic", format!("recovery is automatic{caveat}"));
     if history.has_failed_control(now) || history.inconclusive_in_a_row >= INCONCLUSIVE_CHECKS {
-        return Finding::new(
-            "operator",
-            "an operator decides, because the probe fails its checks",
-        );
+        let message = "an operator decides, because the probe fails its checks";
+        return Finding::new("operator", message);
     }
+
     if history.has_missed(now) {
-        return confirms("a check has missed");
+        return confirms_only("a check has missed");
     }
+
     if plan.verify && !history.has_found {
-        return Finding::new(
-            "unchecked",
-            "the probe is not checked yet, so no retry executes again",
-        );
+        let message = "the probe is not checked yet, so no retry executes again";
+        return Finding::new("unchecked", message);
     }
-    match (plan.settle, history.shows_absence) {
-        (None, Some(false)) => {
-            confirms("probe.settle is not set, and its control cannot show absence")
-        }
-        (None, _) => confirms("probe.settle is not set"),
-        (Some(_), Some(false)) => confirms("its control cannot show absence")
-            .remedy("set probe.total for a list, or probe.not_executed for a probe by status"),
-        (Some(_), Some(true)) => automatic(""),
-        (Some(_), None) if plan.verify => {
-            automatic(" if the probe can show absence, which it has no control to test")
-        }
-        (Some(_), None) => {
-            automatic(", but the probe is never checked, because probe.verify = false")
-        }
+
+    // Without `probe.settle`, the verdict "not executed" never lets a retry execute.
+    if plan.settle.is_none() {
+        return match history.shows_absence {
+            Some(false) => {
+                confirms_only("probe.settle is not set, and its control cannot show absence")
+            }
+            Some(true) | None => confirms_only("probe.settle is not set"),
+        };
     }
+
+    let message = match history.shows_absence {
+        Some(false) => {
+            let remedy = "set probe.total for a list, or probe.not_executed for a probe by status";
+            return confirms_only("its control cannot show absence").remedy(remedy);
+        }
+        Some(true) => "recovery is automatic",
+        None if plan.verify => {
+            "recovery is automatic if the probe can show absence, which it has no control to test"
+        }
+        None => {
+            "recovery is automatic, but the probe is never checked, because probe.verify = false"
+        }
+    };
+    Finding::new("automatic", message)
+}
+
+/// Returns the finding that a probe can confirm an execution, but never allows another one.
+fn confirms_only(cause: &str) -> Finding {
+    let message = format!("the probe only confirms executions, because {cause}");
+    Finding::new("confirms-only", message)
 }

@@ -6,6 +6,7 @@
 //! memory.
 
 use std::{
+    array,
     collections::VecDeque,
     hash::{BuildHasher, RandomState},
     time::Duration,
@@ -28,9 +29,10 @@ use crate::{
     telemetry::{LogLimiter, metrics::RouteEvent, timestamp},
 };
 
-/// Each bucket keeps its latest executions. Together they take 1.5 MiB, and have 98% of the last
-/// 50,000.
+/// The number of buckets. Together they take 1.5 MiB, and hold 98% of the last 50,000 executions.
 const BUCKETS: usize = 1024;
+
+/// Each bucket keeps this many of its latest executions.
 const BUCKET_SIZE: usize = 64;
 
 /// A hash of a request's key and fingerprint, without its caller.
@@ -41,11 +43,37 @@ pub(super) struct RequestHash(u64);
 #[derive(Clone, Copy)]
 struct Execution {
     request: RequestHash,
-    /// The start of the record ID.
+    /// The first bytes of the record ID, which differs for each caller.
     record: [u8; 4],
     ended_at: WallMillis,
     ending: Ending,
+    /// Whether the response was a 3xx.
     is_redirected: bool,
+}
+
+impl Execution {
+    /// Returns whether this execution, which began at `started_at`, seems to repeat `old` under
+    /// another record ID.
+    fn repeats(&self, old: &Self, started_at: WallMillis, retention: Duration) -> bool {
+        use Ending::{Succeeded, Unconfirmed, Unknown};
+
+        if old.request != self.request || old.record == self.record {
+            return false;
+        }
+
+        // After the retention, the request would have executed again with the same credential too.
+        let age = Duration::from_millis(started_at.0.saturating_sub(old.ended_at.0));
+        if age >= retention {
+            return false;
+        }
+
+        match (old.ending, self.ending) {
+            (Succeeded | Unknown, Succeeded | Unconfirmed) => true,
+            // An attempt that hangs often ends after its retry has succeeded.
+            (Succeeded | Unconfirmed, Unknown) => old.ended_at.0 > started_at.0,
+            (Unconfirmed, Succeeded | Unconfirmed) | (Unknown, Unknown) => false,
+        }
+    }
 }
 
 /// How strongly two executions suggest a duplicate, from weakest to strongest.
@@ -114,8 +142,8 @@ impl Ending {
 
 /// This instance's recent executions.
 pub(super) struct RecentExecutions {
-    /// Randomly keyed, so that a client cannot choose a bucket. SHA-256 would cost several times as
-    /// much.
+    /// The hasher has a random key, so that a client cannot choose a bucket. SHA-256 would cost
+    /// several times as much.
     hasher: RandomState,
     buckets: Vec<Mutex<VecDeque<Execution>>>,
     warnings: LogLimiter<60>,
@@ -141,13 +169,14 @@ impl RecentExecutions {
         key: &IdempotencyKey,
         fingerprint: Fingerprint,
     ) -> Option<RequestHash> {
+        if caller.is_verified() || key.is_request_hash() {
+            return None;
+        }
+
         // The mode is included because one caller has other record IDs in shadow mode.
-        (!caller.is_verified() && !key.is_request_hash()).then(|| {
-            RequestHash(
-                self.hasher
-                    .hash_one((route.policy.mode as u8, key, fingerprint)),
-            )
-        })
+        let mode = route.policy.mode as u8;
+        let hash = self.hasher.hash_one((mode, key, fingerprint));
+        Some(RequestHash(hash))
     }
 
     /// Remembers how the execution under `claim` has ended. Counts and logs it if it is a suspected
@@ -164,20 +193,25 @@ impl RecentExecutions {
             return;
         };
 
-        let [a, b, c, d, ..] = claim.id.0;
         let execution = Execution {
             request,
-            record: [a, b, c, d],
+            record: array::from_fn(|index| claim.id.0[index]),
             ended_at: timestamp::now(),
             ending,
             is_redirected: is_redirected(disposition),
         };
-        let Some(suspicion) = self.insert(execution, claim.started_at, claim.retention) else {
-            return;
-        };
 
+        let suspicion = self.insert(execution, claim.started_at, claim.retention);
+        if let Some(suspicion) = suspicion {
+            self.report(config, route, claim, suspicion);
+        }
+    }
+
+    /// Counts and logs the execution under `claim` as a suspected duplicate.
+    fn report(&self, config: &ConfigSnapshot, route: &Route, claim: &Claim, suspicion: Suspicion) {
         let metrics = config.route_metrics(route);
         metrics.record(RouteEvent::SuspectedDuplicate);
+
         let tally = match suspicion {
             Suspicion::Redirected => &metrics.tally.redirected_duplicates,
             Suspicion::Accepted => &metrics.tally.suspected_duplicates,
@@ -205,25 +239,14 @@ impl RecentExecutions {
         started_at: WallMillis,
         retention: Duration,
     ) -> Option<Suspicion> {
-        use Ending::{Succeeded, Unconfirmed, Unknown};
+        let index = new.request.0 as usize % BUCKETS;
+        let mut bucket = self.buckets[index].lock();
 
-        let is_duplicate = |old: &Execution| {
-            let age = Duration::from_millis(started_at.0.saturating_sub(old.ended_at.0));
-            if old.request != new.request || old.record == new.record || age >= retention {
-                return false;
-            }
-
-            match (old.ending, new.ending) {
-                (Succeeded | Unknown, Succeeded | Unconfirmed) => true,
-                // An attempt that hangs often ends after its retry has succeeded.
-                (Succeeded | Unconfirmed, Unknown) => old.ended_at.0 > started_at.0,
-                (Unconfirmed, Succeeded | Unconfirmed) | (Unknown, Unknown) => false,
-            }
-        };
-
-        let mut bucket = self.buckets[new.request.0 as usize % BUCKETS].lock();
-        let duplicates = bucket.iter().filter(|old| is_duplicate(old));
-        let strongest = duplicates.map(|old| Suspicion::of(old, &new)).max();
+        let strongest = bucket
+            .iter()
+            .filter(|old| new.repeats(old, started_at, retention))
+            .map(|old| Suspicion::of(old, &new))
+            .max();
 
         if bucket.len() == BUCKET_SIZE {
             bucket.pop_front();
@@ -246,77 +269,85 @@ fn is_redirected(disposition: &Disposition) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::ops::Range;
+
     use super::{Ending::*, *};
 
     const RETENTION: Duration = Duration::from_millis(1000);
 
-    /// Adds an execution that ran during the milliseconds in `time`.
+    /// Adds an execution that ran during the milliseconds in `time`. Returns whether it is a
+    /// suspected duplicate.
     fn add(
         table: &RecentExecutions,
         request: u64,
         record: u8,
-        time: [u64; 2],
+        time: Range<u64>,
         ending: Ending,
     ) -> bool {
-        let (request, ended_at) = (
-            RequestHash(table.hasher.hash_one(request)),
-            WallMillis(time[1]),
-        );
         let execution = Execution {
-            request,
+            request: RequestHash(table.hasher.hash_one(request)),
             record: [record; 4],
-            ended_at,
+            ended_at: WallMillis(time.end),
             ending,
             is_redirected: false,
         };
-        table
-            .insert(execution, WallMillis(time[0]), RETENTION)
-            .is_some()
+
+        let suspicion = table.insert(execution, WallMillis(time.start), RETENTION);
+        suspicion.is_some()
     }
 
     #[test]
     fn second_execution_is_suspected_by_record_time_and_outcome() {
-        // The first execution has record 1, and ends at 20.
+        let request = 7;
+        let other_request = 8;
+
+        // The first execution has record 1, and ends at 20. The columns are its ending; the record,
+        // time and ending of the second execution; and whether that one is suspected.
         for (first, record, time, second, expected) in [
-            (Succeeded, 2, [30, 40], Succeeded, true),
-            (Unknown, 2, [30, 40], Succeeded, true),
-            (Succeeded, 1, [30, 40], Succeeded, false),
-            (Succeeded, 2, [1019, 1030], Succeeded, true),
-            (Succeeded, 2, [1020, 1030], Succeeded, false),
-            (Succeeded, 2, [20, 40], Unknown, false),
-            (Succeeded, 2, [5, 40], Unknown, true),
-            (Unknown, 2, [5, 40], Unknown, false),
-            (Unknown, 2, [30, 40], Unconfirmed, true),
-            (Unconfirmed, 2, [30, 40], Unconfirmed, false),
-            (Unconfirmed, 2, [5, 40], Unknown, true),
+            (Succeeded, 2, 30..40, Succeeded, true),
+            (Unknown, 2, 30..40, Succeeded, true),
+            (Succeeded, 1, 30..40, Succeeded, false),
+            (Succeeded, 2, 1019..1030, Succeeded, true),
+            (Succeeded, 2, 1020..1030, Succeeded, false),
+            (Succeeded, 2, 20..40, Unknown, false),
+            (Succeeded, 2, 5..40, Unknown, true),
+            (Unknown, 2, 5..40, Unknown, false),
+            (Unknown, 2, 30..40, Unconfirmed, true),
+            (Unconfirmed, 2, 30..40, Unconfirmed, false),
+            (Unconfirmed, 2, 5..40, Unknown, true),
         ] {
             let table = RecentExecutions::new();
-            assert!(!add(&table, 7, 1, [10, 20], first));
-            assert!(!add(&table, 8, record, time, second));
-            assert_eq!(
-                add(&table, 7, record, time, second),
-                expected,
-                "{first:?} {record} {time:?}"
-            );
+            assert!(!add(&table, request, 1, 10..20, first));
+            assert!(!add(&table, other_request, record, time.clone(), second));
+
+            let is_suspected = add(&table, request, record, time.clone(), second);
+
+            assert_eq!(is_suspected, expected, "{first:?} {record} {time:?}");
         }
     }
 
     #[test]
     fn table_has_a_fixed_size_and_keeps_the_latest_executions() {
+        let first_record = 1;
+        let second_record = 2;
         let table = RecentExecutions::new();
-        (0..200_000).for_each(|request| assert!(!add(&table, request, 1, [0, 0], Succeeded)));
-        let slots: usize = table
-            .buckets
-            .iter()
-            .map(|bucket| bucket.lock().capacity())
-            .sum();
-        assert_eq!(slots * size_of::<Execution>(), 1536 << 10);
-        let found = |requests: std::ops::Range<u64>| {
-            requests
-                .filter(|&n| add(&table, n, 2, [0, 0], Succeeded))
-                .count()
+        for request in 0..200_000 {
+            assert!(!add(&table, request, first_record, 0..0, Succeeded));
+        }
+
+        let capacities = table.buckets.iter().map(|bucket| bucket.lock().capacity());
+        let table_bytes = capacities.sum::<usize>() * size_of::<Execution>();
+        assert_eq!(table_bytes, 1536 << 10);
+
+        let count_remembered = |requests: Range<u64>| {
+            let mut count = 0;
+            for request in requests {
+                let is_suspected = add(&table, request, second_record, 0..0, Succeeded);
+                count += usize::from(is_suspected);
+            }
+            count
         };
-        assert!(found(150_000..151_000) > 900);
-        assert_eq!(found(0..1000), 0);
+        assert!(count_remembered(150_000..151_000) > 900);
+        assert_eq!(count_remembered(0..1000), 0);
     }
 }

@@ -1,4 +1,8 @@
-//! What has arrived for a route that has not protected a request yet. It tells the user why.
+//! Counts what has arrived for a route that has not protected a request yet, so that the report can
+//! say why.
+//!
+//! A *near miss* is a request for the route's path that the route did not get, because of its
+//! method, its host, a `when` condition or another route.
 
 use std::collections::BTreeMap;
 
@@ -19,11 +23,14 @@ pub(crate) struct Arrivals {
     pub(crate) without_key: u64,
     /// The requests without a key that had a header whose name suggests one.
     pub(crate) unread_headers: Examples,
+    /// The gRPC requests, which are never protected.
     pub(crate) grpc: u64,
     /// The requests that oncegate rejected, or would have rejected, by problem type.
     pub(crate) rejected: BTreeMap<String, u64>,
     /// The statuses of the requests with a key that were forwarded, and stored no success.
     pub(crate) unsuccessful: Examples,
+
+    // The remaining fields count the near misses of each kind.
     other_methods: Examples,
     other_hosts: Examples,
     other_when: u64,
@@ -73,7 +80,8 @@ impl Arrivals {
 
         let sources = route.policy.key.describe(|field| format!("`{field}`"));
         let mut message = format!("{} had no key in {sources}", requests(self.without_key));
-        if let count @ 1.. = self.unread_headers.count() {
+        let count = self.unread_headers.count();
+        if count > 0 {
             message = format!("{message}; {count} had the header {}", self.unread_headers);
         }
 
@@ -118,12 +126,10 @@ impl Arrivals {
             "correct host, or make the load balancer pass on the Host header",
         );
 
-        let conditions = route.matcher.when.iter().map(|one| format!("`{one}`"));
-        let conditions = conditions.collect::<Vec<_>>().join(" and ");
         add(
             "other-when",
             self.other_when,
-            format!("had another `when` value than {conditions}"),
+            format!("had another `when` value than {}", when_conditions(route)),
             EXPLAIN,
         );
         add(
@@ -132,8 +138,18 @@ impl Arrivals {
             format!("went to another route: {}", self.other_routes),
             EXPLAIN,
         );
+
         causes
     }
+}
+
+/// Lists the `when` conditions of `route`, each in backticks.
+fn when_conditions(route: &Route) -> String {
+    let conditions = route.matcher.when.iter();
+    let quoted: Vec<String> = conditions
+        .map(|condition| format!("`{condition}`"))
+        .collect();
+    quoted.join(" and ")
 }
 
 /// Describes the requests in `rejected`, which has a count for each problem type.
@@ -146,18 +162,20 @@ pub(crate) fn rejections(rejected: &BTreeMap<String, u64>, mode: Mode) -> Vec<Fi
         Mode::Enforce | Mode::Off => ("got", "see docs/troubleshooting.md#a-client-gets-an-error"),
     };
 
-    let describe = |(problem_type, count): (&String, &u64)| {
+    let mut findings = Vec::new();
+    for (problem_type, count) in rejected {
         let message = format!(
             "{} {verb} the error `{}` from oncegate",
             requests(*count),
             problem_type.escape_debug()
         );
-        Finding::new("rejected", message).remedy(remedy)
-    };
-    rejected.iter().map(describe).collect()
+        findings.push(Finding::new("rejected", message).remedy(remedy));
+    }
+    findings
 }
 
 fn no_requests(route: &Route) -> Finding {
+    // `[defaults]` has no path.
     let Some(template) = route.template() else {
         return Finding::new(
             "no-requests",

@@ -6,7 +6,7 @@ const MAX_VALUES: usize = 3;
 const MAX_VALUE_CHARS: usize = 64;
 
 /// A number of requests, and their latest different values, such as header names. Anyone can choose
-/// those values. Newer ones replace older ones, so that a stranger cannot hide later ones for good.
+/// those values. Newer ones replace older ones, so that a stranger cannot hide them permanently.
 ///
 /// `Display` lists the values in backticks, separated by commas.
 #[derive(Clone, Debug, Default)]
@@ -42,7 +42,11 @@ impl Examples {
 
 impl fmt::Display for Examples {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let quoted: Vec<_> = self.values.iter().map(|one| format!("`{one}`")).collect();
+        let quoted: Vec<_> = self
+            .values
+            .iter()
+            .map(|value| format!("`{value}`"))
+            .collect();
         f.write_str(&quoted.join(", "))
     }
 }

@@ -59,8 +59,9 @@ impl RouteReport {
 impl Report {
     /// Returns the reasons for which `--check` fails, or none if it passes.
     ///
-    /// `[defaults]` may be unverified, because all traffic can match a `[[route]]`, unless it is
-    /// one of the `named` routes, which the user expects to be exercised.
+    /// `[defaults]` may be unverified, because all traffic can match a `[[route]]`. That exception
+    /// does not apply if it is one of the `named` routes, which the user expects to have traffic.
+    #[must_use]
     pub(crate) fn check(&self, named: &[String]) -> Vec<String> {
         let mut failures = Vec::new();
         let mut has_evidence = false;
@@ -96,17 +97,41 @@ mod tests {
         Finding::new("kind", "message")
     }
 
-    fn concluded(name: &str, mode: Mode, has_success: bool, has_problem: bool) -> RouteReport {
+    /// What a route's requests have shown.
+    #[derive(Clone, Copy)]
+    struct Traffic {
+        has_success: bool,
+        has_problem: bool,
+    }
+
+    const NOTHING: Traffic = Traffic {
+        has_success: false,
+        has_problem: false,
+    };
+    const SUCCESS: Traffic = Traffic {
+        has_success: true,
+        has_problem: false,
+    };
+    const PROBLEM: Traffic = Traffic {
+        has_success: false,
+        has_problem: true,
+    };
+    const SUCCESS_AND_PROBLEM: Traffic = Traffic {
+        has_success: true,
+        has_problem: true,
+    };
+
+    fn concluded(name: &str, mode: Mode, traffic: Traffic) -> RouteReport {
         let mut report = RouteReport {
             name: name.to_owned(),
             lost_response: Some(finding()),
             ..RouteReport::default()
         };
-        if has_problem {
+        if traffic.has_problem {
             report.problems.push(finding());
         }
 
-        let shown = if has_success {
+        let shown = if traffic.has_success {
             Shown::Success
         } else {
             Shown::NoSuccess(vec![finding()])
@@ -117,20 +142,20 @@ mod tests {
 
     #[test]
     fn protection_needs_a_success_and_no_problem() {
-        for (mode, has_success, has_problem, expected) in [
-            (Mode::Off, false, false, Protection::Off),
-            (Mode::Off, false, true, Protection::Off),
-            (Mode::Enforce, true, true, Protection::Problem),
-            (Mode::Shadow, false, true, Protection::Problem),
-            (Mode::Enforce, true, false, Protection::Protected),
-            (Mode::Shadow, true, false, Protection::Observed),
-            (Mode::Enforce, false, false, Protection::Unverified),
-            (Mode::Shadow, false, false, Protection::Unverified),
+        for (mode, traffic, expected) in [
+            (Mode::Off, NOTHING, Protection::Off),
+            (Mode::Off, PROBLEM, Protection::Off),
+            (Mode::Enforce, SUCCESS_AND_PROBLEM, Protection::Problem),
+            (Mode::Shadow, PROBLEM, Protection::Problem),
+            (Mode::Enforce, SUCCESS, Protection::Protected),
+            (Mode::Shadow, SUCCESS, Protection::Observed),
+            (Mode::Enforce, NOTHING, Protection::Unverified),
+            (Mode::Shadow, NOTHING, Protection::Unverified),
         ] {
-            let report = concluded("pay", mode, has_success, has_problem);
+            let report = concluded("pay", mode, traffic);
             assert_eq!(report.protection, expected, "{report:?}");
 
-            let lacks_evidence = !has_success && mode != Mode::Off;
+            let lacks_evidence = !traffic.has_success && mode != Mode::Off;
             assert_eq!(report.lost_response.is_none(), lacks_evidence, "{report:?}");
             assert_eq!(report.causes.len(), usize::from(lacks_evidence));
         }
@@ -146,9 +171,9 @@ mod tests {
 
     #[test]
     fn check_needs_evidence_from_every_route_but_the_defaults() {
-        let protected = || concluded("pay", Mode::Enforce, true, false);
-        let unverified = |name| concluded(name, Mode::Enforce, false, false);
-        let off = || concluded("imports", Mode::Off, false, false);
+        let protected = || concluded("pay", Mode::Enforce, SUCCESS);
+        let unverified = |name| concluded(name, Mode::Enforce, NOTHING);
+        let off = || concluded("imports", Mode::Off, NOTHING);
 
         let healthy = || vec![protected(), off(), unverified("_defaults")];
         assert!(check(healthy(), &[]).is_empty());
@@ -165,7 +190,7 @@ mod tests {
             ["no route is protected or observed"]
         );
 
-        let problem = concluded("_defaults", Mode::Enforce, true, true);
+        let problem = concluded("_defaults", Mode::Enforce, SUCCESS_AND_PROBLEM);
         assert_eq!(
             check(vec![protected(), problem], &[]),
             ["route `_defaults` has a problem"]

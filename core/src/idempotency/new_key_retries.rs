@@ -75,10 +75,18 @@ pub enum Ending {
     Success,
 }
 
+/// Whether a response was tested against all of its route's `outcome` conditions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OutcomeCheck {
+    /// Every condition was tested, or the route has none.
+    Complete,
+    /// Some conditions depend on the response body, which was not read.
+    BodyNotRead,
+}
+
 impl Ending {
-    /// Classifies an execution. `has_unread_conditions` says that the route's `outcome` depends on
-    /// a response body that was not read.
-    pub fn of(disposition: &Disposition, has_unread_conditions: bool) -> Self {
+    /// Classifies an execution.
+    pub fn of(disposition: &Disposition, check: OutcomeCheck) -> Self {
         let status = match disposition {
             Disposition::Complete(stored) => stored.status,
             Disposition::Unknown { .. } => return Self::Unknown,
@@ -86,7 +94,7 @@ impl Ending {
         };
 
         match status.map(|status| status.as_u16()) {
-            Some(200..300) if !has_unread_conditions => Self::Success,
+            Some(200..300) if check == OutcomeCheck::Complete => Self::Success,
             Some(200..400) => Self::PossibleSuccess,
             Some(_) | None => Self::NoSuccess,
         }
@@ -371,17 +379,19 @@ mod tests {
 
     #[test]
     fn ending_follows_the_disposition_and_the_status() {
-        for (status, has_unread_conditions, expected) in [
-            (200, false, Success),
-            (299, false, Success),
-            (200, true, PossibleSuccess),
-            (300, false, PossibleSuccess),
-            (399, false, PossibleSuccess),
-            (400, false, NoSuccess),
-            (500, true, NoSuccess),
+        use OutcomeCheck::{BodyNotRead, Complete};
+
+        for (status, check, expected) in [
+            (200, Complete, Success),
+            (299, Complete, Success),
+            (200, BodyNotRead, PossibleSuccess),
+            (300, Complete, PossibleSuccess),
+            (399, Complete, PossibleSuccess),
+            (400, Complete, NoSuccess),
+            (500, BodyNotRead, NoSuccess),
         ] {
             let stored = status_only(StatusCode::from_u16(status).unwrap());
-            let ending = Ending::of(&Disposition::Complete(stored), has_unread_conditions);
+            let ending = Ending::of(&Disposition::Complete(stored), check);
             assert_eq!(ending, expected, "{status}");
         }
 
@@ -389,8 +399,8 @@ mod tests {
             reason: UnknownReason::ResponseLost,
             response: None,
         };
-        assert_eq!(Ending::of(&unknown, false), Unknown);
-        assert_eq!(Ending::of(&Disposition::Release, false), NoSuccess);
+        assert_eq!(Ending::of(&unknown, Complete), Unknown);
+        assert_eq!(Ending::of(&Disposition::Release, Complete), NoSuccess);
     }
 
     #[test]

@@ -15,9 +15,12 @@ use crate::report::{
 /// requests that seem to carry a key which is not used.
 #[derive(Debug, Default)]
 pub(crate) struct Evidence {
+    /// Whether a request with a key has got a stored or replayed 2xx or 3xx.
     has_success: AtomicBool,
-    /// This is not part of `arrivals`, so that an ordinary unprotected request takes no lock.
+    /// The number of requests without a key. It is not part of `arrivals`, so that an ordinary
+    /// unprotected request takes no lock.
     without_key: AtomicU64,
+    /// What has arrived before the first success.
     arrivals: Mutex<Arrivals>,
     /// The names of the headers in which successful requests without a key seem to have had one.
     ignored_keys: Mutex<Examples>,
@@ -60,8 +63,8 @@ impl Evidence {
     /// Records a request that oncegate rejected, or would have rejected in enforce mode.
     pub(in crate::proxy) fn record_rejection(&self, problem_type: &'static str) {
         self.record_arrival(|arrivals| {
-            let count = arrivals.rejected.entry(problem_type.to_owned());
-            *count.or_default() += 1;
+            let entry = arrivals.rejected.entry(problem_type.to_owned());
+            *entry.or_default() += 1;
         });
     }
 
@@ -69,8 +72,11 @@ impl Evidence {
     /// if there was no response, and `result` is a word such as `released`.
     pub(in crate::proxy) fn record_failure(&self, status: Option<StatusCode>, result: &str) {
         self.record_arrival(|arrivals| {
-            let status = status.as_ref().map_or("no response", StatusCode::as_str);
-            arrivals.unsuccessful.add(&format!("{status} ({result})"));
+            let response = match &status {
+                Some(status) => status.as_str(),
+                None => "no response",
+            };
+            arrivals.unsuccessful.add(&format!("{response} ({result})"));
         });
     }
 
@@ -88,10 +94,13 @@ impl Evidence {
 
         let mut ignored = self.ignored_keys.lock();
         ignored.add(header.as_str());
+
+        // The warning is logged once, when the count becomes a problem.
         if ignored.count() == IGNORED_KEYS_FOR_PROBLEM {
             tracing::warn!(
                 target: KEY_IGNORED_LOG_TARGET, route = %route.name,
-                mode = route.policy.mode.as_str(), header = %format_args!("{:.64}", header.as_str()),
+                mode = route.policy.mode.as_str(),
+                header = %format_args!("{:.64}", header.as_str()),
                 "requests succeed unprotected, because their route does not read the header that \
                  seems to have their key; {KEY_IGNORED_REMEDY}"
             );
@@ -109,10 +118,10 @@ impl Evidence {
         report.add_ignored_keys(ignored.count(), &ignored);
 
         let methods = self.unprotected_methods.lock().clone();
-        if let count @ 1.. = methods.count() {
+        if methods.count() > 0 {
             let message = format!(
                 "{} had a key header, but a method that is not protected: {methods}",
-                requests(count)
+                requests(methods.count())
             );
             let remedy = "if those need protection, add the method to methods";
             let note = Finding::new("unprotected-method", message).remedy(remedy);

@@ -23,8 +23,8 @@ use crate::{
     proxy::{body::Body, reply::content_coding},
 };
 
-/// A longer body counts as an acceptance. The limit is low because the copy is outside the memory
-/// budget.
+/// The longest body that is searched for a refusal. A longer one counts as an acceptance. The limit
+/// is low because the copy is outside the memory budget.
 const MAX_REFUSAL_BYTES: usize = 16 << 10;
 
 /// A request that is forwarded unprotected, although it seems to have a key.
@@ -46,16 +46,13 @@ impl UnreadKey {
             return response;
         }
 
-        let copy = ResponseCopy {
+        let copy = Some(ResponseCopy {
             request: self,
             status,
             headers: response.headers().clone(),
             body: Vec::new(),
-        };
-        response.map(|inner| {
-            let copy = Some(copy);
-            ObservedBody { inner, copy }.boxed_unsync()
-        })
+        });
+        response.map(|inner| ObservedBody { inner, copy }.boxed_unsync())
     }
 
     /// `content` is the whole decoded body, or `None` if that is not available.
