@@ -19,12 +19,12 @@ pub struct EpochList(pub Vec<u8>);
 
 impl EpochList {
     /// Returns the newest epoch, if there is one.
-    pub fn current(&self) -> Option<Epoch> {
+    pub(crate) fn current(&self) -> Option<Epoch> {
         self.0.first_chunk().copied().map(Epoch)
     }
 
     /// Returns whether `epoch` is the current epoch or one of those before it.
-    pub fn contains(&self, epoch: Epoch) -> bool {
+    pub(crate) fn contains(&self, epoch: Epoch) -> bool {
         let (epochs, _remainder) = self.0.as_chunks();
         epochs.contains(&epoch.0)
     }
@@ -107,7 +107,7 @@ impl LossKeys {
     /// Returns the loss that the keys reveal, unless an instance has reported it already. `known`
     /// is the epoch that this instance read last.
     #[must_use]
-    pub fn unreported_loss(&self, known: Option<Epoch>) -> Option<LossCause> {
+    pub(crate) fn unreported_loss(&self, known: Option<Epoch>) -> Option<LossCause> {
         let Some(epochs) = &self.epochs else {
             return Some(LossCause::EpochMissing);
         };

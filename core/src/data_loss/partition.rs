@@ -27,7 +27,7 @@ pub struct PartitionState {
     /// The latest quarantine, which may be over.
     pub quarantine: Option<Quarantine>,
     /// A loss that is not yet stored in Redis for other instances.
-    pub unreported_loss: Option<LossCause>,
+    pub(crate) unreported_loss: Option<LossCause>,
     /// This instance's counter, if it has written one in this partition.
     pub counter: Option<WrittenCounter>,
     /// Whether the partition's primary has too little free memory for new claims.
@@ -55,7 +55,7 @@ pub struct Preconditions {
     /// The claim must be sent on this connection.
     pub connection: ConnectionId,
     /// The claim must read this epoch.
-    pub epoch: Epoch,
+    pub(crate) epoch: Epoch,
     /// Whether the monitor must check after the claim that the migration was not interrupted.
     pub is_migrating: bool,
 }

@@ -7,5 +7,5 @@ pub mod echo;
 pub mod fingerprint;
 pub mod key;
 pub mod key_lookup;
-pub mod keyring;
+pub(crate) mod keyring;
 pub mod stamp;

@@ -11,7 +11,7 @@
 
 mod body;
 mod by_name;
-pub mod fields;
+pub(crate) mod fields;
 mod form;
 mod json;
 pub(super) mod multipart;

@@ -78,7 +78,7 @@ impl Policy {
     ///
     /// Methods are case-sensitive (RFC 9110 §9.1), but some servers treat `post` as `POST`, which
     /// must not bypass protection.
-    pub fn has_method(&self, method: &Method) -> bool {
+    pub(crate) fn has_method(&self, method: &Method) -> bool {
         self.methods
             .iter()
             .any(|listed| listed.as_str().eq_ignore_ascii_case(method.as_str()))
@@ -243,7 +243,7 @@ impl ScopeSource {
 
     /// Returns the part before the colon in the configuration, such as `header`. It is hashed into
     /// record IDs and stored in the ID settings, so it must never change.
-    pub fn kind(&self) -> &'static str {
+    pub(crate) fn kind(&self) -> &'static str {
         match self {
             Self::Header(_) => "header",
             Self::Cookie(_) => "cookie",

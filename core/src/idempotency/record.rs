@@ -147,13 +147,13 @@ impl Record {
 
     /// Returns whether the outcome is unknown, given the time `idle` since the last write. A lease
     /// expires when `idle` is strictly greater than its duration.
-    pub fn is_outcome_unknown_after(&self, idle: Duration) -> bool {
+    pub(crate) fn is_outcome_unknown_after(&self, idle: Duration) -> bool {
         self.unknown_for(idle).is_some()
     }
 
     /// Returns the time since the record was marked unknown or its lease expired, or `None` if
     /// neither has happened.
-    pub fn unknown_for(&self, idle: Duration) -> Option<Duration> {
+    pub(crate) fn unknown_for(&self, idle: Duration) -> Option<Duration> {
         match self.state {
             State::Claimed if idle > self.lease => Some(idle - self.lease),
             State::Unknown { .. } => Some(idle),
@@ -264,7 +264,7 @@ pub enum State {
 
 impl State {
     /// Returns whether the record is completed, by a response, a resolution or a cancellation.
-    pub fn is_completed(&self) -> bool {
+    pub(crate) fn is_completed(&self) -> bool {
         match self {
             Self::Completed(_) => true,
             Self::Claimed | Self::Unknown { .. } => false,

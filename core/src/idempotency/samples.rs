@@ -60,7 +60,7 @@ pub fn policy() -> Policy {
 }
 
 /// Returns a probe for which 200 means "executed" and 404 means "not executed".
-pub fn probe_plan(settle: Option<Duration>) -> ProbePlan {
+pub(crate) fn probe_plan(settle: Option<Duration>) -> ProbePlan {
     ProbePlan {
         upstream: None,
         path: ProbePath::parse("/payments/{key}").expect("a path"),

@@ -28,7 +28,7 @@ pub fn route(name: &str, path: &str, methods: &[Method]) -> Route {
 }
 
 /// Returns a table with `routes`, and defaults for POST and PATCH.
-pub fn table(routes: Vec<Route>) -> RouteTable {
+pub(crate) fn table(routes: Vec<Route>) -> RouteTable {
     let defaults = Route {
         name: RouteName::DEFAULTS.into(),
         matcher: Matcher::any(),

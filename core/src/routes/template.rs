@@ -81,7 +81,7 @@ impl PathTemplate {
     }
 
     /// Returns `/{*rest}`, which matches every path.
-    pub fn any() -> Self {
+    pub(crate) fn any() -> Self {
         Self {
             source: "/{*rest}".to_owned(),
             segments: Vec::new(),

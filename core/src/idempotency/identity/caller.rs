@@ -183,7 +183,7 @@ impl Caller {
     }
 
     /// Returns the hash of the caller's full credentials.
-    pub fn tag(&self) -> CallerTag {
+    pub(crate) fn tag(&self) -> CallerTag {
         self.tag
     }
 
@@ -211,7 +211,7 @@ impl Caller {
     }
 
     /// Returns whether a trusted proxy identified the caller, in a `trusted-header:` of `scope`.
-    pub fn has_trusted_header(&self) -> bool {
+    pub(crate) fn has_trusted_header(&self) -> bool {
         self.has_trusted_header
     }
 
@@ -342,7 +342,7 @@ impl CallerTag {
 /// A hash that identifies a caller across keys and credentials.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, derive_more::Debug)]
 #[debug("CallerId(…)")]
-pub struct CallerId(pub [u8; 32]);
+pub struct CallerId(pub(crate) [u8; 32]);
 
 #[cfg(test)]
 mod tests;

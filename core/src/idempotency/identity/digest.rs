@@ -27,7 +27,7 @@ impl Digest {
 
     /// Adds a count or a variant tag in LEB128: seven bits per byte, the lowest first, with the
     /// high bit set in all bytes but the last. Fixed 8-byte numbers would double the hashed data.
-    pub fn number(&mut self, mut number: usize) -> &mut Self {
+    pub(crate) fn number(&mut self, mut number: usize) -> &mut Self {
         const HIGH_BIT: u8 = 0x80;
 
         while number >= usize::from(HIGH_BIT) {
@@ -39,7 +39,7 @@ impl Digest {
     }
 
     /// Adds an optional part. `None` hashes differently from an empty part.
-    pub fn optional(&mut self, bytes: Option<&[u8]>) -> &mut Self {
+    pub(crate) fn optional(&mut self, bytes: Option<&[u8]>) -> &mut Self {
         match bytes {
             Some(bytes) => self.number(1).part(bytes),
             None => self.number(0),
@@ -47,7 +47,7 @@ impl Digest {
     }
 
     /// Adds the number of parts, then each part.
-    pub fn list<'a>(&mut self, parts: impl ExactSizeIterator<Item = &'a [u8]>) -> &mut Self {
+    pub(crate) fn list<'a>(&mut self, parts: impl ExactSizeIterator<Item = &'a [u8]>) -> &mut Self {
         self.number(parts.len());
         for part in parts {
             self.part(part);

@@ -58,7 +58,7 @@ impl Fingerprint {
     /// Like [`compute`](Self::compute), but returns `None` if a non-empty body is not in the format
     /// that `rules.body` names, or cannot be normalized. An equivalent request could then have
     /// another fingerprint.
-    pub fn compute_normalized(
+    pub(crate) fn compute_normalized(
         rules: &FingerprintRules,
         head: &RequestHead<'_>,
         body: &[u8],
@@ -88,7 +88,7 @@ const MAX_NORMALIZED_BYTES: usize = 1 << 20;
 /// The most fields in a form that is normalized.
 const MAX_FORM_FIELDS: usize = 10_000;
 /// The largest JSON body that `fingerprint.body = "auto"` normalizes, in bytes.
-pub const MAX_DETECTED_JSON_BYTES: usize = 64 << 10;
+pub(crate) const MAX_DETECTED_JSON_BYTES: usize = 64 << 10;
 
 /// Headers that some frameworks use in place of the request method.
 static METHOD_OVERRIDES: [HeaderName; 3] = [
@@ -122,7 +122,7 @@ fn is_method_override(name: &str) -> bool {
 /// Returns the valid methods in all method override headers, in uppercase.
 ///
 /// Every list element is included, because some frameworks use the first and others the last.
-pub fn overriding_methods(headers: &HeaderMap) -> impl Iterator<Item = Method> + '_ {
+pub(crate) fn overriding_methods(headers: &HeaderMap) -> impl Iterator<Item = Method> + '_ {
     headers
         .iter()
         .filter(|(name, _)| is_method_override(name.as_str()))
@@ -391,7 +391,7 @@ pub fn format_of(rules: &FingerprintRules, headers: &HeaderMap, body: &[u8]) -> 
 
 /// Returns whether `fingerprint.body = "auto"` compares a request with these headers as JSON,
 /// provided that its body is small enough.
-pub fn may_detect_json(rules: &FingerprintRules, headers: &HeaderMap) -> bool {
+pub(crate) fn may_detect_json(rules: &FingerprintRules, headers: &HeaderMap) -> bool {
     rules.body == BodyFormat::Auto && rules.detects_json && has_json_type(headers)
 }
 
@@ -410,7 +410,7 @@ fn is_too_large_to_normalize(rules: &FingerprintRules, body: &[u8]) -> bool {
 }
 
 /// Returns whether the request has a multipart content type with a valid boundary.
-pub fn is_multipart(headers: &HeaderMap) -> bool {
+pub(crate) fn is_multipart(headers: &HeaderMap) -> bool {
     ContentType::from_headers(headers).boundary().is_some()
 }
 

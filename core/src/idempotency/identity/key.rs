@@ -77,7 +77,7 @@ impl IdempotencyKey {
     ///
     /// # Errors
     /// Fails if the header is repeated, is malformed or violates `rules`.
-    pub fn from_header(
+    pub(crate) fn from_header(
         headers: &HeaderMap,
         name: &HeaderName,
         rules: &KeyRules,
@@ -127,7 +127,7 @@ impl IdempotencyKey {
     }
 
     /// Returns the `request-hash` key of a request with this fingerprint.
-    pub fn request_hash(fingerprint: &[u8; 32]) -> Self {
+    pub(crate) fn request_hash(fingerprint: &[u8; 32]) -> Self {
         Self {
             text: format!("{REQUEST_HASH_PREFIX}{}", hex::encode(fingerprint)),
             path: None,
@@ -193,7 +193,7 @@ impl IdempotencyKey {
     /// Scopes the key to the canonical `path`, for `key.per_path`. The same text on another path is
     /// a different key.
     #[must_use]
-    pub fn on_path(self, path: String) -> Self {
+    pub(crate) fn on_path(self, path: String) -> Self {
         Self {
             path: Some(path),
             ..self
@@ -201,7 +201,7 @@ impl IdempotencyKey {
     }
 
     /// Returns the path that [`on_path`](Self::on_path) has set.
-    pub fn path(&self) -> Option<&str> {
+    pub(crate) fn path(&self) -> Option<&str> {
         self.path.as_deref()
     }
 }

@@ -16,15 +16,15 @@ use super::{
 
 /// What a condition can learn about one field of a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reading {
+pub(crate) struct Reading {
     /// Whether the message has the field, with any value except a JSON `null`, `false` or `[]`. A
     /// header or an XML element may be repeated.
-    pub is_present: Result<bool, ExtractError>,
+    pub(crate) is_present: Result<bool, ExtractError>,
     /// The decoded value. A JSON number or boolean is as it is written, and a JSON object or array
     /// is `None`.
-    pub scalar: Result<Option<String>, ExtractError>,
+    pub(crate) scalar: Result<Option<String>, ExtractError>,
     /// Whether the field is absent because a JSON array is where the pointer needs an object.
-    pub is_member_of_array: bool,
+    pub(crate) is_member_of_array: bool,
 }
 
 impl Reading {
@@ -113,13 +113,16 @@ fn is_set(value: &RawValue) -> bool {
 }
 
 /// The readings of several fields of one message. Each is the same as if it had been read alone.
-pub struct Fields<'f> {
+pub(crate) struct Fields<'f> {
     readings: HashMap<&'f FieldSource, Reading>,
 }
 
 impl<'f> Fields<'f> {
     /// Reads `fields`, which may contain duplicates.
-    pub fn read(message: &Message<'_>, fields: impl IntoIterator<Item = &'f FieldSource>) -> Self {
+    pub(crate) fn read(
+        message: &Message<'_>,
+        fields: impl IntoIterator<Item = &'f FieldSource>,
+    ) -> Self {
         let mut readings = HashMap::new();
         let mut in_query = Group::new();
         let mut in_form = Group::new();
@@ -152,7 +155,7 @@ impl<'f> Fields<'f> {
 
     /// Returns the reading of `field`. A field that was not passed to [`read`](Self::read) is
     /// unreadable.
-    pub fn get(&self, field: &FieldSource) -> &Reading {
+    pub(crate) fn get(&self, field: &FieldSource) -> &Reading {
         static NOT_READ: Reading = Reading::unreadable(ExtractError::Malformed);
         self.readings.get(field).unwrap_or(&NOT_READ)
     }

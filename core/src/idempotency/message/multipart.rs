@@ -14,9 +14,9 @@ const CRLF: &[u8] = b"\r\n";
 /// The bytes of a multipart body that are outside its parts.
 pub(crate) struct Envelope<'a> {
     /// The bytes before the first delimiter, or `None` if the body starts with the delimiter.
-    pub preamble: Option<&'a [u8]>,
+    pub(crate) preamble: Option<&'a [u8]>,
     /// The bytes after the closing delimiter, including its line ending.
-    pub epilogue: &'a [u8],
+    pub(crate) epilogue: &'a [u8],
 }
 
 /// Calls `visit` with the raw headers and content of each part of `body`. Returns `None` if the

@@ -53,7 +53,10 @@ impl JsonPointer {
     /// # Errors
     /// Fails if a member on the way is repeated, or could be confused with one whose name cannot be
     /// decoded.
-    pub fn select<'a>(&self, document: &'a RawValue) -> Result<Option<&'a RawValue>, ExtractError> {
+    pub(crate) fn select<'a>(
+        &self,
+        document: &'a RawValue,
+    ) -> Result<Option<&'a RawValue>, ExtractError> {
         follow(document, &self.segments)
     }
 
@@ -75,7 +78,7 @@ impl JsonPointer {
     ///
     /// # Errors
     /// Fails like [`select`](Self::select), and if the value has another type or exceeds 1 MiB.
-    pub fn text(&self, document: &RawValue) -> Result<Option<String>, ExtractError> {
+    pub(crate) fn text(&self, document: &RawValue) -> Result<Option<String>, ExtractError> {
         let Some(value) = self.select(document)? else {
             return Ok(None);
         };

@@ -84,7 +84,7 @@ pub fn trim_ows(mut value: &[u8]) -> &[u8] {
 
 /// Splits `value` at each `separator` outside a quoted string, and trims the pieces. Returns `None`
 /// if a quoted string is unterminated.
-pub fn split_unquoted(value: &[u8], separator: u8) -> Option<Vec<&[u8]>> {
+pub(crate) fn split_unquoted(value: &[u8], separator: u8) -> Option<Vec<&[u8]>> {
     let mut pieces = Vec::new();
     let mut start = 0;
     let mut is_quoted = false;
@@ -110,7 +110,7 @@ pub fn split_unquoted(value: &[u8], separator: u8) -> Option<Vec<&[u8]>> {
 }
 
 /// Unquotes a parameter value, if it is quoted. Returns `None` if the quoting is malformed.
-pub fn unquote(value: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn unquote(value: &[u8]) -> Option<Vec<u8>> {
     let Some(after_opening_quote) = value.strip_prefix(b"\"") else {
         if value.contains(&b'"') {
             return None;
@@ -134,7 +134,7 @@ pub fn unquote(value: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Returns whether a message has a content encoding other than `identity`.
-pub fn has_content_encoding(headers: &HeaderMap) -> bool {
+pub(crate) fn has_content_encoding(headers: &HeaderMap) -> bool {
     headers
         .get_all(header::CONTENT_ENCODING)
         .iter()
@@ -144,7 +144,7 @@ pub fn has_content_encoding(headers: &HeaderMap) -> bool {
 }
 
 /// Lowercases `authority` and removes an empty port or a default HTTP or HTTPS port.
-pub fn normalize_authority(authority: &str) -> Cow<'_, str> {
+pub(crate) fn normalize_authority(authority: &str) -> Cow<'_, str> {
     let authority = match authority.rsplit_once(':') {
         Some((host, "80" | "443" | "")) => host,
         Some(_) | None => authority,
@@ -206,7 +206,7 @@ pub fn connection_lists(headers: &HeaderMap, predicate: impl Fn(&str) -> bool) -
 
 /// Like [`connection_lists`], but also returns `true` if `Connection` is too long to be searched.
 /// Routing searches it for every route that could match, and anyone can send it.
-pub fn connection_may_list(headers: &HeaderMap, predicate: impl Fn(&str) -> bool) -> bool {
+pub(crate) fn connection_may_list(headers: &HeaderMap, predicate: impl Fn(&str) -> bool) -> bool {
     const MAX_BYTES: usize = 256;
 
     let mut length = 0;

@@ -15,7 +15,7 @@ mod select;
 
 use std::ops::Range;
 
-pub use self::encoding::decode;
+pub(crate) use self::encoding::decode;
 pub(super) use self::select::{Selection, select_all};
 use super::{
     Body,
@@ -98,7 +98,7 @@ impl XmlPath {
 /// # Errors
 /// Fails if the body cannot be read as XML, or if an ignored node or an element that contains it is
 /// repeated.
-pub fn without(body: &Body<'_>, ignored: &[String]) -> Result<String, ExtractError> {
+pub(crate) fn without(body: &Body<'_>, ignored: &[String]) -> Result<String, ExtractError> {
     let document = decode(body)?;
     let removed_ranges = locate(&document, ignored)?;
 

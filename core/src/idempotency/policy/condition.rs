@@ -27,7 +27,7 @@ impl Condition {
     ///
     /// # Errors
     /// Fails if the field cannot be read.
-    pub fn holds(&self, message: &Message<'_>) -> Result<bool, ExtractError> {
+    pub(crate) fn holds(&self, message: &Message<'_>) -> Result<bool, ExtractError> {
         let fields = Fields::read(message, [&self.field]);
         self.holds_for(fields.get(&self.field))
     }
@@ -36,7 +36,7 @@ impl Condition {
     ///
     /// # Errors
     /// Fails if the field could not be read.
-    pub fn holds_for(&self, reading: &Reading) -> Result<bool, ExtractError> {
+    pub(crate) fn holds_for(&self, reading: &Reading) -> Result<bool, ExtractError> {
         let Some(expected) = &self.value else {
             return reading.is_present;
         };
@@ -57,7 +57,7 @@ impl Condition {
     }
 
     /// Returns whether `other` holds whenever this condition does.
-    pub fn implies(&self, other: &Self) -> bool {
+    pub(crate) fn implies(&self, other: &Self) -> bool {
         if self.field != other.field {
             return false;
         }

@@ -117,7 +117,7 @@ impl KeyPattern {
     }
 
     /// Returns whether the whole of `key` matches.
-    pub fn matches(&self, key: &str) -> bool {
+    pub(crate) fn matches(&self, key: &str) -> bool {
         self.anchored.is_match(key)
     }
 

@@ -83,13 +83,13 @@ impl ProbePlan {
     }
 
     /// Returns whether `status` is in `probe.not_executed`.
-    pub fn is_not_executed_status(&self, status: StatusCode) -> bool {
+    pub(crate) fn is_not_executed_status(&self, status: StatusCode) -> bool {
         any_covers(&self.not_executed, status)
     }
 
     /// Returns whether the verdict depends on the upstream's clock, because the probe uses
     /// `probe.timestamp` or `{since}`.
-    pub fn depends_on_time(&self) -> bool {
+    pub(crate) fn depends_on_time(&self) -> bool {
         if let Some(search) = &self.search
             && search.timestamp.is_some()
         {
@@ -231,7 +231,7 @@ impl Template {
     ///
     /// # Errors
     /// Returns a message, which quotes no request data, if a value is missing, empty, `.` or `..`.
-    pub fn text(&self, values: Values<'_>) -> Result<String, String> {
+    pub(crate) fn text(&self, values: Values<'_>) -> Result<String, String> {
         self.fill(values, |_, value| Ok(value))
     }
 

@@ -129,7 +129,10 @@ impl Policy {
     ///
     /// # Errors
     /// Fails unless every condition on the body, in both lists, is certainly false.
-    pub fn rule_out_failure(&self, response: ResponseFields<'_>) -> Result<(), PossibleFailure> {
+    pub(crate) fn rule_out_failure(
+        &self,
+        response: ResponseFields<'_>,
+    ) -> Result<(), PossibleFailure> {
         let conditions = self.unknown_if.iter().chain(&self.release_if);
 
         for condition in conditions.filter(|condition| condition.field.reads_body()) {

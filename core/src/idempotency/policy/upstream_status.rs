@@ -198,13 +198,13 @@ impl StatusClasses {
     }
 
     /// Returns whether `status` releases the key, whatever the headers of the response.
-    pub fn always_releases(&self, status: StatusCode) -> bool {
+    pub(crate) fn always_releases(&self, status: StatusCode) -> bool {
         self.class(status, &HeaderMap::new()) == StatusClass::Release
     }
 
     /// Returns whether `status` is a 301 that releases the key if it only corrects a trailing
     /// slash.
-    pub fn is_default_redirect(&self, status: StatusCode) -> bool {
+    pub(crate) fn is_default_redirect(&self, status: StatusCode) -> bool {
         status == StatusCode::MOVED_PERMANENTLY && self.chosen_class(status).is_none()
     }
 

@@ -74,7 +74,7 @@ pub enum PassthroughReason {
 }
 
 /// Decides whether a request is protected. `body` is `None` if the body has not been read yet.
-pub fn admit(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
+pub(crate) fn admit(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
     match policy.mode {
         Mode::Off => Admission::Passthrough(PassthroughReason::Off),
         Mode::Enforce => admit_enforcing(policy, head, body),
@@ -348,7 +348,7 @@ impl Decision {
     ///
     /// The duplicate never takes over the original's claim. If the original only has to store its
     /// result, it is reported as in progress rather than unknown.
-    pub fn with_local_execution(
+    pub(crate) fn with_local_execution(
         self,
         policy: &Policy,
         current: &StoredRecord,
@@ -491,7 +491,7 @@ pub enum StoreFailure {
 impl StoreFailure {
     /// Returns the rejection for a request whose claim attempt failed in this way.
     #[must_use]
-    pub fn rejection(self) -> Rejection {
+    pub(crate) fn rejection(self) -> Rejection {
         match self {
             Self::MemoryLimit => Rejection::Overloaded(Overload::BodyMemory),
             Self::Unreadable => Rejection::OutcomeUnknown { since: None },

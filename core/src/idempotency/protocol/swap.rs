@@ -295,7 +295,7 @@ pub struct Header {
     /// See [`Record::token`].
     pub token: ClaimToken,
     /// See [`Record::lease`].
-    pub lease: Duration,
+    pub(crate) lease: Duration,
     /// See [`Record::retention`].
     pub retention: Duration,
 }

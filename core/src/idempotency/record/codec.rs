@@ -50,7 +50,7 @@ use crate::idempotency::{
 
 /// The format version that this build writes, and the highest that it reads. `write.lua` repeats
 /// it.
-pub const VERSION: u8 = 1;
+pub(crate) const VERSION: u8 = 1;
 
 /// Length in bytes of the fixed header, which a store may read without decoding the rest.
 pub const HEADER_LEN: usize = 123;

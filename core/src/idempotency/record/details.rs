@@ -68,7 +68,7 @@ pub struct Reference {
 impl RequestDetails {
     /// Returns the details that a completed record keeps. Almost all records are completed, so they
     /// keep only the configured references and the stamp, which are opt-in, and any later fields.
-    pub fn after_completion(&self) -> Option<Arc<Self>> {
+    pub(crate) fn after_completion(&self) -> Option<Arc<Self>> {
         let mut references = self.references.clone();
         if let References::Plain(list) = &mut references {
             list.retain(|reference| reference.source != KEPT_PATH);
@@ -92,7 +92,7 @@ impl RequestDetails {
     ///
     /// `first_started_at` is when the first attempt arrived, in milliseconds since the Unix epoch.
     #[must_use]
-    pub fn inheriting(&self, earlier: &Self, first_started_at: u64) -> Self {
+    pub(crate) fn inheriting(&self, earlier: &Self, first_started_at: u64) -> Self {
         let request_id = self.request_id.as_ref().or(earlier.request_id.as_ref());
 
         // The absence of a stamp proves something only if all attempts had the same one, in the

@@ -51,11 +51,11 @@ const SIGNATURE: HeaderName = HeaderName::from_static("signature");
 const SIGNATURE_INPUT: HeaderName = HeaderName::from_static("signature-input");
 
 /// The values that identify a signer. The list is empty if the credential hides its signer.
-pub type Signer = Vec<Vec<u8>>;
+pub(crate) type Signer = Vec<Vec<u8>>;
 
 /// Returns the signer of a credential in `Authorization` syntax, or `None` if it is not a known
 /// signing scheme.
-pub fn signer(credential: &[u8]) -> Option<Signer> {
+pub(crate) fn signer(credential: &[u8]) -> Option<Signer> {
     let scheme_length = credential.iter().position(u8::is_ascii_whitespace)?;
     let (scheme, rest) = credential.split_at(scheme_length);
     if is_one_of(scheme, &["bearer", "basic"]) {

@@ -18,7 +18,7 @@ pub struct VerifiedIdentity {
 /// A hash of the ID that the upstream reported for a caller.
 #[derive(Clone, Copy, PartialEq, Eq, derive_more::Debug)]
 #[debug("UpstreamIdentity(…)")]
-pub struct UpstreamIdentity(pub [u8; 32]);
+pub struct UpstreamIdentity(pub(crate) [u8; 32]);
 
 impl UpstreamIdentity {
     /// Hashes `id`: a header value, the content of a JSON string, or the digits of a JSON integer.
@@ -58,7 +58,7 @@ pub enum ClaimValue {
 
 impl VerifiedToken {
     /// Returns the JWT claim `name`, if it is present and can identify a caller.
-    pub fn claim(&self, name: &str) -> Option<&ClaimValue> {
+    pub(crate) fn claim(&self, name: &str) -> Option<&ClaimValue> {
         let (_, value) = self.claims.iter().find(|(claim, _)| claim == name)?;
         Some(value)
     }

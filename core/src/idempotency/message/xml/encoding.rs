@@ -25,7 +25,7 @@ const MAX_DECLARATION_BYTES: usize = 1024;
 /// # Errors
 /// Fails if the body does not start like XML, if its encoding is unsupported or ambiguous, or if it
 /// is too large to convert.
-pub fn decode<'a>(body: &Body<'a>) -> Result<Cow<'a, str>, ExtractError> {
+pub(crate) fn decode<'a>(body: &Body<'a>) -> Result<Cow<'a, str>, ExtractError> {
     if !body.resembles_xml() {
         let is_meant_as_xml = body.media_type.ends_with(b"xml") && !body.resembles_json();
         return Err(if is_meant_as_xml {
