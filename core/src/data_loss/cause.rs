@@ -1,7 +1,7 @@
 //! The detectable causes of data loss, each with its remedy.
 
-/// How data loss was detected. Its name is the value of a `quarantine` key, and its message
-/// includes the remedy.
+/// How data loss was detected. Its message includes the remedy. Its name is stored in the
+/// partition's Redis key `quarantine`, so that other instances learn the cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LossCause {
     /// A partition has no epoch.

@@ -1,6 +1,8 @@
 //! Detects a rollback with a counter that each instance raises on each primary, once per second.
 //!
-//! An old dump or a lagging replica usually has the current epoch, but its counter is lower.
+//! A *rollback* returns Redis to an earlier state, as when an old dump is restored or a lagging
+//! replica is promoted. That state usually has the current epoch, so the epoch does not reveal the
+//! loss. But its counter is lower than the value that the instance wrote last.
 
 use std::time::Duration;
 
@@ -8,7 +10,8 @@ use super::{Eviction, epoch::Epoch};
 
 /// The TTL of a counter's key, which removes the counters of instances that have stopped.
 pub const COUNTER_TTL: Duration = Duration::from_secs(3600);
-/// How long after its last write a counter must still exist. It is shorter than the TTL.
+/// How long after its last write a missing or lower counter is evidence of a rollback. It is
+/// shorter than the TTL, so that an expired counter is never taken for a lost one.
 const COUNTER_VALIDITY: Duration = Duration::from_secs(3000);
 
 /// A counter as it was read from Redis.
@@ -34,7 +37,7 @@ pub struct WrittenCounter {
     pub epoch: Epoch,
     /// The value.
     pub count: u64,
-    /// The time since boot at which the write was acknowledged.
+    /// When the write was acknowledged, on the [`since_boot` clock](super).
     pub written_at: Duration,
 }
 
@@ -47,7 +50,8 @@ impl WrittenCounter {
         since_boot: Duration,
         eviction: Eviction,
     ) -> bool {
-        // A new epoch means that a loss has been reported since the write.
+        // Only the report of a loss replaces an epoch. That report has started a quarantine
+        // already, so the counter need not start another.
         if reading.epoch != self.epoch {
             return false;
         }

@@ -1,19 +1,39 @@
-//! Tells a record that was deleted deliberately from one that was lost. Two kinds of key are the
-//! evidence.
+//! Tells a record that was deleted deliberately from one that Redis has lost.
 //!
-//! A *tombstone* lists the tokens of a record's claims that were ended by someone other than their
-//! holder. It lasts as long as the record would have, which is longer than any instance expects to
-//! find that record.
+//! An instance remembers its [recent claims](super::recent_claims), and expects their records to
+//! exist. If one is missing, it suspects data loss. But an operator may have deleted the record.
+//! Such a deletion therefore leaves evidence in one of two Redis keys, which the Redis backend
+//! reads into a [`Deletion`].
 //!
-//! A tombstone for each purged record would use much of the memory that the purge frees. Instead,
-//! each deletion rewrites the partition's *purge marker*, whose TTL shows when that happened. Redis
-//! loses writes from the newest to the oldest, so a marker that is newer than a missing record
-//! shows that no rollback removed the record.
+//! # Tombstones
+//!
+//! A record's *tombstone* lists the tokens of its claims that were ended by someone other than
+//! their holder. It expires when the deleted record would have expired. By then, no instance
+//! expects to find the record.
+//!
+//! # Purge markers
+//!
+//! A *purge* is an operator's bulk deletion of completed records. A tombstone for each of them
+//! would use much of the memory that the purge frees. Instead, each partition has one *purge
+//! marker*, which is rewritten just before each of these deletions. Its remaining TTL shows when
+//! that last happened.
+//!
+//! The marker does not name the purged records, but it can rule out a rollback, such as a failover
+//! to a lagging replica:
+//!
+//! 1. A rollback loses all writes after some moment, and keeps all writes before it.
+//! 2. If it had lost the write of a record, it would also have lost every later write of the
+//!    marker.
+//! 3. So if the marker is newer than a missing record, no rollback has removed that record. It is
+//!    assumed to have been purged.
 
 use std::time::Duration;
 
-/// The TTL of a purge marker, and therefore the longest time for which an instance may track a
-/// claim.
+/// The TTL with which a purge marker is written.
+///
+/// Once the marker has expired, a purged record looks like a lost one. An instance therefore stops
+/// expecting a record to exist at most this long after it has claimed it. See
+/// [`RecentClaims::add`](super::recent_claims::RecentClaims::add).
 pub const PURGE_MARKER_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// The evidence that a missing record was deleted deliberately. The default is no evidence.
@@ -28,16 +48,21 @@ pub struct Deletion {
 impl Deletion {
     /// Returns whether a deletion explains why the record is missing.
     ///
-    /// Only a completed record can be purged. `completed_for` is the longest time for which this
-    /// one may have been completed, or `None` if it has not been.
+    /// `max_completed_age` says how long ago the record was completed, at most. A caller that does
+    /// not know passes the age of the claim, because a completion follows its claim. `None` means
+    /// that the record was not completed.
+    ///
+    /// A purge deletes only completed records, so it explains nothing if it came before the
+    /// completion. For example, if the record was completed at most 10 seconds ago, a purge 9
+    /// seconds ago may have deleted it, but a purge 11 seconds ago cannot have.
     #[must_use]
-    pub fn explains(self, completed_for: Option<Duration>) -> bool {
+    pub fn explains(self, max_completed_age: Option<Duration>) -> bool {
         if self.has_tombstone {
             return true;
         }
 
-        match (self.since_purge, completed_for) {
-            (Some(since_purge), Some(completed_for)) => since_purge <= completed_for,
+        match (self.since_purge, max_completed_age) {
+            (Some(since_purge), Some(max_completed_age)) => since_purge <= max_completed_age,
             (None, _) | (_, None) => false,
         }
     }
@@ -60,7 +85,7 @@ mod tests {
 
     #[test]
     fn purge_explains_only_a_record_that_may_have_been_completed_before_it() {
-        for (secs_since_purge, secs_completed, expected) in [
+        for (secs_since_purge, max_completed_secs, expected) in [
             (Some(9), Some(10), true),
             (Some(10), Some(10), true),
             (Some(11), Some(10), false),
@@ -73,15 +98,20 @@ mod tests {
                 since_purge: secs_since_purge.map(Duration::from_secs),
             };
 
-            let is_explained = deletion.explains(secs_completed.map(Duration::from_secs));
+            let is_explained = deletion.explains(max_completed_secs.map(Duration::from_secs));
 
-            assert_eq!(is_explained, expected, "{deletion:?}, {secs_completed:?}");
+            assert_eq!(
+                is_explained, expected,
+                "{deletion:?}, {max_completed_secs:?}"
+            );
         }
     }
 
     /// Instances of all versions derive the marker's age from its TTL.
     #[test]
     fn purge_marker_ttl_is_stable() {
-        assert_eq!(PURGE_MARKER_TTL.as_secs(), 2_592_000);
+        let thirty_days_in_secs = 2_592_000;
+
+        assert_eq!(PURGE_MARKER_TTL.as_secs(), thirty_days_in_secs);
     }
 }

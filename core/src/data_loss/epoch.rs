@@ -1,8 +1,12 @@
 //! Detects that a partition has lost its keys, and tells whether an instance has reported that.
 //!
-//! A partition's `epoch` key holds a random ID that is replaced after each loss, followed by the
-//! seven before it. The key never expires, so if it is missing, the partition has lost its keys.
-//! Only in a new store is it an empty string at first.
+//! An *epoch* is a random ID. Each partition has a Redis key, `epoch`, that lists its current epoch
+//! and up to seven earlier ones. The key never expires, so if it is missing, the partition has lost
+//! its keys. In a new store, it is an empty string until the first epoch is stored.
+//!
+//! An instance *reports* a loss by storing a quarantine, and then adding a new epoch to the front
+//! of the list. Each instance remembers the epoch that it read last, the *known* epoch. If that is
+//! no longer current but is still listed, someone has reported the loss that ended it.
 
 use super::{cause::LossCause, quarantine::StoredQuarantine};
 
@@ -76,8 +80,13 @@ pub struct PolledEpoch {
 
 /// Returns the numbers of the partitions that a primary may have lost while it was exporting them.
 ///
-/// The epoch of such a partition may be safe on the importing node already, although its other keys
-/// were lost. The only evidence is that the primary has lost the epoch of another partition.
+/// A primary *exports* a partition by moving its keys, a few at a time, to another node. If the
+/// primary loses its data halfway, the `epoch` key may already be safe on the other node, while
+/// records that had not moved yet are gone. The partition's own epoch then does not reveal the
+/// loss.
+///
+/// The epochs of the primary's other partitions do. If one that this instance has read before is
+/// now missing, every partition that the primary is exporting counts as lost too.
 #[must_use]
 pub fn lost_during_export(polled: &[PolledEpoch]) -> Vec<usize> {
     let has_lost_an_epoch = polled
@@ -118,13 +127,15 @@ impl LossKeys {
             return None;
         }
 
-        // Many instances reported the same loss, which pushed the known epoch out of the list, or
-        // a new instance reported it.
+        // The known epoch is not listed. But if there is another epoch and a running quarantine, a
+        // loss has been reported. Either so many instances reported it that the known epoch was
+        // pushed out of the list, or the reporter was a new instance that never knew that epoch.
         if !epochs.0.is_empty() && self.quarantine.is_some() {
             return None;
         }
 
-        // An instance that could not detect the loss has set up the store again.
+        // The known epoch is gone without a report. This happens if a new instance finds the
+        // emptied store first, takes it for a new one, and creates the `epoch` key again.
         Some(LossCause::EpochReplaced)
     }
 }
@@ -151,14 +162,19 @@ mod tests {
         });
 
         for (epochs, known, quarantine, expected) in [
+            // The key is missing.
             (None, None, None, Some(EpochMissing)),
             (None, Some(OLD), running, Some(EpochMissing)),
+            // This instance knows no epoch.
             (Some(list(&[])), None, None, None),
             (Some(list(&[NEW])), None, None, None),
+            // The store was emptied and set up again.
             (Some(list(&[])), Some(OLD), None, Some(EpochReplaced)),
             (Some(list(&[])), Some(OLD), running, Some(EpochReplaced)),
+            // The known epoch is listed.
             (Some(list(&[OLD])), Some(OLD), None, None),
             (Some(list(&[NEW, OLD])), Some(OLD), None, None),
+            // The known epoch is not listed, so only a quarantine shows a report.
             (Some(list(&[NEW])), Some(OLD), None, Some(EpochReplaced)),
             (Some(list(&[NEW])), Some(OLD), running, None),
         ] {

@@ -64,7 +64,11 @@ impl ClusterView {
         }
     }
 
-    /// Returns whether requests may miss some keys of `slot`, whose keys the nodes have counted.
+    /// Returns whether requests may miss some keys of `slot`. If a primary did not reply, that
+    /// cannot be ruled out.
+    ///
+    /// The nodes must have been asked to count their keys in `slot`. Otherwise each of them is
+    /// assumed to have some.
     #[must_use]
     pub fn is_split(&self, slot: Slot) -> bool {
         if !self.is_complete {
@@ -80,8 +84,9 @@ impl ClusterView {
         separate_holders.count() > 1
     }
 
-    /// Returns those of `slots` whose keys the next check must count: those that are moving, and
-    /// those that are `split`, which no node may report as moving any longer.
+    /// Returns those of `slots` whose keys the next check must count: the moving slots, and those
+    /// in `split`, which were found to be split. The latter are listed separately, because no node
+    /// may report an interrupted migration as moving.
     #[must_use]
     pub fn slots_to_watch(
         &self,

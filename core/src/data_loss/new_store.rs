@@ -1,11 +1,13 @@
 //! Decides how long claims must wait on an empty store, which may be new or may have lost its data.
 //!
-//! Only instances that used the store earlier can detect such a loss, so a new instance gives them
-//! time if there may be any.
+//! A new instance cannot tell the two apart. Only an instance that used the store earlier can,
+//! because it misses the epoch that it knows, and it then starts a quarantine for all. If there may
+//! be such an instance, the new one waits for a *grace period* to give it time.
 
 use std::time::Duration;
 
-/// Other instances need up to two seconds to reconnect, and one more to poll.
+/// The length of the grace period. Other instances need up to two seconds to reconnect, and one
+/// more to poll.
 const EMPTY_STORE_GRACE: Duration = Duration::from_secs(4);
 /// A first contact later than this after startup suggests an outage, in which the store may have
 /// lost data.
@@ -24,6 +26,7 @@ pub struct Clients {
 }
 
 impl Clients {
+    /// Returns whether the primary has more connections than this instance can have opened.
     fn suggest_another_instance(&self) -> bool {
         let own = BASE_CONNECTIONS + self.own_extra;
         self.connected.is_some_and(|connected| connected > own)

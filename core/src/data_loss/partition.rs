@@ -1,11 +1,15 @@
 //! What an instance knows about one partition, and the decisions that depend on it.
 //!
-//! A claim is checked twice. [`PartitionState::preconditions`] decides whether it may be written.
-//! It then reads the partition's epoch in the same round trip, and [`Preconditions::check`] decides
-//! whether it may be used.
+//! A claim is checked twice:
 //!
-//! A poll skips each partition that [is unchanged](PartitionState::is_unchanged). It reads the keys
-//! of the others, and follows [`PartitionState::next_step`] until it can adopt an epoch.
+//! 1. [`PartitionState::preconditions`] decides whether it may be written.
+//! 2. The round trip that writes the claim also reads the partition's epoch. From that reply,
+//!    [`Preconditions::check`] decides whether the claim may be used.
+//!
+//! The monitor *polls* each primary every second, and skips each partition that [is
+//! unchanged](PartitionState::is_unchanged). For the others, it reads the Redis keys `epoch` and
+//! `quarantine` ([`LossKeys`]), and follows [`PartitionState::next_step`] until it can adopt an
+//! epoch. To *report* a loss is to write those two keys, so that the other instances learn of it.
 
 use std::time::Duration;
 
@@ -20,7 +24,7 @@ use super::{
 /// What this instance knows about one partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PartitionState {
-    /// The epoch that this instance read last.
+    /// The *known* epoch: the one that this instance read last.
     pub epoch: Option<Epoch>,
     /// The connection on which a poll last completed every check.
     pub verified_on: Option<ConnectionId>,
@@ -49,7 +53,7 @@ pub enum Refusal {
     Full,
 }
 
-/// The conditions under which the absence of a record proves that its key is new.
+/// The conditions under which the absence of a record proves that its idempotency key is new.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Preconditions {
     /// The claim must be sent on this connection.
@@ -99,8 +103,8 @@ impl Preconditions {
 }
 
 impl PartitionState {
-    /// Returns the conditions for a claim. Every claim calls this, so it reads the time from `now`
-    /// only if there has been a quarantine.
+    /// Returns the conditions for a claim. `now` is a function, so that the usual claim, on a
+    /// partition that has never had a quarantine, does not pay for reading the clock.
     ///
     /// # Errors
     /// Returns the most severe reason for which the partition accepts no claim.
@@ -162,8 +166,10 @@ impl PartitionState {
     }
 
     /// Returns whether a poll that read the epoch `stored` on `connection` can skip the partition's
-    /// other keys. Every quarantine starts with a new epoch, so the known one rules out a new
-    /// quarantine.
+    /// other keys.
+    ///
+    /// Whoever stores a quarantine also stores a new epoch. While the epoch is the known one, the
+    /// poll therefore need not look for a new quarantine.
     #[must_use]
     pub fn is_unchanged(&self, connection: ConnectionId, stored: EpochReply) -> bool {
         let Some(known) = self.epoch else {
@@ -175,8 +181,9 @@ impl PartitionState {
             && self.unreported_loss.is_none()
     }
 
-    /// Returns the reading of a counter whose `stored` value is the one that this instance wrote in
-    /// the known epoch. Any other value needs a closer look.
+    /// Returns the reading of this instance's counter, if its `stored` value is the one that this
+    /// instance wrote last, in the known epoch. Returns `None` otherwise, and the poll must then
+    /// check the partition as if it had changed.
     #[must_use]
     pub fn unchanged_counter(&self, stored: Option<u64>) -> Option<CounterReading> {
         let written = self.counter?;
@@ -205,7 +212,8 @@ impl PartitionState {
         }
     }
 
-    /// Takes over the stored epoch, and any quarantine that an instance has stored with it.
+    /// Makes `epoch` the known epoch, and applies any quarantine that an instance has stored with
+    /// it.
     pub fn adopt(&mut self, epoch: Epoch, quarantine: Option<StoredQuarantine>, now: Duration) {
         if let Some(StoredQuarantine { cause, remaining }) = quarantine {
             self.extend_quarantine(cause, now + remaining);
@@ -221,8 +229,9 @@ impl PartitionState {
         lost_epoch: Option<Epoch>,
         stored: &EpochList,
     ) {
-        // Another instance may have replaced the epoch first. That is as good, unless it knew of no
-        // loss, in which case its list omits the lost epoch.
+        // Another instance may have replaced the epoch before this one could. If its list includes
+        // the lost epoch, that counts as the report. If not, that instance knew of no loss, and the
+        // report is still needed.
         let is_listed = lost_epoch.is_none_or(|epoch| stored.contains(epoch));
 
         // A loss with another cause was detected in the meantime, and needs its own report.
@@ -295,6 +304,7 @@ mod tests {
         assert_eq!(state.preconditions(|| NOW), Err(Refusal::Unverified));
 
         state.verified_on = Some(CONNECTION);
+        // A quarantine that is already over refuses nothing.
         state.record_loss(Evicted, Duration::ZERO, NOW);
         assert_eq!(state.preconditions(|| NOW), Ok(PRECONDITIONS));
 
@@ -456,6 +466,7 @@ mod tests {
     fn epoch_is_adopted_only_after_every_loss_has_been_reported() {
         use NextStep::{Adopt, ReportLoss, StartFirstEpoch};
 
+        // The first two columns are what the instance knows, and the third is what Redis holds.
         for (epoch, unreported_loss, epochs, expected) in [
             (None, None, Some(list(&[])), StartFirstEpoch),
             (None, None, Some(list(&[OTHER])), Adopt(OTHER)),

@@ -1,7 +1,7 @@
-//! The period after a loss in which no key is claimed, and the count of losses.
+//! The period after a loss in which new claims are refused, and the count of losses.
 //!
-//! A quarantine is stored in its partition's `quarantine` key, so other instances adopt it, and it
-//! follows the partition to another node.
+//! A quarantine is stored in its partition's Redis key `quarantine`, so other instances adopt it,
+//! and it follows the partition to another node.
 
 use std::time::Duration;
 
@@ -38,9 +38,13 @@ pub struct LossCounter {
 }
 
 impl LossCounter {
-    /// Counts the `latest` quarantine if it ends sufficiently long after the one that was counted
-    /// last. `length` is `store.quarantine`.
+    /// Counts the `latest` quarantine, unless it belongs to the loss that was counted last.
+    ///
+    /// Each detection starts a quarantine of the same `length`, which is `store.quarantine`. Two
+    /// quarantines therefore end as far apart as their losses were detected.
     pub fn observe(&mut self, latest: Quarantine, length: Duration) {
+        // A detection after the previous quarantine has ended is a new loss, however short that
+        // quarantine was.
         let window = length.min(SAME_LOSS_WINDOW);
         let is_new_loss = match self.counted_until {
             Some(counted_until) => latest.until >= counted_until + window,

@@ -1,6 +1,9 @@
-//! Tracks this instance's recent claims. If the latest is missing after a reconnect or failover,
-//! Redis has lost data. This detects a rollback that lost only writes made since the last poll,
-//! which the [`counter`](super::counter) cannot.
+//! Remembers this instance's recent claims, to check that their records survive a reconnect.
+//!
+//! A new connection may lead to a restarted or promoted server that lacks the newest writes. The
+//! [`counter`](super::counter) is written only once per poll, so it misses a rollback that lost
+//! only writes made since then. The monitor therefore also looks for the record of the latest
+//! claim. If that is missing, and no [deletion](super::deletion) explains it, Redis has lost data.
 //!
 //! A claim is *verified* on a connection if it was written there, or if the monitor has since found
 //! that it was not lost.
@@ -13,7 +16,8 @@ use super::{
 };
 use crate::idempotency::RecordId;
 
-/// This is enough to include a claim in every partition.
+/// How many claims are remembered. It is enough to include a claim in every partition, if the
+/// claims are spread evenly.
 const MAX_CLAIMS: usize = 512;
 
 /// The latest claims that Redis and the required replicas have acknowledged.
@@ -49,6 +53,7 @@ impl RecentClaims {
             self.claims.pop_front();
         }
 
+        // After the marker of a purge has expired, a purged record would look like a lost one.
         let lifetime = certain_lifetime(retention).min(PURGE_MARKER_TTL);
         self.claims.push_back(RecentClaim {
             id: *id,
@@ -73,8 +78,10 @@ impl RecentClaims {
         }
     }
 
-    /// Returns whether an earlier attempt to complete the record may have been applied and have
-    /// expired since.
+    /// Returns whether the record may have expired because a completion shortened its retention.
+    ///
+    /// A completion whose reply was lost is sent again. If the first attempt was applied and the
+    /// short retention has passed, the second finds no record, although Redis has lost nothing.
     #[must_use]
     pub fn may_have_expired(&self, id: &RecordId, now: Duration) -> bool {
         let latest = self.claims.iter().rfind(|claim| claim.id == *id);
@@ -119,10 +126,12 @@ impl RecentClaims {
     ) -> bool {
         let mut unverified = self.unverified_claims(connection, now);
         let Some(claim) = unverified.find(|claim| claim.id == *id) else {
-            // This instance has released the claim during the reads, or it may have expired.
+            // While the monitor was reading from Redis, this instance released the claim, or the
+            // record reached the age at which it may expire.
             return false;
         };
 
+        // The record may have been completed at any time since it was claimed.
         let age = now.saturating_sub(claim.acknowledged_at);
         !deletion.explains(Some(age))
     }

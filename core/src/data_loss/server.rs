@@ -132,6 +132,8 @@ mod tests {
 
     #[test]
     fn only_new_evictions_are_data_loss() {
+        // At the first poll, process `a` had evicted 5 keys. Each row is the second poll, and `b`
+        // is a restarted process.
         for (run_id, keys, expected) in [
             ("a", 4, None),
             ("a", 5, None),
@@ -151,6 +153,7 @@ mod tests {
 
     #[test]
     fn only_a_forward_clock_jump_is_data_loss() {
+        // At the first poll, the Redis clock showed 100 s. It may gain 60 s on the local clock.
         for (server_secs, local_elapsed_secs, expected) in [
             (161, 1, None),
             (162, 1, Some(ClockJump)),
