@@ -206,7 +206,8 @@ impl Record {
         }
     }
 
-    /// Returns a copy in which the `Claimed` state is replaced by `Unknown`.
+    /// Returns a copy in which a claim is marked unknown with [`UnknownReason::LeaseExpired`].
+    /// Other states stay as they are.
     #[must_use]
     pub(super) fn to_unknown(&self) -> Self {
         match self.state {

@@ -17,7 +17,7 @@
 //! 123..     route name (length, UTF-8)
 //!           request details (length, fields), empty if there are none
 //! if C      response
-//! if U      unknown reason, then 0, or 1 and a response
+//! if U      unknown reason, a flag (1 if a response follows, otherwise 0), and that response
 //! ```
 //!
 //! A response consists of the status (`u16`, 0 for none), the headers, the body kind and, for a
@@ -343,9 +343,10 @@ pub fn decode(id: &RecordId, bytes: &Bytes) -> Result<Record, DecodeError> {
 /// [`StoredBody::NotLoaded`].
 ///
 /// # Errors
-/// Fails if the bytes before the response are invalid. Also fails if the record's state has no
-/// response: `prefix` must come from a longer value, and without a response the remaining bytes
-/// indicate corruption.
+/// Fails if the bytes before the response are invalid.
+///
+/// Also fails, with "trailing bytes", if the record has no response. The stored value is assumed to
+/// be longer than `prefix`, and only a response could account for the rest of it.
 pub fn decode_without_response(id: &RecordId, prefix: &Bytes) -> Result<Record, DecodeError> {
     let (metadata, mut reader) = decode_metadata(id, prefix)?;
 

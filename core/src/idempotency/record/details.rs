@@ -39,8 +39,8 @@ pub struct RequestDetails {
     /// After a takeover, when the record's first attempt arrived, in milliseconds since the Unix
     /// epoch.
     pub first_started_at: Option<u64>,
-    /// The encoded fields that a later release added. They are copied to every record that replaces
-    /// this one.
+    /// Fields that a newer release of oncegate has written, and that this one cannot interpret.
+    /// They are copied unchanged to every record that replaces this one.
     pub later_fields: Vec<u8>,
 }
 
@@ -66,8 +66,10 @@ pub struct Reference {
 }
 
 impl RequestDetails {
-    /// Returns the details that a completed record keeps. Almost all records are completed, so they
-    /// keep only the configured references and the stamp, which are opt-in, and any later fields.
+    /// Returns the details that a completed record keeps, or `None` if it keeps nothing.
+    ///
+    /// Almost all records in a store are completed, so their size matters most. They keep only what
+    /// the route has opted into, which is its references and the stamp, and any later fields.
     pub(crate) fn after_completion(&self) -> Option<Arc<Self>> {
         let mut references = self.references.clone();
         if let References::Plain(list) = &mut references {
@@ -95,8 +97,9 @@ impl RequestDetails {
     pub(crate) fn inheriting(&self, earlier: &Self, first_started_at: u64) -> Self {
         let request_id = self.request_id.as_ref().or(earlier.request_id.as_ref());
 
-        // The absence of a stamp proves something only if all attempts had the same one, in the
-        // same field.
+        // A probe that does not find the stamp concludes that no attempt was executed. That holds
+        // only if every attempt carried the same stamp in the same field. So the first stamp is
+        // kept only if the retry uses that field too.
         let stamp = match (earlier.stamp, self.stamp) {
             (Some(first), Some(own)) if own.field_hash == first.field_hash => Some(first),
             _ => None,

@@ -108,8 +108,9 @@ impl NotStored {
 impl StoredResponse {
     /// Returns what is stored for an operation that was cancelled before it was executed.
     ///
-    /// This release reads only the mark. The rest is a complete response, so that a release which
-    /// does not know the mark replays an error instead of reporting an execution.
+    /// This release reads only the header `oncegate.cancelled`. The rest is a complete 410
+    /// response, so that a release which does not know that header replays an error instead of
+    /// reporting an execution.
     pub fn cancellation() -> Self {
         let mark = HeaderName::from_static(CANCELLED_HEADER);
         let headers = vec![
@@ -129,7 +130,7 @@ impl StoredResponse {
     }
 
     /// Returns whether this is a [`cancellation`](Self::cancellation). No response of the upstream
-    /// can be one, because [`is_replayable`] keeps the mark from being stored.
+    /// can be one, because [`is_replayable`] keeps that header from being stored.
     pub fn is_cancellation(&self) -> bool {
         self.headers
             .iter()

@@ -1,4 +1,14 @@
 //! Tests for the record format: golden files, round trips and corrupt input.
+//!
+//! The parent module describes the byte layout. These terms recur:
+//!
+//! - A *golden file* holds the bytes that the first release wrote for a record. They must never
+//!   change.
+//! - A *prefix* is the first bytes of a record. A store reads only those if it does not need the
+//!   response.
+//! - A *summary* is what a listing shows of a record. It is decoded from a prefix.
+//! - *Later fields* are bytes that a future release may append to the request details. This release
+//!   keeps them without interpreting them.
 
 use http::HeaderName;
 use proptest::{collection::vec, option, prelude::*};
@@ -12,6 +22,7 @@ use crate::idempotency::{
     samples::record,
 };
 
+/// The record ID for which the golden files were written.
 const ID: RecordId = RecordId([0xA5; 32]);
 
 /// The length of "create-payment", the route name of [`record`].
@@ -122,6 +133,7 @@ fn from_hex(file: &str) -> Vec<u8> {
     hex::decode(digits).unwrap()
 }
 
+/// Returns the placeholder for a response that was not read from the store.
 fn not_loaded() -> StoredResponse {
     StoredResponse {
         status: None,
@@ -175,15 +187,19 @@ fn golden_files_round_trip() {
     }
 }
 
+/// The Lua scripts of the Redis backend read the header at fixed offsets. The values are those of
+/// [`record`].
 #[test]
 fn header_offsets_match_redis_script() {
     let bytes = encode_claimed();
 
+    // The state byte `I` stands for a claim.
     assert_eq!(bytes[..2], [VERSION, b'I']);
     assert_eq!(&bytes[2..18], b"0123456789abcdef", "token");
     assert_eq!(bytes[18..26], 30_000u64.to_be_bytes(), "lease");
     assert_eq!(bytes[26..34], 86_400_000u64.to_be_bytes(), "retention");
     assert_eq!(bytes[34..50], [0xA5; 16], "record ID prefix");
+    // The length of the route name follows the header. A claim has no data for its state.
     assert_eq!(usize::from(bytes[HEADER_LEN]), ROUTE_LEN);
     assert_eq!(bytes.len(), STATE_DATA_OFFSET);
 }
@@ -225,15 +241,27 @@ fn format_of_request_details_is_stable() {
         later_fields: b"\x05later".to_vec(),
     };
 
+    // Each part starts with its length in one byte, unless its comment says otherwise.
     let parts: &[&[u8]] = &[
+        // The method has 4 bytes.
         b"\x04POST",
+        // The request ID has 1 byte.
         b"\x01r",
+        // The trace ID has 0x10 bytes.
         b"\x100123456789abcdef",
+        // The stamp has 0x14 bytes: 16 for the UUID, and 4 for the hash of its field.
         b"\x14ABCDEFGHIJKLMNOPhash",
+        // The time of the first attempt is a big-endian `u64`.
         b"\x08\0\0\0\0\0\0\x01\x02",
+        // The flag 0 means that the references are not encrypted. They have 6 bytes: the source
+        // `key` and the value `k`, each after its own length.
         b"\x00\x06\x03key\x01k",
+        // The later fields are copied unchanged, and the codec adds no length.
         b"\x05later",
     ];
+
+    // A claim without details ends with their length, 0. That is replaced by the total length of
+    // the parts, which then follow.
     let details_len = 68;
     let mut expected = encode_claimed();
     *expected.last_mut().unwrap() = details_len;
@@ -242,6 +270,8 @@ fn format_of_request_details_is_stable() {
     assert_eq!(encode_claimed_with(details), expected);
 }
 
+/// A summary includes the request details, and must fit in [`SUMMARY_LEN`] bytes. That leaves
+/// [`MAX_LATER_FIELDS_LEN`], or 256 bytes, for later fields.
 #[test]
 fn later_fields_are_limited_to_the_room_in_a_summary() {
     let with_later_fields = |length| {
@@ -269,6 +299,8 @@ fn only_a_plain_record_is_decoded() {
         let mut bytes = encode_completed(response());
         bytes[ENCODING_OFFSET] = encoding;
 
+        // The encoding applies only to the response, so a prefix is readable with any that is
+        // defined.
         assert_eq!(decoded_prefix(&bytes).is_ok(), encoding != UNDEFINED);
         assert_eq!(decoded(bytes), Err(INVALID_ENCODING));
     }
@@ -290,6 +322,7 @@ fn unsupported_version_is_reported() {
 fn record_under_wrong_id_is_rejected() {
     let bytes = Bytes::from(encode_completed(response()));
     let mut other = ID;
+    // This is the last of the 16 bytes of its ID that a record embeds.
     other.0[15] ^= 1;
 
     assert_eq!(decode(&other, &bytes), Err(DecodeError::WrongId));
@@ -297,6 +330,7 @@ fn record_under_wrong_id_is_rejected() {
 
 #[test]
 fn invalid_header_bytes_are_rejected() {
+    // Each row damages the trailer `x-checksum: 9f31` of `response()`, and keeps its length.
     for (valid, invalid, message) in [
         ("9f31", "9\r\n1", "invalid header value"),
         ("9f31", "9f\n1", "invalid header value"),
@@ -316,6 +350,7 @@ fn invalid_header_bytes_are_rejected() {
 #[test]
 fn invalid_status_is_rejected() {
     let valid = encode_completed(response());
+    // In a completed record, the data of the state starts with the status.
     let with_status =
         |status: u16| overwrite(valid.clone(), STATE_DATA_OFFSET, &status.to_be_bytes());
     assert_eq!(with_status(201), valid);
@@ -355,18 +390,24 @@ fn truncation_and_trailing_bytes_are_rejected() {
 fn huge_length_is_rejected_before_allocation() {
     let bytes = encode_completed(response());
     let header = &bytes[..HEADER_LEN];
+    // This is 2^63 - 1 in LEB128, where each byte holds seven bits, and its highest bit says that
+    // another byte follows.
     let huge = [0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0x7F];
 
+    // The length of the route name is the first field after the header.
     let huge_route_name = [header, &huge].concat();
     assert_eq!(decoded(huge_route_name), Err(TRUNCATED));
 
-    // An empty route name, no details and the status 200 precede the header count.
+    // The four bytes are an empty route name (0), empty details (0) and the status (0, 200). The
+    // number of response headers follows them.
     let huge_header_count = [header, &[0, 0, 0, 200], &huge].concat();
     assert_eq!(decoded(huge_header_count), Err(TRUNCATED));
 
+    // Seven more bits make the number too large for a `u64`.
     let more_than_64_bits = [header, &[0xFF], &huge].concat();
     assert_eq!(decoded(more_than_64_bits), corrupt("invalid length"));
 
+    // Only the shortest encoding of a number is valid, which for zero is one byte.
     let zero_in_two_bytes = [header, &[0x80, 0x00]].concat();
     assert_eq!(decoded(zero_in_two_bytes), corrupt("invalid length"));
 }
@@ -418,11 +459,18 @@ fn too_many_headers_are_rejected() {
     assert_eq!(with_headers(MAX_HEADERS + 1), corrupt("too many headers"));
 }
 
+/// A store calls [`decode_without_response`] when a value is longer than the prefix that it has
+/// read, so the function assumes that more bytes follow. If the record has a response, they belong
+/// to it. If it has none, they can only be trailing bytes, and the record is reported as corrupt.
 #[test]
 fn prefix_decodes_without_response() {
+    // This covers everything before a response. The state needs at most 4 bytes for that: an
+    // unknown reason with its status, and the flag that says whether a response follows.
+    const PREFIX_LEN: usize = STATE_DATA_OFFSET + 8;
+
     for Golden { name, record, .. } in golden() {
         let mut prefix = encode(&ID, &record);
-        prefix.truncate(HEADER_LEN + 24);
+        prefix.truncate(PREFIX_LEN);
 
         let expected_state = match record.state {
             State::Completed(_) => Ok(State::Completed(not_loaded())),
@@ -606,7 +654,8 @@ proptest! {
         let _ = decoded(bytes);
     }
 
-    /// No two byte strings decode to the same record.
+    /// No two byte strings decode to the same record. If damaged bytes still decode, they must
+    /// therefore be exactly the encoding of the resulting record.
     #[test]
     fn encoding_is_unique(
         record in any_record(),
