@@ -30,8 +30,10 @@
 //! ```
 //!
 //! A takeover requires `unknown = "retry"`, or a probe that reports "not executed" after the
-//! `probe.settle` period. A record in any state expires when its retention ends, by the store's
-//! clock.
+//! `probe.settle` period. That is the time after which the upstream is assumed to have finished a
+//! request whose outcome is unknown.
+//!
+//! A record in any state expires when its retention ends, by the store's clock.
 
 pub mod acquire;
 pub mod cancel;

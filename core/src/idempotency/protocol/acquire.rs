@@ -7,6 +7,13 @@
 //!
 //! A [cancellation](super::cancel) takes the steps of a retry, but never replaces an outcome that
 //! may have been an execution.
+//!
+//! Two settings matter below:
+//!
+//! - `probe.settle` is the time after which the upstream is assumed to have finished a request
+//!   whose outcome is unknown. Before that, a probe's "not executed" is not trusted.
+//! - `key.window` applies to a `request-hash` key, which is derived from the request itself. It is
+//!   the short retention of the completed record, after which an identical request executes again.
 
 use std::{mem, time::Duration};
 
@@ -41,9 +48,9 @@ const MAX_RENEWALS: u8 = 3;
 /// How many times per `key.window` a waiting request reads the record of a `request-hash` key.
 const READS_PER_WINDOW: u32 = 4;
 
-/// Allowed drift and rounding between the local and store clocks during a probe. As long as
-/// `probe.settle` is longer than this, a record that was rewritten during the probe is still
-/// detected.
+/// How much the local clock may gain on the store's clock during a probe, by drift and rounding.
+/// [`Acquire::on_not_executed`] subtracts it, so that an unchanged record is not refused as too
+/// young. A rewritten record is still refused, as long as `probe.settle` is longer than this.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(50);
 
 /// An action that the driver must perform. Any step that uses the store can also result in
@@ -165,8 +172,8 @@ pub struct Acquire {
     /// Whether this request has ever seen a record for its key. If so, it must not bypass the
     /// store.
     has_seen_record: bool,
-    /// How much longer the completed or unknown record that this request last read must exist, or
-    /// zero.
+    /// For how much longer the outcome that this request last read cannot expire. If its record is
+    /// missing before then, it was released or lost. Zero means that no record has to exist.
     outcome_ttl: Duration,
     /// Whether a probe has confirmed that the operation was executed. If so, this request never
     /// executes it.
@@ -198,7 +205,8 @@ enum Pending {
     },
     Probe {
         record: Box<Record>,
-        /// `None` unless `probe.settle` had passed when the probe was sent.
+        /// How long the outcome had been unknown when the probe was sent, or `None` if
+        /// `probe.settle` had not passed.
         unknown_for: Option<Duration>,
     },
     Resolve,
@@ -341,8 +349,9 @@ impl Acquire {
     fn claim_or_read(&mut self, situation: &Situation<'_>) -> Step {
         let is_running_here = match situation.local {
             Some(LocalExecution::Executing | LocalExecution::Persisting) => true,
-            // An operator who releases a running request allows a second execution, but does not
-            // undo the first.
+            // The request is still running, but its claim is gone, for example because an operator
+            // released it. A retry may then execute again. A cancellation must not claim the key,
+            // because it would report that the running operation never ran.
             Some(LocalExecution::ClaimLost) => self.intent == Intent::Cancel,
             None => false,
         };
@@ -355,7 +364,8 @@ impl Acquire {
             return self.read(IfAbsent::Overloaded(limit));
         }
 
-        // A claim would succeed if the store has lost the outcome. A read detects that loss.
+        // This request has seen an outcome that should still exist. If the store has lost it, a
+        // claim would succeed and execute again, whereas a read reveals the loss.
         if self.has_seen_outcome() {
             return self.read(IfAbsent::Claim);
         }
@@ -474,8 +484,10 @@ impl Acquire {
         record: Record,
         request: &ClaimRequest,
     ) -> Step {
-        // Only a webhook route takes over the record of a different request. Routes share keys, so
-        // it must not do that to a record of another route, which may not allow executing again.
+        // A webhook route may take over the record of a different request (see
+        // `decide::on_mismatch`). But a record ID does not include the route, so this record may
+        // come from another route, which may not allow executing again. A record of another route
+        // is therefore taken over only by the same request.
         if record.route != request.route && record.fingerprint != request.fingerprint {
             let rejection = if record.caller == request.caller {
                 Rejection::KeyReused
@@ -566,8 +578,10 @@ impl Acquire {
             return outcome_unknown(record.started_at);
         }
 
-        // The takeover requires that the outcome has been unknown for `min_age`. A write resets
-        // that age, so the takeover fails if the record was rewritten during the probe.
+        // The verdict applies only to the record as it was before the probe. If that is unchanged,
+        // its outcome has by now been unknown for `unknown_for` plus the duration of the probe. Any
+        // write in between has reset that age to zero. Requiring the full age therefore makes the
+        // takeover fail if the record was rewritten.
         let probe_duration = situation.elapsed.saturating_sub(CLOCK_TOLERANCE);
         let min_age = unknown_for + probe_duration;
         self.take_over(Expect::UnknownFor(record.token, min_age), record)
@@ -602,7 +616,8 @@ impl Acquire {
         } else {
             Duration::ZERO
         };
-        // The store may have read the record at any time during the last step.
+        // The store may have read the record at the very start of the last step, so the whole
+        // duration of that step is subtracted.
         self.outcome_ttl = ttl_when_read.saturating_sub(situation.elapsed);
     }
 

@@ -4,8 +4,9 @@
 //! completes its claim with [`StoredResponse::cancellation`], so that no request with the key can
 //! execute later.
 //!
-//! A missing record is taken as proof that the operation never ran. A request is therefore refused
-//! wherever an operation can run without leaving a record that the cancellation would find.
+//! A cancellation that finds no record tells its client that the operation never ran. That is true
+//! only if every execution leaves a record under the ID that the cancellation looks up. Wherever a
+//! route or a request cannot ensure that, the cancellation is refused.
 //!
 //! [`StoredResponse::cancellation`]: crate::idempotency::StoredResponse::cancellation
 
@@ -146,6 +147,7 @@ pub fn check_route(policy: &Policy) -> Result<(), CancelRefusal> {
         Mode::Shadow => return Err(CancelRefusal::Shadow),
         Mode::Off => return Err(CancelRefusal::Off),
     }
+    // Without a field to read a key from, the route's only key source is `request-hash`.
     if policy.key.fields().next().is_none() {
         return Err(CancelRefusal::RequestHash);
     }

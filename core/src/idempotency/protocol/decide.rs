@@ -144,7 +144,8 @@ fn admit_grpc(policy: &Policy) -> Admission {
         return reject_as_invalid(InvalidRequest::Grpc);
     }
 
-    // An upstream that ignores `Content-Type` could find a key in the body.
+    // The route reads keys from the body. An upstream that ignores `Content-Type` could find one
+    // there, so a client could avoid protection by labelling its request as gRPC.
     if policy.key.has_body_field() {
         let error = KeyError::Unreadable(ExtractError::OtherFormat);
         return Admission::Reject(Rejection::KeyInvalid(error));
@@ -253,8 +254,10 @@ pub fn on_existing(
 /// Handles a request whose caller or fingerprint differs from that of the record. It is never
 /// replayed, and usually gets `rejection`.
 ///
-/// The exception is a webhook route, until the upstream has responded to the earlier delivery. That
-/// delivery may be forged, and must not block the real one.
+/// The exception is a webhook route, while the record has no response from the upstream. The
+/// earlier delivery may have been forged with the real event's key, and must not block the real
+/// delivery. The request is therefore treated like a retry: as a duplicate while the claim is live,
+/// and as a takeover if the outcome is unknown and the route has `unknown = "retry"`.
 fn on_mismatch(policy: &Policy, current: &StoredRecord, rejection: Rejection) -> Decision {
     if !policy.outcome.is_webhook() {
         return Decision::Reject(rejection);
@@ -312,6 +315,9 @@ fn on_unknown_outcome(policy: &Policy, current: &StoredRecord) -> Decision {
 }
 
 /// Returns how long the outcome has been unknown, provided that `probe.settle` has passed.
+///
+/// `probe.settle` is the time after which the upstream is assumed to have finished a request whose
+/// outcome is unknown. Without that setting, a probe's "not executed" is never trusted.
 fn unknown_for_if_settled(plan: &ProbePlan, current: &StoredRecord) -> Option<Duration> {
     let settle = plan.settle?;
     let unknown_for = current.unknown_for()?;
@@ -452,8 +458,9 @@ fn classify_response(
 
 /// Returns whether a webhook handler reports failures in its body, and this body cannot be read.
 ///
-/// Storing such a response could lose the event without a trace, because the sender would only be
-/// refused until it gives up. An unknown outcome is shown to an operator.
+/// The response may then be a failure. If it were stored, no redelivery of the event would reach
+/// the handler, and the event would be lost without a trace once the sender gives up. An unknown
+/// outcome is shown to an operator instead.
 fn may_hide_webhook_failure(policy: &Policy, response: ResponseFields<'_>) -> bool {
     // Shadow mode never reads the body, and ignores the conditions on it.
     if !policy.outcome.is_webhook() || policy.mode != Mode::Enforce {

@@ -172,6 +172,7 @@ pub fn classify_late_outcome(write: &Write, current: &Record) -> LateOutcome {
         Write::MarkUnknown(late) => match resolver {
             // This request has no definite result, so it cannot contradict the operator or probe.
             Some(_) => LateOutcome::Consistent,
+            // The record is still this request's own, so no other request has claimed the key.
             None if late.token == current.token => LateOutcome::Consistent,
             None => LateOutcome::MayHaveRunTwice,
         },

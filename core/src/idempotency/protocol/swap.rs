@@ -210,7 +210,9 @@ impl SwapResult {
 pub enum RecordPhase {
     /// No record, or an expired one.
     Absent,
-    /// Like `Absent`, but the predicate's token has a [tombstone](WriteKind::leaves_tombstone).
+    /// There is no record, and the predicate's token has a
+    /// [tombstone](WriteKind::leaves_tombstone). Someone else has ended that claim, so its record
+    /// was not lost.
     Released,
     /// A claim whose last write is at most one lease old.
     Running,
@@ -447,7 +449,8 @@ impl Transition {
             Expect::HeldBy(_) => match write {
                 Renew(_) => allow(Kind::Renewal, &[Running, Absent]),
                 // A cancellation never recreates its record. While the record was missing, another
-                // request may have executed, and its record may be gone too.
+                // request may have executed the operation, and the store may have lost that record
+                // too. Storing "cancelled" would then be wrong.
                 Complete(record) if record.state.is_cancelled() => {
                     allow(Kind::Completion, &[Running, LeaseExpired, Unknown])
                 }

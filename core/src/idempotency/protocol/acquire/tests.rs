@@ -14,6 +14,8 @@ use crate::idempotency::{
 
 const SECOND: Duration = Duration::from_secs(1);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The `probe.settle` of the tests: how long an outcome must have been unknown before a probe's
+/// "not executed", also called a *miss*, is trusted.
 const SETTLE: Duration = Duration::from_secs(60);
 
 // The owners of claims. See `samples::claim`.
@@ -27,6 +29,8 @@ const CLAIM: Step = Step::Claim {
 const WAIT: Step = Step::Wait(WAIT_TIMEOUT);
 const UNAVAILABLE: Step = Step::Reject(Rejection::StoreUnavailable);
 
+/// The store has no record. After a claim, this means that the write conflicted with a record that
+/// is gone by now.
 const ABSENT: Event = Event::Found(None);
 const STORE_DOWN: Event = Event::StoreFailed(StoreFailure::Unreachable);
 const NOT_EXECUTED: Event = Event::Probed(ProbeOutcome::NotExecuted);
@@ -154,6 +158,7 @@ fn found_record(record: Record, idle: Duration) -> Event {
     Event::Found(Some(Box::new(StoredRecord { record, idle })))
 }
 
+/// Returns the event of finding the earlier attempt's record, last written `idle` ago.
 fn found(state: State, idle: Duration) -> Event {
     found_record(*record(state), idle)
 }
@@ -244,6 +249,7 @@ fn conflict_with_own_token_is_a_success() {
         current: Some(current),
     };
 
+    // The conflicting record has the token of `EARLIER`.
     for (owner, expected) in [(EARLIER, Event::Done), (MINE, live_claim())] {
         let claim = samples::claim(owner, &samples::policy());
         assert_eq!(Event::from_claim(&claim, conflict.clone()), expected);
@@ -370,6 +376,7 @@ fn disappeared_outcome_is_rejected_unless_it_expired() {
     assert_eq!(request.clone().next(STORE_DOWN), UNAVAILABLE);
     assert_eq!(request.clone().after(SECOND, ABSENT), UNAVAILABLE);
 
+    // Once the retention has passed, the record may simply have expired.
     assert_eq!(request.after(request.policy.retention, ABSENT), CLAIM);
     assert_eq!(request.clone().next(STORE_DOWN), UNAVAILABLE);
     assert_eq!(request.next(Event::Done), Step::Execute);
@@ -482,6 +489,7 @@ fn restarts_conflicts_and_probes_are_bounded() {
     assert!(conflicting.machine.is_exhausted());
 
     let mut probing = Request::probing(SETTLE);
+    // The first probe is running. A second is allowed, but not a third.
     for expected in [probe(), still_unknown()] {
         assert_eq!(probing.next(Event::Conflict), Step::Read);
         assert_eq!(probing.next(found(UNKNOWN, SETTLE)), expected);
@@ -497,6 +505,8 @@ fn unexpected_event_never_executes() {
     assert_eq!(probing.next(Event::Done), UNAVAILABLE);
 }
 
+/// The completed record of a `request-hash` key lasts only for `window`. A waiting request reads it
+/// four times per window. After a wait of a whole window, it may have come and gone.
 #[test]
 fn waiter_that_may_have_missed_the_window_does_not_claim() {
     let window = SECOND;

@@ -27,6 +27,8 @@ const GRPC: Line = ("content-type", b"application/grpc");
 const KEY_MISSING: Admission = Admission::Reject(Rejection::KeyMissing);
 const NO_KEY: Admission = Admission::Passthrough(PassthroughReason::NoKey);
 const OTHER_METHOD: Admission = Admission::Passthrough(PassthroughReason::Method);
+/// A proxy removes the headers that `Connection` lists. This is the rejection of a request that
+/// lists one on which its protection depends.
 const HOP_BY_HOP_ABUSE: Admission =
     Admission::Reject(Rejection::RequestInvalid(InvalidRequest::HopByHopAbuse));
 
@@ -112,6 +114,7 @@ fn invalid_key_is_rejected_even_if_optional() {
         b"\"a",
         b"a b",
         b"\xff",
+        // This key is too long.
         &[b'k'; 256],
     ];
 
@@ -419,7 +422,10 @@ fn connection_header_is_ignored_for_unlisted_method() {
 const MINE: u8 = 1;
 const OTHER: u8 = 2;
 
+/// The smallest step of time, for testing boundaries.
 const TICK: Duration = Duration::from_nanos(1);
+/// The `probe.settle` of the tests: how long an outcome must have been unknown before a probe's
+/// "not executed", also called a *miss*, is trusted.
 const SETTLE: Duration = Duration::from_secs(60);
 const STARTED_AT: WallMillis = WallMillis(1_600_000_000_000);
 const OTHER_CALLER: CallerTag = CallerTag([0xEE; 32]);
@@ -859,6 +865,7 @@ fn default_status_classes() {
 fn release_rules_and_slash_redirects_release_only_a_stored_status() {
     use StatusClass::{Release, Store, Unknown};
 
+    // The body of every response is `{"error": "throttled"}`.
     for (condition, code, (name, value), expected) in [
         ("json:/error=throttled", 200, ("x-error", "none"), Release),
         ("json:/error=throttled", 502, ("x-error", "none"), Unknown),

@@ -1,5 +1,7 @@
 //! Tests for `RecordSlot::swap`: single transitions, the full transition table, timing, and
 //! invariants over random sequences of writes.
+//!
+//! A *slot* is the reference store for one record ID.
 
 use std::{sync::LazyLock, time::Duration};
 
@@ -14,6 +16,7 @@ use crate::idempotency::{
 
 const LEASE: Duration = Duration::from_secs(30);
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
+/// The smallest step of time, for testing boundaries.
 const TICK: Duration = Duration::from_nanos(1);
 
 /// The time of the first write. It is not zero, so that arithmetic mistakes are not masked.
@@ -350,6 +353,7 @@ fn release_is_needed_until_the_record_is_gone_or_restored() {
 
 #[test]
 fn response_size_is_zero_without_a_response() {
+    // The test response has no headers, and a body of one byte.
     assert_eq!(complete(MINE).response_size(), 1);
     assert_eq!(mark_unknown(MINE).response_size(), 0);
     assert_eq!(Write::Delete.response_size(), 0);
@@ -428,6 +432,7 @@ fn holder_recreates_lost_record() {
     }
 }
 
+/// A repeated completion is reported as applied, but the first response stays.
 #[test]
 fn holder_cannot_overwrite_completion() {
     let mut slot = completed(MINE);
@@ -472,6 +477,9 @@ fn cancellation_completes_only_its_own_existing_claim() {
 // Full transition table
 
 /// The expected result for each initial state (rows), precondition (columns) and write.
+///
+/// In a row's name, "expired" before a state means that the record's retention has ended, whereas
+/// "expired lease" is a claim that still exists. "Mine" and "other" name the owner of its token.
 ///
 /// The six writes in a column are Claim (`L`), Renew (`R`), Complete (`C`), MarkUnknown (`U`),
 /// Delete (`D`) and Restore (`S`). All preconditions use the token `MINE`. The results are:
@@ -602,6 +610,7 @@ fn all_transitions_match_table() {
             }
         }
     }
+    // The table has 15 rows, 4 preconditions and 6 writes.
     assert_eq!(checked, 15 * 4 * 6);
 }
 
