@@ -65,10 +65,15 @@ pub enum Control {
 }
 
 impl Control {
-    /// Returns what the control still shows if its body may report a failure.
+    /// Returns what the control still shows if its body may report a failure of the API, such as an
+    /// error inside a 200.
     ///
-    /// Returns `None` if it shows nothing: the control would have said "executed", and might say so
-    /// again once the failure is over.
+    /// Such a response cannot show that the probe detects absence, so the result is at best
+    /// `Inconclusive`.
+    ///
+    /// For `Executed`, the result is `None`, which means that the control shows nothing. The
+    /// failure may have caused that verdict, but the probe may also give it once the failure is
+    /// over.
     #[must_use]
     pub fn despite_failure(self) -> Option<Self> {
         match self {
@@ -112,8 +117,9 @@ impl ProbePlan {
         match self.verdict(started_at, values, response) {
             Ok(Verdict::Executed(_)) => Ok(Control::Executed),
             Ok(Verdict::NotExecuted) => Ok(Control::NotExecuted),
-            // Only its `Date` kept this response from saying "executed", so the probe must not
-            // pass.
+            // The status says "executed" about an operation that does not exist, and only an
+            // unusable `Date` prevented that verdict. `Inconclusive` would let the probe confirm
+            // executions, so this is an error.
             Err(InconclusiveReason::ExecutedWithoutDate(error)) => Err(error.to_string()),
             Err(_) => Ok(Control::Inconclusive),
         }
@@ -215,6 +221,8 @@ fn padded(text: &str) -> impl Iterator<Item = char> {
 /// Replaces the first digit of a value of `length` bytes. The value may be a number, which must
 /// neither start with zero nor exceed its integer type.
 fn leading_digit(old: char, length: usize, random_byte: u8) -> char {
+    // A shorter value gets at most nine digits, which always fit. A longer one could overflow, so
+    // it starts with the lowest digit that is allowed.
     if length > MIN_RANDOM_CHARACTERS {
         '1'
     } else {
@@ -291,12 +299,15 @@ mod tests {
     #[test]
     fn each_character_of_a_decoy_has_its_own_random_byte() {
         let random = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15];
+        // A random byte is an index into the character's alphabet, without the old character.
         assert_eq!(decoy("123456789", random), "212345678");
         assert_eq!(decoy("Oil", random), "Ghjkmnpqr");
     }
 
     #[test]
     fn every_digit_and_letter_of_a_decoy_is_replaced() {
+        // The random byte 0 picks the first character of each alphabet that differs from the old
+        // one.
         assert_eq!(decoy("aAgG0.fFzZ9", [0; 16]), "bBhH1.aAgG0");
     }
 

@@ -5,6 +5,11 @@
 //! operation among the *elements* of a JSON body: those of the array at `probe.results`, or else
 //! the body itself.
 //!
+//! An element *matches* if it satisfies `probe.match`. It is *recent* if the operation's first
+//! attempt may have created or changed it, and *old* if it certainly predates that attempt. Without
+//! `probe.timestamp`, every element is recent. Exactly one recent match proves an execution. To
+//! prove absence, the response must also show that no element was left out.
+//!
 //! Times are compared in whole seconds, which is the resolution of `Date` and of many APIs.
 
 use http::{HeaderMap, StatusCode, header};
@@ -35,7 +40,7 @@ pub struct ProbeResponse<'b> {
     pub headers: &'b HeaderMap,
     /// The complete body, or `None` if it was not read.
     pub body: Option<&'b [u8]>,
-    /// When the head arrived, by this instance's clock.
+    /// When the status and headers arrived, by this instance's clock.
     pub received_at: WallMillis,
 }
 
@@ -223,9 +228,11 @@ impl Search {
         response: &Message<'_>,
     ) -> Result<(), InconclusiveReason> {
         let is_proven = match (&self.results, &self.total) {
-            // The body is the object that the operation changes, so it must predate the attempt.
+            // The body is the one object that the operation would change. It shows that the
+            // operation did not run only if its last change predates the attempt.
             (None, _) => elements.iter().all(|object| clock.age(object) == Age::Old),
-            // Without a total, the array may be one page of a list whose filter the API ignored.
+            // Without a total, only an empty array proves absence. If it has other elements, the
+            // API may have ignored the filter, and the operation's element may be on a later page.
             (Some(_), None) => elements.is_empty(),
             (Some(_), Some(total)) => return check_total(total, response, counts),
         };
@@ -570,7 +577,8 @@ mod tests {
     }
 
     impl<'a> Response<'a> {
-        /// Returns a 200 with an accurate `Date`.
+        /// Returns a 200 with an accurate `Date`. An empty `total` is not a number, so it gives no
+        /// total.
         fn ok(total: &'a str, body: &'a str) -> Self {
             Self {
                 status: 200,
@@ -656,6 +664,7 @@ mod tests {
             r#"[{"r": 12345678901234567890123e0}]"#,
             r#"[{"r": "012345678901234567890123"}]"#,
             "[{M, M}]",
+            // A lone surrogate makes the names of the members unreadable.
             r#"[{"\ud800": 1, M}]"#,
         ] {
             let verdict = Response::ok("1", body).verdict(&plan);
@@ -701,6 +710,8 @@ mod tests {
     fn verdict_by_time_of_the_element() {
         let plan = search(&[Timestamp]);
 
+        // The attempt is in second 1000, which is 00:16:40 UTC. A time is old before second 995
+        // (`MAX_BACKDATING`), and recent from 1000 to 1102 (`NOW` plus `MAX_SKEW`).
         for (time, expected) in [
             ("994.999", NotExecuted),
             ("995", Inconclusive),
@@ -764,6 +775,7 @@ mod tests {
 
     #[test]
     fn since_includes_every_element_that_is_not_old() {
+        // This is `MAX_BACKDATING`, or 5 s, before the attempt.
         assert_eq!(since(ATTEMPT), WallMillis(995_700));
     }
 

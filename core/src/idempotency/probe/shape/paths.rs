@@ -60,7 +60,8 @@ impl Paths {
             return self.add_json(json);
         }
 
-        // The default path selects nothing, but checks the whole document.
+        // This only checks that the body is well-formed XML. The default `XmlPath` selects no
+        // element, but extracting it parses the whole document.
         match FieldSource::Xml(XmlPath::default()).extract(message) {
             Ok(_) => {}
             // The body is not XML either, so it has no paths.
