@@ -114,8 +114,12 @@ pub fn record_id(namespace: &str, caller: &Caller, key: &IdempotencyKey) -> Reco
     RecordId::derive(&shadow_namespace, caller, key)
 }
 
-/// Returns the length in bytes up to which the fingerprint needs the whole body, or `None` if it
-/// never does. Any other body is hashed while it streams.
+/// Returns how many bytes of a request body shadow mode buffers to compute the fingerprint. A body
+/// that is not buffered is hashed while it streams, by a [`BodyHasher`].
+///
+/// - `Some(u64::MAX)`: the fingerprint parses the body, so it needs all of it, whatever its length.
+/// - `Some(limit)`: the body may be detected as JSON, which happens only up to that length.
+/// - `None`: the body is never parsed, so nothing is buffered.
 pub fn buffer_limit(rules: &FingerprintRules, headers: &HeaderMap) -> Option<u64> {
     let detects_multipart = rules.body == BodyFormat::Auto && is_multipart(headers);
 
@@ -151,6 +155,7 @@ impl BodyHasher {
         let mut digest = Digest::new("oncegate/fingerprint/shadow/v1");
         digest.part(&head_fingerprint.0);
         if rules.body == BodyFormat::None {
+            // The route does not compare bodies, so a constant takes the place of the body's hash.
             digest.number(0);
         } else {
             digest.part(&self.0.finalize());
@@ -159,8 +164,8 @@ impl BodyHasher {
     }
 }
 
-/// Returns the response stored in a shadow record: a status without headers or body. `TooLarge` is
-/// only a placeholder.
+/// Returns the response stored in a shadow record: a status without headers or body. A missing body
+/// needs a reason, and there is none for shadow mode, so `TooLarge` is a placeholder.
 pub fn status_only(status: StatusCode) -> StoredResponse {
     StoredResponse {
         status: Some(status),
@@ -170,7 +175,7 @@ pub fn status_only(status: StatusCode) -> StoredResponse {
 }
 
 /// Adapts a claim request for shadow mode. Shadow claims are never renewed, so the lease is
-/// extended to cover `max_execution`.
+/// extended to cover `max_execution`, but not beyond the retention.
 pub fn claim_request(
     request: ClaimRequest,
     policy: &Policy,

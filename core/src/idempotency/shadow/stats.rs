@@ -1,4 +1,8 @@
 //! Counts the decisions of a shadow route, and the duplicates that reached the upstream.
+//!
+//! A *duplicate* is a request that enforce mode would have replayed, blocked, or rejected because
+//! the first outcome is unknown. Shadow mode forwards it anyway. A *repeated* request is a
+//! duplicate, or a request that reuses a key with other credentials.
 
 use std::collections::BTreeMap;
 
@@ -63,6 +67,7 @@ impl ShadowStats {
             _ => return false,
         }
 
+        // Only a duplicate has a first outcome.
         let is_duplicate = !first_outcome.is_empty();
         if is_duplicate {
             self.count_duplicate(first_outcome, status);
@@ -101,7 +106,9 @@ impl ShadowStats {
 }
 
 /// Returns whether the upstream answered a repeated request with a 4xx, and is not known to have
-/// accepted the first one. A stranger with invented credentials can cause that, so it is not
+/// accepted the first one.
+///
+/// Anyone can cause that by sending a request twice with invented credentials, so it is not
 /// reported as a problem.
 fn is_refused(first_outcome: &str, status: Option<u16>) -> bool {
     let first_has_succeeded = first_outcome.parse().is_ok_and(is_success);
@@ -156,6 +163,7 @@ mod tests {
 
     #[test]
     fn duplicate_that_only_ever_got_refusals_is_not_accepted() {
+        // The last column is the number of accepted duplicates.
         for (decision, reason, first, status, expected) in [
             ("would_execute", "", "", Some(201), 0),
             ("would_replay", "", "201", Some(201), 1),

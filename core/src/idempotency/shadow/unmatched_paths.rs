@@ -78,6 +78,7 @@ mod tests {
         }
 
         let busiest = paths.busiest();
+        // The count can be too low by a thousandth of the 10,100 requests.
         assert!((90..=100).contains(&busiest["POST /pay"]));
         assert!(busiest.len() <= MAX_LISTED);
 
