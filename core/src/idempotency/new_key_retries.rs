@@ -4,6 +4,9 @@
 //! therefore a *case* only if its client did not receive the result, an identical request then
 //! succeeded, and its own key has not been sent again.
 //!
+//! A case is *certain* if a stranger cannot have caused it with requests that the API refuses. Only
+//! certain cases can make the report show a problem.
+//!
 //! The retry often ends before the first attempt, and a correct retry with the original key can
 //! arrive at any time. [`RecentKeys`] therefore keeps the evidence, and counts the cases only when
 //! the report asks for them.
@@ -20,7 +23,7 @@ const RETRY_WINDOW: Duration = Duration::from_secs(5 * 60);
 /// The number of running requests and missed results that are remembered for one route.
 const MAX_ENTRIES: usize = 1024;
 
-/// This many certain cases can be a problem. Fewer may be coincidences.
+/// The number of certain cases from which the report can show a problem. Fewer may be coincidences.
 const PROBLEM_CASES: u64 = 3;
 
 /// The first bytes of a SHA-256 hash. They save memory, and a collision only affects a count.
@@ -133,8 +136,9 @@ impl Cases {
             return;
         };
 
-        // A stranger can name another caller in an unverified token. Unless the API has accepted
-        // the first request, only equal credentials show that both came from one client.
+        // Both requests have the same caller, but a stranger can name any caller in an unverified
+        // token. The case is therefore certain only if both requests had the same credentials, or
+        // if the API accepted both.
         let is_certain = match retry {
             Retry::PossibleSuccess => false,
             Retry::OtherCredentials => missed.ending == Ending::Success,
@@ -217,8 +221,9 @@ pub struct RecentKeys {
 }
 
 impl RecentKeys {
-    /// Records the arrival of `request`. Returns whether the request now has an entry, in which
-    /// case the caller must call [`Self::end`] for it.
+    /// Records the arrival of `request`. Returns whether it got a new entry, in which case
+    /// [`Self::end`] must be called for it. It gets none if its key already has one, or if the list
+    /// is full of running requests.
     #[must_use]
     pub fn begin(&mut self, request: KeyedRequest, now: WallMillis) -> bool {
         if let Some(index) = self.position(&request) {
@@ -253,8 +258,9 @@ impl RecentKeys {
         }
     }
 
-    /// Removes the entries that can no longer become cases. If the list is still full, this also
-    /// evicts the oldest missed result. It never removes a running request.
+    /// Removes the entries that are not cases and can no longer become any. If the list is still
+    /// full, this also evicts the oldest missed result, and keeps its count if it is a case. It
+    /// never removes a running request.
     fn make_room(&mut self, now: WallMillis) {
         self.entries
             .retain(|entry| entry.retry.is_some() || entry.awaits_retry(now));
@@ -332,6 +338,7 @@ mod tests {
     use crate::idempotency::{UnknownReason, shadow::status_only};
 
     const NOW: WallMillis = WallMillis(0);
+    /// [`RETRY_WINDOW`] in milliseconds.
     const FIVE_MINUTES: u64 = 300_000;
     const OTHER: ShortHash = ShortHash([9; 8]);
 
@@ -367,7 +374,8 @@ mod tests {
         keys.end(&request, conclusion, now);
     }
 
-    /// Returns a route whose keys below `count` are cases.
+    /// Returns a route with `count` certain cases. The results of the keys `0..count` are missed,
+    /// and one identical success with the key `count` is the retry of them all.
     fn with_cases(count: usize) -> RecentKeys {
         let mut keys = RecentKeys::default();
         for number in 0..count {
