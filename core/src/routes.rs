@@ -12,6 +12,9 @@
 //!
 //! The table also keeps `%2F` and method override headers from bypassing `key.required`, and finds
 //! unreachable routes.
+//!
+//! To *admit* a request is to decide whether it is protected, rejected or only forwarded. The
+//! result is an [`Admission`].
 
 mod host;
 pub mod id_settings;
@@ -259,8 +262,9 @@ pub struct Routed<'t> {
     pub route: &'t Arc<Route>,
     /// How to handle the request.
     pub admission: Admission,
-    /// This is set if `when` needs the body. The caller then admits the request again with its
-    /// body, unless that has more than this many bytes.
+    /// `Some` if a `when` condition needs the body, which has not been read yet. The caller reads
+    /// up to this many bytes, and admits the request again with the body. If the body is longer,
+    /// the present result is final.
     pub body_limit: Option<u64>,
     /// Why each route with `when` that was tried has not been selected.
     pub failed: Vec<FailedCondition<'t>>,
@@ -332,13 +336,18 @@ impl RouteTable {
     /// interpretation leads to a route that requires a key, that route is used. A client therefore
     /// cannot use `%2F` to bypass `key.required`.
     ///
+    /// For example, `/orders/{id}` requires a key, and a request for `/orders/a%2Fb` has none. Read
+    /// as `/orders/a/b`, it matches no route and would be forwarded. Read with `a%2Fb` as one
+    /// segment, it matches that route and is rejected.
+    ///
     /// `body` is `None` if the body has not been read yet. See [`Admission::NeedsBody`] and
     /// [`Routed::body_limit`].
     pub fn admit(&self, head: &RequestHead<'_>, body: Option<&[u8]>) -> Routed<'_> {
         let routed = self.admit_with_path(&canonical(head.target), head, body);
 
-        // A protected request keeps its route, because its record ID must not depend on another
-        // route's `key.required`.
+        // Only an unprotected request may move to the other route. The route determines the record
+        // ID. If a protected request could move, setting `key.required` on the other route would
+        // change that request's ID, and its retry could execute again.
         if routed.is_unprotected()
             && let Some(other_path) = path::canonical_with_encoded_slashes(head.target)
         {
@@ -431,7 +440,8 @@ impl RouteTable {
         }
 
         if !conditional.is_empty() {
-            // The fallback may have been found after some of the routes that it precedes.
+            // The loop runs in file order, so it may have collected a conditional route before it
+            // found a fallback that is tried earlier. Such a route can never be selected.
             if let Some(fallback) = fallback {
                 conditional.retain(|route| route.precedes(fallback));
             }
@@ -489,15 +499,18 @@ impl RouteTable {
         let overridden_indices = overridden_routes.iter().map(|route| route.index);
         let has_same_routes = actual_indices.eq(overridden_indices);
 
-        // A route is not bypassed if the actual method also leads to it and needs a key there.
+        // The override bypasses a route that requires a key for the overridden method. There is one
+        // exception: both methods lead to the same routes, and the route requires a key for the
+        // actual method too. The request must then have a key anyway.
         overridden_routes.iter().any(|route| {
             let is_required_anyway = has_same_routes && route.requires_key(method);
             route.requires_key(overridden) && !is_required_anyway
         })
     }
 
-    /// Returns the preceding routes that together match every request of `route`, or `None` if
-    /// `route` can be selected. The list is empty if `route` has no methods.
+    /// Checks whether `route` is unreachable. If so, returns the routes that are tried before it
+    /// and together match all of its requests. That list is empty if `route` has no methods.
+    /// Returns `None` if `route` can be selected.
     pub fn covering_routes(&self, route: &Route) -> Option<Vec<&Route>> {
         let mut covering: Vec<&Route> = Vec::new();
         for other in &self.routes {

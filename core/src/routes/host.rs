@@ -56,6 +56,7 @@ impl HostPattern {
         };
         let (subdomain, domain) = host.as_bytes().split_at(domain_start);
 
+        // `subdomain` must be at least one character and a dot, as in `a.`.
         let has_label = subdomain.len() > 1 && subdomain.ends_with(b".");
         has_label && domain.eq_ignore_ascii_case(self.name.as_bytes())
     }

@@ -5,6 +5,17 @@
 //!
 //! A route has two kinds of such settings. Its *rules*, such as `scope`, say how it derives an ID.
 //! Its *matcher*, such as `path`, says which requests those rules apply to.
+//!
+//! A route is in one of three groups:
+//!
+//! - It enforces with its own rules. Both its rules and its matcher are compared.
+//! - It enforces with the rules of `[defaults]`. Only its name is kept, because a request gets the
+//!   same ID from it as from `[defaults]`.
+//! - It does not enforce, because it is off, is in shadow mode or has no methods. Only its matcher
+//!   is kept.
+//!
+//! `store::checks::id_settings`, in the `oncegate` crate, stores the result and acts on
+//! differences.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,11 +41,11 @@ pub struct IdSettings {
     defaults: Values,
     /// The enforcing routes that derive IDs differently from `[defaults]`, by name.
     routes: BTreeMap<String, RouteSettings>,
-    /// The names of the enforcing routes that derive IDs like `[defaults]`. See
-    /// [`Self::replacing`].
+    /// The names of the enforcing routes that derive IDs like `[defaults]`. [`Self::replacing`]
+    /// needs the names to remember that such a route has enforced.
     like_defaults: BTreeSet<String>,
-    /// The matchers of the routes that do not enforce, by name. These routes derive no IDs, so they
-    /// match any rules.
+    /// The matchers of the routes that do not enforce, by name. These routes derive no IDs, so
+    /// their rules cannot conflict with those of another instance.
     unprotected: BTreeMap<String, Values>,
     /// Whether `[defaults]` or any route enforces.
     is_enforcing: bool,
@@ -159,7 +170,9 @@ impl IdSettings {
     }
 
     /// Describes how the matcher of the route `name` has changed, if the route enforced in `old`
-    /// and no longer does. The requests that it gives up may fall to a route with other rules.
+    /// and no longer does. If the matcher has become narrower, some of the route's former requests
+    /// go to another route. That route may enforce with other rules, and would not find their
+    /// records.
     fn changes_of_disabled_route(&self, old: &Self, name: &str) -> Vec<String> {
         let Some(old_route) = old.routes.get(name) else {
             return Vec::new();
@@ -178,8 +191,12 @@ impl IdSettings {
         compare(&format!("route `{name}`"), &before, &after)
     }
 
-    /// Returns what a store that held `old` must remember next. A route that stops enforcing keeps
-    /// its old settings, because its records still exist, and other instances may still enforce it.
+    /// Returns the settings to store in place of `old`. They equal `self`, except that a route that
+    /// has stopped enforcing keeps its entry from `old`. Its records still exist, and other
+    /// instances may still enforce it. If it later enforces again, its rules are compared with that
+    /// entry.
+    ///
+    /// A route with its own rules keeps its entry only if its matcher is unchanged.
     #[must_use]
     pub fn replacing(&self, old: &Self) -> Self {
         let mut next = self.clone();
@@ -202,7 +219,8 @@ impl IdSettings {
     }
 
     /// Returns a copy without the names of the routes that do not enforce or that derive IDs like
-    /// `[defaults]`.
+    /// `[defaults]`. What remains can be compared with `==`, without counting such a route as a
+    /// difference.
     #[must_use]
     pub fn enforced(&self) -> Self {
         Self {
@@ -321,6 +339,7 @@ fn compare(place: &str, old: &Values, new: &Values) -> Vec<String> {
             continue;
         }
 
+        // The operator may have written this setting as `key.header`.
         let alias = if name == "key.sources" {
             " (or `key.header`)"
         } else {

@@ -1,4 +1,5 @@
-//! Explains why a request for a route's path was given to another route.
+//! Explains why a request for a route's path was given to another route. Such a request is a *near
+//! miss* of the route whose path it has.
 
 use super::{Route, RouteTable, path};
 use crate::idempotency::RequestHead;
@@ -100,6 +101,7 @@ mod tests {
                 "POST other.example:80 /pay/1",
                 r#"Some(Host("other.example"))"#,
             ),
+            // This request has no host, so it is routed by the sample table's own authority.
             ("POST  /pay/1", r#"Some(Host("own.example"))"#),
             ("POST api.example /pay/1", "Some(When)"),
             (

@@ -8,8 +8,9 @@ use http::Method;
 use super::{Matcher, Route, RouteTable};
 
 impl RouteTable {
-    /// Returns the route of this table whose traffic is also evidence for `route` of the `reloaded`
-    /// table. Both must get the same requests, and find their keys and callers in the same way.
+    /// Returns the route in this old table that is the same as `route` in the `reloaded` table, if
+    /// there is one. The two must have the same name and mode, get the same requests, and find
+    /// their keys and callers in the same way.
     pub fn same_route(&self, route: &Route, reloaded: &Self) -> Option<&Route> {
         let old = self.all().find(|old| old.name == route.name)?;
 
@@ -26,7 +27,9 @@ impl RouteTable {
         Some(old)
     }
 
-    /// Returns what the routes match that take requests from `route`, in file order.
+    /// Finds the routes that overlap `route` and are tried before it, and returns the matcher and
+    /// methods of each, in file order. If these change, `route` gets other requests even though its
+    /// own settings are the same.
     fn requests_taken_from(&self, route: &Route) -> Vec<MatchedRequests<'_>> {
         let others = self.all().filter(|other| other.takes_requests_from(route));
         others.map(MatchedRequests::of).collect()

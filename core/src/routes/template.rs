@@ -120,8 +120,10 @@ impl PathTemplate {
     }
 
     /// Returns the decoded value of `{name}` in `path`, a request path as sent. Returns `None` if
-    /// it is not UTF-8, or if upstreams could disagree about it because the path matches only after
-    /// canonicalization changed its segments.
+    /// the path does not match, or if the value is not UTF-8.
+    ///
+    /// It also returns `None` if the path matches only after canonicalization has changed its
+    /// segments, as `/orders/1/../2` does. Upstreams could disagree about the value in such a path.
     pub fn parameter(&self, name: &str, path: &str) -> Option<String> {
         let decoded = decode(path, EncodedSlash::Keep);
         let has_normal_segments = normalize_segments(&decoded) == decoded.trim_end_matches('/');
@@ -307,8 +309,9 @@ impl Parameter {
         let value_length = rest.len().checked_sub(suffix.len())?;
         let (value, end) = rest.split_at(value_length);
 
-        // Matching compares canonical text, in which the suffix `0` matches the end of `%20`. After
-        // full decoding, the prefix and the suffix may therefore no longer fit.
+        // The prefix and the suffix are checked again, because matching compared text that still
+        // had escapes. For example, the template `{id}0` matches the segment `a%20`. Fully decoded,
+        // that segment is `a` and a space, and does not end in `0`.
         if !start.eq_ignore_ascii_case(&prefix) || !end.eq_ignore_ascii_case(&suffix) {
             return None;
         }

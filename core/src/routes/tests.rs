@@ -153,6 +153,8 @@ fn encoded_slash_cannot_bypass_required_key() {
     ] {
         assert_eq!(post_route(&table, path), name, "{path}");
 
+        // A GET that is overridden to POST must be checked against the same route. It bypasses a
+        // key exactly if that route enforces and requires one.
         let requires_key = ["transfer", "loose", "file"].contains(&name);
         let is_bypassed = override_bypasses_key(&table, path, &Method::POST);
         assert_eq!(is_bypassed, requires_key, "{path}");
@@ -313,13 +315,16 @@ fn route_hidden_by_earlier_routes_is_unreachable() {
     );
 }
 
-/// Returns a route whose key header differs from the defaults.
+/// Returns a route whose key header differs from the defaults, so that it derives record IDs by its
+/// own rules. The tests call it `custom`.
 fn partners(path: &str, methods: &[Method]) -> Route {
     let mut route = route("partners", path, methods);
     route.policy.key.sources = vec!["header:x-request-key".parse().unwrap()];
     route
 }
 
+/// Returns the ID settings of a table with `routes`, without the names of the routes that derive
+/// IDs like the defaults.
 fn id_settings(routes: Vec<Route>) -> IdSettings {
     IdSettings::new(&table(routes), "ns", &HashKey::PLAIN).enforced()
 }

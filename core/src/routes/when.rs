@@ -1,10 +1,12 @@
 //! Chooses among the routes of one path by their `when` conditions.
 //!
 //! A condition is true, false or *undecided*. It is undecided if its field cannot be read, for
-//! example because the body is compressed. The upstream may still read such a field, so no route is
-//! selected then: the request could get the stamp, probe or record ID of another operation. The
-//! request is rejected if any route that could match would protect it, and is otherwise forwarded
-//! unprotected.
+//! example because the body is compressed. The upstream may still be able to read that field, and
+//! execute the operation that it names. If oncegate guessed the route, the request could get the
+//! stamp, probe or record ID of another operation.
+//!
+//! An undecided condition therefore selects no route. The request is rejected if any route that
+//! could match would protect it, and is otherwise forwarded unprotected.
 
 use std::sync::Arc;
 
@@ -60,6 +62,8 @@ pub(super) fn select<'t>(
         failed.push(failure);
     }
 
+    // The last candidate has no conditions, so the loop always ends at a route that certainly
+    // matches. If that is the only possible route, no earlier route was undecided.
     if let [route] = possible[..] {
         return Routed {
             route,
@@ -132,6 +136,7 @@ fn admit_undecided<'t>(
     }
 
     // The strictest route is the first that enforces, preferably one that also requires a key.
+    // `false` sorts before `true`, so both tests are negated.
     let strictest = protecting
         .into_iter()
         .min_by_key(|route| (!route.is_enforcing(), !route.policy.key.required));
@@ -148,7 +153,9 @@ fn admit_undecided<'t>(
         return Routed::new(route, Admission::Passthrough(PassthroughReason::Undecided));
     }
 
-    // A route that is off is the last choice, because the report has no counts for it.
+    // Every possible route forwards the request whether or not it has a key, for example because
+    // the route is off. This case comes last, because the report has no counts for a route that is
+    // off.
     let route = possible[0];
     Routed::new(route, route.admit(head, None))
 }
@@ -176,7 +183,8 @@ impl<'t, 'r> Evaluator<'t, 'r> {
         let sources = conditions.clone().map(|condition| &condition.field);
         let fields = Fields::read(&message, sources);
 
-        // These two errors concern only one field, so they too show that the body was parsed.
+        // `Ok` shows that the body was parsed. So do these two errors, which concern only one field
+        // of a body that is otherwise readable.
         let was_parsed = |condition: &Condition| {
             matches!(
                 condition.holds_for(fields.get(&condition.field)),
@@ -220,7 +228,8 @@ impl<'t, 'r> Evaluator<'t, 'r> {
         let field = &condition.field;
         check_headers(field, self.head)?;
 
-        // The body has not been read yet, and it stays unread only if it is too large.
+        // The body has not been read yet. The caller will read it and select again, unless it is
+        // too large. The error describes that remaining case.
         if field.reads_body() && !self.has_body {
             return Err(ExtractError::TooLarge);
         }
@@ -231,7 +240,8 @@ impl<'t, 'r> Evaluator<'t, 'r> {
         }
 
         match condition.holds_for(reading) {
-            // A body that another condition could parse has no fields of this format.
+            // The body is not in this condition's format, but another condition has parsed it. For
+            // example, an `xml:` condition is false for a body that a `json:` condition could read.
             Err(ExtractError::OtherFormat) if self.is_in_known_format => Ok(false),
             result => result,
         }
@@ -261,8 +271,12 @@ fn check_headers(field: &FieldSource, head: &RequestHead<'_>) -> Result<(), Extr
     Ok(())
 }
 
-/// Returns whether an operation of `route` could lose its protection by being sent in an array.
-/// Another route would not require its key, or would not find it in the body.
+/// Returns whether an operation of `route` could lose its protection by being sent in a batch.
+///
+/// For example, `json:/op=pay` is false for the body `[{"op": "pay"}]`, so the request would go to
+/// another route, while the upstream may still execute the payment. That matters if `route`
+/// requires a key, reads it from the body or uses `request-hash`, because the other route may do
+/// none of these.
 fn is_bypassed_by_batch(route: &Route) -> bool {
     let key = &route.policy.key;
     let needs_own_route = key.required || key.has_body_field() || key.has_request_hash();
