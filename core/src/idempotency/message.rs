@@ -200,12 +200,13 @@ pub enum ExtractError {
     /// another value of the attribute.
     #[error("the DTD of the XML body could supply or change the attribute")]
     DependsOnDtd,
-    /// A JSON body has an array where the pointer needs an object. Only `when` treats this as an
-    /// error.
+    /// A JSON body has an array where the pointer needs an object, as with `/op` in `[{"op": 1}]`.
+    /// Only `routes::when` returns this error. This module reports the value as absent.
     #[error("the body has an array in place of an object")]
     MemberOfArray,
-    /// `Connection` lists the header, or one that says how to parse the body, so the upstream would
-    /// not receive it. Only `when` treats this as an error.
+    /// The value depends on a header that `Connection` lists, and that the upstream would therefore
+    /// not receive. That is the value's own header or, for a value in the body, `Content-Type` or
+    /// `Content-Encoding`. Only `routes::when` returns this error.
     #[error("the Connection header would remove a header that it depends on")]
     HopByHop,
     /// The body has a content coding or an unsupported charset.
@@ -429,6 +430,8 @@ mod tests {
             ("json:/k", r#"{"k":null,"k":1}"#, Err(Ambiguous)),
             ("json:/a/k", r#"{"a":{},"a":{"k":1}}"#, Err(Ambiguous)),
             ("json:/k", r#"{}{"k":1}"#, Err(Malformed)),
+            // A name with a lone surrogate cannot be decoded. That is an error only if the name is
+            // short enough to be a spelling of the wanted one.
             ("json:/kk", r#"{"kk\ud800":1}"#, Err(Malformed)),
             ("json:/k", r#"{"long\ud800":1,"k":2}"#, found("2")),
             ("json:/k", "", Ok(None)),

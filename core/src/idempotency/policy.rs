@@ -314,8 +314,9 @@ pub struct FingerprintRules {
     /// Additional headers to include.
     pub headers: Vec<HeaderName>,
     /// Whether [`BodyFormat::Auto`] recognizes JSON. This is false on a route with `request-hash`,
-    /// where the fingerprint is the key. A retry whose formatting takes it across the 64 KiB limit
-    /// of `Auto` would get another key there, and execute again.
+    /// where the fingerprint is the key. `Auto` normalizes JSON only up to 64 KiB. If a retry were
+    /// formatted differently and crossed that limit, it would get another fingerprint. It would
+    /// then have another key, and execute again.
     pub detects_json: bool,
     /// `replay.echo`: the JSON field whose value may differ in a retry, and is put into its replay.
     pub echo: Option<JsonPointer>,

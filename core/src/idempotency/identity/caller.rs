@@ -9,6 +9,11 @@
 //! record. The [`CallerTag`] is stored in the record and must match for a replay. They are separate
 //! so that a retry with a refreshed credential finds its record and is refused, instead of
 //! executing again.
+//!
+//! For example, a client retries with a new JWT for the same user, and the route does not verify
+//! JWTs. The ID covers only the issuer and the user, so the retry finds the record. The tag covers
+//! the whole token, so it differs, and the retry gets 409 `caller-changed`. A replay would be
+//! unsafe, because anyone can forge an unverified token for that user.
 
 mod credential;
 mod headers;
@@ -53,8 +58,11 @@ pub struct Caller {
     /// The hash of the full credentials and of the [`compared_headers`]. A response is replayed
     /// only if this equals the hash in its record.
     tag: CallerTag,
+    /// See [`Self::uses_unverified_jwt`].
     by_unverified_jwt: bool,
+    /// See [`Self::is_verified`].
     is_verified: bool,
+    /// See [`Self::has_trusted_header`].
     has_trusted_header: bool,
     uniqueness: Uniqueness,
 }
@@ -190,7 +198,9 @@ impl Caller {
     /// Returns the tag for the record of `key`.
     ///
     /// A `request-hash` key is computed from the request, so two users whom `scope` does not tell
-    /// apart can have the same one. For such a key, the tag may therefore also cover the cookies.
+    /// apart can have the same one. Their cookies may still differ. If the route compares cookies,
+    /// the tag for such a key covers them too, so that one user does not receive the other's
+    /// response.
     pub fn tag_for(
         &self,
         key: &IdempotencyKey,
@@ -242,7 +252,10 @@ impl CallerDigests {
     }
 
     /// Adds one credential. The ID gets only what stays the same when the credential is renewed.
-    /// The tag gets the whole of an unverified credential, because only that proves who sent it.
+    ///
+    /// The tag gets the whole of an unverified credential. Anyone can write a user's name into a
+    /// token, so only the identical credential shows that a retry has the same sender. A verified
+    /// identity cannot be forged, so the ID and the tag get the same values.
     fn add_credential(&mut self, credential: &Credential<'_>) {
         match credential {
             Credential::Opaque(text) => {

@@ -84,6 +84,8 @@ mod tests {
         expected.update(b"\x07test/v1");
         expected.update(b"\x02ab");
         expected.update(b"\0");
+        // This is the length 300 in LEB128: 0x2C + 2 × 128, with the high bit set in the first
+        // byte.
         expected.update(b"\xAC\x02");
         expected.update([7; 300]);
         let expected: [u8; 32] = expected.finalize().into();

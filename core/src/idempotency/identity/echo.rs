@@ -1,7 +1,11 @@
 //! The `replay.echo` setting: a JSON field, such as the `id` of JSON-RPC 2.0 (§4 and §5), that a
 //! client changes in each attempt and expects back in the response.
 //!
-//! The fingerprint leaves its value out, and a replay gets the value of the retry.
+//! The fingerprint leaves its value out, and a replay gets the value of the retry. For example, the
+//! first request has `"id": 1`, and so has the stored response. A retry with `"id": 2` counts as
+//! the same request, and its replay has `"id": 2`.
+//!
+//! In this file, a *token* is the JSON text of a value, including any quotes and escapes.
 
 use std::ops::Range;
 
@@ -243,6 +247,7 @@ mod tests {
         let echo = echo(r#""a""#).unwrap();
 
         for (content, expected) in [
+            // The ranges are the byte offsets of `12` and `null`.
             (r#"{"id":12}"#, Rewrite::Replace(6..8)),
             (r#" {"id": null }"#, Rewrite::Replace(8..12)),
             (r#"{"id":"\u0061"}"#, Rewrite::Unnecessary),

@@ -3,6 +3,10 @@
 //! Equal fingerprints must mean equivalent requests. If a body cannot be parsed or its content type
 //! is ambiguous, the raw bytes are compared. At worst that rejects an unusual retry with 422,
 //! whereas a false match would replay the response to a different request.
+//!
+//! To *normalize* a body is to remove differences that do not change its meaning, such as the order
+//! of JSON members. Each `try_hash_` function adds a normalized body to the hash and returns
+//! `true`, or adds nothing and returns `false` if the body is malformed.
 
 mod content_type;
 mod form;
@@ -228,7 +232,8 @@ fn hash_body(
     // Compressed bodies are not decoded, so they cannot be parsed.
     let can_parse = || !has_content_encoding(headers) && !is_too_large_to_normalize(rules, body);
 
-    // Each `try_hash_` function returns `false`, and adds nothing, if the body is malformed.
+    // `format_of` returns `Json` for JSON that `Auto` detects. If it returns `Auto`, the body can
+    // therefore be normalized only as multipart.
     let is_normalized = match format_of(rules, headers, body) {
         BodyFormat::None => {
             digest.part(b"none");
@@ -343,6 +348,7 @@ fn hash_body_without(
     digest.part(b"echo");
     digest.part(echo.pointer().as_str().as_bytes());
 
+    // This is the size up to which the body is normalized as JSON, or `None` if it never is.
     let max_normalized_bytes = match rules.body {
         BodyFormat::None => {
             digest.part(b"none");
@@ -357,7 +363,10 @@ fn hash_body_without(
         | BodyFormat::Multipart => None,
     };
 
-    // The value does not count towards the limit, so a longer one cannot move a retry beyond it.
+    // Two attempts may have echoed values of different lengths. If the value counted towards the
+    // size limit, one attempt could be normalized and the other hashed raw, and their fingerprints
+    // would differ. The value is therefore replaced with `0`, and the comparison with `<` leaves
+    // room for that one byte.
     let (before, after) = echo.split(body);
     let length = before.len() + after.len();
     if max_normalized_bytes.is_some_and(|limit| length < limit) {
@@ -379,8 +388,10 @@ pub fn format_of(rules: &FingerprintRules, headers: &HeaderMap, body: &[u8]) -> 
         return rules.body;
     }
 
-    // A lone string such as `"&op=pay&"` can be read as a form too. Its escapes would change a
-    // `form:` field, on which the route or a probe may depend.
+    // Only objects and arrays are detected, because a lone JSON string can also be read as a form.
+    // For example, `"&op=pay&"` and `"&op=\u0070ay&"` are equal as JSON, but have different values
+    // in the form field `op`. A route or a probe may depend on that field, so the two bodies must
+    // not get the same fingerprint.
     let is_container = matches!(body.trim_ascii_start(), [b'{' | b'[', ..]);
     if is_container {
         BodyFormat::Json
@@ -396,8 +407,8 @@ pub(crate) fn may_detect_json(rules: &FingerprintRules, headers: &HeaderMap) -> 
 }
 
 /// Returns whether `rules` select `json`, `xml` or `form`, but `body` is compared raw because of
-/// its size. Sorting members or fields takes many times the memory of the body, outside
-/// `limits.body_memory`.
+/// its size. The size is limited because sorting members or fields takes many times the memory of
+/// the body, and `limits.body_memory` does not count that memory.
 fn is_too_large_to_normalize(rules: &FingerprintRules, body: &[u8]) -> bool {
     match rules.body {
         BodyFormat::Json | BodyFormat::Xml => body.len() > MAX_NORMALIZED_BYTES,

@@ -493,6 +493,7 @@ mod tests {
             prop_assert_eq!(parse(quoted), key(&text));
         }
 
+        // The character class is visible ASCII without the delimiters `"`, `,`, `;` and `\`.
         #[test]
         fn bare_key_equals_its_quoted_form(text in r"[!#-+\--:<-\[\]-~]{1,20}") {
             prop_assert_eq!(parse(&text), key(&text));

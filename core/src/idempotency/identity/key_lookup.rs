@@ -59,8 +59,10 @@ pub fn find_key<'r>(
         }
     }
 
-    // If no source could read the body, the upstream may still accept its format and find a key in
-    // it. The key is then not known to be absent.
+    // A field was skipped because the body has another format, and no other field could parse the
+    // body either. For example, the only source is `json:/id`, and the body is a form. The upstream
+    // may accept that format and find a key in it, so the request is refused instead of being
+    // treated as having no key.
     if reader.has_skipped_body && !reader.has_parsed_body {
         return Err(KeyError::Unreadable(ExtractError::OtherFormat));
     }

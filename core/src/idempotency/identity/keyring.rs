@@ -3,6 +3,8 @@
 //! Record IDs, fingerprints and caller tags (which cover the caller's credentials) are hashes of
 //! client data. Applying an HMAC to them prevents an attacker who can read the store from testing
 //! guesses of that data.
+//!
+//! In this file, a *key* is always a cryptographic key, and never an idempotency key.
 
 use std::fmt;
 

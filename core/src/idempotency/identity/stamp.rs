@@ -98,7 +98,8 @@ impl Insertion {
 
         if let FieldSource::Json(pointer) = field {
             let attempt = request.read_body(|body| Ok(Some(Self::in_json(pointer, body))))?;
-            // An empty body is not read, and has no object.
+            // `attempt` is `None` if the body is empty, and so has no object to add to. Otherwise
+            // it holds the result of `in_json`.
             return attempt.unwrap_or(Err(NotStamped::NoParent));
         }
 
@@ -154,7 +155,9 @@ impl Insertion {
 
     /// Adds the only field to an empty body, if the headers let it be read as a URL-encoded form.
     fn in_empty_form(name: &str, request: &Message<'_>) -> Option<Self> {
-        // The headers of an empty body are never checked, so this reads the shortest other form.
+        // The headers must allow the field to be read once it has been added: they must not name a
+        // compression, for example. `extract` checks that, but returns early for an empty body. It
+        // is therefore given `&`, which is a form without fields, and only its success matters.
         let with_body = Message {
             body: b"&",
             ..*request
@@ -170,7 +173,8 @@ impl Insertion {
     fn in_form(name: &str, body: &Body<'_>) -> Result<Option<Self>, ExtractError> {
         let boundary = parameter(body.parameters, "boundary")?;
 
-        // Clients such as curl label any body as a form.
+        // Clients such as curl label any body as a form. A body that resembles JSON is therefore
+        // left alone, because an appended form field would corrupt it.
         if body.media_type == b"application/x-www-form-urlencoded" && !body.resembles_json() {
             return Ok(Some(Self::in_url_encoded("&", name)));
         }

@@ -7,6 +7,8 @@ use super::ExtractError;
 /// The value that has been found for each wanted name. The time to add a value does not depend on
 /// the number of names.
 pub(super) struct ByName<'n, T> {
+    /// An entry is `Ok(None)` until its name occurs, `Ok(Some(_))` after one occurrence, and
+    /// `Err(Ambiguous)` after several.
     found: HashMap<&'n str, Result<Option<T>, ExtractError>>,
 }
 

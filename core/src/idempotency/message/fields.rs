@@ -72,7 +72,9 @@ impl Reading {
         };
 
         match selection.node {
-            // The attribute was found only with a prefix, and the DTD could add one without.
+            // The element has the attribute only with a prefix, as in `p:a`. The document's DTD
+            // could add a default for the unprefixed `a`, which the same path selects. The
+            // attribute is therefore certainly present, but its value is not certain.
             Some(_) if selection.may_have_default => {
                 Self::new(Ok(true), Err(ExtractError::DependsOnDtd))
             }
@@ -93,7 +95,8 @@ impl Reading {
         Self::new(is_present, value)
     }
 
-    /// Replaces "absent" with `error`.
+    /// Turns a result that says "absent" into `error`, for a body in which the field may have been
+    /// missed. A field that was found is unchanged.
     fn doubt_absence(&mut self, error: ExtractError) {
         if self.is_present == Ok(false) {
             self.is_present = Err(error);
@@ -330,6 +333,7 @@ mod tests {
         #[test]
         fn fields_read_together_equal_fields_read_alone(
             (content_type, body) in content(),
+            // One body in ten is truncated, which usually makes it malformed.
             missing_bytes in prop_oneof![9 => Just(0), 1 => 1..4_usize],
             query in url_encoded_body(),
             fields in vec(prop_oneof![json_field(), xml_field(), form_field()], 1..40),
@@ -358,6 +362,7 @@ mod tests {
 
     #[test]
     fn absence_is_not_trusted_in_a_charset_that_could_hide_the_field() {
+        // `+AGI-` is `b` in UTF-7.
         let content_type = "application/json; charset=utf-7".parse().unwrap();
         let message = Message {
             headers: &HeaderMap::from_iter([(header::CONTENT_TYPE, content_type)]),

@@ -65,7 +65,9 @@ struct Cursor<'p> {
     segments: &'p [String],
 }
 
-/// Follows `cursors` from `value`. The recursion is only as deep as the longest pointer.
+/// Follows `cursors` from `value`, and writes their targets to `results`. A cursor that leads
+/// nowhere keeps the initial result, `Absent`. The recursion is only as deep as the longest
+/// pointer.
 fn descend<'a>(value: &'a RawValue, cursors: Vec<Cursor<'_>>, results: &mut [Selected<'a>]) {
     // A cursor either ends at `value`, or goes on with the others that have the same next segment.
     let mut by_segment: BTreeMap<&str, Vec<Cursor<'_>>> = BTreeMap::new();
@@ -134,7 +136,9 @@ impl<'de> Visitor<'de> for Children<'_> {
         }
 
         let select = |segment: &&str| {
-            // A lenient parser could read a name with an unpaired surrogate as this segment.
+            // A name with an unpaired surrogate, such as `"id\ud800"`, cannot be decoded here. A
+            // lenient parser could still read it as this segment. The result is therefore an error
+            // if any such name has a length that a spelling of the segment could have.
             let mut similar = undecodable_lengths.range(quoted_lengths(segment));
             let may_be_confused = similar.next().is_some();
             if may_be_confused {

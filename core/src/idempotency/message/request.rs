@@ -54,7 +54,8 @@ pub fn remove_headers(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) 
     };
 
     // `HeaderMap::remove` avoids a copy, but preserves the order of the other headers only if it
-    // removes the last.
+    // removes the last. If the first header to remove is the last in the map, it is also the only
+    // one to remove.
     let is_last = index + 1 == headers.keys_len();
     if is_last {
         headers.remove(name.clone());
@@ -205,7 +206,8 @@ pub fn connection_lists(headers: &HeaderMap, predicate: impl Fn(&str) -> bool) -
 }
 
 /// Like [`connection_lists`], but also returns `true` if `Connection` is too long to be searched.
-/// Routing searches it for every route that could match, and anyone can send it.
+/// The limit bounds the work that a client can cause, because routing repeats the search for every
+/// route that could match.
 pub(crate) fn connection_may_list(headers: &HeaderMap, predicate: impl Fn(&str) -> bool) -> bool {
     const MAX_BYTES: usize = 256;
 

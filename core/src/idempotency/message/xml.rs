@@ -344,6 +344,7 @@ mod tests {
         const XML_IN_UTF8: &str = "text/xml; charset=utf-8";
         const XML_IN_UTF16: &str = "text/xml; charset=utf-16";
 
+        // 0xE9 is `é` in ISO-8859-1, and is not valid UTF-8 on its own.
         let latin1 = declared("ISO-8859-1", b"\xE9");
         let long_latin1 = declared("ISO-8859-1", &vec![0xE9; MAX_CONVERTED_BYTES]);
         let utf8_declared_as_latin1 = declared("ISO-8859-1", "é".as_bytes());
@@ -380,6 +381,8 @@ mod tests {
                 format!("<x>{long}<![CDATA[{long}]]></x><k>1</k><x/><!--{long}-->"),
                 found("1"),
             ),
+            // The open elements may take 1 MiB. Each `<x>` takes 9 bytes, for its name and an
+            // offset, so the limit is a depth of about 116,000.
             (format!("{}<k>1</k>", nested(100_000)), found("1")),
             (nested(120_000), Err(TooLarge)),
             (format!("<k>{long}</k>"), Err(TooLarge)),

@@ -64,7 +64,8 @@ impl Condition {
 
         match other.value {
             Some(_) => self.value == other.value,
-            // `other` tests for presence, and a JSON `false` counts as absent.
+            // `other` tests for presence. A field that has the value of `self` is present, unless
+            // that value is `false`: a JSON `false` counts as absent.
             None => self.value.as_deref() != Some("false"),
         }
     }
@@ -213,6 +214,7 @@ mod tests {
         let condition: Condition = "body=no".parse().unwrap();
         for (content_type, body, expected) in [
             ("text/plain; charset=GBK", &b"no"[..], Ok(true)),
+            // These two bytes are one Chinese character in GBK, and are not valid UTF-8.
             ("text/plain; charset=GBK", b"\xB7\xF1", Err(NotText)),
             ("text/plain; charset=UTF-16LE", b"n\0o\0", Err(Encoded)),
         ] {
@@ -259,6 +261,7 @@ mod tests {
 
     #[test]
     fn contradiction_and_implication_need_the_same_field() {
+        // The flags say whether `one` contradicts `other`, and whether `one` implies `other`.
         for (one, other, contradicts, implies) in [
             ("json:/a=x", "json:/a=y", true, false),
             ("json:/a=x", "json:/a=x", false, true),

@@ -28,8 +28,9 @@ pub struct ProbePlan {
     pub search: Option<Box<Search>>,
     /// The status to replay in place of the probe's own.
     pub status: Option<StatusCode>,
-    /// How long an outcome must have been unknown before "not executed" lets a retry execute. If
-    /// `None`, it never does.
+    /// How long an outcome must have been unknown before the verdict "not executed" lets a retry
+    /// execute. Until then, the first request may still take effect. If this is `None`, that
+    /// verdict never lets a retry execute.
     pub settle: Option<Duration>,
     /// Whether the probe is checked against real traffic, and must have passed before a retry
     /// executes.

@@ -5,6 +5,9 @@
 //!
 //! A field can be unreadable, so a condition has three results. An unreadable field never releases
 //! a key, and never lets a probe prove anything.
+//!
+//! In this file, a status *is stored* if the route's `outcome` puts it in [`StatusClass::Store`],
+//! as it does with 200 by default. The conditions can change only the class of such a response.
 
 use std::sync::LazyLock;
 
@@ -49,8 +52,10 @@ impl Truth {
         match condition.holds(message) {
             Ok(true) => Self::True,
             Ok(false) => Self::False,
-            // JSON has no XML fields, and XML has no JSON fields. Any other format, such as an
-            // event stream or a multipart body, can contain either.
+            // The body is not in the format that the condition reads. If it is a JSON or XML
+            // document, the field is certainly absent: JSON has no XML fields, and XML has no JSON
+            // fields. Any other format, such as an event stream, can embed either, so the field is
+            // unreadable there.
             Err(ExtractError::OtherFormat) if is_json_or_xml(message) => Self::False,
             Err(_) => Self::Unreadable,
         }
@@ -105,7 +110,9 @@ impl Policy {
 
     /// Returns whether a condition in `unknown_if` may hold and take precedence over `release_if`.
     fn may_override_release(&self, response: ResponseFields<'_>) -> bool {
-        // A condition without a value is less specific than `release_if`, so it cannot override it.
+        // Only a condition with a value counts. One that merely tests for presence is a general
+        // rule, to which `release_if` makes exceptions. For example, `unknown_if` may list
+        // `json:/errors`, and `release_if` the one error that is known to have no effect.
         self.unknown_if
             .iter()
             .filter(|condition| condition.value.is_some())
@@ -157,9 +164,10 @@ impl Policy {
     ) -> Result<(), PossibleFailure> {
         self.rule_out_failure(response)?;
 
-        // Conditions on the body show that the API can fail with a 200, so only its document tells
-        // a success from a failure. Any other status, such as 204, is in `probe.executed` because
-        // the operator relies on the status itself.
+        // A route has conditions on the body because its API can report a failure with a 200. A 200
+        // alone therefore proves nothing. An empty body or an HTML page matches no condition, but
+        // does not show a success either. Other statuses, such as 204, need no document: by listing
+        // one in `probe.executed`, the operator relies on the status itself.
         let needs_document = status == StatusCode::OK && self.outcome_reads_body();
         if needs_document && response.content.is_some_and(is_blank_or_html) {
             return Err(PossibleFailure::NoDocument);
@@ -208,8 +216,10 @@ impl ResponseFields<'_> {
         Truth::of(condition, &message)
     }
 
-    /// Returns whether a JSON array is where the pointer of `condition` needs an object. An API may
-    /// send one error as an object and several as an array, like a repeated XML element.
+    /// Returns whether a JSON array is where the pointer of `condition` needs an object. The field
+    /// then counts as absent, but may be inside the array. For example, an API may send one error
+    /// as `{"error": {"code": 1}}` and several as `{"error": [{"code": 1}, …]}`, where
+    /// `json:/error/code` finds nothing.
     fn has_array_for(self, condition: &Condition) -> bool {
         let headers = HeaderMap::new();
         let message = Message {
@@ -340,6 +350,9 @@ mod tests {
         use StatusClass::{Release, Unknown};
 
         let unknown_if = ["json:/errors", "json:/a=1", "json:/b=1"];
+        // Every response has `Busy: 1`, so `header:busy=1` holds and `header:busy=2` does not. A
+        // `content` of `None` is an unreadable body. An `expected` of `None` means that the
+        // response stays stored.
         for (release_if, content, expected) in [
             ("header:busy=1", Some("{}"), Some(Release)),
             ("header:busy=1", Some(r#"{"errors": 1}"#), Some(Release)),

@@ -93,6 +93,8 @@ mod tests {
 
     #[test]
     fn only_the_trailing_slash_may_differ() {
+        // Each row has the request's target, the response's `Location` headers, and whether the
+        // redirect only corrects a trailing slash.
         for (target, locations, expected) in [
             ("/a", &["/a/"][..], true),
             ("/a/", &["/a"], true),

@@ -197,13 +197,15 @@ impl StatusClasses {
             .unwrap_or_else(|| default_class(status, headers))
     }
 
-    /// Returns whether `status` releases the key, whatever the headers of the response.
+    /// Returns whether `status` releases the key, whatever the headers of the response. A header
+    /// can only add a release (`Retry-After` on a 503), so it is enough to test without headers.
     pub(crate) fn always_releases(&self, status: StatusCode) -> bool {
         self.class(status, &HeaderMap::new()) == StatusClass::Release
     }
 
-    /// Returns whether `status` is a 301 that releases the key if it only corrects a trailing
-    /// slash.
+    /// Returns whether `status` is 301 and the route leaves its class to the default. Only such a
+    /// response is examined by `slash_redirect`, which releases the key if the redirect merely
+    /// corrects a trailing slash.
     pub(crate) fn is_default_redirect(&self, status: StatusCode) -> bool {
         status == StatusCode::MOVED_PERMANENTLY && self.chosen_class(status).is_none()
     }

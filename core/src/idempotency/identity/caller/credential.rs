@@ -147,6 +147,7 @@ fn read_credential<'a>(
                 query,
                 body: &[],
             };
+            // A value that is not UTF-8 or is too long gets the same error as a repeated one.
             let value = FieldSource::Query(name.clone())
                 .extract(&request)
                 .map_err(|_| CallerError::DuplicateCredential)?;

@@ -3,6 +3,7 @@
 //! A tenant or credential header can change whom the upstream acts for even if `scope` does not
 //! list it. Such a header is hashed into the caller tag, but not into the record ID. A retry in
 //! which it differs therefore finds the record and is refused: neither replayed nor executed again.
+//! These headers are called *compared* headers.
 //!
 //! The word lists are documented in `docs/reference/callers.md`.
 
@@ -65,9 +66,10 @@ enum Kind {
 }
 
 /// Classifies a header by the letters and digits of its name, so that `X-Tenant-Id` and `TenantId`
-/// are alike.
+/// are alike. Returns `None` if the name suggests neither a tenant nor a credential.
 fn classify(name: &HeaderName) -> Option<Kind> {
-    // Almost every request has these headers. The rules below give the same result, but are slower.
+    // Almost every request has these headers. The rules below would also return `None` for them,
+    // but are slower.
     let is_common = matches!(
         name.as_str(),
         "host"
@@ -112,7 +114,8 @@ fn has_ending(name: &str, endings: &'static [&'static str]) -> bool {
     stems(name, QUALIFIERS).any(ends_with_one) || ends_with_one(name)
 }
 
-/// Returns `name` without its ending, once for each of `endings` that it ends with.
+/// Returns `name` without its ending, once for each of `endings` that it ends with. For example,
+/// `xtenantid` and the ending `id` give `xtenant`.
 fn stems<'a>(name: &'a str, endings: &'static [&'static str]) -> impl Iterator<Item = &'a str> {
     // Comparing the last byte first avoids most calls to `memcmp`.
     let last_byte = name.as_bytes().last();
@@ -174,8 +177,8 @@ fn is_compared(rules: &ScopeRules, headers: &HeaderMap, name: &HeaderName) -> bo
         return true;
     }
 
-    // The `forward-auth` request carries this header, and two hosts may report the same ID for
-    // different users.
+    // The `forward-auth` request carries `X-Forwarded-Host`. The same user ID can mean different
+    // users on two hosts, so that header is treated like a tenant header.
     let selects_host = rules.forward_auth.is_some() && name.as_str() == "x-forwarded-host";
     let kind = if selects_host {
         Kind::Tenant
@@ -221,13 +224,17 @@ fn may_change(rules: &ScopeRules, headers: &HeaderMap, name: &HeaderName, kind: 
 }
 
 /// Returns whether `source` provides a verified identity in place of the credential header `name`.
+/// The caller is then known without that header, so a retry may carry a renewed credential in it.
 fn replaces_credential(source: &ScopeSource, headers: &HeaderMap, name: &HeaderName) -> bool {
     match source {
         ScopeSource::Jwt(_) => *name == header::AUTHORIZATION,
-        // The upstream is assumed to check `Authorization`, or else the request's only credential.
+        // The `forward-auth` endpoint does not say which credential it has checked. It is assumed
+        // to check `Authorization`. Another header counts as checked only if the request has no
+        // other credential that could have identified the user.
         ScopeSource::ForwardAuth => {
             *name == header::AUTHORIZATION || !has_other_credential(headers, name)
         }
+        // If a trusted proxy has named the user, that name replaces every credential header.
         ScopeSource::TrustedHeader(trusted) => {
             let user = headers.get(trusted);
             user.is_some_and(|value| !value.as_bytes().trim_ascii().is_empty())

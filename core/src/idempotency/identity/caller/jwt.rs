@@ -3,6 +3,8 @@
 //! This lets a retry with a refreshed token find its record instead of executing again. The
 //! unverified values never grant access: the record stores a hash of the whole token, and any other
 //! token for the same subject gets 409 `caller-changed`.
+//!
+//! In this file, a *claim* is a member of a JWT's payload.
 
 use std::fmt;
 
@@ -193,9 +195,11 @@ const BASE64URL: GeneralPurpose = GeneralPurpose::new(
         .with_decode_allow_trailing_bits(true),
 );
 
-/// Names of claims that identify a user, in order of preference. `id` comes after the unambiguous
-/// names, because it sometimes identifies the token, and before the names that several users may
-/// share.
+/// Names of claims that identify a user, in order of preference and spelled as in
+/// [`FlatClaim::name`].
+///
+/// `id` sometimes identifies the token instead of the user, so it comes after the unambiguous
+/// names. It comes before names such as `account`, whose value several users may share.
 #[rustfmt::skip]
 const USER_NAMES: &[&str] = &[
     "sub", "subject", "user", "uid", "usr", "identity", "nameid", "nameidentifier", "oid",
@@ -216,6 +220,7 @@ const TENANT_NAMES: &[&str] = &[
 ];
 
 /// Words that may follow a name, as in `user_id` or `{"user": {"id": 7}}`, in order of preference.
+/// The empty word stands for the name alone.
 const QUALIFIERS: &[&str] = &[
     "id", "uuid", "uid", "guid", "pk", "", "no", "number", "ref", "name", "login", "email",
 ];
@@ -247,11 +252,15 @@ impl FlatClaim {
     }
 }
 
-/// Returns a substitute for `sub` that is equal for all tokens of one user. It is empty if no claim
-/// is recognized.
+/// Returns a substitute for `sub`, made of the user's ID and the tenant if there is one. The
+/// substitute is equal for all tokens of one user. It is empty if no claim is recognized.
 ///
-/// Only claims with known names are used. An unknown claim may change with every token, which would
-/// execute a retry again, whereas omitting one only refuses a second user of the same key.
+/// Only claims with known names are used, because the two possible mistakes are not equally bad:
+///
+/// - A claim that is included may change with every token. A retry with a refreshed token would
+///   then get another record ID, and execute again.
+/// - A claim that is omitted may be all that tells two users apart. They then share record IDs. If
+///   both send the same key, the caller tag differs, and the second user only gets a 409.
 fn substitute_subject(payload: &Value) -> String {
     let mut claims = Vec::new();
     flatten("", payload, &mut claims);
@@ -301,7 +310,8 @@ fn member_path(prefix: &str, name: &str) -> String {
     prefix.chars().chain(letters).collect()
 }
 
-/// Returns the value of the claim that is named by one of `stems` and one of the [`QUALIFIERS`].
+/// Returns the value of a claim whose name is one of `stems` followed by one of the [`QUALIFIERS`].
+/// For example, `userid` has the stem `user` and the qualifier `id`.
 ///
 /// The earliest stem wins, then the earliest qualifier, and then the smallest value. The order of
 /// the claims in the token is therefore irrelevant.

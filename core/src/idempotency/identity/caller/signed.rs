@@ -50,11 +50,12 @@ const COLON_SCHEMES: &[&str] = &[
 const SIGNATURE: HeaderName = HeaderName::from_static("signature");
 const SIGNATURE_INPUT: HeaderName = HeaderName::from_static("signature-input");
 
-/// The values that identify a signer. The list is empty if the credential hides its signer.
+/// The values that identify a signer. The list is empty for a Kerberos token, in which the name is
+/// encrypted.
 pub(crate) type Signer = Vec<Vec<u8>>;
 
 /// Returns the signer of a credential in `Authorization` syntax, or `None` if it is not a known
-/// signing scheme.
+/// signing scheme or names no signer. For example, the signer of `AWS alice:c2ln` is `alice`.
 pub(crate) fn signer(credential: &[u8]) -> Option<Signer> {
     let scheme_length = credential.iter().position(u8::is_ascii_whitespace)?;
     let (scheme, rest) = credential.split_at(scheme_length);

@@ -342,6 +342,8 @@ fn new_signature_has_same_id_and_different_tag() {
     let aws_version_4 = "AWS4-HMAC-SHA256 Credential=USER/NONCE/s3, Signature=NONCE";
     let http_signature = "Signature keyId=a/USER, signature=NONCE";
 
+    // In a template, `USER` stands for the signer, and `NONCE` for the parts that change with each
+    // request.
     for (header_in_scope, sent_header, template) in [
         ("authorization", "authorization", aws_version_4),
         ("authorization", "authorization", http_signature),
@@ -823,7 +825,8 @@ fn jwt_without_a_string_subject_is_recognized() {
 
 #[test]
 fn subject_is_taken_from_known_claims_if_sub_is_missing() {
-    // Only the first 128 claims are examined.
+    // Only the first 128 claims (`MAX_CLAIMS`) are examined. `user_after` returns a payload in
+    // which `count` unrelated claims precede the user's ID.
     let user_after = |count: usize| {
         let other_claims: String = (0..count)
             .map(|index| format!(r#""c{index}":1,"#))
@@ -840,6 +843,7 @@ fn subject_is_taken_from_known_claims_if_sub_is_missing() {
             "7",
         ),
         (r#"{"data":{"https://example.com/user_id":7}}"#, "7"),
+        // A tenant is appended to the user, after a NUL character.
         (r#"{"uid":7,"org_id":"a"}"#, "7\0a"),
         (r#"{"jti":"x"}"#, ""),
         (&user_after(127), "7"),
@@ -850,6 +854,7 @@ fn subject_is_taken_from_known_claims_if_sub_is_missing() {
     }
 }
 
+/// `c2ln` is `sig` in base64url, and serves as a well-formed signature.
 #[test]
 fn malformed_jwt_is_treated_as_opaque() {
     let good = r#"{"sub":"7"}"#;
@@ -1262,6 +1267,7 @@ fn any_inputs() -> impl Strategy<Value = IdInputs> {
     })
 }
 
+/// Generates any byte that a header value may contain.
 fn any_header_byte() -> impl Strategy<Value = u8> {
     prop_oneof![Just(b'\t'), b' '..=b'~', 0x80u8..=0xFF]
 }

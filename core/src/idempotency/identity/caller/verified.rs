@@ -15,7 +15,8 @@ pub struct VerifiedIdentity {
     pub upstream: Option<UpstreamIdentity>,
 }
 
-/// A hash of the ID that the upstream reported for a caller.
+/// A hash of the ID that the upstream reported for a caller. With `forward-auth` in `scope`,
+/// oncegate sends the request's credentials to an endpoint such as `GET /me` to learn that ID.
 #[derive(Clone, Copy, PartialEq, Eq, derive_more::Debug)]
 #[debug("UpstreamIdentity(…)")]
 pub struct UpstreamIdentity(pub(crate) [u8; 32]);

@@ -35,7 +35,8 @@ type Path<'p> = &'p [String];
 ///
 /// The output is an unambiguous encoding for hashing, not JSON. Each value starts with a tag: a
 /// bracket, [`STRING_TAG`], [`NUMBER_TAG`] or the first letter of a literal. A number ends at the
-/// next tag, so there are no commas or colons.
+/// next tag, so there are no commas or colons. For example, `{"b": [1, true], "a": null}` becomes
+/// `{"a·n"b·[#1t]}`, where `·` stands for [`STRING_END`].
 pub(super) fn canonical(body: &[u8], ignore: &[String]) -> Option<Vec<u8>> {
     str::from_utf8(body).ok()?;
 
@@ -49,12 +50,14 @@ pub(super) fn canonical(body: &[u8], ignore: &[String]) -> Option<Vec<u8>> {
         rest: body,
         out: Vec::with_capacity(body.len() + 1),
     };
-    reader.read_value(0, &ignored)?;
+    let root_depth = 0;
+    reader.read_value(root_depth, &ignored)?;
     reader.skip_whitespace();
     if !reader.rest.is_empty() {
         return None;
     }
 
+    // The empty pointer ignores the whole document.
     if selects_current_value(&ignored) {
         reader.out.clear();
     }
@@ -344,6 +347,7 @@ fn descend<'p>(paths: &[Path<'p>], names_child: impl Fn(&str) -> bool) -> Vec<Pa
     in_child
 }
 
+/// Returns whether one of `paths` ends at the current value, which is then ignored.
 fn selects_current_value(paths: &[Path<'_>]) -> bool {
     paths.iter().any(|path| path.is_empty())
 }
@@ -406,6 +410,7 @@ fn write_code_point(out: &mut Vec<u8>, code_point: u32) {
 
     // A lone surrogate is not a character. It is written like any other three-byte value (WTF-8)
     // instead of as U+FFFD, so that different surrogates stay distinct.
+    // The three bytes have the form `1110xxxx 10xxxxxx 10xxxxxx`.
     let top_bits = (code_point >> 12) as u8;
     let middle_bits = (code_point >> 6) as u8 & 0x3F;
     let bottom_bits = code_point as u8 & 0x3F;

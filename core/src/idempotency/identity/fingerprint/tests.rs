@@ -594,6 +594,8 @@ fn echoed_value_is_ignored_in_every_format_but_its_presence_is_not() {
     }
 }
 
+/// `Auto` normalizes up to 64 KiB, and `Json` up to 1 MiB. On either side of those limits, the
+/// length of the echoed value must not affect the fingerprint.
 #[test]
 fn rest_of_a_body_with_an_echo_is_compared_as_configured() {
     for (format, length, is_normalized) in [
@@ -787,6 +789,7 @@ const HEADERS: [&str; 8] = [
     "if-match",
 ];
 
+/// The five other parts are the method, the authority, the path, the query and the body.
 const PART_COUNT: usize = HEADERS.len() + 5;
 
 /// Builds a request from the method, a value for each of [`HEADERS`], the authority, the path, the

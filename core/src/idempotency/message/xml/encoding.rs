@@ -37,11 +37,15 @@ pub(crate) fn decode<'a>(body: &Body<'a>) -> Result<Cow<'a, str>, ExtractError> 
 
     let named = NamedEncodings::of(body)?;
     match str::from_utf8(body.content) {
-        // ASCII text is the same in both encodings.
+        // The content is valid UTF-8. Either nothing names Latin-1, or the text is ASCII, which is
+        // the same in both encodings.
         Ok(text) if !named.latin1 || text.is_ascii() => Ok(Cow::Borrowed(text)),
-        // Both encodings are named and possible, and they give different texts.
+        // Here Latin-1 is named and the text is not ASCII. If UTF-8 is named too, the body has two
+        // different readings.
         Ok(_) if named.utf8 => Err(Encoded),
+        // Latin-1 is the only named encoding, or the only one in which the content is valid.
         Ok(_) | Err(_) if named.latin1 => from_latin1(body.content).map(Cow::Owned),
+        // The content is not valid UTF-8, and nothing names Latin-1.
         Ok(_) | Err(_) => Err(Encoded),
     }
 }

@@ -36,6 +36,8 @@ pub(super) fn for_each_event(
     let mut checker = Checker::default();
     let mut position = 0;
     loop {
+        // The reader's input is replaced before each event, so that the limit applies to each tag
+        // separately. The reader keeps its other state, such as the open elements.
         let input = limit_next_tag(&document.as_bytes()[position..]);
         *reader.get_mut() = input;
         let event = reader.read_event().map_err(|_| Malformed)?;
@@ -69,7 +71,8 @@ fn limit_next_tag(unread: &[u8]) -> &[u8] {
 /// Checks each event of a document against the events before it.
 #[derive(Default)]
 struct Checker {
-    /// The memory in which the parser keeps the names of the open elements.
+    /// The bytes in which the parser keeps the names of the open elements. This is zero only if no
+    /// element is open.
     open_name_bytes: usize,
     /// Whether the root element has started.
     has_root: bool,

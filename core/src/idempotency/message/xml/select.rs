@@ -1,7 +1,9 @@
 //! Selects the nodes of several paths in one pass over a document.
 //!
 //! The paths are merged into a tree of [`Step`]s, which is followed while the document is parsed.
-//! The work for each element therefore does not depend on the number of paths.
+//! The work for each element therefore does not depend on the number of paths. For example, `/a/b`
+//! and `/a/c/@id` share the step `a`. Its children are `b` and `c`, and `c` has the wanted
+//! attribute `id`.
 
 use std::{borrow::Cow, collections::HashMap, ops::Range};
 
@@ -66,7 +68,7 @@ struct Step<'p> {
 #[derive(Default)]
 struct FoundAttribute {
     node: Option<Node>,
-    /// Whether the name occurs without a prefix.
+    /// Whether the name occurs without a prefix. If it does, a default in the DTD cannot add it.
     is_unprefixed: bool,
 }
 
@@ -76,7 +78,8 @@ struct Search<'d, 'p> {
     steps: Vec<Step<'p>>,
     /// The innermost open element that is on some path.
     current: StepId,
-    /// The number of open elements inside `current`, which are on no path.
+    /// The number of open elements inside `current` that are being skipped, because they are on no
+    /// path or repeat an earlier element. While this is not zero, events are only counted.
     skipped_depth: usize,
     has_doctype: bool,
 }

@@ -37,6 +37,7 @@ fn assert_all_different(bodies: &[&str]) {
     }
 }
 
+/// Asserts that `body` has no canonical form.
 fn assert_not_json(body: &str) {
     assert_eq!(canonicalize(body), None, "{body}");
 }
@@ -45,6 +46,9 @@ fn assert_not_json(body: &str) {
 fn canonical_form_is_stable() {
     // If this changes, retries that span an upgrade are rejected with 422.
     let body = r#" {"b" : [1, -2.50e+3, true, false, null, "\u00e9\n"], "a": {}, "": ""} "#;
+    // In the canonical form, a string starts with `"` and ends with 0xFF, a number starts with `#`,
+    // and `tfn` is `true`, `false` and `null`. The empty name sorts last, because its first byte is
+    // 0xFF.
     let expected = b"{\"a\xFF{}\"b\xFF[#1#-2.50e+3tfn\"\xC3\xA9\n\xFF]\"\xFF\"\xFF}";
     assert_eq!(canonicalize(body).unwrap(), expected);
 }
@@ -89,6 +93,7 @@ fn numbers_are_compared_verbatim() {
         assert_different(one, two);
     }
 
+    // These are 2^53 + 1 and 2^53, which are equal as `f64`.
     assert_different("9007199254740993", "9007199254740992");
     assert_different("[12]", "[1,2]");
     assert_same("1e400", " 1e400 ");
@@ -239,6 +244,8 @@ fn invalid_json_is_rejected() {
     }
 }
 
+/// The cases are an invalid byte, a truncated character, an encoded surrogate, UTF-16, an invalid
+/// byte after the value, and an overlong encoding.
 #[test]
 fn invalid_utf8_is_rejected() {
     for body in [
