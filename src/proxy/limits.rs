@@ -5,6 +5,15 @@
 //! accepts. The last part of the store is therefore reserved for operations on configured routes,
 //! by rules that apply in stages before the store is full. None of them releases a key or affects
 //! an existing record.
+//!
+//! | Store usage | Rule |
+//! |---|---|
+//! | 60% | A large error response is stored as its status only. |
+//! | 70% | Low-priority requests cannot claim new keys. |
+//! | 75% | Any large response to a low-priority request is stored as its status only. |
+//!
+//! Here a response is *large* if it exceeds 4 KiB. A request has *low priority* if it matches no
+//! route or a shadow route, while an enforcing `[[route]]` exists.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -27,7 +36,13 @@ use crate::{store::Store, telemetry::LogLimiter};
 /// The value of `max_executions` that disables the limit.
 pub(super) const UNLIMITED: usize = 0;
 
+/// The value of `limits.new_keys_per_caller` that disables the limit.
+const UNLIMITED_NEW_KEYS: u32 = 0;
+
 /// Enforces `max_executions`. Routes without a limit are counted too, because a reload may add one.
+///
+/// Other instances of this type count the waiting duplicates and the abandoned responses of each
+/// route.
 #[derive(Debug, Default)]
 pub(super) struct ExecutionLimiter {
     running: Mutex<HashMap<RouteName, usize>>,
@@ -167,7 +182,7 @@ impl Bucket {
 impl NewKeyLimiter {
     /// Returns whether `caller` has a token available, without consuming it.
     pub(super) fn has_capacity(&self, caller: CallerTag, limit: u32, now: Instant) -> bool {
-        if limit == 0 {
+        if limit == UNLIMITED_NEW_KEYS {
             return true;
         }
 
@@ -181,7 +196,7 @@ impl NewKeyLimiter {
     /// Consumes one token. Returns `false` if `caller` has none left.
     #[must_use]
     pub(super) fn try_consume(&self, caller: CallerTag, limit: u32, now: Instant) -> bool {
-        if limit == 0 {
+        if limit == UNLIMITED_NEW_KEYS {
             return true;
         }
 
@@ -256,7 +271,7 @@ const OMIT_ERRORS_RATIO: f64 = 0.6;
 const RESERVE_RATIO: f64 = 0.7;
 /// From this ratio, large responses to low-priority requests are stored as their status only.
 /// Thousands of such requests may already be running when [`RESERVE_RATIO`] is reached.
-const OMIT_UNMATCHED_RATIO: f64 = 0.75;
+const OMIT_LOW_PRIORITY_RATIO: f64 = 0.75;
 /// A response up to this size is always stored. A typical API error is smaller, and a typical error
 /// page is larger.
 const MAX_SMALL_RESPONSE_BYTES: usize = 4 << 10;
@@ -295,7 +310,7 @@ pub(super) fn omit_response(
     let omit_from_ratio = if is_error {
         OMIT_ERRORS_RATIO
     } else if has_low_priority(routes, route) {
-        OMIT_UNMATCHED_RATIO
+        OMIT_LOW_PRIORITY_RATIO
     } else {
         return false;
     };
@@ -413,7 +428,7 @@ mod tests {
         assert!(limiter.callers.lock().is_empty());
 
         for _ in 0..10 {
-            assert!(limiter.try_consume(caller(1), 0, now));
+            assert!(limiter.try_consume(caller(1), UNLIMITED_NEW_KEYS, now));
         }
         assert!(
             limiter.callers.lock().is_empty(),

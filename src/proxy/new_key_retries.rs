@@ -36,8 +36,10 @@ impl FollowedRequest {
         key: &IdempotencyKey,
         claim: &ClaimRequest,
     ) -> Option<Self> {
-        // Identical requests have the same `request-hash`. Without the body, as on a webhook route,
-        // equal fingerprints do not mean identical requests.
+        // A retry with a new key shows as the same fingerprint under another key. That cannot
+        // happen with a `request-hash` key, which is the same for identical requests. It means
+        // nothing if the fingerprint ignores the body, as on a webhook route, because different
+        // requests then have the same fingerprint.
         let policy = &route.policy;
         if key.is_request_hash() || policy.fingerprint.body == BodyFormat::None {
             return None;

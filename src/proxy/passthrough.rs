@@ -247,6 +247,7 @@ fn problem_response(
 }
 
 /// Sends a request of the proxy's own, such as a probe, with the retry of [`Sender::send`].
+/// `permit`, if there is one, counts it towards `upstream.max_connections`.
 ///
 /// # Errors
 /// Fails if no response head arrives.
@@ -288,8 +289,8 @@ impl Sender<'_> {
             None
         };
 
-        // An unsafe request cannot be retried, so avoid long-idle connections that the upstream may
-        // be about to close.
+        // An unsafe request, such as a POST, cannot be retried once any of it has been written. It
+        // therefore avoids long-idle connections, which the upstream may be about to close.
         let freshness = if is_safe {
             Freshness::Any
         } else {

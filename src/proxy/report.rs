@@ -335,8 +335,11 @@ fn recovery_by_probe(plan: &ProbePlan, history: &History, now: BootTime) -> Find
         return Finding::new("unchecked", message);
     }
 
-    // Without `probe.settle`, the verdict "not executed" never lets a retry execute.
+    // `probe.settle` is how long an outcome must have been unknown before the verdict "not
+    // executed" lets a retry execute. Without it, that verdict never does.
     if plan.settle.is_none() {
+        // `shows_absence` is `Some(true)` if the control said "not executed", `Some(false)` if it
+        // was inconclusive, and `None` if there is no such result.
         return match history.shows_absence {
             Some(false) => {
                 confirms_only("probe.settle is not set, and its control cannot show absence")

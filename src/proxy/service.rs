@@ -128,7 +128,9 @@ pub(crate) async fn respond(
     count_unmatched_path(&context, &route);
     let unread_key_header = report::count_request(&context, &route, &admission);
 
-    // A method override header or a cancellation can be rejected on any route.
+    // The response gets an `Idempotency-Status` if the request is enforced, and after every
+    // rejection. The two differ, because a method override header or a cancellation can be rejected
+    // on a route that does not enforce.
     let reports_status =
         is_enforced(&route, &admission) || matches!(admission, Admission::Reject(_));
 
@@ -154,7 +156,15 @@ pub(crate) async fn respond(
         }
         // This is a shadow route, because an enforcing route has read the body by now.
         Admission::NeedsBody => {
-            let forwarding = shadow::forward(&mut context, route, None, upload, upgrade, access);
+            let key_not_yet_known = None;
+            let forwarding = shadow::forward(
+                &mut context,
+                route,
+                key_not_yet_known,
+                upload,
+                upgrade,
+                access,
+            );
             return Box::pin(forwarding).await;
         }
         Admission::Passthrough(_) => {
@@ -235,7 +245,8 @@ fn seems_enforced(config: &ConfigSnapshot, request: &Parts) -> bool {
         headers: &request.headers,
     };
 
-    let routed = config.routes.admit(&head, None);
+    let unread_body = None;
+    let routed = config.routes.admit(&head, unread_body);
     is_enforced(routed.route, &routed.admission)
 }
 

@@ -87,8 +87,12 @@ impl ShadowState {
     }
 }
 
-/// Forwards a request unprotected and observes it in the background. `key` is `None` if it depends
-/// on the body, and an error if enforcement would reject the request.
+/// Forwards a request unprotected and observes it in the background. `key` is what the request's
+/// head has shown:
+///
+/// - `Some(Ok(_))`: the request has this key.
+/// - `Some(Err(_))`: enforcement would reject the request.
+/// - `None`: the key depends on the body, which has not been read yet.
 pub(super) async fn forward(
     context: &mut RequestContext,
     route: Arc<Route>,

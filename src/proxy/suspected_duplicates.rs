@@ -67,10 +67,15 @@ impl Execution {
             return false;
         }
 
+        // A pair is suspected if the first attempt succeeded or has an unknown outcome, and the
+        // retry got a successful status. `old` ended first, so it is usually the first attempt.
         match (old.ending, self.ending) {
             (Succeeded | Unknown, Succeeded | Unconfirmed) => true,
-            // An attempt that hangs often ends after its retry has succeeded.
+            // An attempt that hangs often ends after its retry has succeeded. `old` is then the
+            // retry, which is possible only if this execution started before `old` ended.
             (Succeeded | Unconfirmed, Unknown) => old.ended_at.0 > started_at.0,
+            // An unconfirmed first attempt may have been a refusal. Of two unknown outcomes,
+            // neither is known to have executed.
             (Unconfirmed, Succeeded | Unconfirmed) | (Unknown, Unknown) => false,
         }
     }
@@ -131,7 +136,8 @@ impl Ending {
 
                 // Headers never decide whether a status is stored.
                 match policy.outcome.class(status, &HeaderMap::new()) {
-                    // Only `outcome.unknown_if` leaves the outcome of such a status unknown.
+                    // This status would have been stored, so the outcome is unknown because of
+                    // `outcome.unknown_if`. Its conditions describe errors that the API reports.
                     StatusClass::Store => None,
                     StatusClass::Release | StatusClass::Unknown => Some(Self::Unknown),
                 }
@@ -160,8 +166,10 @@ impl RecentExecutions {
     }
 
     /// Returns the hash by which to compare a request, or `None` if an equal request from another
-    /// caller is no sign of a retry: a verified caller keeps its ID, and all equal requests have
-    /// the same `request-hash` key.
+    /// caller is no sign of a retry. There are two such cases:
+    ///
+    /// - A verified caller keeps its ID when its credential changes, so another ID is another user.
+    /// - A `request-hash` key is the same for all equal requests, whoever sends them.
     pub(super) fn hash(
         &self,
         route: &Route,
@@ -347,6 +355,7 @@ mod tests {
             }
             count
         };
+        // Over 90% of the executions from 50,000 ago are remembered, and none of the oldest.
         assert!(count_remembered(150_000..151_000) > 900);
         assert_eq!(count_remembered(0..1000), 0);
     }

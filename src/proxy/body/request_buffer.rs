@@ -2,6 +2,9 @@
 //!
 //! The memory that the request really uses is charged to the budget. When the budget is short of
 //! memory, it can *shed* an unfinished upload: it frees the data, and the request is rejected.
+//!
+//! The budget treats bodies by their length. A *small* one (up to 16 KiB) may exceed it slightly,
+//! and *large* ones (over 1 MiB) share at most half of it. `runtime::memory_budget` has the rules.
 
 use std::{mem, time::Duration};
 
@@ -401,6 +404,8 @@ mod tests {
             bytes_per_second: 500,
             seconds: 1000,
         };
+        // 500 bytes extend the deadline by 0.49 s, so the upload falls behind by 0.51 s each
+        // second. That uses up the timeout of 60 s in the 117th second.
         assert_eq!(slow.read().await, (Err(Rejection::RequestTimeout), 116));
 
         let fast_start = PacedUpload {
@@ -408,6 +413,7 @@ mod tests {
             bytes_per_second: 1,
             seconds: 1000,
         };
+        // A fast start earns no time beyond the timeout.
         assert_eq!(
             fast_start.read().await,
             (Err(Rejection::RequestTimeout), 60)
@@ -430,6 +436,7 @@ mod tests {
         assert_eq!(poll_immediate(&mut small).await, None);
         assert_eq!(poll_immediate(&mut large).await, Some(Err(NO_MEMORY)));
 
+        // The running body has all 4 MiB of the large share. A body of 1 MiB is not large.
         assert_eq!(read(&mebibytes(2), &memory).await, Err(NO_MEMORY));
         assert!(read(&mebibytes(1), &memory).await.is_ok());
 
@@ -470,6 +477,7 @@ mod tests {
         assert_eq!(poll_immediate(&mut older).await, None);
         assert_eq!(poll_immediate(&mut newer).await, None);
 
+        // The uploads hold 8 of the 10 bytes, so 6 more fit only if one of them is shed.
         assert!(memory.reserve().grow(6));
 
         assert_eq!(poll_immediate(&mut older).await, Some(Err(NO_MEMORY)));
@@ -488,7 +496,10 @@ mod tests {
         let buffer = RequestBuffer::new(&memory, head_bytes, Instant::now());
         let _body = buffer.finish().await.unwrap();
 
-        assert_eq!(used_bytes(&memory), (32 << 10) + 3 * 60_000);
+        assert_eq!(
+            used_bytes(&memory),
+            (RUNNING_OVERHEAD + HEAD_BUFFER_FACTOR * head_bytes) as u64
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -515,6 +526,8 @@ mod tests {
         let memory = MemoryBudget::new(4 * MIB);
         let mut uploads: Vec<_> = (0..500).map(|_| read_stalled(&["ab"], &memory)).collect();
 
+        // Later uploads shed earlier ones. Those are not polled again, so they never close, and the
+        // last uploads are refused.
         let mut refused = 0;
         for upload in &mut uploads {
             let result = poll_immediate(upload).await;

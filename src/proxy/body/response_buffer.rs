@@ -1,4 +1,6 @@
 //! Reads an upstream's response body into memory, within a size limit and the memory budget.
+//!
+//! A *small* response, of up to 64 KiB, is buffered even if the budget is exhausted.
 
 use std::{mem, time::Duration};
 
@@ -75,7 +77,8 @@ impl<B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin> ResponseBuffer<
             Err(frame) => self.append_trailers(&frame),
         }
 
-        // Polling once more for the end could wait, which would register the callers' timers.
+        // The end is reported with the last frame if it is already known. Another poll might have
+        // to wait, and the callers would then pay for registering their timeouts with the runtime.
         Ok(!self.body.is_end_stream())
     }
 
@@ -118,8 +121,11 @@ impl<B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin> ResponseBuffer<
         }
     }
 
-    /// Reserves the size of a small response in advance. Such a response may exceed the budget, and
-    /// thousands of slow ones can be open, so new requests must be rejected before they have grown.
+    /// Reserves the size of a small response in advance.
+    ///
+    /// The budget never refuses a small response. Thousands of slow ones can be open while they are
+    /// still nearly empty, and together they could later grow far beyond the budget. Counting their
+    /// size now makes the budget reject new requests in time.
     pub(crate) fn reserve_for_slow_body(&mut self) {
         let bytes = usize::try_from(self.limit.min(SMALL_RESPONSE_BYTES)).unwrap_or_default();
         self.reservation.ensure_for_response(bytes);

@@ -3,6 +3,9 @@
 //! The pure state machine [`Acquire`] chooses each [`Step`]. `protect` runs it through an
 //! [`Acquirer`], which performs the step with [`RecordIo`] and reports the result to the state
 //! machine as an [`Event`].
+//!
+//! A *permit* counts a request towards a limit of its route, usually `max_executions`, until it is
+//! dropped. A *waiter* is a request that waits for another one with the same key.
 
 use std::time::Duration;
 
@@ -249,8 +252,9 @@ impl<'a> RecordIo<'a> {
         let claim = self.operation.claim_request.to_claim(token, previous);
         let mut guard = Box::new(ClaimGuard::new(context, route, claim));
 
-        // A takeover gets its `max_executions` permit before it replaces the record. Undoing the
-        // replacement for lack of a permit would reset the record's age.
+        // A takeover gets its `max_executions` permit before it replaces the record. Otherwise, a
+        // takeover that got no permit would have to restore the record. That write would reset the
+        // record's age, from which `probe.settle` and the retention are measured.
         if expect != Expect::Absent {
             guard.ensure_permit(route)?;
         }
@@ -373,8 +377,9 @@ impl<'a> RecordIo<'a> {
         let max_total = config.settings.waiters;
         let max_per_key = config.settings.waiters_per_key;
 
-        // Once half of `limits.waiters` is in use, the rest is for routes with fewer waiters than
-        // `max_executions`.
+        // Any route may use the first half of `limits.waiters`. After that, a route gets another
+        // waiter only if it has fewer waiters than its `max_executions`. This leaves the second
+        // half to the routes that have few.
         let max_per_route = if proxy.in_flight.waiters() < max_total / 2 {
             UNLIMITED
         } else {
@@ -494,8 +499,9 @@ impl<'a> RecordIo<'a> {
             .ensure_permit(self.operation.route)
             .map_err(Event::LimitReached)?;
 
-        // A takeover makes the request exempt too. After a restart it may find the record deleted,
-        // but its key is still not new.
+        // A request counts towards `limits.new_keys_per_caller` at most once, even if it restarts
+        // and claims again. A takeover is never counted, and becomes exempt too: after a restart it
+        // may find the record deleted, but its key is still not new.
         let is_quota_due = *key_quota == KeyQuota::Due;
         *key_quota = KeyQuota::Exempt;
 
@@ -548,8 +554,8 @@ impl<'a> RecordIo<'a> {
         Event::Done
     }
 
-    /// Converts the final rejection. `unknown_for` is how long the outcome had been unknown at the
-    /// latest read.
+    /// Converts the final rejection, and ends any probe of this request. `unknown_for` is how long
+    /// the outcome had been unknown at the latest read.
     fn reject(&mut self, rejection: Rejection, unknown_for: Option<Duration>) -> ProxyError {
         let probe_guard = self.probe_guard.take();
 
@@ -570,8 +576,9 @@ impl<'a> RecordIo<'a> {
 
     /// Returns how much of `probe.settle` remains, if it had not passed at the latest read.
     ///
-    /// Until then, the upstream may still be processing the first request, so a probe that finds
-    /// nothing cannot allow an execution. The client is told to wait for this long.
+    /// `probe.settle` is measured from when the outcome became unknown. Until it has passed, the
+    /// upstream may still be processing the first request, so a probe that finds nothing cannot
+    /// allow an execution. The client is told to wait for this long.
     fn time_until_settled(&self, unknown_for: Option<Duration>) -> Option<Duration> {
         let settle = self.operation.route.policy.probe()?.settle?;
         let unknown_at_read = unknown_for?;

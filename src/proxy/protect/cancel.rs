@@ -13,11 +13,14 @@ use crate::proxy::{access_log::AccessLog, reply::IdempotencyStatus};
 pub(super) async fn cancel(guard: Box<ClaimGuard>, access: &mut AccessLog) -> Rejection {
     let started = Instant::now();
     let disposition = Disposition::Complete(StoredResponse::cancellation());
-    let status = guard.finish(disposition, None).await;
+    let response_reservation = None;
+    let status = guard.finish(disposition, response_reservation).await;
     access.timings.store += started.elapsed();
 
     // Until the store has the outcome, the claim can expire, and a retry can then take it over and
     // execute. The client repeats the cancellation to learn which of the two happened.
+    //
+    // `finish` reports every stored completion as `Executed`, including a cancellation.
     let is_acknowledged = status == IdempotencyStatus::Executed;
     if is_acknowledged {
         Rejection::Cancelled

@@ -4,8 +4,12 @@
 //! cancellation or panic, dropping the guard leaves the record in a safe state.
 //!
 //! A *delayed write* is a store write that was never acknowledged. It may still be applied, even
-//! after the claim was released, and would then recreate the claim. This file also generates the
-//! random tokens that identify claims.
+//! after the claim was released, and would then recreate the claim. For example, a claim times out,
+//! the guard releases it, and only then does the store receive the claim. The release is therefore
+//! repeated one lease later (see `persist`).
+//!
+//! A *permit* is one of the `max_executions` places of a route. This file also generates the random
+//! tokens that identify claims.
 
 mod lease;
 mod persist;
@@ -60,6 +64,7 @@ pub(super) struct ClaimGuard {
     store_timeout: Duration,
     claim: Claim,
     lease: Lease,
+    /// `None` until `register` has succeeded.
     in_flight: Option<InFlightGuard>,
     permit: Option<ExecutionPermit>,
     /// Whether the claim is in the store, or a delayed write could still put it there.
@@ -168,8 +173,8 @@ impl ClaimGuard {
         renewer.renew_during(work).await
     }
 
-    /// Returns whether enough of the lease remains to send the request. If so, marks the request as
-    /// possibly executed.
+    /// Returns whether the claim is registered, and enough of its lease remains to send the
+    /// request. If so, marks the request as possibly executed.
     ///
     /// Call this after connection checkout, just before each send. Checkout can be slow, and an
     /// expired claim may have been taken over by another request.
@@ -311,7 +316,8 @@ impl Drop for ClaimGuard {
             reason,
             response: None,
         });
-        self.persist_in_background(write, None);
+        let response_reservation = None;
+        self.persist_in_background(write, response_reservation);
     }
 }
 

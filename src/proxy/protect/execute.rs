@@ -10,6 +10,10 @@
 //!   waits for the store.
 //! - If it cannot be buffered, the outcome is stored without a body, and `streaming` then forwards
 //!   the body.
+//!
+//! A response is *slow* if its body is incomplete 100 ms after its *head*, the status and headers.
+//! An execution holds two *permits*, which count it towards the route's `max_executions` and
+//! towards `upstream.max_connections`.
 
 mod recording;
 mod streaming;
@@ -314,7 +318,8 @@ impl Execution {
 
         match result {
             // A release or an unknown outcome must be stored before the head is sent, since the
-            // client may act on the head at once. Such a response is therefore not recorded.
+            // client may act on the head at once. Only a response that completes the operation is
+            // therefore streamed while it is recorded.
             UpstreamResult::Streaming {
                 head,
                 buffer,
@@ -322,7 +327,9 @@ impl Execution {
             } if self.slow_response_completes_operation(&head) => {
                 let deadline = call.execution_deadline.unwrap_or(started);
 
-                // A long stream must not hold the request's body or a connection permit.
+                // A long stream must not hold the request's body or a connection permit. `call` has
+                // both, and the release check has the body too. That check is not needed, because
+                // this response does not release the key.
                 drop(call);
                 *release_check = None;
 
@@ -349,7 +356,8 @@ impl Execution {
     /// Returns whether the response `head`, whose body is still arriving, completes the operation.
     fn slow_response_completes_operation(&self, head: &response::Parts) -> bool {
         let body = StoredBody::NotStored(NotStored::Streamed);
-        let outcome = self.response_outcome(head, body, None);
+        let content = None;
+        let outcome = self.response_outcome(head, body, content);
 
         match decide::on_outcome(&self.route.policy, &request_head(&self.inbound), outcome) {
             Disposition::Complete(_) => true,

@@ -1,7 +1,8 @@
 //! Tracks the executions running in this process and the duplicate requests waiting for them.
 //!
-//! A waiter is woken as soon as a local execution of its key finishes. If another instance holds
-//! the claim, the waiter polls the store with backoff instead.
+//! A *waiter* is such a duplicate, and a *local* execution is one in this process. A waiter is
+//! woken as soon as a local execution of its key finishes. If another instance holds the claim, the
+//! waiter polls the store with backoff instead.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -70,7 +71,7 @@ impl InFlightGuard {
     /// Records that the claim was replaced or deleted in the store, and wakes waiters so that they
     /// read the record again.
     pub(super) fn mark_claim_lost(&self) {
-        self.state.mark_claim_lost();
+        self.state.advance_to_claim_lost();
         self.table.update(self.record_id, RecordEntry::wake);
     }
 }
@@ -129,8 +130,12 @@ impl InFlightTable {
         self.waiting.load(Relaxed)
     }
 
-    /// Registers an execution. Returns `None` for a new claim if another local execution still
-    /// holds one.
+    /// Registers an execution. Earlier executions of the record are marked as having lost their
+    /// claim.
+    ///
+    /// Returns `None` for a new claim if another local execution still holds one. The store granted
+    /// the new claim because it had no record, so it may have lost that of the running execution.
+    /// Executing again could then be a duplicate.
     pub(super) fn register(
         self: &Arc<Self>,
         record_id: RecordId,
@@ -144,7 +149,7 @@ impl InFlightTable {
 
         // The store has just granted this claim, so no earlier execution can still hold one.
         for earlier in &entry.executions {
-            earlier.mark_claim_lost();
+            earlier.advance_to_claim_lost();
         }
 
         let state = Arc::new(InFlightState::new());
@@ -321,7 +326,8 @@ impl InFlightState {
         self.progress.send_modify(|progress| progress.renewals += 1);
     }
 
-    pub(super) fn mark_claim_lost(&self) {
+    /// Changes only the stage. `InFlightGuard::mark_claim_lost` also wakes the waiters.
+    pub(super) fn advance_to_claim_lost(&self) {
         self.advance_to(Stage::ClaimLost);
     }
 
@@ -379,7 +385,9 @@ mod tests {
 
     /// Adds the only waiter that its limits allow.
     fn only_waiter(table: &InFlightTable) -> Waiter<'_> {
-        table.add_waiter(ID, 1, 1).unwrap()
+        let max_per_key = 1;
+        let max_total = 1;
+        table.add_waiter(ID, max_per_key, max_total).unwrap()
     }
 
     /// Waits once, and returns how long that took.
@@ -425,14 +433,14 @@ mod tests {
     async fn lost_claim_falls_back_to_polling() {
         let table = Arc::new(InFlightTable::default());
         let execution = table.register(ID, ClaimKind::New).unwrap();
-        execution.state().mark_claim_lost();
+        execution.state().advance_to_claim_lost();
         let mut waiter = only_waiter(&table);
 
         let waited = time_one_wait(&mut waiter).await;
 
         assert_eq!(
             waited.as_millis(),
-            50,
+            MIN_POLL_INTERVAL.as_millis(),
             "the waiter must poll, since another instance may hold the claim"
         );
     }
@@ -490,7 +498,8 @@ mod tests {
         drop(table.register(ID, ClaimKind::New));
         drop(only_waiter(&table));
         let max_per_key = 0;
-        assert!(table.add_waiter(ID, max_per_key, 1).is_none());
+        let max_total = 1;
+        assert!(table.add_waiter(ID, max_per_key, max_total).is_none());
 
         assert!(table.records.lock().is_empty());
     }
@@ -518,7 +527,7 @@ mod tests {
 
         // An execution that has lost its claim does not prevent a new one.
         let lost = table.register(OTHER_ID, ClaimKind::New).unwrap();
-        lost.state().mark_claim_lost();
+        lost.state().advance_to_claim_lost();
         assert!(table.holder(&OTHER_ID).is_none());
         assert!(table.register(OTHER_ID, ClaimKind::New).is_some());
 
@@ -566,7 +575,7 @@ mod tests {
         assert!(!persisting.holds_claim());
 
         let lost = InFlightState::new();
-        lost.mark_claim_lost();
+        lost.advance_to_claim_lost();
         lost.renew_now(TIMEOUT).await;
         assert_eq!(started.elapsed(), Duration::ZERO);
         assert!(!lost.holds_claim());

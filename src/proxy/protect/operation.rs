@@ -30,7 +30,8 @@ use crate::{
     telemetry::{metrics::RouteMetrics, timestamp},
 };
 
-/// A longer method is not stored, so that the request's details fit in a record's summary.
+/// A longer method is not stored, so that the request's details fit in a record's *summary*: the
+/// short prefix of the record that a listing reads.
 const MAX_METHOD_LEN: usize = 64;
 
 /// The length of [`Operation::body_hash`] before it is encoded. It is only used for a metric.
@@ -61,7 +62,8 @@ pub(super) struct Operation<'a> {
 }
 
 impl<'a> Operation<'a> {
-    /// Buffers and fingerprints the body. Does not access the store.
+    /// Buffers the body, and derives from the request everything that its claim and its execution
+    /// need. Does not access the store.
     ///
     /// `buffered` is the body, if it was already read to find the key.
     pub(super) async fn read(

@@ -7,6 +7,10 @@
 //! - If it was not, the retry claims the key and is executed, provided that `probe.settle` has
 //!   passed and the probe has passed its [`check`].
 //!
+//! `probe.settle` is how long the outcome must have been unknown. Until then, the upstream may
+//! still be processing the first request. This file checks only that it is set. The state machine
+//! in `protocol::acquire` checks that it has passed.
+//!
 //! A probe holds no claim, so a crash during it leaves the record unchanged.
 
 pub(crate) mod check;
@@ -117,7 +121,8 @@ async fn send_probe(
     }
 }
 
-/// Runs the probe under a connection permit. Returns `Ok(None)` if the runtime is shutting down.
+/// Waits for one of the `upstream.max_connections` permits, runs the probe, and records its
+/// control. Returns `Ok(None)` if the runtime is shutting down.
 async fn find_proof(
     operation: &Operation<'_>,
     attempt: FirstAttempt,

@@ -38,6 +38,8 @@ pub(crate) async fn apply(
         .any(|(name, hash)| name == ECHO_HASH_HEADER && hash == echo_hash);
 
     let result = rewrite(stored, echo, budget).await;
+    // The upstream sent this very response for this value, so it is correct even if the rewrite
+    // failed and left it unchanged.
     if was_sent_for_this_value {
         return Ok(());
     }
@@ -178,6 +180,7 @@ mod tests {
         let budget = MemoryBudget::new(1 << 20);
 
         let rewritten = replay(2, &budget).await.unwrap();
+        // The body is the 100,000 bytes of the result, and 20 bytes of JSON around them.
         assert_eq!(budget.usage().0, 100_020);
 
         drop(rewritten);

@@ -1,4 +1,8 @@
 //! What traffic has shown about whether one route protects anything, under its current settings.
+//!
+//! One *success*, a stored or replayed 2xx or 3xx, shows that it does. Until then, the route
+//! collects *arrivals*: counts of what its requests were and how they ended, from which the report
+//! explains why there has been no success.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
@@ -11,8 +15,8 @@ use crate::report::{
     KEY_IGNORED_REMEDY, RouteReport, Shown, requests,
 };
 
-/// The evidence for one route. Its size is bounded, and a route that has had a success records only
-/// requests that seem to carry a key which is not used.
+/// The evidence for one route. Its size is bounded. After the first success, only `ignored_keys`
+/// and `unprotected_methods` are still updated.
 #[derive(Debug, Default)]
 pub(crate) struct Evidence {
     /// Whether a request with a key has got a stored or replayed 2xx or 3xx.
@@ -22,7 +26,8 @@ pub(crate) struct Evidence {
     without_key: AtomicU64,
     /// What has arrived before the first success.
     arrivals: Mutex<Arrivals>,
-    /// The names of the headers in which successful requests without a key seem to have had one.
+    /// The names of headers that seem to carry a key, but that the route does not read. Only
+    /// requests that the API accepted are counted.
     ignored_keys: Mutex<Examples>,
     /// The unsafe methods of requests that had a key header, but that no route protects.
     unprotected_methods: Mutex<Examples>,

@@ -1,4 +1,9 @@
 //! Counts each request for the report, when it has been routed and when oncegate has answered it.
+//!
+//! Most counts explain why a route has had no stored success (see `evidence`). A *candidate* is a
+//! request that had a key, or was not known to lack one. A *near miss* is a request that has a
+//! route's path but did not get that route, for example because of its method. An *unsafe* method
+//! is one that may change data, such as POST (RFC 9110 §9.2.1).
 
 use std::cell::LazyCell;
 

@@ -78,6 +78,9 @@ pub(in crate::proxy) struct Awaited<T> {
 }
 
 /// Waits for `response`, and finds out whether `client` has disconnected meanwhile.
+///
+/// The connection's state is read at the end of [`HALF_CLOSE_WINDOW`], and again when the response
+/// is ready. A close within the window counts as a half-close, and a later one as a disconnect.
 pub(in crate::proxy) async fn await_response<T>(
     client: &dyn ClientConnection,
     mut response: impl Future<Output = T> + Unpin,

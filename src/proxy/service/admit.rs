@@ -44,7 +44,11 @@ impl Admitted {
     }
 
     /// Returns the result for a request that is forwarded before its `when` has been evaluated.
-    /// Its body may be valid, so it must not be reported as unreadable.
+    ///
+    ///
+    /// Admission by the head alone treats a `when` on the body as unreadable (`Undecided`). This
+    /// body was not read to its end and may be valid, so the request is counted only as one without
+    /// a key. A request for a shadow route is counted as not observed.
     fn without_evaluation(self, buffered: Option<Bytes>) -> Self {
         let admission = match self.admission {
             Admission::Shadow(_) | Admission::NeedsBody => {
@@ -65,7 +69,8 @@ impl Admitted {
     }
 }
 
-/// Routes and admits a request, and records its route in `access`. The admission is
+/// Routes and admits a request, and records its route in `access`. This includes the rules for
+/// method overrides and cancellations, and starts the span of an enforced request. The admission is
 /// [`Admission::NeedsBody`] only on a shadow route, or if `is_draining`.
 pub(super) async fn admit(
     context: &RequestContext,
@@ -76,7 +81,9 @@ pub(super) async fn admit(
     let config = &context.config;
     let head = request_head(&context.inbound);
 
-    let by_head = config.routes.admit(&head, None);
+    let unread_body = None;
+    let by_head = config.routes.admit(&head, unread_body);
+    // This is set if a `when` condition needs the body, and is the most bytes to read for it.
     let when_limit = by_head.body_limit;
     let mut admitted = Admitted {
         route: Arc::clone(by_head.route),
@@ -136,7 +143,8 @@ async fn read_and_admit(
         let read = operation::read_body(context, limit, upload, access).await;
         return match read {
             Ok(body) => admit_with_body(context, by_head, body, access).await,
-            // `by_head` already treats the `when` as unreadable, which is right for this body.
+            // A body over `when_limit` makes the `when` unreadable. `by_head` was decided without a
+            // body, so it is already the result for an unreadable `when`.
             Err(Rejection::RequestTooLarge { .. }) if when_limit.is_some() => by_head,
             Err(rejection) => by_head.reject(rejection),
         };

@@ -22,6 +22,9 @@ use crate::{
     },
 };
 
+/// A `buffer_limit` that no body exceeds, so that buffering never changes to hashing.
+const ANY_LENGTH: u64 = u64::MAX;
+
 /// What has been observed of a request body.
 pub(super) enum ObservedBody {
     /// The hash of the body, which is all that the route needs.
@@ -41,7 +44,8 @@ pub(super) struct ObservedUpload<U> {
     length: u64,
     /// The route's `max_request_body`.
     limit: u64,
-    /// The length beyond which a buffered body is only hashed.
+    /// The length beyond which a buffered body is only hashed. It is unused, and 0, if the body is
+    /// hashed from the start.
     buffer_limit: u64,
     /// `None` once the body has ended or failed.
     observation: Option<Observation>,
@@ -64,9 +68,10 @@ impl<U: Upload> ObservedUpload<U> {
         let (sender, receiver) = oneshot::channel();
         let policy = &route.policy;
 
+        // The body is buffered up to this length. `None` means that its hash is always enough.
         let key_needs_body = policy.key.has_body_field() || policy.key.has_request_hash();
         let buffer_limit = if key_needs_body {
-            Some(u64::MAX)
+            Some(ANY_LENGTH)
         } else {
             shadow::buffer_limit(&policy.fingerprint, &context.inbound.parts.headers)
         };

@@ -24,11 +24,15 @@ const RETRIES_PER_INTERVAL: u32 = 4;
 /// The shortest delay before a failed renewal is retried.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
 
+/// A delay that never ends, and so stops the periodic renewals.
+const NEVER: Duration = Duration::MAX;
+
 /// The lease on one claim.
 pub(super) struct Lease {
     duration: Duration,
-    /// When the last acknowledged claim or renewal was sent, in milliseconds since boot. The lease
-    /// cannot have started earlier.
+    /// When the last acknowledged claim or renewal was sent, in milliseconds since boot. The store
+    /// starts the lease when it applies the write, which cannot be earlier. An age that is measured
+    /// from here is therefore never too low.
     confirmed_at: AtomicU64,
     /// Whether a write for this claim was never acknowledged, so that it could be applied later.
     delayed_write: AtomicBool,
@@ -94,8 +98,9 @@ impl Renewer<'_> {
             let renewal = tokio::select! {
                 renewal = &mut renewing => renewal,
                 output = &mut work => {
-                    // The store's reply must be processed before the outcome is written. This takes
-                    // at most one store timeout.
+                    // The renewal must end before the outcome is written. A renewal recreates a
+                    // missing claim, so one that arrived after a release would undo it. The wait
+                    // takes at most one store timeout.
                     renewing.await;
                     return output;
                 }
@@ -104,9 +109,9 @@ impl Renewer<'_> {
             delay = match renewal {
                 Renewal::Renewed => interval,
                 Renewal::Failed => (interval / RETRIES_PER_INTERVAL).max(MIN_RETRY_DELAY),
-                // An expired claim cannot be renewed, although its owner can still store an
-                // outcome.
-                Renewal::Lost => Duration::MAX,
+                // An expired or replaced claim cannot be renewed, so the periodic renewals stop.
+                // The loop still waits for `work`, whose outcome may yet be stored.
+                Renewal::Lost => NEVER,
             };
         }
     }

@@ -31,14 +31,16 @@ const MAX_RELEASE_DELAY: Duration = Duration::from_secs(5);
 /// Retries an outcome write until the store replies or the shutdown grace period expires, then
 /// drops `guards`, which hold the write's memory reservations and the key's in-flight entry.
 ///
-/// While the store rejects the write or is busy, the lease is renewed so that client retries still
-/// get `in-progress`.
+/// It gives up if the store has permanently stopped accepting writes. While the store rejects the
+/// write or is busy, the lease is renewed so that client retries still get `in-progress`.
 pub(super) fn retry_in_background(
     proxy: &Arc<Proxy>,
     claim: Claim,
     mut write: Write,
     guards: impl Send + 'static,
 ) {
+    // Without a runtime nothing can be written. The claim becomes an unknown outcome when its lease
+    // expires.
     let Ok(runtime) = tokio::runtime::Handle::try_current() else {
         return;
     };
@@ -240,6 +242,7 @@ fn describe(record: Option<&Record>) -> String {
 /// Shutdown waits only for the store's first reply. If a delayed write recreates the claim after
 /// the process exits, the claim becomes an unknown outcome when its lease expires.
 pub(super) fn release_in_background(proxy: &Arc<Proxy>, claim: Claim) {
+    // Without a runtime, the claim is left to expire.
     let Ok(runtime) = tokio::runtime::Handle::try_current() else {
         return;
     };

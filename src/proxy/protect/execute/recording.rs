@@ -94,8 +94,8 @@ pub(super) async fn record(
     let end = tokio::select! {
         end = relay(execution, &mut buffer, chunk_sender, &mut recipient.sent_bytes) => end,
         () = tokio::time::sleep_until(deadline) => {
-            // The stream may be endless. It continues without a recording for as long as its client
-            // reads.
+            // The stream may be endless, so the recording stops here. `Streamed` lets the response
+            // continue unrecorded for as long as its client reads. `Broken` ends it.
             let has_client_left = tail_sender.is_closed();
             if has_client_left {
                 Err(NotStored::Broken)
@@ -129,7 +129,8 @@ async fn relay(
     chunks: mpsc::Sender<Bytes>,
     sent_bytes: &mut usize,
 ) -> Result<(), NotStored> {
-    // This is set once the client has disconnected.
+    // This is set once the client has disconnected. It counts the response towards the limit on
+    // recordings without a client.
     let mut abandoned_permit = None;
 
     loop {

@@ -2,8 +2,11 @@
 //!
 //! The outcome has already been written, and the upstream is read only as fast as the client reads.
 //! If the client disconnects, the rest is read and discarded for up to `max_execution`, so that an
-//! upstream that is still working is not interrupted. At most `upstream.max_connections` large
-//! responses, and as many slow ones, are drained at once on each route. Further ones are aborted.
+//! upstream that is still working is not interrupted. This is called *draining*.
+//!
+//! A body is not stored if it is *large* (over `max_response_body` or the memory budget), or *slow*
+//! (still arriving, and not recorded). Each route drains at most `upstream.max_connections` large
+//! responses at once, and as many slow ones. Further ones are aborted.
 
 use std::{
     pin::Pin,

@@ -413,6 +413,7 @@ impl UpstreamCall<'_> {
         // If no byte was written before the connection closed, the claim can still be released.
         let is_unwritten = match progress {
             Some(progress) => Box::pin(progress.is_unwritten()).await,
+            // HTTP/2 requests share a socket, so it is not known whether this one was written.
             None => false,
         };
         if !is_unwritten {
@@ -441,9 +442,11 @@ impl UpstreamCall<'_> {
 
         let end = match early_end {
             Some(end) => end,
+            // The response is slow. `execute` decides whether to record it while it streams.
             None if may_stream => Err(NotStored::Streamed),
             None => {
-                // Like a stream, this response may last long, so it stops counting against
+                // The response is slow but must not be streamed, so it is buffered until
+                // `max_execution`. Like a stream, it may last long, so it stops counting against
                 // `upstream.max_connections`.
                 buffer.body = buffer.body.release_permit();
                 self.permit = None;

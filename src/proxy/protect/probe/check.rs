@@ -4,8 +4,18 @@
 //! example because it reads a search index, could also miss an operation whose outcome is unknown,
 //! and the retry would be a duplicate.
 //!
-//! A *check* is such a probe after a success. It *finds* the operation, *misses* it, or is
-//! inconclusive.
+//! A *check* is such a probe after a success. It *finds* the operation (the verdict is "executed"),
+//! *misses* it ("not executed"), or is inconclusive. A find is confirmed by a control: the same
+//! probe for an operation that does not exist.
+//!
+//! The results are kept in a [`History`], which has two readers:
+//!
+//! - Before a retry executes again, `probe::reason_not_to_execute` calls `reason_to_distrust`. That
+//!   requires one find so far, and no miss in the last hour.
+//! - `proxy::report` shows all results to the operator.
+//!
+//! A control that says "executed" has *failed*. `lookup` then makes that one probe inconclusive, so
+//! it is not a find. The history remembers the failure only for the report.
 
 use std::{sync::Arc, time::Duration};
 
@@ -36,7 +46,8 @@ use crate::{
 /// The shortest time between two checks of a route.
 pub(super) const INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long a miss keeps a route from executing again, and how long a failed control is remembered.
+/// How long a miss keeps a route from executing again, and how long the report shows a failed
+/// control.
 const FAILURE_MEMORY: Duration = Duration::from_secs(3600);
 
 /// This instance's checks, with one entry for each route and each version of its probe settings.
@@ -56,7 +67,8 @@ struct Entry {
 pub(crate) struct History {
     /// When the latest check started.
     last_started: Option<BootTime>,
-    /// Whether a check has found its operation, and passed the control if the probe has one.
+    /// Whether any check has found its operation. Until then, `reason_to_distrust` keeps retries
+    /// from executing again.
     pub(crate) has_found: bool,
     /// When a check last missed its operation.
     last_missed: Option<BootTime>,
@@ -64,10 +76,16 @@ pub(crate) struct History {
     last_failed_control: Option<BootTime>,
     /// The number of checks since the last conclusive one.
     pub(crate) inconclusive_in_a_row: u32,
-    /// Whether the latest control that passed said "not executed". `None` if none has passed, or
-    /// the probe has none.
+    /// Whether the probe can say "not executed" about an operation that does not exist. This comes
+    /// from the latest control that did not fail, and only the report reads it.
+    ///
+    /// - `Some(true)`: the control said "not executed".
+    /// - `Some(false)`: the control was inconclusive, as for a list without a total. Such a probe
+    ///   can only confirm executions.
+    /// - `None`: no control has run, or all have failed.
     pub(crate) shows_absence: Option<bool>,
-    /// How the replay differed from the real response, in the latest check that had one.
+    /// How the *replay*, which is the response that the probe would store, differed from the real
+    /// response at the latest comparison. `None` if it did not differ, or none was compared.
     pub(crate) replay_difference: Option<Difference>,
 }
 
@@ -148,7 +166,9 @@ pub(super) fn has_same_probe(one: &Route, other: &Route) -> bool {
         return true;
     }
 
-    // Setting `settle` keeps the results, so that an operator can watch them first.
+    // `probe.settle` is how long an outcome must have been unknown before "not executed" lets a
+    // retry execute. A check does not use it. An operator first watches the checks and then adds
+    // `settle`, so that change must not discard their results.
     let without_settle = |plan: &ProbePlan| ProbePlan {
         settle: None,
         ..plan.clone()
@@ -174,6 +194,8 @@ pub(super) fn record_control(
         .with_history(route, |history| match control {
             Control::Executed => history.last_failed_control = Some(BootTime::now()),
             Control::NotExecuted => history.shows_absence = Some(true),
+            // This is not a failure, because the control has only to rule out a probe that says
+            // "executed" about anything.
             Control::Inconclusive => history.shows_absence = Some(false),
         });
 
@@ -184,13 +206,17 @@ pub(super) fn record_control(
     }
 }
 
-/// Prepares a check of the execution under `claim`, if one is due. The check runs when a
-/// successful response is sent to the returned channel.
+/// Prepares a check of the execution under `claim`, if one is due. The check runs when `execute`
+/// sends a [`Sample`] of the successful response, which has the parts to compare, to the returned
+/// channel. Dropping the sender cancels the check.
 pub(in crate::proxy::protect) fn prepare(
     operation: &Operation<'_>,
     claim: &Claim,
 ) -> Option<oneshot::Sender<Sample>> {
     let plan = operation.route.policy.probe()?;
+
+    // Only a first attempt is checked. A takeover has the same key and stamp as an earlier attempt,
+    // which may have executed too. The probe could find that one instead.
     let is_takeover = claim.previous.is_some();
     if !plan.verify || is_takeover {
         return None;
@@ -208,8 +234,8 @@ pub(in crate::proxy::protect) fn prepare(
     let (sender, success) = oneshot::channel();
 
     tokio::spawn(async move {
-        // The values are read during the execution, so that the body is not held for as long as a
-        // response streams.
+        // The subject has the request's values that the probe looks for. They are read during the
+        // execution, so that the request's body is not held for as long as a response streams.
         let Some(subject) = reading_subject.await else {
             return;
         };
@@ -245,22 +271,24 @@ impl CheckContext {
         }
     }
 
-    /// Runs the route's probe without a permit, because another request could be refused or delayed
-    /// for one.
+    /// Runs the route's probe. It does not count towards `upstream.max_connections`, because a
+    /// check must not cause a client's request to be refused or delayed.
     pub(super) async fn probe(&self, subject: Subject) -> Probed {
+        let no_connection_permit = None;
+
         run_for_client(
             &self.proxy,
             &self.config,
             &self.inbound,
             &self.route,
             subject,
-            None,
+            no_connection_permit,
         )
         .await
     }
 
-    /// Probes for an operation that has succeeded with the response `real`, unless another check
-    /// has started in the meantime.
+    /// Probes for an operation that has succeeded with the response `real`, and records the result
+    /// in the history and the metrics. Does nothing if another check has started since [`prepare`].
     async fn check_success(&self, subject: Subject, real: Sample) {
         let is_due = self.with_history(|history| history.try_start(BootTime::now()));
         if !is_due {
@@ -278,6 +306,7 @@ impl CheckContext {
             Ok(Proof::NotExecuted) => self.record_miss(),
             Err(failure) => {
                 let verdict = self.record_inconclusive(&failure);
+                // The comparison shows the operator what is wrong with such a replay.
                 if let Failure::UnreadableReplay { replay, .. } = failure {
                     self.compare(*replay, real).await;
                 }
@@ -379,18 +408,21 @@ mod tests {
             ..History::default()
         };
 
+        // The hour ends 3600 seconds after the failure at second 1.
         assert!(history.has_failed_control(at(3600)));
         assert!(!history.has_failed_control(at(3601)));
     }
 
     #[test]
     fn probe_is_trusted_after_a_find_and_an_hour_without_a_miss() {
+        // Without a find, the probe is distrusted, even long after a miss.
         let mut history = History::default();
         assert!(history.reason_to_distrust(at(9000)).is_some());
 
         history.last_missed = Some(at(1));
         assert!(history.reason_to_distrust(at(9000)).is_some());
 
+        // With a find, it is trusted from one hour after the miss at second 1.
         history.has_found = true;
         assert!(history.reason_to_distrust(at(3600)).is_some());
         assert!(history.reason_to_distrust(at(3601)).is_none());

@@ -109,7 +109,8 @@ pub(super) struct Probed {
     pub(super) control: Option<Control>,
 }
 
-/// Runs the probe of `route` with the credentials of `inbound`, for a retry or a check.
+/// Runs the probe of `route` with the credentials of `inbound`, for a retry or a check. `permit`
+/// counts its requests towards `upstream.max_connections`. A check has none, and is not counted.
 pub(super) async fn run_for_client(
     proxy: &Proxy,
     config: &ConfigSnapshot,
@@ -205,7 +206,8 @@ impl Lookup<'_> {
 
         let proof = self.look_up(plan, &subject).await?;
 
-        // The upstream received the quotes, and may have stored them.
+        // A client may send its key in quotes, as in `Idempotency-Key: "abc"`. The first lookup was
+        // for `abc`, but the upstream received the quotes and may have stored them.
         let quoted_key = subject.quoted_key.take();
         if let Proof::NotExecuted = proof
             && let Some(quoted_key) = quoted_key
@@ -237,8 +239,10 @@ impl Lookup<'_> {
 
         self.run_control(plan, subject).await?;
 
-        // An endpoint may answer every lookup with an empty result. The control misses this if its
-        // value, which is longer, gets a 404 from a router and never reaches that endpoint.
+        // An endpoint may answer a lookup that finds nothing with 200 and an empty result, which by
+        // its status means "executed". The control normally detects that. But its random value can
+        // be longer than the real one, and the API's router may refuse it with a 404 before it
+        // reaches the endpoint. The control then passes, so the body is tested too.
         let trimmed_body = response.body.map(<[u8]>::trim_ascii);
         if plan.search.is_none() && matches!(trimmed_body, Some(b"null" | b"[]")) {
             let reason = "probe.path: the body is an empty result; set probe.match";
@@ -339,7 +343,7 @@ impl Lookup<'_> {
     }
 
     /// Repeats the probe with random values in place of those that identify `subject`, and fails if
-    /// it finds that too.
+    /// it finds that too. Does nothing if `probe.verify` is off, or the probe has no such value.
     async fn run_control(&mut self, plan: &ProbePlan, subject: &Subject) -> Result<(), Failure> {
         let key_rules = &self.route.policy.key;
         let has_identifying_value = plan
@@ -367,6 +371,8 @@ impl Lookup<'_> {
 
         let mut control = plan.control(subject.started_at, values, &fetched.response())?;
         if let Err(failure) = fetched.rule_out_failure(&self.route.policy) {
+            // The control's body may report an error, so it cannot show absence. If it said
+            // "executed", it shows nothing, and the probe is inconclusive.
             control = control
                 .despite_failure()
                 .ok_or_else(|| format!("control: {failure}"))?;
@@ -399,6 +405,7 @@ impl Lookup<'_> {
         let target = path.target(&values_with_result)?;
 
         let mut fetched = self.get(plan, "probe.fetch", &target).await?;
+        // `send` leaves the body unread for any status that is not in `probe.executed`.
         if fetched.body == StoredBody::NotLoaded {
             let status = fetched.status.as_u16();
             let reason = format!("probe.fetch: status {status} is not in probe.executed");
@@ -534,7 +541,9 @@ impl Lookup<'_> {
         let end = buffer.read_to_end(stall_timeout).await;
         let bytes = buffer.take_bytes();
 
-        // If nothing was read, `Content-Length` exceeded the limit.
+        // The buffer reports the same error for the size limit and for the memory budget, so the
+        // amount that was read tells them apart. If nothing was read, `Content-Length` exceeded the
+        // limit. If more than the limit was read, the body did.
         let stopped_within_limit = !bytes.is_empty() && bytes.len() as u64 <= limit;
 
         match end {

@@ -3,8 +3,9 @@
 //! Each first attempt has its own stamp. If the probe finds the stamp of a released attempt, the
 //! API made a change before it refused the request, and every retry repeats that change.
 //!
-//! A stranger can cause releases, and the probe then carries the stranger's credentials. These
-//! checks therefore share no rate limit and no result with those in [`check`](super::check).
+//! Anyone can cause a release, for example by sending invalid credentials that get a 401. The probe
+//! then carries those credentials, so its failure says nothing about the probe. These checks
+//! therefore share no rate limit and no result with those in [`check`](super::check).
 
 use std::sync::Arc;
 
@@ -41,6 +42,7 @@ struct Entry {
     route: Arc<Route>,
     cause: ReleaseCause,
     last_started: BootTime,
+    /// Whether a check has found a released operation, which shows that `cause` must not release.
     has_found: bool,
 }
 

@@ -1,5 +1,9 @@
 //! Lets only one request in this process probe a record at a time. Other requests for the record
 //! wait for that probe's result.
+//!
+//! A request reads the record first, and asks to probe afterwards. Another request's probe may end
+//! between the two, and change the record. Finished probes therefore stay listed for a while, so
+//! that such a request reads the record again instead of probing.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -35,7 +39,8 @@ impl ProbeTable {
     /// Reserves the right to probe the record.
     ///
     /// # Errors
-    /// Returns the other probe if one is running, or has finished since `read_started`.
+    /// Returns the other probe if one is running, or has finished since `read_started`, which is
+    /// when the caller began to read the record.
     pub(super) fn try_begin(
         &self,
         record_id: RecordId,
