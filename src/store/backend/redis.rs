@@ -1,10 +1,14 @@
 //! The Redis backend, which several instances can share. Supports standalone Redis, Sentinel and
 //! Cluster.
 //!
-//! A record is one key, with its retention as the TTL. The time since the last write is therefore
-//! `retention - PTTL`, so leases depend only on the Redis clock. A new claim is a pipelined
-//! `SET NX PX`; other writes run a Lua script. Indeterminate writes are never retried here; the
-//! caller decides whether to retry.
+//! A record is one Redis key, with its retention as the TTL. `PTTL` returns the remaining TTL, so
+//! the time since the last write is `retention - PTTL`, and leases depend only on the Redis clock.
+//! A new claim is a pipelined `SET NX PX`; other writes run a Lua script. A write is
+//! *indeterminate* if it may or may not have been applied. It is never retried here; the caller
+//! decides whether to retry.
+//!
+//! A connection is *verified* once the monitor has polled the server on it for signs of data loss.
+//! A running proxy sends claims only on verified connections.
 //!
 //! - `partition`: the names of all keys. Records are spread over 64 partitions, each with its own
 //!   epoch and index.
@@ -56,8 +60,8 @@ use crate::{
     telemetry::timestamp,
 };
 
-/// How often one claim may find that its partition is on a connection that has not been checked for
-/// data loss.
+/// The most attempts to write one claim. An attempt is repeated only if it found its connection
+/// unverified, and so wrote nothing.
 const MAX_VERIFICATIONS: usize = 4;
 
 /// A backend on standalone Redis, Sentinel or Cluster.
@@ -102,8 +106,9 @@ impl RedisBackend {
         for _ in 0..MAX_VERIFICATIONS {
             match self.write_if_verified(key, &route, when, change).await {
                 Ok(written) => {
-                    // The partition may have lost an earlier record of this key while the claim was
-                    // being written.
+                    // The monitor may have detected a loss while the claim was being written. The
+                    // lost data could include an earlier record of the same operation, so the claim
+                    // must not be used.
                     let has_lost_data =
                         self.monitor.preconditions(key.partition) == Err(SuspendReason::DataLoss);
                     if has_lost_data && is_change_stored(&key.id, &written, change) {
@@ -150,7 +155,9 @@ impl RedisBackend {
         let written_on = self.claim(key, route, row, preconditions).await?;
         let written = replicate(key, written_on, change, route.deadline).await?;
 
-        // Until it is replicated, a failover may lose the claim without losing an execution.
+        // The monitor takes a tracked claim that disappears for data loss, so tracking starts only
+        // after replication. Before that, a failover may lose the claim harmlessly, because its
+        // request has not been sent.
         if let Some(connection) = route.connection
             && is_row_stored(&key.id, &written, row)
         {
@@ -163,6 +170,9 @@ impl RedisBackend {
     /// Writes the claim if no record exists, and returns the existing record otherwise, in one
     /// round trip. The pipeline also updates the index, on which no decision depends, and ends with
     /// a read of the partition's epoch.
+    ///
+    /// `preconditions` is `None` if the monitor has not started, as in a command-line tool. The
+    /// epoch is then neither read nor checked.
     async fn claim(
         &self,
         key: &RecordKey<'_>,
@@ -211,6 +221,9 @@ impl RedisBackend {
             let epoch = index_and_epoch.last();
             self.monitor
                 .confirm_claim(partition, preconditions, epoch)?;
+            // If the slot's migration was interrupted, an earlier record may be on a node that the
+            // claim did not reach. This check then suspends the partition, and `start_execution`
+            // rejects the claim.
             if preconditions.is_migrating {
                 Box::pin(self.monitor.check_migrations()).await;
             }
@@ -230,8 +243,10 @@ impl RedisBackend {
         let is_resolved = record.is_none_or(is_completed);
         let is_purge = change.kind == WriteKind::Purge;
 
-        // The write may be applied without a reply. Monitors must know of it beforehand, or they
-        // could take it for data loss.
+        // A monitor could take a record that was deleted, or that expired early after its
+        // completion, for a lost one. The write may be applied even if no reply arrives, so it is
+        // announced first: in memory to this instance's monitor, and for a purge also in Redis to
+        // those of other instances.
         match record {
             None => self.monitor.expect_deletion(&key.id),
             Some(record) if is_completed(record) => {
@@ -281,7 +296,8 @@ impl RedisBackend {
         // A failed read yields no evidence of a deletion.
         let deletion = key.read_deletion(key.route()).await.unwrap_or_default();
 
-        // This write may repeat a completion that was applied and then purged.
+        // This write may repeat a completion that was applied and then purged. That completion
+        // cannot be older than the start of the execution.
         let completed_for = if is_completed(record) {
             Some(timestamp::now().since(record.started_at))
         } else {
@@ -310,8 +326,8 @@ async fn replicate(
     let wait = Box::pin(async { with_deadline(deadline, pin!(conns.wait_for_replicas())).await });
     match wait.await {
         Some(Ok(())) => Ok(written),
-        // The write is on the primary but could be lost in a failover, so a refused wait is
-        // indeterminate.
+        // The write is on the primary but could be lost in a failover. A `Refused` error would say
+        // that nothing was written, so it becomes `Indeterminate`.
         Some(Err(error)) => Err(error.for_existing_record()),
         None => Err(errors::timed_out()),
     }
@@ -400,7 +416,8 @@ impl Backend for RedisBackend {
             // A read uses no script, so that it also works while Redis refuses writes.
             None => route.command(Cmd::get(&key)).await?,
             Some(new) => {
-                let mut replies = scripts::swap(route, &key, expected, new, None).await?;
+                let no_ttl = None;
+                let mut replies = scripts::swap(route, &key, expected, new, no_ttl).await?;
                 replies.take_last()?
             }
         };

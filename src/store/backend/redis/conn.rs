@@ -5,12 +5,12 @@
 //! |---|---|
 //! | Small | Most commands, unless the current thread has a connection of its own. |
 //! | One per worker thread | That worker's small commands, to avoid waking another thread. |
-//! | Large | Large records, which would delay small commands. |
+//! | Large | Records over `HEAD_LEN` (16 KiB), which would delay small commands. |
 //! | Replica wait | `WAIT`, which blocks its connection. Only with `store.wait_replicas`. |
 //!
 //! All connections must report the same `run_id`, which identifies the server process. An address
-//! can switch to another server at any time, and a replica acknowledgement from that server would
-//! not cover earlier writes.
+//! can switch to another server at any time. A write could then go to the old server and its `WAIT`
+//! to the new one, whose replicas may not have that write.
 //!
 //! Each connection has a *driver*, the task that performs its I/O. A *heartbeat* is a periodic
 //! `PING` that detects a connection that is open but no longer gets replies.
@@ -149,9 +149,10 @@ impl NodeConnections {
         shared.is_used.store(true, Ordering::Relaxed);
         let _in_flight = shared.batcher.enter();
 
+        let skipped_replies = 0;
         let mut connection = shared.connection.clone();
         connection
-            .send_packed_commands(commands, 0, commands.len())
+            .send_packed_commands(commands, skipped_replies, commands.len())
             .await
     }
 
@@ -204,7 +205,7 @@ impl NodeConnections {
         self.replicas.as_ref()?.last_error()
     }
 
-    /// Returns the error of the last preflight test write, if Redis rejected it.
+    /// Returns why Redis accepts only reads, if the last preflight check found that it does.
     pub(crate) fn write_error(&self) -> Option<String> {
         self.write_error.lock().clone()
     }

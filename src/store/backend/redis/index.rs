@@ -1,11 +1,16 @@
 //! The index of unresolved (claimed or unknown) records: one sorted set in each partition.
 //!
-//! Each claim pipeline adds a member after its `SET`, so the index costs no round trip and contains
-//! the claims of an instance that dies. A member is the record ID plus part of the claim's token,
-//! and has a score of 0, so members sort by ID. No two claims share one. Removing it can therefore
-//! wait, without racing with a new claim of the same record.
+//! The pipeline that writes a claim also adds a *member* to the set. The index therefore costs no
+//! round trip, and lists a claim even if its instance dies right after sending it.
 //!
-//! One more member, the *marker*, says whether the set is complete, so that both are lost together.
+//! A member is the record ID plus part of the claim's token. Every score is 0, so members sort by
+//! their text, and thus by ID. A later claim of the same record has another token, and so another
+//! member. The removal of an old member can therefore be delayed, without any risk of removing that
+//! of the new claim.
+//!
+//! A set is *complete* if it lists every unresolved record of its partition. A special member, the
+//! *marker*, says so. Because the marker is in the set, a set that Redis has lost never looks
+//! complete.
 //!
 //! This file adds and removes members. [`listing`] reads them, and [`rebuild`] completes the sets.
 
@@ -38,9 +43,11 @@ use crate::store::{StoreError, backend::Row};
 const COMPLETE: &str = "~complete";
 /// The marker of a set that a running rebuild will complete.
 const BUILDING: &str = "~building";
-/// How many members one `ZREM` removes. A claim adds one member, so removals keep up.
+/// How many queued members a claim's pipeline removes with one `ZREM`. The pipeline adds only one
+/// member, so removals keep up with additions.
 const REMOVALS_PER_COMMAND: usize = 8;
-/// Further removals from a partition are dropped. The next listing prunes their members instead.
+/// The most removals that are queued for one partition. Any more are dropped, and the next listing
+/// prunes their members instead.
 const MAX_QUEUED_REMOVALS: usize = 128;
 
 /// Members and markers as Redis returns them.
@@ -56,7 +63,8 @@ pub(super) struct Index {
     /// That causes a rebuild. Retrying the addition instead would cost every request a round trip
     /// while the failure lasts.
     missed_write: AtomicBool,
-    /// Whether the last listing fit on one page. `ZUNION` has no limit, so it is used only then.
+    /// Whether the last listing was complete and fit on one page. Only then does the next one read
+    /// all sets with a single `ZUNION`, whose reply cannot be limited.
     is_small: AtomicBool,
 }
 
@@ -98,8 +106,9 @@ impl Index {
     /// Checks the reply to the `ZADD` of a claim that succeeded. It is the number of new members.
     pub(super) async fn confirm_addition(&self, key: &RecordKey<'_>, reply: &Value) {
         if *reply == Value::Int(0) {
-            // The member was added before the record existed, or by an earlier attempt. It may look
-            // stale to a listing.
+            // The member was in the set already, for example from an earlier attempt with the same
+            // token. A listing may have seen it while there was no record, and be about to remove
+            // it. A second, random member keeps the record listed.
             Box::pin(self.add(key)).await;
         } else if *reply != Value::Int(1) {
             self.missed_write.store(true, Relaxed);
@@ -132,12 +141,13 @@ impl Index {
     /// Returns whether one command shows that every set is complete. That saves reading each
     /// marker, and some providers charge for each command.
     async fn are_all_complete(&self) -> bool {
+        // A record is in only one partition, so the sets can have only a marker in common.
         let common_members = self.combine_sets("ZINTER").await;
         common_members.is_some_and(|members| is_complete_marker(&members))
     }
 
-    /// Runs the command `name` on all sets. Returns `None` if it fails, or in a cluster, which does
-    /// not allow that.
+    /// Runs the command `name`, `ZINTER` or `ZUNION`, on all sets. Returns `None` if it fails, or
+    /// in a cluster, where one command cannot cover several slots.
     async fn combine_sets(&self, name: &str) -> Option<RawMembers> {
         if self.router.is_sharded() {
             return None;
@@ -161,6 +171,7 @@ impl Index {
     }
 }
 
+/// Adds a random member for the record `id`, even if Redis is full.
 async fn add_member(
     route: Route<'_>,
     partition: &Partition,
@@ -184,11 +195,15 @@ fn is_complete_marker(reply: &[Vec<u8>]) -> bool {
 
 /// Returns the command that reads a set's marker.
 fn read_marker(partition: &Partition) -> Cmd {
-    zrange(partition, "BYLEX", "[~", "+", 1)
+    // This range holds everything from `~` on, which is only the marker.
+    let limit = 1;
+    zrange(partition, "BYLEX", "[~", "+", limit)
 }
 
 /// Returns the command that reads up to `limit` members between two bounds. `order` is `BYLEX` or
 /// `BYSCORE`. A bound that starts with `[` is inclusive, and one that starts with `(` is exclusive.
+///
+/// With `BYLEX`, the bounds `-` and `+` are the start and the end of the set.
 fn zrange(partition: &Partition, order: &str, from: &str, to: &str, limit: usize) -> Cmd {
     let offset = 0;
     let mut command = cmd("ZRANGE");

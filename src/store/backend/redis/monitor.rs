@@ -3,6 +3,10 @@
 //! [`oncegate_core::data_loss`] explains each check and makes the decisions. The monitor sends the
 //! commands, parses the replies, and applies those decisions to its state of each partition.
 //!
+//! A *poll* is one round of those checks on one primary. A partition is *verified* on a connection
+//! once a poll has completed on it. That is repeated for each new connection, which may lead to a
+//! restarted or promoted server.
+//!
 //! - [`poll`] runs the checks on one primary. That happens once per second, and before the first
 //!   claim on a new connection.
 //! - [`epoch`], [`counter`] and [`capacity`] are steps of a poll, and [`replies`] parses what they
@@ -59,15 +63,19 @@ pub(super) struct Monitor {
     opened_at: Instant,
     /// A random ID in the name of this instance's counters.
     instance_id: u64,
-    /// When claims may start. The first [`check`](Self::check) that reaches the store sets it.
+    /// When claims may start, which is later than startup if the store was empty (see
+    /// [`new_store`]). The first [`check`](Self::check) that reaches the store sets it, and the
+    /// monitor counts as *started* from then on.
     starts_at: OnceLock<Instant>,
     partitions: [Mutex<PartitionState>; PARTITIONS],
-    /// The state of each primary, by its description. That stays the same in a Sentinel failover.
+    /// The state of each primary, by its node's description. A Sentinel failover does not change
+    /// the description, so the new primary is compared with the old one's history.
     servers: Mutex<HashMap<String, Arc<Server>>>,
     recent_claims: Mutex<RecentClaims>,
     losses: Mutex<LossCounter>,
     migrations: tokio::sync::Mutex<Migrations>,
-    /// Logs the partitions that are split. Claims do not read it.
+    /// Logs the partitions that an interrupted migration has split between two nodes. It only logs;
+    /// claims are refused because of the state in `partitions`.
     migration_log: Suspensions,
 }
 

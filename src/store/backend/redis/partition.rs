@@ -20,9 +20,12 @@ use oncegate_core::idempotency::RecordId;
 /// The number of partitions. Changing it would hide all existing records.
 pub(super) const PARTITIONS: usize = 64;
 
-/// Tag `n` hashes to about the middle of slots `256n..256(n + 1)`, so equal ranges of slots hold
-/// equal shares. The tags are short because every record's name includes one. Changing them would
-/// hide all existing records.
+/// The hash tag of each partition. A cluster has 16,384 slots, or 256 for each partition. Tag `n`
+/// hashes to about the middle of slots `256n..256(n + 1)`, so nodes with equal ranges of slots hold
+/// equally many partitions.
+///
+/// The tags are short because every record's name includes one. Changing them would hide all
+/// existing records.
 const TAGS: [&str; PARTITIONS] = [
     "mm", "ry", "lb", "bu", "aa", "qt", "ap", "ax", "tb", "kv", "dn", "df", "wo", "wg", "gc", "xw",
     "cs", "sf", "lc", "sw", "pc", "pk", "on", "pz", "ja", "zt", "ul", "jx", "fm", "yy", "va", "iu",
@@ -91,6 +94,7 @@ mod tests {
 
     #[test]
     fn key_names_are_stable() {
+        // The first six bits of an ID select its partition: here 0, 0, 1 and 63.
         for (byte, tag) in [(0x00, "mm"), (0x03, "mm"), (0x04, "ry"), (0xff, "hm")] {
             let id = RecordId([byte; 32]);
             let partition = Partition::new("oncegate", Partition::number_of(&id));

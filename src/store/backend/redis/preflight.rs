@@ -319,7 +319,8 @@ pub(super) fn eviction_policy(info: &str) -> Option<&str> {
     info_field(info, "maxmemory_policy").filter(|policy| !policy.is_empty())
 }
 
-/// Runs the commands that requests need, to find missing permissions before a request does.
+/// Runs the commands that requests need, to find missing permissions before a request does. It also
+/// pings the node's shared connections, and waits once for the replicas.
 ///
 /// Returns a message if Redis is temporarily rejecting writes. That is not an error, because
 /// replays still work.
@@ -433,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn loading_server_is_unreachable() {
+    fn loading_server_is_not_ready() {
         let loading = info_with("loading:0", "loading:1");
         match check_primary_info(&loading, &standalone()) {
             Err(NodeError::NotReady(text)) => assert!(text.contains("loading"), "{text}"),

@@ -1,8 +1,13 @@
 //! The commands that read, write and delete one record. Every write except a new claim runs a Lua
 //! script.
 //!
-//! A deliberate deletion leaves a *tombstone* or rewrites the partition's *purge marker*, so that
-//! it is not taken for data loss. [`oncegate_core::data_loss::deletion`] explains both.
+//! A record's *head* is its first [`HEAD_LEN`] bytes, or all of it if it is shorter. A record that
+//! is longer than its head is *large*. In this file, "key" means a Redis key.
+//!
+//! Two more keys keep a deliberate deletion from being taken for data loss. A record's *tombstone*
+//! lists the tokens of claims that someone other than their holder ended. A partition's *purge
+//! marker* shows when a record in it was last purged. [`oncegate_core::data_loss::deletion`]
+//! explains both.
 
 use std::{
     sync::{Arc, LazyLock},
@@ -32,8 +37,8 @@ use crate::store::{
 
 /// The `PTTL` of a key that does not exist.
 pub(super) const PTTL_MISSING: i64 = -2;
-/// Bytes per read of a large record. On a 1 MB/s link, all concurrent readers receive a chunk
-/// within about 250 ms.
+/// Bytes per read of a large record. Each read must finish within `store.timeout`. On a 1 MB/s
+/// link, all concurrent readers receive a chunk within about 250 ms.
 const CHUNK_SIZE: isize = 64 << 10;
 /// The most commands in a claim's pipeline, including those for the index and the epoch.
 const MAX_CLAIM_COMMANDS: usize = 6;
@@ -77,7 +82,7 @@ impl<'a> RecordKey<'a> {
         self.router.route(&self.partition.prefix)
     }
 
-    /// Reads up to `length` bytes of the record, and its age.
+    /// Reads up to `max_len` bytes of the record, and its age.
     ///
     /// A pipeline is not atomic, so the TTL can belong to a write that followed the read of the
     /// bytes. That is safe, because every action that depends on the age is a write whose condition
@@ -85,22 +90,25 @@ impl<'a> RecordKey<'a> {
     pub(super) async fn read(
         &self,
         route: Route<'_>,
-        length: usize,
+        max_len: usize,
     ) -> Result<Option<Row>, StoreError> {
         let mut commands = pipe();
         commands
-            .getrange(&self.name, 0, length.cast_signed() - 1)
+            .getrange(&self.name, 0, max_len.cast_signed() - 1)
             .pttl(&self.name)
             .strlen(&self.name);
 
         match route.query::<(Vec<u8>, i64, usize)>(&commands).await {
-            // An empty head means that the key was missing at that moment, unless it holds an empty
-            // string.
+            // `GETRANGE` returns an empty string both for a missing key and for an empty value. The
+            // key was missing if `PTTL` says so, or if `STRLEN` finds a record, which must have
+            // been written after the `GETRANGE`. An empty value is left to the next arm, and is
+            // unreadable.
             Ok((head, pttl, length)) if head.is_empty() && (pttl == PTTL_MISSING || length > 0) => {
                 Ok(None)
             }
             Ok((head, pttl, length)) => Ok(Some(to_row(&self.id, head, pttl, length))),
-            // Redis replied `WRONGTYPE`.
+            // Redis replied `WRONGTYPE`, so the key holds something other than a string. That is an
+            // unreadable row, and not an absent one.
             Err(StoreError::Corrupt(error)) => Ok(Some(Row {
                 bytes: bytes::Bytes::new(),
                 length: 0,
@@ -110,13 +118,16 @@ impl<'a> RecordKey<'a> {
         }
     }
 
-    /// Reads the rest of the record that starts with `head`, or the first bytes of its replacement.
-    /// It is read in chunks over a separate connection, so that it does not delay claims. Each
-    /// chunk has its own timeout.
+    /// Reads the rest of the record that starts with `head`. It is read in chunks over a separate
+    /// connection, so that it does not delay claims. Each chunk has its own timeout.
     ///
-    /// A record can change between chunks, so its first bytes are read again *after* each chunk. An
-    /// outcome is final and a token is never reused after deletion, so unchanged bytes prove that
-    /// the chunk belongs to the same record.
+    /// Returns `None` if the record was deleted meanwhile. If it was replaced, the result has only
+    /// the first bytes of the new record.
+    ///
+    /// A record can change between chunks, so its first bytes, which include its state and token,
+    /// are read again *after* each chunk. They cannot have changed and then changed back, because a
+    /// stored outcome is final and a token is never reused after deletion. If they are unchanged,
+    /// the chunk therefore belongs to the same record.
     pub(super) async fn read_full(&self, head: &Row) -> Result<Option<Row>, StoreError> {
         let start = &head.bytes[..head.bytes.len().min(codec::SUMMARY_LEN)];
         let mut bytes = Vec::with_capacity(head.length);
@@ -167,14 +178,15 @@ impl<'a> RecordKey<'a> {
             .arg("PX")
             .arg(codec::millis(record.retention));
 
-        let mut get_head = self.command("GETRANGE", 0);
+        let no_value_len = 0;
+        let mut get_head = self.command("GETRANGE", no_value_len);
         get_head.arg(0).arg(HEAD_LEN - 1);
 
         let mut commands = Pipeline::with_capacity(MAX_CLAIM_COMMANDS);
         commands
             .add_command(set)
             .add_command(get_head)
-            .add_command(self.command("PTTL", 0));
+            .add_command(self.command("PTTL", no_value_len));
         commands
     }
 
@@ -198,6 +210,7 @@ impl<'a> RecordKey<'a> {
         head: &mut Value,
         pttl: &Value,
     ) -> Result<Written, StoreError> {
+        // `SET NX` replies `OK` if it wrote the claim, and nil if the key existed.
         let existing = match (set, head, pttl) {
             (Value::Okay, ..) => return Ok(Written::Created),
             (Value::Nil, Value::BulkString(head), Value::Int(pttl)) if !head.is_empty() => {
@@ -279,7 +292,7 @@ impl<'a> RecordKey<'a> {
     fn predicate_arguments(&self, when: &Predicate) -> impl ToRedisArgs {
         let phase_names: Vec<&str> = when.phases.iter().map(<&str>::from).collect();
 
-        // `millis` never returns zero.
+        // For the script, 0 means no minimum, but `millis` would round it up to 1.
         let min_unknown_ms = if when.min_unknown_for.is_zero() {
             0
         } else {
@@ -299,8 +312,10 @@ impl<'a> RecordKey<'a> {
         &self,
         expected_head: &[u8],
     ) -> Result<Written, StoreError> {
-        // The token is unknown, so this only shows that the deletion was deliberate.
-        self.ensure_tombstone(&[]).await;
+        // The value is unreadable, so its token is unknown. A tombstone without a token still shows
+        // that the deletion was deliberate.
+        let no_token = &[];
+        self.ensure_tombstone(no_token).await;
 
         let mut replies = DELETE_UNREADABLE
             .run(self.route(), &self.name, &expected_head)
@@ -371,8 +386,9 @@ fn to_row(id: &RecordId, head: Vec<u8>, pttl: i64, strlen: usize) -> Row {
     let idle = idle_time(id, &head, pttl);
 
     let length = match head.len() {
-        // The record was replaced between the two reads. Reading the rest detects that, so the row
-        // says that there is more to read.
+        // A full head with a smaller `STRLEN` means that the record was replaced between the two
+        // commands, so the head's own length is unknown. Any length above `HEAD_LEN` marks the row
+        // as incomplete, and `read_full` then detects the replacement.
         HEAD_LEN if strlen < HEAD_LEN => HEAD_LEN + 1,
         HEAD_LEN => strlen,
         // A short head is the whole record.
@@ -436,6 +452,9 @@ fn parse_deletion(tombstone_pttl: i64, marker_pttl: i64) -> Deletion {
 mod tests {
     use super::*;
 
+    /// The `PTTL` of a key that never expires.
+    const PTTL_NO_EXPIRY: i64 = -1;
+
     #[test]
     fn unexpected_replies_are_indeterminate() {
         let text = |text: &str| Value::BulkString(text.into());
@@ -460,7 +479,12 @@ mod tests {
 
     #[test]
     fn tombstone_counts_with_or_without_a_ttl() {
-        for (pttl, expected) in [(PTTL_MISSING, false), (-1, true), (0, true), (1, true)] {
+        for (pttl, expected) in [
+            (PTTL_MISSING, false),
+            (PTTL_NO_EXPIRY, true),
+            (0, true),
+            (1, true),
+        ] {
             let deletion = parse_deletion(pttl, PTTL_MISSING);
 
             assert_eq!(deletion.has_tombstone, expected, "{pttl}");
@@ -473,7 +497,8 @@ mod tests {
 
         for (pttl, age_ms) in [
             (PTTL_MISSING, None),
-            (-1, None),
+            (PTTL_NO_EXPIRY, None),
+            // One millisecond is subtracted to allow for rounding in Redis.
             (full_ttl - 1000, Some(999)),
             (full_ttl, Some(0)),
             (i64::MAX, Some(0)),

@@ -4,6 +4,9 @@
 //! pipeline on it. A command is sent again only after a [`Redirect`], which proves that it was not
 //! applied, or if it follows a redirected command in its pipeline.
 //!
+//! In this file, "key" means a Redis key, and a [`Route`] is a way to a Redis node, not a rule of
+//! the configuration. A *rejection* is an error reply that proves that a command was not applied.
+//!
 //! - [`supervisor`] keeps one primary connected.
 //! - [`sentinel`] and [`cluster`] find the primaries, and query their servers with [`discovery`].
 //! - [`slots`] hashes keys to cluster slots, and parses slot maps and redirects.
@@ -197,6 +200,7 @@ impl Router {
     pub(super) async fn ping(&self) -> Result<(), StoreError> {
         for primary in self.all_primaries()? {
             let mut route = self.server(&primary.node);
+            // With this purpose, the ping fails whenever the node's state would refuse a claim.
             route.purpose = Purpose::Claim;
 
             for size in [Size::Small, Size::Large] {
@@ -284,8 +288,10 @@ pub(super) struct Route<'a> {
     pub(super) deadline: Instant,
     pub(super) purpose: Purpose,
     pub(super) size: Size,
-    /// If set, nothing is sent unless the key's primary has [this connection](NodeConnections::id).
-    /// The error is then [`SuspendReason::DataUnverified`].
+    /// If set, nothing is sent unless the key's primary still has [this
+    /// connection](NodeConnections::id). After a reconnect, the error is
+    /// [`SuspendReason::DataUnverified`]. This keeps a claim off a connection that has not been
+    /// checked for data loss.
     pub(super) connection: Option<u64>,
 }
 
@@ -323,7 +329,8 @@ impl Route<'_> {
     /// # Errors
     /// Fails if the first command does. An error reply to a later command is one of the values.
     pub(super) async fn send(self, commands: &Pipeline) -> Result<Replies, StoreError> {
-        let mut replies = self.exchange(commands, None).await?;
+        let importing = None;
+        let mut replies = self.exchange(commands, importing).await?;
 
         if let Destination::Key(_) = self.destination
             && let Some(first_redirected) = replies.first_redirected()
@@ -383,6 +390,7 @@ impl Route<'_> {
                 continue;
             }
 
+            // Only the first command must use the required connection.
             let on_any_connection = Route {
                 connection: None,
                 ..self
@@ -398,6 +406,7 @@ impl Route<'_> {
     /// Sends one command until it is not redirected, and returns its last reply. A redirect proves
     /// that the command was not applied.
     async fn follow_redirects(self, command: &Cmd) -> Result<Replies, StoreError> {
+        // After an `ASK` redirect, this is the node that is importing the slot.
         let mut importing = None;
         let mut redirect_count = 0;
 
@@ -526,7 +535,7 @@ impl Route<'_> {
     }
 
     /// Classifies an error reply, and reports it to the node's supervisor if it is a rejection that
-    /// may affect claims.
+    /// may affect claims. An unknown script does not, because `Script::run` then sends its text.
     fn report_failure(self, node: &SupervisedNode, error: &ServerError) -> StoreError {
         let failure = to_store_error(error.clone().into());
 

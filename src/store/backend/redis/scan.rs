@@ -2,6 +2,9 @@
 //!
 //! `SCAN` also visits unrelated keys, and the number of calls per page is bounded, so a page may be
 //! short or empty. Only listing and rebuilding the index need the `+scan` permission.
+//!
+//! A listing reads only each record's *summary*: its first [`codec::SUMMARY_LEN`] bytes, which are
+//! enough to describe the record without its response.
 
 use futures_util::future::try_join_all;
 use oncegate_core::idempotency::{RecordId, record::codec};
@@ -30,6 +33,8 @@ pub(super) async fn page(
     cursor: &Cursor,
     limit: usize,
 ) -> Result<Option<RowPage>, StoreError> {
+    // `next` is where `SCAN` continues, or `None` once it has ended. `ids` starts with the records
+    // that the previous page found but had no room for.
     let (mut next, mut ids) = match cursor {
         Cursor::Start => (Some(ScanPosition::default()), Vec::new()),
         Cursor::Scan { next, pending } => (*next, pending.clone()),
@@ -57,8 +62,9 @@ pub(super) async fn page(
     ids.sort_unstable();
     ids.dedup();
 
-    // It can also return more keys than it was asked for. The cursor holds the surplus, or as much
-    // of it as fits.
+    // It can also return more keys than it was asked for, and cannot be resumed in the middle of a
+    // reply. The cursor therefore carries the surplus to the next page. Whatever does not fit in
+    // the cursor stays on this page, which then exceeds `limit`.
     let surplus = ids.len().saturating_sub(limit).min(MAX_PENDING_IDS);
     let pending = ids.split_off(ids.len() - surplus);
     let next_cursor = if next.is_none() && pending.is_empty() {

@@ -72,7 +72,8 @@ fn call(name: &str, script: &str, key: &str, arguments: &impl ToRedisArgs) -> Pi
     commands
 }
 
-/// Runs the command `name` on `key`, even if Redis is full.
+/// Runs the command `name` on `key`, even if Redis is out of memory (OOM). Redis then rejects plain
+/// writes, but not those of a script with the flag `allow-oom`.
 pub(super) async fn allow_oom(
     route: Route<'_>,
     name: &str,
@@ -83,8 +84,11 @@ pub(super) async fn allow_oom(
     Ok(())
 }
 
-/// Replaces the value of `key` if it is `expected`, even if Redis is full. `None` expects that the
-/// key is missing. The reply is the value afterwards.
+/// Replaces the value of `key` with `new` if it is `expected`, even if Redis is full. The reply is
+/// the value afterwards.
+///
+/// If `expected` is `None`, the key must be missing. If `ttl` is `None`, the new value never
+/// expires.
 pub(super) async fn swap(
     route: Route<'_>,
     key: &str,

@@ -108,6 +108,7 @@ pub(crate) async fn open(
     options: &ConnectOptions,
     drivers: &mut Drivers,
 ) -> Result<MultiplexedConnection, RedisError> {
+    // No operation is ever counted in this batcher, so it never delays a write.
     open_batched(&WriteBatcher::default(), endpoint, options, drivers).await
 }
 
@@ -147,7 +148,8 @@ async fn log_in(
 
     let mut credentials = preferred;
     let connection = loop {
-        // The future is boxed, because the TLS handshake would make that of every caller large.
+        // The future is boxed. Otherwise its TLS handshake state would enlarge the future of every
+        // caller.
         let attempt = Box::pin(open_as(credentials, batcher, endpoint, options, drivers));
         let rejection = match attempt.await {
             Ok(connection) => break connection,

@@ -1,12 +1,13 @@
 //! Classifies Redis errors by whether the command may have been applied, and adds remedies for
 //! operators.
 //!
-//! Redis validates a command before running it, and the write script changes the record last, so a
-//! known error code proves that nothing was written. Timeouts and unrecognized errors are
-//! indeterminate.
+//! Redis validates a command before running it, so the errors that are listed here prove that the
+//! command changed nothing. A script can fail halfway, but `write.lua` changes the record in its
+//! last step, so the record is unchanged then too. After a timeout or an unrecognized error, the
+//! result is *indeterminate*: the command may or may not have been applied.
 //!
-//! An error that proves this is a *rejection*. It becomes a [`StoreError::Refused`], whose message
-//! starts with the Redis error code.
+//! An error that proves that a command was not applied is a *rejection*. It becomes a
+//! [`StoreError::Refused`], whose message starts with the Redis error code.
 
 use oncegate_core::idempotency::record::codec::DecodeError;
 use redis::{ErrorKind, FromRedisValue, RedisError, Value};
@@ -106,7 +107,7 @@ pub(crate) const UNEXPECTED_CLUSTER_NODE: &str = "this Redis is a cluster node: 
 const TOO_MANY_CLIENTS: &str = "max number of clients";
 
 /// The `ERR` replies that prove that a command was not applied, as `(start of the text, remedy)`.
-/// Any other `ERR` may come from a proxy in front of Redis.
+/// Any other `ERR` may come from a proxy in front of Redis, which may have forwarded the command.
 const REJECTION_PREFIXES: [(&str, &str); 9] = [
     (
         TOO_MANY_CLIENTS,
@@ -228,6 +229,9 @@ pub(crate) fn is_misconfiguration(error: &RedisError) -> bool {
 
 /// Returns whether a [`rejection_message`] reports a forbidden or unsupported command, which
 /// affects all records.
+///
+/// Every `ERR` in [`REJECTION_PREFIXES`] counts, because a script's missing permission and an
+/// unsupported command have no code of their own.
 pub(crate) fn is_permission_error(message: &str) -> bool {
     matches!(code_of(message), Some("NOPERM" | "NOAUTH" | "ERR"))
 }

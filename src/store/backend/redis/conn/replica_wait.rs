@@ -1,12 +1,18 @@
 //! Waits for replicas to acknowledge writes (`store.wait_replicas`).
 //!
-//! `WAIT` covers only its own connection's writes and blocks that connection. A dedicated task
-//! therefore collects all waiting operations, writes a dummy key (the *watermark*) on its own
-//! connection, and waits for that write. Replication is ordered, so a replica with the watermark
-//! also has every earlier write.
+//! `WAIT` covers only its own connection's writes and blocks that connection, so it cannot be sent
+//! on the shared connections that carry records. A dedicated task with its own connection does this
+//! instead:
 //!
-//! That holds only if the server remained the primary since those writes, so each wait also checks
-//! the replication ID.
+//! 1. It collects the waiting operations. The primary has already applied their writes.
+//! 2. It writes a dummy Redis key, the *watermark*, which therefore follows those writes.
+//! 3. It sends `WAIT`, which returns how many replicas have the watermark.
+//!
+//! Replication is ordered, so a replica with the watermark also has every earlier write.
+//!
+//! That holds only if the server has remained the primary. One that was demoted and promoted again
+//! may have discarded the writes in between. Its replication ID then differs from the one that it
+//! had when the connection was opened, so each wait also checks that ID.
 
 use std::{sync::Arc, time::Duration};
 
@@ -196,6 +202,7 @@ impl Waiter {
             Ok(receive.await)
         };
 
+        // `recv_many` returns 0 only if the queue is closed. An `Err` is the timeout above.
         let is_queue_closed = received == Ok(0);
         if is_queue_closed {
             return None;
@@ -245,6 +252,7 @@ impl Waiter {
         let send = self
             .connection
             .send_packed_commands(&commands, 0, commands.len());
+        // `WAIT` itself may block for one `store_timeout`, and the round trip gets another.
         let replies = round_trip(store_timeout * 2, send).await?;
         self.evaluate(replies)
     }
@@ -262,8 +270,12 @@ impl Waiter {
 
     /// Returns the name that `key_index` selects.
     ///
-    /// The names alternate between arbitrary slots and the slots of partitions. A cluster node may
-    /// have only the slot of one partition, or only other slots while its first partition arrives.
+    /// The name must hash to a slot of this node, so the candidates alternate between two kinds:
+    ///
+    /// - An even index gives a name in an arbitrary slot. That suits a node that has no partition
+    ///   yet, because its first one is still being moved to it.
+    /// - An odd index gives a name in a partition's slot. That suits a node whose only slot is that
+    ///   of a partition, which an arbitrary name is unlikely to hit.
     fn watermark_key(&self) -> String {
         let namespace = &self.options.namespace;
         let number = self.key_index / 2;

@@ -1,5 +1,9 @@
 //! Lists the unresolved records from the index.
 //!
+//! Each partition has a sorted set, whose *members* each name a record. A set is *complete* if it
+//! lists all unresolved records of its partition, which a special member, the *marker*, shows. The
+//! parent module describes the format.
+//!
 //! A member is *stale* if its record is completed or gone. A listing checks every member against
 //! its record, and removes the stale ones.
 
@@ -125,7 +129,7 @@ impl Index {
         members.retain(|member| member != COMPLETE.as_bytes());
         members.sort_unstable();
 
-        // A set may have been deleted in between.
+        // A set that was deleted since the first check would have contributed no members.
         if !self.are_all_complete().await {
             return None;
         }
@@ -146,7 +150,9 @@ impl Index {
         let queued = mem::take(&mut *self.removals[partition.number].lock());
         self.remove(partition, &queued).await;
 
-        // `~` sorts after every hex digit, so this skips all members of `after`.
+        // A member is an ID followed by more hex digits, and `~` sorts after every hex digit. The
+        // range therefore starts after all members of the record `after`. It ends before `~`, which
+        // excludes the marker.
         let from = match after {
             Some(id) => format!("({id}~"),
             None => "-".to_owned(),
@@ -210,6 +216,7 @@ impl Index {
         ids.dedup();
 
         let mut records = scan::read_summaries(&self.router, &ids).await?;
+        // An unreadable record, for which `is_completed` returns `None`, stays in the listing.
         records.retain(|(id, row)| is_completed(id, row) != Some(true));
 
         let mut stale = Vec::new();
@@ -226,7 +233,8 @@ impl Index {
         Ok(records)
     }
 
-    /// Removes `members` if it can. Listing must work while Redis rejects writes.
+    /// Removes `members` and ignores a failure, because listing must work while Redis rejects
+    /// writes. If the failure is a missing permission, it deletes the whole set instead.
     async fn remove(&self, partition: &Partition, members: &[impl ToRedisArgs]) {
         if members.is_empty() {
             return;

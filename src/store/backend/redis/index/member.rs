@@ -27,7 +27,10 @@ impl Member {
         Self(digits)
     }
 
-    /// Returns a member that no listing can be about to remove as stale.
+    /// Returns a member with a random token, for a record that exists.
+    ///
+    /// A listing removes the members that it saw while their record was absent or completed. No
+    /// listing has seen this new member yet, so no removal that is already under way affects it.
     pub(super) fn random(id: &RecordId) -> Self {
         let mut token = ClaimToken([0; 16]);
         // A failure only makes the member predictable.

@@ -1,4 +1,11 @@
-//! Rebuilds the index. If any set is not complete, one scan of the whole store completes them all.
+//! Rebuilds the index of unresolved records, which has one sorted set in each partition.
+//!
+//! A set's *marker* is a special member that says whether the set is complete. A rebuild has three
+//! stages:
+//!
+//! 1. Each set that is not marked [`COMPLETE`] is marked [`BUILDING`].
+//! 2. A scan of the whole store adds the unresolved records, one page in each step.
+//! 3. Each set that is still marked [`BUILDING`] is marked [`COMPLETE`].
 //!
 //! The scan's *progress* is stored in Redis and advanced by compare-and-swap. An instance that
 //! loses the swap pauses, and any instance can resume the scan of one that stopped.
@@ -43,6 +50,7 @@ const RECORDS_PER_STEP: usize = 500;
 impl Index {
     /// Runs one step of a rebuild, or starts one if the index is incomplete.
     pub(crate) async fn maintain(&self) -> Result<IndexProgress, StoreError> {
+        // A claim of this instance may be missing from a set that is marked complete.
         if self.missed_write.load(Relaxed) {
             self.invalidate().await?;
             self.missed_write.store(false, Relaxed);
@@ -55,6 +63,7 @@ impl Index {
         let key = first_partition.key("reindex");
         let stored: Option<Vec<u8>> = self.route(first_partition).command(Cmd::get(&key)).await?;
 
+        // `next` is the page for the next step, or `None` if the scan has just ended.
         let next = match parse_progress(stored.as_deref(), &layout) {
             Some(cursor) => self.index_page(&cursor).await?,
             None => {
@@ -68,7 +77,8 @@ impl Index {
 
         let progress = format_progress(next.as_ref(), &layout).into_bytes();
         let route = self.route(first_partition);
-        let mut replies = scripts::swap(route, &key, stored.as_deref(), &progress, None).await?;
+        let no_ttl = None;
+        let mut replies = scripts::swap(route, &key, stored.as_deref(), &progress, no_ttl).await?;
         let stored_afterwards: Option<Vec<u8>> = replies.take_last()?;
         let has_won_swap = stored_afterwards == Some(progress);
         if !has_won_swap {
@@ -131,6 +141,7 @@ impl Index {
 
         let mut additions = Vec::new();
         for (id, row) in &page.records {
+            // An unreadable record, for which `is_completed` returns `None`, is not added.
             if is_completed(id, row) == Some(false) {
                 let partition = self.router.partition_of(id);
                 additions.push(add_member(self.route(partition), partition, id));

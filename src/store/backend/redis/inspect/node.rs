@@ -348,7 +348,8 @@ impl<'a> NodeInspector<'a> {
         Some(Finding::ok(check, message))
     }
 
-    /// Runs each required command on a nonexistent key, without side effects.
+    /// Checks the permissions by running each required command on a nonexistent Redis key. On a
+    /// primary, that also shows whether writes are accepted.
     async fn permissions(&self, connection: &mut MultiplexedConnection) -> Finding {
         let check = self.check_name("permissions");
         let test = acl::test(connection, self.options, acl::required(self.options));
@@ -469,7 +470,10 @@ mod tests {
             let finding = inspector.memory(&info);
             assert_eq!(finding.severity, severity, "{finding:?}");
 
-            let full = capacity::check_space(capacity::measure(&info, false), false).is_some();
+            let allow_eviction = false;
+            let was_full = false;
+            let space = capacity::measure(&info, allow_eviction);
+            let full = capacity::check_space(space, was_full).is_some();
             assert_eq!(full, severity == CheckStatus::Error, "{info}");
         }
     }

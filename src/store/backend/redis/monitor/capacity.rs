@@ -31,7 +31,8 @@ pub(super) struct Capacity {
     pub(super) low: Option<LowCapacity>,
 }
 
-/// Returns the capacity of the primary that sent `info` and serves `partition`.
+/// Returns the capacity of the primary that sent `info` and serves `partition`. If `info` cannot
+/// tell whether the primary is full, a test write decides.
 pub(super) async fn check(
     router: &Router,
     partition: &Partition,
@@ -45,7 +46,8 @@ pub(super) async fn check(
         let was_full = previous.low.is_some();
         check_space(space, was_full)
     } else {
-        // The limit may be hidden, or the node may have nothing left to evict.
+        // Either `INFO` omits the usage or the limit, or the node evicts keys. Such a node normally
+        // runs at its limit, and is full only when it has nothing left to evict.
         test_write(router, partition).await?
     };
     Ok(Capacity { space, low })
@@ -130,13 +132,17 @@ mod tests {
 
     #[test]
     fn claims_stop_above_85_percent_and_resume_at_80() {
+        let allow_eviction = false;
+
+        // `maxmemory` is 100, so `used` is also the percentage.
         for (used, was_full, is_full) in [
             (85, false, false),
             (86, false, true),
             (81, true, true),
             (80, true, false),
         ] {
-            let space = measure(&format!("used_memory:{used}\nmaxmemory:100"), false);
+            let info = format!("used_memory:{used}\nmaxmemory:100");
+            let space = measure(&info, allow_eviction);
 
             assert_eq!(check_space(space, was_full).is_some(), is_full, "{used}");
         }
@@ -145,9 +151,14 @@ mod tests {
     #[test]
     fn node_without_a_known_limit_does_not_stay_full() {
         let was_full = true;
+        let allow_eviction = false;
 
         for info in ["used_memory:99\nmaxmemory:0", "redis_version:7.0.0"] {
-            assert_eq!(check_space(measure(info, false), was_full), None, "{info}");
+            assert_eq!(
+                check_space(measure(info, allow_eviction), was_full),
+                None,
+                "{info}"
+            );
         }
     }
 

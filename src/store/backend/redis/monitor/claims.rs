@@ -1,6 +1,12 @@
 //! Checks the claims that this instance writes, and looks for those that Redis has lost.
 //!
-//! [`oncegate_core::data_loss::recent_claims`] explains how claims are tracked.
+//! There are two checks:
+//!
+//! - Each claim reads its partition's epoch after it is written. If that is not the epoch that the
+//!   last poll found, the partition has lost data in between.
+//! - The monitor *tracks* (remembers) this instance's latest claims. After a reconnect, a poll
+//!   looks for the newest one, and its absence shows that Redis has rolled back.
+//!   [`oncegate_core::data_loss::recent_claims`] has the details.
 
 use std::time::Duration;
 
@@ -29,7 +35,8 @@ use crate::store::{
 const MAX_CLAIMS_PER_POLL: usize = 24;
 
 impl Monitor {
-    /// Checks the `epoch` that a claim read after it was written.
+    /// Checks the `epoch` that a claim read after it was written, and quarantines the partition if
+    /// it shows a loss. `epoch` is `None` if the pipeline had no reply for it.
     ///
     /// # Errors
     /// Returns `UnsafeClaim` if the partition has lost data, or `Indeterminate` if the epoch could
@@ -84,12 +91,14 @@ impl Monitor {
 
     /// Starts a quarantine after a claim was lost during its execution.
     pub(crate) async fn report_missing_record(&self, partition: &Partition) {
-        // The claim may have been evicted. The epoch still reveals a flush.
+        // With `store.allow_eviction`, the claim may have been evicted, which the operator accepts.
+        // If the cause was a flush instead, the epoch is gone too, and a poll finds that.
         if self.eviction() == Eviction::Allowed {
             return;
         }
 
-        // If the whole partition was lost, the record says nothing about the rest of its server.
+        // A loss of the whole partition explains the missing record, so only that partition is
+        // quarantined. Otherwise the cause is unknown and may affect all partitions of the primary.
         let is_partition_lost = self.is_partition_lost(partition).await;
         let suspects = match self.router.primary_of(partition) {
             Some(primary) if !is_partition_lost => primary.partitions,
@@ -117,6 +126,7 @@ impl Monitor {
             return Ok(false);
         }
 
+        // A claim is unverified until it has been written or found on `connection`.
         let newest_first = self.unverified_claims(partitions, connection);
         for (index, id) in newest_first.iter().enumerate().take(MAX_CLAIMS_PER_POLL) {
             let key = RecordKey::new(&self.router, id);

@@ -77,7 +77,8 @@ fn parse_own_view(node_list: &str, empty_slots: Vec<Slot>) -> Option<NodeView> {
     Some(view)
 }
 
-/// Splits `SLOT-REST`, if `SLOT` is a number as Redis prints it.
+/// Splits `SLOT-REST`, if `SLOT` is a number as Redis prints it, without a sign or leading zeros.
+/// For example, `128->-b]` gives `128` and `>-b]`.
 fn split_slot(migration: &str) -> Option<(Slot, &str)> {
     let (digits, rest) = migration.split_once('-')?;
     let slot: Slot = digits.parse().ok()?;
@@ -96,6 +97,7 @@ fn parse_primary(source: &RedisEndpoint, line: &str) -> Option<(NodeId, RedisEnd
 
     // The flags of the node's own line start with `myself`.
     let is_other_primary = flags.starts_with("master");
+    // The flag `fail?` is only one node's suspicion, so it does not count.
     let has_failed = flags
         .split(',')
         .any(|flag| flag == "fail" || flag == "noaddr");
@@ -202,7 +204,8 @@ mod tests {
 
     #[test]
     fn only_a_count_of_zero_proves_that_a_slot_is_empty() {
-        // The last slot has no count.
+        // The values after the node list are the key counts of `counted_slots`, in order. Only slot
+        // 11 has the integer 0, and the last slot has no count.
         let counted_slots = [10, 11, 12, 13, 14];
         let values = vec![
             text(OWN_LINE),

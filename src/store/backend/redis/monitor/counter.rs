@@ -1,4 +1,8 @@
 //! Raises this instance's [counter](oncegate_core::data_loss::counter), which reveals a rollback.
+//!
+//! A *rollback* is a return to older data, as after loading an old dump or promoting a lagging
+//! replica. Each instance increments its own Redis key on each primary once per second, and
+//! remembers the value. If a later poll reads a lower value, the primary has rolled back.
 
 use oncegate_core::data_loss::counter::{COUNTER_TTL, CounterReading, WrittenCounter};
 use tokio::time::{Instant, timeout_at};
@@ -13,8 +17,11 @@ use crate::{
 };
 
 impl Monitor {
-    /// Raises the counter in `partition`, unless it has changed since the `reading`. That condition
-    /// keeps a delayed write from lowering it.
+    /// Raises the counter in `partition`, and remembers the new value once the required replicas
+    /// have it.
+    ///
+    /// The write applies only if Redis still has the value in `reading`. Otherwise a delayed write
+    /// of 5 could arrive after a write of 6, and look like a rollback.
     pub(super) async fn raise_counter(
         &self,
         partition: &Partition,
@@ -37,12 +44,14 @@ impl Monitor {
         .await?;
 
         let stored: Option<u64> = replies.take_last()?;
+        // The counter has changed since the reading. The next poll reads it again.
         if stored != Some(count) {
             return Ok(());
         }
 
-        // A failover can lose an unreplicated value without losing any claims, so only a replicated
-        // value can prove a rollback.
+        // A failover can lose an unreplicated value without losing any claim that was used, because
+        // claims wait for the replicas. Only the loss of a replicated value proves a rollback, so
+        // no other value is remembered.
         let is_replicated = self.try_wait_for_replicas(&replies.conns).await;
         if is_replicated {
             self.state(partition).counter = Some(WrittenCounter {

@@ -1,4 +1,11 @@
-//! Reads and writes the keys with which instances tell each other of a loss in a partition.
+//! Reads and writes the two Redis keys with which instances tell each other of a loss in a
+//! partition.
+//!
+//! - `epoch` lists the partition's latest epochs, newest first. Each loss starts a new one.
+//! - `quarantine` names the cause of the loss, and expires when the quarantine ends.
+//!
+//! An instance *reports* a loss by writing both. It *adopts* their values by copying them into its
+//! own state of the partition.
 //!
 //! The `quarantine` key is written before the new `epoch` and read after it, so whoever sees the
 //! new epoch also sees the quarantine. No script covers both keys, because Redis cannot run one
@@ -61,9 +68,10 @@ impl Monitor {
         partition: &Partition,
         connection: ConnectionId,
     ) -> Result<PartitionReading, StoreError> {
+        // Each write below is followed by another read, until there is an epoch to adopt.
         for _ in 0..MAX_READS {
-            // The state is copied before the read, because a poll of the partition's previous node
-            // may still change it.
+            // The reply must be compared with what was known before the read. The state is copied,
+            // because a poll of the partition's previous node may change it during the read.
             let known = *self.state(partition);
             let reply = self.read_keys(partition, connection).await?;
             let stored = reply.keys.epochs.as_ref();
@@ -96,7 +104,8 @@ impl Monitor {
     ) -> Result<PartitionReply, StoreError> {
         let quarantine_key = quarantine_key(partition);
 
-        // The counter is read first, so that a flush in between is not taken for a rollback.
+        // The counter is read before the epoch. In the other order, a flush between the reads would
+        // show the known epoch without a counter, which looks like a rollback.
         let mut commands = pipe();
         commands
             .get(self.counter_key(partition))
@@ -111,7 +120,8 @@ impl Monitor {
         PartitionReply::parse(values)
     }
 
-    /// Takes over `epoch` and the quarantine in `reply`. `known` is the state before that read.
+    /// Adopts `epoch` and the quarantine in `reply`, and checks the counter in `reply` for a
+    /// rollback. `known` is the state before that read.
     fn adopt(
         &self,
         partition: &Partition,
@@ -120,7 +130,8 @@ impl Monitor {
         reply: &PartitionReply,
     ) -> PartitionReading {
         if known.epoch != Some(epoch) {
-            // The earlier claims may be missing, which would report the same loss again.
+            // A new epoch means that a loss has been reported. Claims from before it may be
+            // missing, and a poll that looked for them would report the same loss again.
             self.recent_claims
                 .lock()
                 .forget_where(|id| Partition::number_of(id) == partition.number);
@@ -155,8 +166,11 @@ impl Monitor {
         scripts::allow_oom(route, "SET", &key, (cause_name, "PX", ttl_ms)).await
     }
 
-    /// Puts a new epoch before the `stored` ones, unless they have changed. Returns the epochs that
-    /// are stored afterwards.
+    /// Puts a new epoch before the `stored` ones, unless another instance has changed them. Returns
+    /// the epochs that are stored afterwards.
+    ///
+    /// `stored` is `None` if the Redis key was missing. `known` is the epoch that this instance
+    /// adopted last, if any.
     async fn start_epoch(
         &self,
         partition: &Partition,
@@ -169,8 +183,9 @@ impl Monitor {
 
         let route = self.route_on(partition, connection);
         let expected = stored.map(|epochs| epochs.0.as_slice());
+        let no_ttl = None;
         let mut replies =
-            scripts::swap(route, &partition.epoch_key, expected, &new.0, None).await?;
+            scripts::swap(route, &partition.epoch_key, expected, &new.0, no_ttl).await?;
 
         let afterwards: Option<Vec<u8>> = replies.take_last()?;
         Ok(EpochList(afterwards.unwrap_or_default()))

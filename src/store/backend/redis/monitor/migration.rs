@@ -1,7 +1,10 @@
 //! Asks the primaries of a cluster which slots they are moving, and suspends claims in the
 //! partitions that an interrupted migration has split.
 //!
-//! [`oncegate_core::data_loss::migration`] explains when a slot is split.
+//! A migration moves a slot's Redis keys to another primary, and the old one redirects commands for
+//! those that have moved. If the redirection ends too early, as in a failover, those records look
+//! absent, and the slot is *split*. [`oncegate_core::data_loss::migration`] decides when that is
+//! so.
 
 use std::{collections::HashMap, time::Instant};
 
@@ -19,8 +22,8 @@ use crate::store::{
     checks::suspension::SuspendReason,
 };
 
-/// This is enough to find the primaries, then the slots that they are moving, and then to count the
-/// keys in those.
+/// The most queries to all nodes in one check. The first finds the primaries, the second finds the
+/// slots that they are moving, and the third counts the keys in those slots.
 const MAX_ROUNDS: usize = 3;
 
 /// The state of the search for split slots.
@@ -48,6 +51,7 @@ impl Monitor {
     pub(crate) async fn check_migrations(&self) {
         let called_at = Instant::now();
         let mut migrations = self.migrations.lock().await;
+        // A check that started while this call waited for the lock is recent enough.
         let has_newer_check = migrations.checked_at > called_at;
         if !self.router.is_sharded() || has_newer_check {
             return;

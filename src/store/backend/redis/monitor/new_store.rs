@@ -1,5 +1,9 @@
 //! Sets up a store that has no epochs yet. [`oncegate_core::data_loss::new_store`] decides how long
 //! claims must then wait.
+//!
+//! An empty store may be new, or may have lost all its data. Only an instance that used it earlier
+//! can tell. If the number of clients or a late first contact suggests that there is one, claims
+//! wait so that it has time to report the loss.
 
 use std::time::Duration;
 
@@ -59,11 +63,14 @@ impl Monitor {
         }
     }
 
+    /// Returns the primary's number of connections, and how many of them this instance has opened
+    /// for its workers and for cluster discovery.
     async fn read_clients(&self, primary: &Primary<'_>) -> Result<Clients, StoreError> {
         let route = self.router.server(&primary.node);
         let mut replies = route.send(pipe().add_command(cmd("INFO"))).await?;
         let info: String = replies.take_last()?;
 
+        // In a cluster, one more connection to each node polls the slot map.
         let discovery_connections = u64::from(self.router.is_sharded());
         Ok(Clients {
             connected: info_number(&info, "connected_clients"),
@@ -71,8 +78,11 @@ impl Monitor {
         })
     }
 
-    /// Creates all keys before a poll gives any of them an epoch. Another instance therefore cannot
-    /// mistake a key that is not created yet for a loss.
+    /// Creates each missing `epoch` key with an empty value, which means "new, and nothing lost".
+    ///
+    /// An instance that finds an epoch in any partition skips the setup, and takes a missing
+    /// `epoch` key for a loss. All keys are therefore created before a poll gives any of them an
+    /// epoch.
     async fn create_empty_epoch_keys(&self) -> Result<(), StoreError> {
         let creations = self.router.partitions.iter().map(|partition| {
             let key = &partition.epoch_key;

@@ -1,8 +1,17 @@
-//! One round of checks on one primary, for all the partitions that it serves.
+//! A *poll*: one round of checks for data loss and low memory on one primary, for all the
+//! partitions that it serves. [`oncegate_core::data_loss`] explains each check. These terms are
+//! used here:
 //!
-//! A poll stops at the first error, and a claim that waits for one may cancel it. Its connection
-//! then stays unverified. No detected loss is discarded, because each is recorded before the next
-//! round trip.
+//! - A connection is *verified* once a poll has completed on it. Only then does it carry claims.
+//! - The *counter* is a number in Redis that this instance raises after each periodic poll. A lower
+//!   value later shows a *rollback*, which is a return to older data.
+//! - A primary *exports* a partition while it moves the partition's slot to another node.
+//! - To *report* a loss is to store it in Redis, and to *adopt* one is to accept such a report.
+//!
+//! A poll can end early: it stops at the first error, and a poll that a claim started is cancelled
+//! at that claim's deadline. This is safe for two reasons. A new connection becomes verified only
+//! in the last step. And each detected loss is recorded in memory before the next round trip, so a
+//! later poll reports it.
 
 use std::iter;
 
@@ -39,7 +48,8 @@ use crate::{
 pub(super) struct Server {
     /// It is locked for the whole of a poll, so that waiting claims share one.
     history: tokio::sync::Mutex<History>,
-    /// Logs the suspensions of its partitions. Claims do not read it.
+    /// Logs the suspensions of its partitions. It only logs; claims are refused because of each
+    /// partition's own state.
     log: Suspensions,
 }
 
@@ -147,14 +157,18 @@ impl Monitor {
             .check_changed_partitions(partitions, &reply, connection)
             .await?;
 
-        // Step 5. It follows step 4, which explains a claim that was lost with only its partition.
+        // Step 5. If a claim is missing because its partition lost all its keys, step 4 has
+        // reported that and stopped tracking the claim. It is thus not taken here for a rollback of
+        // the whole primary.
         let is_counter_lower = readings.iter().any(|reading| reading.is_rolled_back);
         if is_counter_lower || self.has_lost_claim(partitions, connection).await? {
             self.record_loss(partitions, LossCause::RolledBack);
             readings = self.check_partitions(partitions, connection).await?;
         }
 
-        // Step 6. A promoted replica may not know that its primary was exporting a slot.
+        // Step 6. A new connection may lead to a promoted replica. That may not know that its
+        // primary was exporting a slot, and would then report the records that have moved as
+        // absent.
         let is_new_connection = partitions
             .iter()
             .any(|partition| !self.is_verified_on(partition, connection));
@@ -180,7 +194,8 @@ impl Monitor {
         let mut commands = pipe();
         commands.add_command(cmd("INFO"));
 
-        // Some providers charge for each command, but a cluster allows only one slot in each.
+        // Some providers charge for each command, so one `MGET` is preferred. A cluster needs
+        // separate reads, because it allows only one slot in each command.
         if self.router.is_sharded() {
             for key in keys {
                 commands.get(key);
@@ -191,6 +206,8 @@ impl Monitor {
         commands
     }
 
+    /// Quarantines the partitions that the primary may have lost while it was exporting them.
+    /// `epochs` has the reply for each of `partitions`.
     fn record_losses_during_export(&self, partitions: &[&Partition], epochs: &[EpochReply]) {
         let polled: Vec<_> = iter::zip(partitions, epochs)
             .map(|(partition, reply)| PolledEpoch {
@@ -207,7 +224,11 @@ impl Monitor {
     }
 
     /// Checks the keys of each partition for which `reply` shows a change, and returns their
-    /// readings. The first reading is always that of the [`counter_partition`].
+    /// readings.
+    ///
+    /// The first reading is always that of the [`counter_partition`], which is the first of
+    /// `partitions`. If it is unchanged, its reading is made from `reply`. Otherwise it is the
+    /// first of the changed partitions.
     async fn check_changed_partitions(
         &self,
         partitions: &[&Partition],

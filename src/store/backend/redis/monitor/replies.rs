@@ -1,4 +1,10 @@
 //! Parses the monitor's replies into the types of [`oncegate_core::data_loss`].
+//!
+//! The monitor reads three Redis keys in a partition:
+//!
+//! - `counter` is a number that this instance keeps raising, so that it can notice a rollback.
+//! - `epoch` is a list of 16-byte epochs, with the current one first.
+//! - `quarantine` names the cause of a loss, and expires when the quarantine ends.
 
 use std::time::Duration;
 
@@ -127,6 +133,10 @@ mod tests {
     use super::*;
 
     const EPOCH: Epoch = Epoch([1; 16]);
+    /// The `PTTL` of a key that never expires.
+    const PTTL_NO_EXPIRY: i64 = -1;
+    /// The `PTTL` of a key that does not exist.
+    const PTTL_MISSING: i64 = -2;
 
     fn text(text: &str) -> Value {
         Value::BulkString(text.into())
@@ -148,6 +158,7 @@ mod tests {
             (epoch(), EpochReply::Current(EPOCH)),
             (two_epochs, EpochReply::Current(EPOCH)),
             (text(""), EpochReply::Blank),
+            // This value is one byte shorter than an epoch.
             (Value::BulkString(vec![1; 15]), EpochReply::Blank),
             (Value::Nil, EpochReply::Missing),
             (error("ASK 128 10.0.0.2:7000"), EpochReply::Redirected),
@@ -162,6 +173,7 @@ mod tests {
 
     #[test]
     fn mget_and_single_reads_are_parsed_alike() {
+        // The reads are the counter and the epochs of two partitions.
         let reads = vec![text("5"), epoch(), Value::Nil];
         let with_mget = vec![text("info"), Value::Array(reads.clone())];
         let with_gets = [vec![text("info")], reads].concat();
@@ -209,6 +221,7 @@ mod tests {
 
     #[test]
     fn partition_keys_are_parsed() {
+        // The values are the counter, the epochs, the quarantine's cause and its `PTTL`.
         let values = vec![text("5"), epoch(), text("evicted"), Value::Int(1500)];
 
         let reply = PartitionReply::parse(Value::Array(values)).unwrap();
@@ -225,7 +238,7 @@ mod tests {
     #[test]
     fn empty_epoch_key_differs_from_a_missing_one() {
         for (epochs, expected) in [(text(""), Some(EpochList::default())), (Value::Nil, None)] {
-            let values = vec![Value::Nil, epochs, Value::Nil, Value::Int(-2)];
+            let values = vec![Value::Nil, epochs, Value::Nil, Value::Int(PTTL_MISSING)];
 
             let reply = PartitionReply::parse(Value::Array(values)).unwrap();
 
@@ -239,8 +252,8 @@ mod tests {
         for (cause, pttl, is_quarantined) in [
             (text("evicted"), 0, true),
             (text("unknown_cause"), 1, true),
-            (text("evicted"), -1, false),
-            (text("evicted"), -2, false),
+            (text("evicted"), PTTL_NO_EXPIRY, false),
+            (text("evicted"), PTTL_MISSING, false),
             (Value::Nil, 1, false),
         ] {
             let values = vec![Value::Nil, epoch(), cause, Value::Int(pttl)];
@@ -254,8 +267,11 @@ mod tests {
     #[test]
     fn malformed_partition_keys_are_indeterminate() {
         for values in [
-            vec![text("five"), epoch(), Value::Nil, Value::Int(-2)],
+            // The counter is not a number.
+            vec![text("five"), epoch(), Value::Nil, Value::Int(PTTL_MISSING)],
+            // The `PTTL` is not a number.
             vec![Value::Nil, epoch(), Value::Nil, Value::Nil],
+            // The `PTTL` is absent.
             vec![Value::Nil, epoch(), Value::Nil],
         ] {
             let parsed = PartitionReply::parse(Value::Array(values));

@@ -119,6 +119,7 @@ pub(crate) async fn test(
     let testable: Vec<_> = permissions
         .filter(|permission| !permission.test.is_empty())
         .collect();
+    // The reply at each index belongs to the permission at that index of `testable`.
     let commands = test_commands(&testable, options);
     let replies = connection
         .send_packed_commands(&commands, 0, commands.len())

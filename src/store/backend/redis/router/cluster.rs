@@ -43,7 +43,7 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a node without slots stays connected after its last use.
 const UNUSED_NODE_TTL: Duration = Duration::from_secs(60);
 
-/// The same limit for a node that is not up.
+/// How long a node without slots is kept after its last use, if it is not up.
 const UNUSED_DOWN_NODE_TTL: Duration = Duration::from_secs(10);
 
 /// A Redis Cluster client. Dropping it stops polling and closes its connections.
@@ -174,6 +174,7 @@ impl Cluster {
     fn modify_without_notifying(&self, modify: impl FnOnce(&mut SlotMap)) {
         self.map.send_if_modified(|map| {
             modify(map);
+            // This result tells the channel not to notify.
             false
         });
     }

@@ -1,7 +1,9 @@
 //! Finds the current primary by polling all Sentinels, periodically and before each reconnect.
 //!
-//! A partitioned Sentinel keeps reporting the old primary, so the reply with the highest
-//! configuration epoch wins. This detects a failover even while the old primary is still reachable.
+//! A Sentinel that is cut off from the others keeps reporting the old primary. Each election raises
+//! the *configuration epoch*, a number that is unrelated to the epochs of oncegate's partitions, so
+//! the reply with the highest one wins. This detects a failover even while the old primary is still
+//! reachable.
 
 use std::{sync::Arc, time::Duration};
 
@@ -205,7 +207,8 @@ fn parse_reply(reply: PeerReply) -> Result<Option<ReportedPrimary>, NodeError> {
         Err(_) => return Err(unexpected_reply()),
     };
 
-    // The details may be missing, because the primary can be removed between the two commands.
+    // The details may be missing, because the primary can be removed between the two commands. The
+    // epoch 0 then ranks this reply lowest.
     let epoch = details.ok().and_then(parse_epoch).unwrap_or(0);
     Ok(Some(ReportedPrimary { endpoint, epoch }))
 }
@@ -269,7 +272,7 @@ mod tests {
         Value::Array(values.collect())
     }
 
-    /// Returns the reply of a Sentinel that knows the primary.
+    /// Returns the reply of a Sentinel that reports the primary at `port`, elected in `epoch`.
     fn reports(port: u16, epoch: u64) -> PeerReply {
         let address = strings(&["10.0.0.1", &port.to_string()]);
         let epoch = epoch.to_string();
@@ -328,6 +331,7 @@ mod tests {
         ];
         assert_eq!(selected_port(replies), Ok(new_port));
 
+        // Epochs are compared as numbers. As text, 9 would sort after 10.
         let replies = vec![reports(new_port, 10), reports(old_port, 9), dead()];
         assert_eq!(selected_port(replies), Ok(new_port));
 

@@ -124,7 +124,8 @@ fn parse_slot_and_node(
 /// The cluster topology as reported by one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ClusterView {
-    /// `cluster_current_epoch`, which increases with topology changes.
+    /// `cluster_current_epoch`, which increases with topology changes. It is unrelated to the
+    /// epochs of oncegate's partitions.
     pub(crate) epoch: u64,
     /// Whether `cluster_state` is `ok`.
     pub(crate) healthy: bool,
@@ -235,7 +236,10 @@ pub(crate) fn is_cluster_disabled(error: &RedisError) -> bool {
 mod tests {
     use super::*;
 
-    /// Parses RESP whose lines end with `\n` instead of `\r\n`.
+    /// Parses RESP, the Redis protocol, with lines that end with `\n` instead of `\r\n`.
+    ///
+    /// `*N` starts an array of N values, `:N` is an integer, and `$N` precedes a string of N bytes.
+    /// `+` starts a status, and `-` an error.
     fn value(text: &str) -> Value {
         redis::parse_redis_value(text.replace('\n', "\r\n").as_bytes()).unwrap()
     }

@@ -147,7 +147,9 @@ impl SupervisedNode {
         }
     }
 
-    /// Returns the connections, waiting until `deadline` if a reconnect is in progress.
+    /// Returns the connections, waiting until `deadline` if a reconnect is in progress. It does not
+    /// wait while the node's role and permissions are being checked again, because only claims
+    /// must.
     pub(crate) async fn get(&self, deadline: Instant) -> Result<Arc<NodeConnections>, StoreError> {
         let state = self
             .wait_while(deadline, ConnectionState::is_connecting)
@@ -245,7 +247,8 @@ impl ConnectionState {
             Self::Up(conns) => Ok(conns),
             Self::Rechecking(_, rejections) => Err(StoreError::Refused(rejections.text)),
             Self::Down(error) => Err(error.into()),
-            // Only a failed attempt shows that the node is unreachable.
+            // `Unreachable` can let a request bypass the store, so it needs a failed attempt as
+            // proof. This attempt is still in progress.
             Self::Reconnecting => Err(StoreError::Refused("reconnecting to Redis".into())),
         }
     }
@@ -443,6 +446,7 @@ impl Supervisor {
                 Check::Preflight => self.recheck(conns).await,
             };
             match result {
+                // `missed` counts the consecutive checks that failed for a transient reason.
                 Ok(()) => missed = 0,
                 Err(NodeError::Unreachable(_) | NodeError::NotReady(_)) => missed += 1,
                 Err(failure @ NodeError::Unusable(_)) => return failure,
