@@ -4,9 +4,14 @@
 //! state. No lock is held across a round trip. The backend therefore also works through a
 //! connection pooler in transaction mode, such as PgBouncer.
 //!
-//! The session's `search_path` may include a schema that other roles can write to, and a pooler
-//! does not let a client change it. A statement must therefore only call a function in
-//! `schema.sql`, with no operator or cast of its own.
+//! PostgreSQL looks up operators and unqualified names in the session's `search_path`. That may
+//! include a schema in which another role can define them, and so run code with oncegate's
+//! privileges. A pooler does not let a client change the path for its session. A statement must
+//! therefore only call a function in `schema.sql`, each of which sets a safe path, and use no
+//! operator or cast of its own.
+//!
+//! A record's *head* is its first bytes, at most [`HEAD_LEN`] unless the whole record is requested.
+//! Its *idle time* is the time since its last write.
 
 mod batch;
 mod capacity;
@@ -153,7 +158,7 @@ impl Backend for PostgresBackend {
             let size = change.row.as_ref().map_or(0, |row| row.bytes.len());
             self.capacity.record_disk_full(size);
 
-            // A suspension applies only to claims.
+            // `Suspended` means that new claims are refused, so another write needs another error.
             if !is_claim {
                 let message = "PostgreSQL has run out of disk space";
                 return Err(StoreError::Refused(message.to_owned()));
@@ -175,7 +180,7 @@ impl Backend for PostgresBackend {
 
         let rows = match part {
             Part::Head => self.pool.read(READ, params).await?,
-            // `Store` already limits the number of concurrent full reads.
+            // `Pool::read` limits concurrent reads, which `Store` already does for full ones.
             Part::Full(_) => self.pool.query(READ, params, max_bytes).await?,
         };
         match rows.first() {
@@ -282,7 +287,8 @@ fn decode_page(rows: &[tokio_postgres::Row], limit: usize) -> Result<RowPage, St
             records.push((id, unexpired));
         }
 
-        // A scan that runs out of time ends with a row that has `is_pause` set.
+        // The last row decides where the next page starts. A scan that runs out of time ends with a
+        // row that has `is_pause` set. That row is no record; its ID is how far the scan got.
         next = if has_more_rows || column(row, "is_pause")? {
             Some(Cursor::After(id))
         } else {

@@ -40,8 +40,8 @@ use crate::{
 const WRITE: &str = "SELECT * FROM oncegate.write($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, \
      $12, $13, $14, $15)";
 
-/// The most writes in a batch. Each write is a subtransaction, and a transaction with more than 64
-/// of them slows down every session of the server.
+/// The most writes in a batch. Each write is a subtransaction. PostgreSQL caches only 64 of them
+/// for a transaction, and one with more slows down every session of the server.
 const MAX_WRITES: usize = 64;
 
 /// The most bytes of records in a batch. A larger record is sent alone.
@@ -104,6 +104,8 @@ impl Batcher {
             };
 
             match received {
+                // Nothing was written, for example because the row was locked, so the write is
+                // queued again.
                 Ok(Err(StoreError::Busy)) if Instant::now() + RETRY_DELAY < deadline => {}
                 Ok(written) => return written,
                 Err(no_reply) => return Err(StoreError::Indeterminate(no_reply.into())),
@@ -174,7 +176,8 @@ impl Shared {
             Ok(session) => self.send(session, &writes).await,
             Err(error) => Err(error),
         };
-        // A large record blocks other large writes until it is dropped.
+        // The bytes of a large record hold a permit that other large writes wait for (see
+        // `NewRow::bytes`). Dropping them releases it.
         drop(writes);
 
         // The statement returns one row for each write, in the same order.
@@ -260,8 +263,11 @@ struct Write {
     kind: WriteKind,
     /// The names of the phases that match, separated by spaces.
     if_phases: String,
+    /// The token that an existing record must have, or `None` for any.
     if_token: Option<ClaimToken>,
+    /// The least time for which the outcome must have been unknown. Zero sets no minimum.
     if_unknown_for: Duration,
+    /// The first bytes that the record must have. If set, it replaces the other conditions.
     if_head: Option<Vec<u8>>,
     /// `None` deletes the record.
     new_row: Option<Columns>,
@@ -335,6 +341,9 @@ impl Columns {
 /// Writes other than claims come first, because a running execution must be able to store its
 /// outcome. Claims follow in *rounds*. Each route has one claim in a round, so that a flood of
 /// requests on one route does not delay the others.
+///
+/// For example, if route A queues three claims and route B then queues one, the order is A1, B1,
+/// A2, A3.
 #[derive(Default)]
 struct Queue {
     writes: BTreeMap<Ticket, QueuedWrite>,
@@ -400,20 +409,22 @@ impl Queue {
                 self.current_round = round;
             }
 
-            // A write whose caller has gone is skipped. If it is a claim, it is being released, and
-            // that release may already have been sent.
+            // A write whose caller has gone is skipped. If it is a claim, the caller's `ClaimGuard`
+            // is releasing it. That release may already have been sent, and a claim that followed
+            // it would block the key without ever executing.
             if !queued.reply_to.is_closed() {
                 batch.push(queued);
             }
         }
 
-        // A batch holds its row locks until the commit, so all batches lock in the same order.
+        // A batch holds its row locks until the commit. All batches lock their rows in ID order, so
+        // that two of them cannot wait for each other.
         batch.sort_by_key(|queued| queued.write.id);
         batch
     }
 }
 
-/// Repeats the error of a batch for one of its writes.
+/// Copies the error of a batch for one of its writes, because `StoreError` is not `Clone`.
 fn copy_error(error: &StoreError) -> StoreError {
     match error {
         StoreError::Unreachable(source) => StoreError::Unreachable(with_sources(&**source).into()),
@@ -476,6 +487,7 @@ mod tests {
         let _flood: Vec<Caller> = (10..250)
             .map(|id| push(queue, id, WriteKind::Claim, "flood", SMALL))
             .collect();
+        // The first batch has the first `MAX_WRITES` (64) claims of the flood.
         assert_eq!(take_ids(queue), Vec::from_iter(10..74));
 
         let _completion = push(queue, 255, WriteKind::Completion, "flood", SMALL);

@@ -1,8 +1,9 @@
 //! Applies `store.max_size`, and stops new claims while the server's disk is full.
 //!
-//! SQL cannot see the free space, so only a failed write shows that it has run out. Small claims
-//! would still fit in the table's pages, and their outcomes would not. Claims therefore wait until
-//! a large test write has committed.
+//! SQL cannot see the free disk space, so only a failed write shows that it has run out. A claim is
+//! small, and may still fit in a page that the table already has. Its request would then execute,
+//! and the larger outcome could not be stored. Claims are therefore refused from the first such
+//! failure until a large *test write* of dummy rows has committed.
 
 use std::time::{Duration, Instant};
 
@@ -28,9 +29,12 @@ const MIN_TEST_SIZE: usize = 1 << 20;
 /// The least time between two test writes.
 const TEST_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The size of the records is estimated from a sample. `store.max_size` is divided into this many
-/// steps, and the sample has at most about one row per step in use. An empty store thus costs
-/// nothing.
+/// Sets the resolution of the size estimate, which `oncegate.estimate_size` makes from a sample of
+/// rows.
+///
+/// A *step* is `store.max_size` divided by this number. The sample has at most about one row for
+/// each step of stored bytes. With a limit of 1 GiB, that is one row per 64 KiB, so the estimate
+/// reads almost nothing in a nearly empty store.
 const STEPS_PER_LIMIT: u64 = 16_384;
 
 /// The time limit of the statements here, unless `store.timeout` is longer. No request waits for
@@ -105,6 +109,7 @@ impl Capacity {
         let session = pool.get().await?;
         let params: &Params<'_> = &[(&int4(size), Type::INT4)];
         let written = session.query_within(TEST_WRITE, params, time_limit).await;
+        // A failed test is not an error of the health check. The disk just stays marked as full.
         if written.is_ok() {
             *self.disk_full.lock() = None;
         }

@@ -66,8 +66,8 @@ impl ConnectError {
         }
     }
 
-    /// Combines the errors of several hosts into one with this `message`. The first kind below that
-    /// any host had is the kind of the result.
+    /// Combines the errors of several hosts into one with this `message`. Its kind is the first of
+    /// these that any host had: `Rejected`, `Busy`, `Unreachable`, `ReadOnly`, `Unusable`.
     fn combine(errors: &[Self], message: String) -> Self {
         if errors
             .iter()
@@ -80,7 +80,8 @@ impl ConnectError {
             .iter()
             .any(|error| matches!(error, Self::Unreachable(_)))
         {
-            // The host that is down may be the primary.
+            // This outranks the kinds below, which a standby also causes. The host that is down may
+            // be the primary, and may come back.
             Self::Unreachable(message)
         } else if errors
             .iter()
@@ -290,6 +291,8 @@ impl Connector {
             .application_name(&self.address.application_name)
             .keepalives_idle(KEEPALIVE_IDLE);
 
+        // If `store.url` neither requires nor disables channel binding, the library's default
+        // applies.
         if let Some(uses_channel_binding) = self.address.uses_channel_binding {
             let channel_binding = if uses_channel_binding {
                 ChannelBinding::Require
@@ -332,15 +335,17 @@ impl Connector {
         })
     }
 
-    /// Checks the server and then, unless it is to be ignored, the schema.
+    /// Checks the server. With [`Schema::Create`], it then creates the schema if necessary, and
+    /// checks that too.
     async fn check(&self, client: &Client) -> Result<Server, ConnectError> {
         let mut server = describe_server(client).await?;
         if let Some(refusal) = server.refusal(self.assume_durable) {
             return Err(ConnectError::Unusable(refusal));
         }
 
-        // A read-only server can still serve replays. With several hosts, though, another one may
-        // now be the primary.
+        // A read-only server can still serve replays, so it is accepted, with three exceptions:
+        // `store.url` demands a writable server, another host may now be the primary, or the tables
+        // have yet to be created.
         let has_other_hosts = self.address.hosts.len() > 1;
         let needs_writes = self.address.requires_writes || has_other_hosts || !server.has_tables();
         if server.is_read_only && needs_writes {

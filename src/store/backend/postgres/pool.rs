@@ -2,6 +2,10 @@
 //!
 //! The deadlines are enforced here, because the server's `statement_timeout` does not cover the
 //! wait for a synchronous standby.
+//!
+//! A [`Session`] is one use of a pooled connection. A statement is *abandoned* if its session ends
+//! before the result arrives, because it timed out or its caller was cancelled. A *pooler* is an
+//! external proxy such as PgBouncer, and not the pool in this file.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
@@ -37,7 +41,7 @@ const CANCEL_AFTER: Duration = Duration::from_secs(1);
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A statement gets one more `store.timeout` for each multiple of this number of bytes that it
-/// transfers.
+/// transfers. From this size on, its connection is also closed afterwards.
 const LARGE_TRANSFER: usize = 2 << 20;
 
 /// The `size` to pass to [`Pool::query`] for a statement that transfers no whole record.
@@ -117,6 +121,7 @@ impl Pool {
         let connections = self.connections.clone();
         let mut checkout = Box::pin(async move { connections.get().await.ok() });
 
+        // An idle connection is ready at the first poll, which saves spawning a task.
         let connection = match checkout.as_mut().now_or_never() {
             Some(connection) => connection,
             None => {
@@ -148,6 +153,8 @@ impl Pool {
             return StoreError::Busy;
         };
 
+        // While other connections are open, the failure to open one more counts as overload.
+        // `Unreachable` could let a request bypass the store.
         let has_open_connections = self.connections.status().size > 0;
         if has_open_connections {
             StoreError::Busy
@@ -250,7 +257,8 @@ impl Session {
         let limit = self.pool.timeout().saturating_mul(timeouts);
         let rows = self.query_within(sql, params, limit).await?;
 
-        // A connection's buffers never shrink, and they are outside `limits.body_memory`.
+        // A connection's buffers never shrink, and they do not count towards `limits.body_memory`.
+        // Closing the connection frees them.
         if size >= LARGE_TRANSFER
             && let Some(pooled) = self.connection.take()
         {
@@ -282,8 +290,9 @@ impl Session {
 
         self.is_running.store(true, Relaxed);
         let result = timeout(limit, statement).await;
+        let has_timed_out = result.is_err();
         // After a timeout, the server may still be running the statement.
-        self.is_running.store(result.is_err(), Relaxed);
+        self.is_running.store(has_timed_out, Relaxed);
         let warning = self.connection().take_warning();
 
         let rows = match result {
@@ -353,7 +362,8 @@ impl Drop for Session {
 /// If it takes too long, cancels the statement and closes the connection.
 ///
 /// Closing the connection is not enough. A server process that waits for a lock or a standby does
-/// not notice that, so each timeout would use up another of the database's `max_connections`.
+/// not notice that its client has gone, and keeps running. Each timeout would then use up another
+/// of the database's `max_connections`.
 async fn end_abandoned_statement(pool: Pool, pooled: Object<Manager>) {
     let client = &pooled.connection.client;
 
@@ -388,7 +398,8 @@ struct Manager {
     connector: Connector,
     /// Limits the number of connections that [`Pool::read`] uses.
     readers: Semaphore,
-    /// Connections that were opened under an earlier value are not used again.
+    /// [`Pool::close_connections`] raises this number. Connections that were opened under an
+    /// earlier value are not used again.
     generation: AtomicU64,
     problems: Mutex<Problems>,
 }

@@ -14,6 +14,11 @@ use crate::store::StoreError;
 ///
 /// It reads only catalogs, so it works whatever the schema contains and waits for no table lock.
 /// Sent as one simple query, the two statements form one transaction, also through a pooler.
+///
+/// The aliases are `n` for the schema, `r` and `s` for the tables `records` and `settings`, and `f`
+/// for the seven functions in `schema.sql`. The outer joins start from the single row `one`, so
+/// there is a result even if none of those exist. `relpersistence` is `p` for an ordinary, logged
+/// table.
 pub(super) const QUERY: &str = "
     SET LOCAL search_path = pg_catalog, pg_temp;
 
@@ -115,7 +120,8 @@ pub(super) struct Server {
 pub(super) struct SchemaVersions {
     /// The version of the schema itself.
     pub(super) version: u32,
-    /// The oldest schema version whose release of oncegate can use this schema.
+    /// The lowest `SCHEMA_VERSION` that a release of oncegate may have to use this schema. For
+    /// example, with version 3 and minimum reader 2, releases for versions 2 and 3 can use it.
     minimum_reader: u32,
 }
 
@@ -293,7 +299,8 @@ impl Server {
         };
         let create_objects = include_str!("schema.sql");
 
-        // This need not wait for a standby, because the first claim waits for everything before it.
+        // This commit need not wait for a standby. Replication is ordered, so a standby that
+        // confirms the first claim has the schema too.
         format!("SET LOCAL synchronous_commit = local; {create_namespace} {create_objects}")
     }
 }
@@ -308,7 +315,9 @@ struct SynchronousStandbys<'a> {
 
 impl SynchronousStandbys<'_> {
     fn includes(&self, subscriber: &str) -> bool {
-        // The simple parsing below would never find such a name, so it is assumed to be listed.
+        // The code below splits at commas and strips quotes, so it would never find a name that
+        // contains either. Such a name is assumed to be listed, so that a connected standby is not
+        // reported as missing.
         if subscriber.contains([',', '"']) {
             return true;
         }
