@@ -1,7 +1,8 @@
 //! Runs CPU-intensive work off the worker threads, with limited concurrency.
 //!
 //! tokio starts up to 512 blocking threads per runtime. Their stacks, heaps and temporary buffers
-//! are outside `limits.body_memory`, and more threads than CPUs do not finish sooner.
+//! are outside `limits.body_memory`, and more threads than CPUs do not finish sooner. Each piece of
+//! work therefore first takes a *permit* from a semaphore, and holds it until it ends.
 
 use std::sync::LazyLock;
 
@@ -110,12 +111,12 @@ mod tests {
     async fn large_bodies_do_not_delay_smaller_ones_or_replays() {
         let all = u32::try_from(body_permits().available_permits()).unwrap();
         let _busy = LARGE_BODY_PERMITS.acquire_many(all).await.unwrap();
-        let mut large = pin!(run_for_body(2 << 20, || ()));
+        let mut large = pin!(run_for_body(2 * LARGE_REQUEST_BYTES as usize, || ()));
         assert!(poll_immediate(&mut large).await.is_none());
 
         let small = run_for_body(MAX_INLINE_BYTES, || ());
         assert!(poll_immediate(small).await.is_some());
-        let medium = run_for_body(1 << 20, || ());
+        let medium = run_for_body(LARGE_REQUEST_BYTES as usize, || ());
         medium.await.unwrap();
         let replay = run(|| ());
         replay.await.unwrap();

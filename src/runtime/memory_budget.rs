@@ -16,11 +16,14 @@
 //! | Responses that wait for their clients | 3/4 of the limit together |
 //! | Anything else | The limit |
 //!
-//! Large request bodies shed each other's uploads to stay within their half. Small upstream
+//! A request body is *small* up to 16 KiB, and *large* over 1 MiB. A response is small up to 64
+//! KiB. Large request bodies shed each other's uploads to stay within their half. Small upstream
 //! responses and retried writes have no limit, because their requests have been executed.
 //!
-//! A transfer is *stalled* after two seconds without progress. Its *overhead* is the memory that it
-//! uses besides its body, such as its task and connection buffers.
+//! An *upload* is a request body that is still being received. A transfer is *stalled* after two
+//! seconds without progress. Its *overhead* is the memory that it uses besides its body, such as
+//! its task and connection buffers. A shed upload is *closing* until its task has run and freed
+//! that overhead.
 
 mod responses;
 mod uploads;
@@ -36,15 +39,18 @@ use tokio::{sync::Notify, time::Instant};
 pub(crate) use self::responses::UnreadResponse;
 use self::{responses::WaitingResponses, uploads::WaitingUploads};
 
-/// Small requests may exceed the limit by the limit divided by this. While all uploads together use
-/// less than that share, only stalled ones are shed, because other bodies are then the cause of the
-/// shortage.
+/// The limit divided by this is the *small share*, which has three uses:
+///
+/// - Small requests may exceed the limit by this share.
+/// - While all uploads together stay within it, only stalled ones are shed, because other bodies
+///   are then the cause of the shortage.
+/// - While closing uploads hold more than it, other uploads are refused, except for small ones.
 const SMALL_SHARE_DIVISOR: u64 = 16;
-/// Uploads that were shed but have not closed yet may always hold this much memory, so that one
-/// upload can displace several from a small budget.
+/// Closing uploads may hold this much memory before uploads are refused, even if the small share is
+/// less. One upload can then displace several from a small budget.
 const MIN_CLOSING_BYTES: u64 = 4 << 20;
-/// Small uploads are refused only when closing uploads hold this many times as much memory as it
-/// takes to refuse others.
+/// Multiplies that threshold for small uploads. For example, if other uploads are refused above 4
+/// MiB of closing uploads, small ones are refused above 12 MiB.
 const SMALL_CLOSING_FACTOR: u64 = 3;
 /// Small replays may exceed the limit by the limit divided by this. Small requests get a smaller
 /// share, so that an admitted retry has room for its response.
@@ -120,8 +126,8 @@ impl Counters {
             limit - headroom
         };
 
-        // Replays of one record can share a body, so the sum of their sizes alone does not show a
-        // shortage.
+        // `shed_above` adds up the sizes of the responses. Replays of one record can share a body,
+        // which that sum counts several times. `used` counts it once, so it is checked first.
         if used > allowance {
             self.responses.shed_above(allowance);
         }
@@ -186,9 +192,11 @@ impl MemoryBudget {
         (self.counters.used(), self.counters.limit())
     }
 
-    /// Completes once more than half of the budget is in use. A duplicate that is waiting for the
-    /// first request must then stop and free its body. The other half leaves time for that, since
-    /// only its own task can free the body.
+    /// Completes once more than half of the budget is in use, which is called *pressure*.
+    ///
+    /// A duplicate request that waits for the first one keeps its body in memory. Under pressure it
+    /// must stop waiting and free that body. Only its own task can do so, which takes time, so the
+    /// signal comes while half of the budget is still free.
     pub(crate) async fn pressure(&self) {
         loop {
             let notified = self.counters.pressure.notified();
@@ -254,7 +262,8 @@ impl MemoryBudget {
         let mut reservation = self.reserve();
         reservation.grow_beyond_limit(self.cap_overhead(overhead));
 
-        // Without the cap, a response that is larger than the allowance could never be delivered.
+        // A response counts as at most half of the limit. Otherwise one that exceeds the allowance
+        // of waiting responses by itself would always be shed, and could never be delivered.
         let max_bytes = self.counters.limit() / 2;
         let bytes = (reserved as u64 + reservation.bytes).min(max_bytes);
         let id = self.counters.responses.insert(Box::new(response), bytes);
@@ -298,8 +307,8 @@ impl Reservation {
     }
 
     /// Reserves `additional` bytes. Sheds uploads if necessary. Returns `false` and reserves
-    /// nothing if the bytes still do not fit; stalled responses are then shed to make room for a
-    /// retry.
+    /// nothing if the bytes still do not fit. It then also sheds waiting responses. Their memory is
+    /// freed too late for this call, but makes room for the client's retry.
     #[must_use]
     pub fn grow(&mut self, additional: usize) -> bool {
         let limit = self.counters.limit();
@@ -359,7 +368,8 @@ impl Reservation {
         if length as u64 > SMALL_RESPONSE_BYTES {
             return self.ensure(length);
         }
-        self.ensure_with_excess(length, u64::MAX)
+        let unlimited_excess = u64::MAX;
+        self.ensure_with_excess(length, unlimited_excess)
     }
 
     /// Counts a body of `length` bytes towards the share of large requests, and returns whether it
@@ -512,7 +522,8 @@ mod tests {
             assert!(body.grow(bytes));
 
             let reader = Arc::<Reader>::default();
-            let waiting = budget.add_waiting_response(Arc::clone(&reader), bytes, 0);
+            let overhead = 0;
+            let waiting = budget.add_waiting_response(Arc::clone(&reader), bytes, overhead);
             Self {
                 reader,
                 _body: body,
@@ -541,6 +552,8 @@ mod tests {
         drop(Response::wait(&budget, 700 * MIB));
         let responses = three_responses(&budget, 250 * MIB);
         advance(Duration::from_millis(10)).await;
+        // The first client reads some more, so the second has now waited longest. The responses
+        // hold exactly their 3/4 of the limit, so one more byte sheds one of them.
         responses[0].reader.progress.touch();
 
         let newest = Response::wait(&budget, 1);
@@ -556,6 +569,8 @@ mod tests {
         let mut running = budget.reserve();
         assert!(running.grow(400 * MIB));
 
+        // The budget is full, so this overhead exceeds it. The responses may then keep only 250
+        // MiB.
         let overhead = 10;
         let _last = budget.add_waiting_response(Arc::<Reader>::default(), 0, overhead);
 
@@ -567,6 +582,7 @@ mod tests {
         let budget = budget_in_mib(1000);
         let responses = three_responses(&budget, 200 * MIB);
 
+        // The responses hold 600 MiB, and 3/4 of the new limit is 525 MiB.
         budget.resize(700 * MIB as u64);
 
         assert_eq!(are_shed(&responses), [true, false, false]);
@@ -602,6 +618,7 @@ mod tests {
         assert!(!budget.reserve().grow(400 * MIB));
         assert_eq!(are_shed(&responses), [false; 3]);
 
+        // Two stalled responses must go to free 400 MiB.
         advance(STALLED_AFTER).await;
         assert!(!budget.reserve().grow(400 * MIB));
         assert_eq!(are_shed(&responses), [true, true, false]);
@@ -637,7 +654,7 @@ mod tests {
                 replays.push(replay);
             }
         }
-        assert_eq!(budget.counters.used(), 72 * MIB as u64);
+        assert_eq!(budget.counters.used(), (64 + 64 / 8) * MIB as u64);
 
         assert!(
             budget.reserve().ensure_for_response(SMALL),

@@ -19,8 +19,11 @@ use tokio_util::sync::CancellationToken;
 /// of 31 increases the latency of store replies.
 const GLOBAL_QUEUE_INTERVAL: u32 = 3;
 
+/// The index of every thread that is not a worker.
+const NOT_A_WORKER: usize = 0;
+
 thread_local! {
-    static CURRENT_INDEX: Cell<usize> = const { Cell::new(0) };
+    static CURRENT_INDEX: Cell<usize> = const { Cell::new(NOT_A_WORKER) };
 }
 
 /// Returns the current worker's index, starting at 1, or 0 on any other thread.
@@ -176,7 +179,7 @@ mod tests {
             "the main runtime must not serve connections"
         );
 
-        // Close both connections of the second worker.
+        // The connections were assigned in turn, so these two belong to the second worker.
         connections.remove(4);
         connections.remove(1);
         assert_eq!(loads(&workers), [2, 0, 2]);
@@ -205,7 +208,7 @@ mod tests {
             drop(guard);
         });
         assert_eq!(index.blocking_recv(), Ok(2));
-        assert_eq!(current_index(), 0);
+        assert_eq!(current_index(), NOT_A_WORKER);
 
         workers.stop();
         assert!(

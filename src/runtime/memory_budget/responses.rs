@@ -9,8 +9,9 @@ use tokio::time::Instant;
 
 use super::uploads::STALLED_AFTER;
 
-/// Responses that are not stalled may always hold this much. Even a fast client makes a large
-/// response wait briefly, so a very small budget would otherwise abort ordinary downloads.
+/// A response that is not stalled is shed only while all waiting responses together hold more than
+/// this. Even a fast client makes a large response wait briefly, so a very small budget would
+/// otherwise abort ordinary downloads.
 const MIN_ALLOWANCE: u64 = 12 << 20;
 
 /// A response that its client has not read yet.
@@ -70,8 +71,8 @@ impl WaitingResponses {
         let _entry = self.0.lock().remove(id);
     }
 
-    /// Sheds responses until the rest hold at most `allowance` bytes. Below [`MIN_ALLOWANCE`],
-    /// sheds only stalled ones.
+    /// Sheds responses until the rest hold at most `allowance` bytes. Once they hold no more than
+    /// [`MIN_ALLOWANCE`], it sheds only stalled ones.
     pub(super) fn shed_above(&self, allowance: u64) {
         while let Some(entry) = self.take_oldest_above(allowance) {
             entry.response.shed();

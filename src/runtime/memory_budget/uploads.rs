@@ -1,9 +1,18 @@
 //! Holds the buffers of uploads while they wait for their client, so that any thread can *shed* an
 //! upload: free its buffer immediately and make it fail.
 //!
-//! An *upload* is a request body that is being received. Its *overhead* is the memory that it uses
-//! besides the buffer, such as its connection's buffers. Shedding frees that only later, when the
-//! upload's own task next runs.
+//! An *upload* is a request body that is being received. Its *buffer* is a [`PartialUpload`]: a
+//! pair of the blocks received so far and their reservation in the memory budget. Its *overhead* is
+//! the memory that it uses besides those blocks, such as its connection's buffers. An upload is
+//! *large* if its body exceeds `LARGE_REQUEST_BYTES` (1 MiB).
+//!
+//! An upload's task puts the buffer into the queue whenever it waits for more data. The wait ends
+//! in one of three ways:
+//!
+//! - Data arrives, and the task takes the buffer back.
+//! - The task is cancelled, which drops the buffer.
+//! - The upload is shed, which drops the buffer too. Only the task can free the overhead, so the
+//!   upload is *closing* until the task next runs.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,9 +24,17 @@ use super::PartialUpload;
 /// A transfer that has made no progress for this long is stalled.
 pub(super) const STALLED_AFTER: Duration = Duration::from_secs(2);
 
-/// An upload's place in the queue. Keys sort by their fields, in this order.
+// An *allowance* is the memory that the waiting uploads may use together. Above it, even an upload
+// that is not stalled is shed.
+
+/// The uploads cannot exceed this allowance, so only stalled ones are shed.
+const UNLIMITED_ALLOWANCE: u64 = u64::MAX;
+/// Any upload exceeds this allowance, so it is shed whether or not it is stalled.
+const NO_ALLOWANCE: u64 = 0;
+
+/// An upload's place in the queue. Positions sort by their fields, in this order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Key {
+struct Position {
     last_progress: Instant,
     id: u64,
 }
@@ -28,7 +45,7 @@ pub(super) struct WaitingUploads(Mutex<Queue>);
 
 #[derive(Default)]
 struct Queue {
-    entries: BTreeMap<Key, Entry>,
+    entries: BTreeMap<Position, Entry>,
     /// The sum of the entries' `bytes`.
     bytes: u64,
     /// The overhead of uploads that were shed and whose tasks have not run since.
@@ -47,8 +64,8 @@ struct Entry {
 }
 
 impl Queue {
-    fn remove(&mut self, key: Key) -> Option<Entry> {
-        let entry = self.entries.remove(&key)?;
+    fn remove(&mut self, position: Position) -> Option<Entry> {
+        let entry = self.entries.remove(&position)?;
         self.bytes -= entry.bytes;
         Some(entry)
     }
@@ -80,35 +97,36 @@ impl WaitingUploads {
         };
 
         // Another thread may have shed the upload after `input` completed.
-        let buffer = self.0.lock().remove(guard.key)?.buffer;
-        // The upload was not shed, so dropping the guard must not subtract from `closing_bytes`.
-        guard.overhead = 0;
+        let buffer = self.0.lock().remove(guard.position)?.buffer;
+        // The guard will find the entry missing, as it would after shedding. But nothing was added
+        // to `closing_bytes`, so it must subtract nothing.
+        guard.overhead_if_shed = 0;
         Some((buffer, output))
     }
 
+    /// Queues `entry` until it is removed or the returned guard is dropped.
     fn insert(&self, last_progress: Instant, entry: Entry) -> RemoveOnDrop<'_> {
         let mut queue = self.0.lock();
         queue.last_id += 1;
-        let key = Key {
+        let position = Position {
             last_progress,
             id: queue.last_id,
         };
 
         let overhead = entry.overhead;
         queue.bytes += entry.bytes;
-        queue.entries.insert(key, entry);
+        queue.entries.insert(position, entry);
 
         RemoveOnDrop {
             uploads: self,
-            key,
-            overhead,
+            position,
+            overhead_if_shed: overhead,
         }
     }
 
     /// Sheds every stalled upload.
     pub(super) fn shed_stalled(&self) {
-        // Uploads never exceed this allowance, so those that make progress are kept.
-        while self.shed_oldest(u64::MAX) {}
+        while self.shed_oldest(UNLIMITED_ALLOWANCE) {}
     }
 
     /// Sheds the upload with the oldest progress, if it is stalled or all uploads together use more
@@ -120,7 +138,8 @@ impl WaitingUploads {
     /// Sheds the large upload with the oldest progress, even if it is not stalled. Returns whether
     /// there was one.
     pub(super) fn shed_oldest_large(&self) -> bool {
-        self.shed_oldest_eligible(0, |(_, reservation)| reservation.large > 0)
+        // Only the reservation of a large body has bytes in `large`.
+        self.shed_oldest_eligible(NO_ALLOWANCE, |(_blocks, reservation)| reservation.large > 0)
     }
 
     /// Like [`Self::shed_oldest`], but skips the uploads that are not eligible.
@@ -134,17 +153,17 @@ impl WaitingUploads {
             .entries
             .iter()
             .find(|(_, entry)| is_eligible(&entry.buffer));
-        let Some((&key, entry)) = oldest else {
+        let Some((&position, entry)) = oldest else {
             return false;
         };
 
-        let is_stalled = key.last_progress.elapsed() >= STALLED_AFTER;
+        let is_stalled = position.last_progress.elapsed() >= STALLED_AFTER;
         if !is_stalled && queue.bytes <= allowance {
             return false;
         }
 
         let overhead = entry.overhead;
-        queue.remove(key);
+        queue.remove(position);
         queue.closing_bytes += overhead;
         true
     }
@@ -155,24 +174,27 @@ impl WaitingUploads {
     }
 }
 
-/// Removes an upload from the queue's accounts when its wait ends or is cancelled.
+/// Removes an upload from the queue, or its overhead from `closing_bytes`, when its wait ends or is
+/// cancelled.
 #[must_use]
 struct RemoveOnDrop<'a> {
     uploads: &'a WaitingUploads,
-    key: Key,
-    /// The upload's overhead, or zero once it has taken its buffer back.
-    overhead: u64,
+    position: Position,
+    /// What shedding this upload adds to `closing_bytes`. `wait` sets it to zero when it takes the
+    /// buffer back, because the upload can then no longer be shed.
+    overhead_if_shed: u64,
 }
 
 impl Drop for RemoveOnDrop<'_> {
     fn drop(&mut self) {
         let mut queue = self.uploads.0.lock();
-        let was_queued = queue.remove(self.key).is_some();
+        let was_queued = queue.remove(self.position).is_some();
 
-        // A missing entry was either shed, which added its overhead to `closing_bytes`, or taken
-        // back by its upload.
+        // An entry that was still queued belongs to a cancelled wait. A missing entry was either
+        // shed or taken back. If it was shed, its task is running now, so the upload is no longer
+        // closing. If it was taken back, this subtracts zero.
         if !was_queued {
-            queue.closing_bytes -= self.overhead;
+            queue.closing_bytes -= self.overhead_if_shed;
         }
     }
 }
