@@ -74,7 +74,8 @@ pub(crate) struct RouteReport {
     pub(crate) causes: Vec<Finding>,
     pub(crate) mode: String,
     pub(crate) requests: Option<Requests>,
-    /// What happens to a retry after a lost response. `None` until traffic has shown protection.
+    /// The route's guarantee: what happens to a retry after a lost response. `None` until traffic
+    /// has shown protection.
     pub(crate) lost_response: Option<Finding>,
     /// Any of these fails `oncegate report --check`.
     pub(crate) problems: Vec<Finding>,
@@ -132,8 +133,9 @@ impl RouteReport {
         self.problems.push(problem);
     }
 
-    /// Adds the problem of `count` successful requests without a key that had one of `headers`, if
-    /// there are enough.
+    /// Adds a problem if clients seem to send their key in a header that the route does not read.
+    /// `count` requests succeeded without a key, although they had one of `headers`. Fewer than
+    /// [`IGNORED_KEYS_FOR_PROBLEM`] are not a problem.
     pub(crate) fn add_ignored_keys(&mut self, count: u64, headers: &Examples) {
         if count < IGNORED_KEYS_FOR_PROBLEM {
             return;
@@ -149,7 +151,8 @@ impl RouteReport {
 
     /// Adds the results of shadow mode, and the problems that they show.
     pub(crate) fn add_shadow(&mut self, stats: ShadowStats) {
-        // A request that lacks a required key is observed, and counted as a rejection.
+        // Shadow mode counts a request that lacks a required key among the observed ones, as a
+        // rejection. It had no key, so it is moved from `with_key` to `without_key` here.
         let key_missing = Rejection::KeyMissing.label();
         let rejected_without_key = stats.would_reject.get(key_missing).copied().unwrap_or(0);
         self.requests = Some(Requests {

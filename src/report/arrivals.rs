@@ -18,7 +18,8 @@ const EXPLAIN: &str = "try a real request with `oncegate explain`";
 /// The requests of one route, and those for its path that another route got.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Arrivals {
-    /// The requests that had a key, or that were not known to lack one.
+    /// The requests that the route might have protected: they had a key, or were not known to lack
+    /// one.
     pub(crate) candidates: u64,
     pub(crate) without_key: u64,
     /// The requests without a key that had a header whose name suggests one.
@@ -27,7 +28,8 @@ pub(crate) struct Arrivals {
     pub(crate) grpc: u64,
     /// The requests that oncegate rejected, or would have rejected, by problem type.
     pub(crate) rejected: BTreeMap<String, u64>,
-    /// The statuses of the requests with a key that were forwarded, and stored no success.
+    /// The forwarded requests with a key that did not end in a stored 2xx or 3xx. Each value says
+    /// what happened instead, such as `401 released`.
     pub(crate) unsuccessful: Examples,
 
     // The remaining fields count the near misses of each kind.
@@ -47,7 +49,8 @@ impl Arrivals {
         }
     }
 
-    /// Describes what has arrived for `route`. The list is never empty.
+    /// Returns the reasons why `route` has not protected a request, by describing what has arrived
+    /// instead. The list is never empty.
     pub(crate) fn causes(&self, route: &Route) -> Vec<Finding> {
         let mut causes = Vec::new();
         causes.extend(self.missing_keys(route));

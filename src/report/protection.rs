@@ -1,7 +1,12 @@
 //! Decides whether a route protects anything, and whether `oncegate report --check` passes.
 //!
-//! A list of known faults is never complete. A route therefore counts as protected only if traffic
-//! has shown that it is.
+//! A *problem* is a fault that the report has found in a route, such as suspected duplicates. No
+//! list of faults is complete, so the absence of problems does not prove that a route works. It
+//! counts as protected only after a *success*: a request with a key has got a 2xx or 3xx response
+//! that was stored or replayed.
+//!
+//! A route's *guarantee* is what happens to a retry after a lost response. The report states it in
+//! [`RouteReport::lost_response`], but only if the route has had a success or is off.
 
 use oncegate_core::idempotency::{RouteName, policy::Mode};
 use serde::{Deserialize, Serialize};
@@ -17,25 +22,30 @@ pub(crate) enum Protection {
     Off,
     /// It has a problem.
     Problem,
-    /// It enforces, and a request with a key has got a stored or replayed 2xx or 3xx.
+    /// It enforces, has had a success, and has no problem.
     Protected,
     /// Like `Protected`, but in shadow mode.
     Observed,
-    /// No request has shown that it works.
+    /// It has no problem, but has not had a success either.
     #[default]
     Unverified,
 }
 
-/// What a route's traffic has shown.
+/// Whether a route's traffic has shown that it works, which takes one success. The caller of
+/// [`RouteReport::conclude`] works this out from a running instance's counts or from logs.
 pub(crate) enum Shown {
-    /// A request with a key has got a stored or replayed 2xx or 3xx.
+    /// There has been at least one success.
     Success,
-    /// No request has, for these causes.
+    /// There has been no success. The findings say what arrived instead, such as requests without a
+    /// key.
     NoSuccess(Vec<Finding>),
 }
 
 impl RouteReport {
-    /// Sets `protection`. Call this last, when all problems have been added.
+    /// Completes the report on a route. Call this last, when all problems have been added.
+    ///
+    /// It always sets `protection`. If the route has had no success and is not off, it also sets
+    /// `causes` to the reasons for that, and clears the guarantee in `lost_response`.
     pub(crate) fn conclude(&mut self, mode: Mode, shown: Shown) {
         let has_problem = !self.problems.is_empty();
         self.protection = match (mode, &shown) {
@@ -46,7 +56,9 @@ impl RouteReport {
             (Mode::Enforce | Mode::Shadow, Shown::NoSuccess(_)) => Protection::Unverified,
         };
 
-        // A route that has protected nothing states no guarantee, whether or not it has a problem.
+        // `lost_response` describes what the settings promise. Without a success, nothing shows
+        // that they apply to any request, so the promise is removed, whether or not there is a
+        // problem.
         if let Shown::NoSuccess(causes) = shown
             && mode != Mode::Off
         {
@@ -59,12 +71,16 @@ impl RouteReport {
 impl Report {
     /// Returns the reasons for which `--check` fails, or none if it passes.
     ///
-    /// `[defaults]` may be unverified, because all traffic can match a `[[route]]`. That exception
-    /// does not apply if it is one of the `named` routes, which the user expects to have traffic.
+    /// It passes if no route has a problem or is unverified, and at least one is protected or
+    /// observed.
+    ///
+    /// `[defaults]`, the route for requests that match no `[[route]]`, may be unverified, because
+    /// there may be no such requests. That exception does not apply if it is in `named`, the routes
+    /// that the user has asked for by name and so expects to have traffic.
     #[must_use]
     pub(crate) fn check(&self, named: &[String]) -> Vec<String> {
         let mut failures = Vec::new();
-        let mut has_evidence = false;
+        let mut has_working_route = false;
 
         for route in &self.routes {
             let name = route.name.escape_debug();
@@ -72,17 +88,17 @@ impl Report {
                 failures.push(format!("route `{name}` has a problem"));
             }
 
-            let needs_evidence = route.name != RouteName::DEFAULTS || named.contains(&route.name);
+            let needs_success = route.name != RouteName::DEFAULTS || named.contains(&route.name);
             match route.protection {
-                Protection::Protected | Protection::Observed => has_evidence = true,
-                Protection::Unverified if needs_evidence => {
+                Protection::Protected | Protection::Observed => has_working_route = true,
+                Protection::Unverified if needs_success => {
                     failures.push(format!("route `{name}` is unverified"));
                 }
                 Protection::Unverified | Protection::Problem | Protection::Off => {}
             }
         }
 
-        if failures.is_empty() && !has_evidence {
+        if failures.is_empty() && !has_working_route {
             failures.push("no route is protected or observed".to_owned());
         }
         failures
@@ -121,6 +137,7 @@ mod tests {
         has_problem: true,
     };
 
+    /// Returns the concluded report on a route that had a guarantee to state.
     fn concluded(name: &str, mode: Mode, traffic: Traffic) -> RouteReport {
         let mut report = RouteReport {
             name: name.to_owned(),
@@ -155,9 +172,10 @@ mod tests {
             let report = concluded("pay", mode, traffic);
             assert_eq!(report.protection, expected, "{report:?}");
 
-            let lacks_evidence = !traffic.has_success && mode != Mode::Off;
-            assert_eq!(report.lost_response.is_none(), lacks_evidence, "{report:?}");
-            assert_eq!(report.causes.len(), usize::from(lacks_evidence));
+            // Without a success, one cause takes the place of the guarantee.
+            let lacks_success = !traffic.has_success && mode != Mode::Off;
+            assert_eq!(report.lost_response.is_none(), lacks_success, "{report:?}");
+            assert_eq!(report.causes.len(), usize::from(lacks_success));
         }
     }
 
