@@ -3,12 +3,17 @@
 //! A store provides compare-and-swap on records with expiry. It contains no policy:
 //! [`oncegate_core::idempotency`] decides what to write and how to respond when the store fails.
 //!
-//! Only a claim that fails with [`StoreError::Unreachable`] lets `store_down = "bypass"` forward a
-//! request unprotected. [`Store::swap`] does not report that error during a quarantine, for a
-//! store that was moved, or once it has seen a record.
+//! With `store_down = "bypass"`, the proxy forwards a request unprotected if its claim fails with
+//! [`StoreError::Unreachable`], and after no other error. [`Store::swap`] therefore reports another
+//! error where a bypass could execute a duplicate: during a quarantine, for a store that was moved,
+//! or once it has seen a record.
 //!
 //! A *suspension* rejects new claims, but no other writes, while the store is full, unverified or
 //! has lost data. The suspension of a moved store allows only the writes of running executions.
+//!
+//! A *row* is an encoded record. A row is *large* above 16 KiB, and its *head* is its first bytes,
+//! which hold everything but a large response. A store is *moved* once `oncegate migrate` has
+//! marked it; see `checks::identity`.
 
 pub(crate) mod backend;
 pub(crate) mod checks;
@@ -125,6 +130,14 @@ impl Store {
     /// Makes one attempt. On success the write is as durable as the backend allows. A refused swap
     /// returns the existing record, but omits a large response unless [`Write::needs_response`] is
     /// true.
+    ///
+    /// A claim takes three more steps than other writes:
+    ///
+    /// 1. It is not sent during a suspension.
+    /// 2. If a suspension or the backend refuses the claim of a new key, the record is read
+    ///    instead, so that replays still work.
+    /// 3. After the reply, it fails with [`StoreError::UnsafeClaim`] if it was stored, but the
+    ///    store may have been moved or have missed an earlier record of the key.
     pub async fn swap(
         &self,
         id: &RecordId,
@@ -209,11 +222,13 @@ impl Store {
             .write(id, When::Matches(&transition.when), &change)
             .await;
 
-        // A large `change` holds a permit that other large writes wait for.
+        // Only a limited amount of large rows is written at once (see `rows`). Dropping `change`
+        // lets the next one start.
         drop(change);
         drop(pending_usage);
 
-        // A health check measures the usage, and reports the data loss that makes a claim unsafe.
+        // Two cases need a health check at once: so much has been written that the usage must be
+        // measured again, or the backend has found a data loss, which the check reports.
         let is_measurement_due = counts_toward_usage && self.usage.is_check_due();
         let is_unsafe_claim = matches!(written, Err(StoreError::UnsafeClaim(_)));
         if is_measurement_due || is_unsafe_claim {
@@ -224,6 +239,7 @@ impl Store {
             Written::Created => return Ok(SwapResult::created(expect)),
             Written::Changed => return Ok(SwapResult::Applied),
             Written::Conflict(None) => None,
+            // The result is `None` if the record changed or expired while its response was read.
             Written::Conflict(Some(row)) => {
                 self.rows
                     .decode(backend, id, row, |current| write.needs_response(current))
@@ -276,8 +292,9 @@ impl Store {
         let allows_replay = suspension.is_none_or(SuspendReason::allows_replay);
 
         match self.read(id).await {
-            // An earlier attempt wrote this claim. It was neither verified nor replicated, so it
-            // must not be used.
+            // An earlier attempt wrote this claim. A read does not check it for data loss or wait
+            // for its replication, as a successful write does, so it must not be used. Both errors
+            // tell the caller that the claim may be in the store.
             Ok(Some(found)) if found.record.token == token => match suspension {
                 Some(reason) => Err(StoreError::UnsafeClaim(reason)),
                 None => Err(refusal.for_existing_record()),
@@ -287,7 +304,8 @@ impl Store {
             Err(error @ (StoreError::Corrupt(_) | StoreError::NotLoaded(_))) if allows_replay => {
                 Err(error)
             }
-            // A suspension cannot end during an outage, so it must not hide the outage.
+            // The store is down as well as suspended. The suspension cannot end until the store is
+            // back, so reporting it would hide the outage for as long as that lasts.
             Err(error @ StoreError::Unreachable(_)) if suspension.is_some() => Err(error),
             Ok(_) | Err(_) => Err(refusal),
         }
@@ -545,7 +563,8 @@ impl Store {
 
     /// Refuses a write to a store that is marked as moved, because the new store would not get it.
     fn check_not_moved(&self) -> Result<(), StoreError> {
-        // No reason is more restrictive than this one, so no other can hide it.
+        // `reason` returns only the most restrictive of the active reasons. `Moved` is the most
+        // restrictive of all, so it is returned whenever it is active.
         if self.suspensions.reason() == Some(SuspendReason::Moved) {
             return Err(StoreError::Suspended(SuspendReason::Moved));
         }

@@ -4,9 +4,10 @@
 //! it chooses the predicate, encodes, encrypts, charges the memory budget, retries, records metrics
 //! and suspends claims. `tests/shared/conformance` checks the contract.
 //!
-//! A *row* is an encoded record. Its *head* is its first bytes: enough for everything except a
-//! large response. A *tombstone* records that a claim was ended by someone other than its holder,
-//! who can then recreate the record only to store a response.
+//! A *row* is an encoded record. It is *large* above [`HEAD_LEN`] bytes. Its *head* is its first
+//! bytes: enough for everything except a large response. Its *summary* is what a listing shows,
+//! which is the record without its response. A *tombstone* records that a claim was ended by
+//! someone other than its holder, who can then recreate the record only to store a response.
 
 pub(crate) mod embedded;
 #[cfg(any(test, feature = "failpoints"))]
@@ -69,7 +70,9 @@ pub trait Backend: Send + Sync + 'static {
         limit: usize,
     ) -> Result<Option<RowPage>, StoreError>;
 
-    /// Atomically stores `new`, if given, provided that the stored settings equal `expected`.
+    /// Atomically stores `new`, provided that the stored ID settings equal `expected`, where `None`
+    /// expects that there are none. If `new` is `None`, this only reads, and ignores `expected`.
+    ///
     /// Returns the settings that are stored afterwards, or `None` if there are none. The value is
     /// opaque and never expires.
     async fn swap_settings(
@@ -155,9 +158,9 @@ pub struct Change<'a> {
     ///
     /// - If it [starts an execution](WriteKind::starts_execution) and the backend finds, after
     ///   writing, that it has lost rows, the result is [`StoreError::UnsafeClaim`].
-    /// - If it [needs replication](WriteKind::needs_replication), so does a conflicting row that
-    ///   has the new row's token: an earlier attempt wrote that row, and the caller is about to
-    ///   rely on it.
+    /// - If it [needs replication](WriteKind::needs_replication), the backend waits for that. It
+    ///   also waits after a conflict with a row that has the new row's token, because an earlier
+    ///   attempt wrote that row, and the caller is about to rely on it.
     /// - A [tombstone](WriteKind::leaves_tombstone) for [`When::token`] is stored atomically with
     ///   the write.
     pub kind: WriteKind,
@@ -171,8 +174,9 @@ pub struct NewRow<'a> {
     /// The record, from which a backend can fill columns such as the state and the expiry. It is
     /// not encrypted, so its response and request details must not be stored.
     pub record: &'a Record,
-    /// The encoded record. A large one holds a permit that other large writes wait for, and so do
-    /// its clones. A backend that keeps the bytes after the write must therefore copy them.
+    /// The encoded record. Only a limited amount of large rows is written at once, and a large row
+    /// counts towards that limit until these bytes and all their clones are dropped. A backend that
+    /// keeps the bytes after the write must therefore copy them.
     pub bytes: Bytes,
 }
 

@@ -108,15 +108,15 @@ impl CredentialSource {
             }
         }
 
-        // Credentials without a password come last. They may come from a truncated file, and since
-        // they send no `AUTH`, Redis would not reject the login and the other candidates would
-        // never be tried.
+        // Credentials without a password come last, because they may come from a truncated file.
+        // With them, a connection sends no `AUTH`, so Redis has no login to reject. If they came
+        // first, they would seem to work, and the other candidates would never be tried.
         candidates.sort_by_key(|credentials| credentials.password.is_none());
         candidates
     }
 
     /// Records that a server accepted `credentials`. `preferred` is the first candidate that was
-    /// tried.
+    /// tried. If the server accepted only an earlier password, this warns once about `preferred`.
     pub(super) fn record_accepted(&self, credentials: &Credentials, preferred: &Credentials) {
         let mut state = self.state.lock();
         state.accepted.retain(|known| known != credentials);

@@ -106,8 +106,12 @@ impl StoreError {
         }
     }
 
-    /// Converts the error of a later step, once an earlier step has written or found a record. An
-    /// error that says that nothing happened becomes [`Self::Indeterminate`].
+    /// Converts the error of a later step of an operation, once an earlier step has written or
+    /// found a record.
+    ///
+    /// An error such as `Unreachable` tells the caller that nothing happened, and may allow a
+    /// bypass. That is true of the later step, but not of the whole operation, so such an error
+    /// becomes [`Self::Indeterminate`].
     #[must_use]
     pub(super) fn for_existing_record(self) -> Self {
         match self {

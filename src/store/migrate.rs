@@ -5,6 +5,11 @@
 //! 3. [`copy`] the records, each claim once it has ended.
 //! 4. List the source again, and compare that [`inventory`] with the earlier ones.
 //! 5. Write the destination's ID settings, and make the mark final.
+//!
+//! The *mark* is a member of the source's ID settings that stops its instances from using it.
+//! `checks::identity` explains why the wait in step 2 is long enough. An *inventory* is the result
+//! of one listing of the source. There are three: the *survey* of step 1, one made during the copy,
+//! and that of step 4. A *conflict* is an ID under which the two stores have different records.
 
 mod copy;
 mod error;
@@ -155,7 +160,10 @@ impl<'a> Migration<'a> {
 
         let source = Side::open(Role::Source, &self.from, Access::Read).await?;
         let source_settings = source.settings.as_deref();
-        check_migration(self.own, source_settings, None).map_err(MigrateError::Refused)?;
+        // The destination is not open yet, so this compares only the source and the configuration.
+        let no_destination = None;
+        check_migration(self.own, source_settings, no_destination)
+            .map_err(MigrateError::Refused)?;
 
         let survey = self.survey(&source).await?;
         if survey.count == 0 && source_settings.is_none() {
@@ -241,7 +249,9 @@ impl<'a> Migration<'a> {
             Err(error) => return Err(error),
         }
 
-        // The mark of an earlier run may have been set only a moment ago, so this always waits.
+        // This waits even if an earlier run had already marked the source, because that may have
+        // been only a moment ago. A locked source is an embedded store, which no instance can be
+        // using.
         if source.has_own_mark && !source.is_locked {
             let seconds = NOTICE_TIME.as_secs();
             (self.messages.progress)(&format!(
@@ -290,7 +300,8 @@ impl<'a> Migration<'a> {
     }
 
     /// Lists the source again. Fails unless it still has exactly the records that were `copied`,
-    /// apart from expired ones, and no record was `gone` before the copy reached it.
+    /// apart from expired ones. Also fails if there are any records in `gone`: those that the
+    /// survey found, but that disappeared before the copy reached them.
     async fn verify(
         &self,
         checked: &Checked,

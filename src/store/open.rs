@@ -217,6 +217,8 @@ pub async fn read_settings(settings: &Settings) -> Result<Option<Bytes>, BoxErro
 
     // A swap without a new value only reads.
     let backend = open_read_only(settings).await?;
-    let stored = backend.swap_settings(None, None).await?;
+    let expected = None;
+    let new = None;
+    let stored = backend.swap_settings(expected, new).await?;
     Ok(stored)
 }

@@ -22,8 +22,9 @@ pub(crate) struct RetriedSwap {
     pub delayed_write: bool,
 }
 
-/// Retries an indeterminate or busy swap for up to four times `timeout`. The claim token makes the
-/// swap idempotent.
+/// Retries an indeterminate or busy swap until four times `timeout` has passed. Repeating the swap
+/// is safe, because every attempt has the same claim token, by which it recognizes the write of an
+/// earlier one.
 ///
 /// # Errors
 /// Returns the last error. An earlier [`StoreError::Indeterminate`] takes precedence over all
@@ -55,7 +56,8 @@ pub(crate) async fn swap_with_retry(
             // These errors describe what the store holds now, so they replace the doubt about an
             // earlier attempt.
             StoreError::Corrupt(_) | StoreError::UnsafeClaim(_) => return Err(error),
-            // A repeated claim would succeed if the record that was found has been deleted.
+            // The swap found a record, but could not load its response. If that record has been
+            // deleted since, a repeated claim would succeed and execute the operation again.
             StoreError::NotLoaded(_) => false,
             StoreError::Indeterminate(_) | StoreError::Busy => true,
             // Requests must not queue for a store that is down, so these errors are retried only

@@ -1,10 +1,12 @@
-//! Converts between records and a backend's rows, within the memory budget. A row is *large* above
-//! [`HEAD_LEN`] bytes.
+//! Converts between records and a backend's *rows* (encoded records), within the memory budget. A
+//! row is *large* above [`HEAD_LEN`] bytes. A backend first returns only its *head*: the first
+//! bytes, which hold everything but the response.
 //!
 //! A large response is the only part of a record that can exhaust memory or a slow link, so reads
 //! and writes of those are limited here for every backend. A response that was read counts against
 //! `limits.body_memory` until the last reference to its body is dropped. For example, a replay
-//! holds one until it has been sent.
+//! holds one until it has been sent. The limits are semaphores, from which each large read or write
+//! takes *permits* while it runs.
 
 mod compress;
 pub(super) mod encoder;
@@ -77,9 +79,9 @@ impl RowCodec {
 
     /// Encodes a record whose response has `response_size` bytes.
     ///
-    /// A large one first waits up to `store.timeout` for its turn, and then fails with
-    /// [`StoreError::Busy`]. The write gets its own timeout afterwards, because a write that times
-    /// out has to be sent again.
+    /// A large one first waits for its turn, and fails with [`StoreError::Busy`] if that takes
+    /// longer than `store.timeout`. The wait does not count towards the timeout of the write
+    /// itself, because a write that times out has to be sent again.
     pub(super) async fn encode<'a>(
         &self,
         id: &RecordId,
@@ -164,6 +166,8 @@ impl RowCodec {
             return Ok(Some(stored));
         }
 
+        // The response is needed. It is either still in the backend, or here but still compressed,
+        // or already decoded.
         if !row.is_whole() {
             return Box::pin(self.load_response(backend, id, &row, stored)).await;
         }
@@ -179,8 +183,11 @@ impl RowCodec {
         Ok(Some(stored))
     }
 
-    /// Completes `stored`, which was decoded from `head`. Readers of the same completed record
-    /// share one read.
+    /// Reads the rest of a large row to complete `stored`, which was decoded from `head`. Readers
+    /// of the same completed record share one read.
+    ///
+    /// Returns `None` if the record changed or expired meanwhile. Fails with
+    /// [`LoadError::Disappeared`] if its outcome was deleted before it could expire.
     async fn load_response(
         &self,
         backend: &dyn Backend,
@@ -253,7 +260,7 @@ impl RowCodec {
             .await
             .map_err(|_| busy())?;
 
-        // The row's length stands for that of the body, which is not known yet.
+        // The body's length is not known yet, so the row's length is reserved as an estimate.
         let mut reservation = self.budget.reserve();
         reserve_for_body(&mut reservation, head.length)?;
 

@@ -55,6 +55,8 @@ pub(crate) struct Faults {
     next_reads: VecDeque<Result<Option<Row>, StoreError>>,
     /// The reply to the next write, which then does not reach the records.
     next_write: Option<Written>,
+    /// Whether the backend itself suspends some claims after a data loss, as Redis does for a
+    /// partition.
     has_quarantined_shard: bool,
     /// Runs after the next write has been applied, and before it is acknowledged.
     after_next_write: Option<Box<dyn FnOnce() + Send>>,
@@ -318,6 +320,8 @@ async fn earlier_copy_of_a_refused_claim_is_never_used() {
     let (store, faults) = stub();
     try_claim(&store, KEY, TOKEN).await.unwrap();
 
+    // The claim is repeated with the same token and refused, and the read that follows finds its
+    // earlier copy. That must fail, whereas another request may see the record.
     faults.lock().write_error = Some(|| StoreError::Refused("replicas are missing".into()));
     assert_eq!(failure_of_claim(&store).await, StoreFailure::Indeterminate);
     let other_request = try_claim(&store, KEY, OTHER_TOKEN).await;
@@ -331,6 +335,7 @@ async fn earlier_copy_of_a_refused_claim_is_never_used() {
 async fn suspended_store_is_unreachable_only_in_an_outage_without_a_quarantine_or_a_mark() {
     for reason in SuspendReason::ALL {
         let (store, faults) = stub();
+        // Only `Unreachable` allows a bypass. A failed read shows whether the store is also down.
         let failure = async || failure_of_claim(&store).await;
 
         store.suspensions.suspend(reason, "a test");
@@ -470,6 +475,7 @@ async fn low_capacity_lasts_until_cleared() {
     assert_eq!(reason_after(1, &store).await, None);
 }
 
+/// Returns a row (an encoded record) that cannot be decoded.
 fn corrupt_row() -> Row {
     Row {
         bytes: Bytes::from_static(b"junk"),
@@ -478,8 +484,9 @@ fn corrupt_row() -> Row {
     }
 }
 
-/// Stores a completed record under [`KEY`]. Returns its row, changed to look like the head of a
-/// longer row that is about to expire.
+/// Stores a completed record under [`KEY`]. Returns its row, changed in two ways. It looks like the
+/// *head* (the first bytes) of a longer row, so that the store must read again for the rest. It is
+/// also about to expire, so that its absence in that second read does not count as a deletion.
 async fn store_completed_record(store: &Store) -> Row {
     let running = claim(KEY, TOKEN);
     let completion = running.finish(Disposition::Complete(StoredResponse {

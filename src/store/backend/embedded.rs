@@ -152,6 +152,7 @@ impl EmbeddedBackend {
     async fn wait_for<T>(&self, reply: ReplyReceiver<T>) -> Result<T, StoreError> {
         let message = match timeout(self.timeout, reply).await {
             Ok(Ok(result)) => return result,
+            // The writer dropped the reply channel, as it does when a commit fails.
             Ok(Err(_)) => "the embedded store failed during the operation",
             Err(_) => "the disk operation exceeded store.timeout",
         };
@@ -171,7 +172,9 @@ impl Backend for EmbeddedBackend {
         when: When<'_>,
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
-        // The deadline is earlier than the timeout, so a delayed claim gets a definite rejection.
+        // Only a claim gets a deadline, by which the writer also recognizes it. The deadline is
+        // earlier than the timeout of `wait_for`. A claim that was queued for too long therefore
+        // fails with `Busy`, which says that it was not written, instead of `Indeterminate`.
         let claim_deadline = if change.kind.starts_execution() {
             Some(Instant::now() + self.timeout * 3 / 4)
         } else {
@@ -205,6 +208,7 @@ impl Backend for EmbeddedBackend {
         from: &Cursor,
         limit: usize,
     ) -> Result<Option<RowPage>, StoreError> {
+        // `after` is the last ID that was visited, or `None` at the start of the listing.
         let Some(mut after) = from.in_id_order() else {
             // The cursor is from another kind of backend.
             return Ok(None);
@@ -221,6 +225,7 @@ impl Backend for EmbeddedBackend {
                 .await?;
             records.extend(step.records);
             after = step.continue_after;
+            // After a step, `None` means that no rows follow.
             if after.is_none() {
                 break;
             }

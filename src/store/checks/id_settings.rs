@@ -1,9 +1,13 @@
 //! The check that this instance derives record IDs like the instances that used the store before
 //! it.
 //!
-//! The store remembers the accepted [`IdSettings`] and the ones before those. No key is claimed or
-//! replayed until the check at startup has passed. Afterwards an instance compares again only when
-//! it reloads its own file, so a deploy of other instances cannot disturb it.
+//! The store remembers two sets of [`IdSettings`]: the *accepted* ones, with which any instance may
+//! start, and the *previous* ones, which were accepted before those. A start with the previous
+//! settings is a *rollback*.
+//!
+//! No key is claimed or replayed until the check at startup has passed. Afterwards an instance
+//! compares again only when it reloads its own file, so a deploy of other instances cannot disturb
+//! it.
 //!
 //! The stored settings also cover routes that do not enforce keys now, so that such a route is
 //! checked when it does. They hold the store's [`Identity`] too, and no route starts to enforce on
@@ -63,8 +67,9 @@ pub enum Mismatch {
     /// They differ as the text describes.
     #[error("the configuration changes record IDs: {0}. {CONSEQUENCE}")]
     Changed(String),
-    /// The stored settings have this minimum reader. `--accept-config-change` does not replace
-    /// them, because this release may derive other record IDs from the same configuration.
+    /// Only a release that supports this format version can use the stored settings.
+    /// `--accept-config-change` does not replace them, because this release may derive other record
+    /// IDs from the same configuration.
     #[error(
         "the store's settings need a newer release of oncegate: minimum reader {0}, but this is \
          {FORMAT_VERSION}"
@@ -226,8 +231,9 @@ impl Stored {
             .previous
             .as_ref()
             .is_some_and(|previous| own.changes_from(previous).is_empty());
-        // A missing secret looks like a return to the settings before encryption, which may be
-        // months old. That does not count as a rollback.
+        // Suppose that `store.hash_key` was added months ago, and is now missing by accident. These
+        // settings then equal the previous ones, but starting with them would change every record
+        // ID. Dropping that key therefore never counts as a rollback.
         if is_previous && !own.drops_hash_key(&self.accepted) {
             Verdict::Rollback(mismatch)
         } else {
@@ -405,7 +411,8 @@ impl IdCheck {
         Ok(check)
     }
 
-    /// Completes the check at startup, and returns only if that finds a mismatch. Cancel-safe.
+    /// Repeats the check at startup until it passes, and then waits forever. Returns only if the
+    /// check finds a mismatch. Cancel-safe.
     pub(crate) async fn watch(&mut self) -> Mismatch {
         while self.pending.is_some() {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -433,8 +440,8 @@ impl IdCheck {
             return Err(Mismatch::of_changes(&changes).reload_error());
         }
 
-        // Every change is saved, so that a new shadow route can later start to enforce without
-        // --accept-config-change.
+        // Even a change that affects no record ID, such as a new shadow route, is saved. That route
+        // can then start to enforce later without --accept-config-change.
         if new != self.own {
             self.check_reloaded(&new).await?;
         }
@@ -444,8 +451,10 @@ impl IdCheck {
 
     /// Compares the settings of a reloaded file with the store, and saves them there if they pass.
     async fn check_reloaded(&self, new: &IdSettings) -> Result<(), String> {
-        // An instance that has the previous settings may keep them, but a route must not return to
-        // them through shadow mode without a restart.
+        // This instance may still run with the previous settings, because other instances were
+        // deployed since it started. A reload may keep those. But if it makes another route
+        // enforce, the settings must equal the accepted ones. Otherwise a route could return to the
+        // previous settings without a restart, by switching to shadow mode and back.
         let enforces_more = new.enforces_more_than(&self.own);
         let change = if enforces_more {
             ConfigChange::Refused
@@ -490,7 +499,8 @@ impl IdCheck {
         Ok(())
     }
 
-    /// Compares `own` with the store, and saves it there if it passes.
+    /// Compares `own` with the store, and saves it there if it passes. Does nothing if no route
+    /// enforces, because there are then no record IDs to compare.
     async fn check(&self, own: &IdSettings, change: ConfigChange) -> Result<(), CheckError> {
         if !own.is_enforcing() {
             return Ok(());
@@ -499,7 +509,8 @@ impl IdCheck {
         let store = &self.store;
         let mut stored = store.read_or_restore_settings().await?;
         for _ in 0..MAX_ATTEMPTS {
-            // This precedes every write, so no flag or reload changes a value that has a mark.
+            // A marked store is refused before anything is written, so neither
+            // --accept-config-change nor a reload can change settings that have a mark.
             let identity = Identity::of(stored.as_deref()).unwrap_or_default();
             if let Some(mark) = identity.moved.or_else(|| store.mark()) {
                 return Err(Mismatch::of_mark(&mark).into());

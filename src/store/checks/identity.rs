@@ -1,13 +1,27 @@
 //! The store's random ID and the mark of a moved store, and the periodic read that keeps a running
-//! instance up to date with both.
+//! instance up to date with both. `oncegate migrate` sets the *mark* to stop all instances from
+//! using the store, before it copies the records to another one.
 //!
 //! Both are top-level members of the stored [ID settings](super::id_settings). They describe one
 //! store, so they are neither compared with a configuration nor copied to another store.
 //!
-//! [`migrate`](crate::store::migrate) relies on one rule: an instance uses a claim only if the
-//! store acknowledged it within [`READ_VALIDITY`] of sending a read that found no mark. Every claim
-//! that is ever used is therefore in the store [`NOTICE_TIME`] after the mark was set, even if its
-//! instance was paused or could not read the mark.
+//! # Why a migration misses no claim
+//!
+//! A read of the settings that finds no mark is *valid* for [`READ_VALIDITY`] (9 seconds), counted
+//! from when it was sent. After the store has acknowledged a claim, [`Store::swap`] lets the
+//! instance use it in only two cases:
+//!
+//! - A read is still valid. This is the usual case, because the settings are read every second.
+//! - A new read, sent after the acknowledgement, finds no mark ([`Store::confirm_unmarked`]).
+//!
+//! Suppose that the mark is set at time T. A read that finds no mark must have been sent before T.
+//! In the first case, the claim was therefore stored before T + 9 seconds. In the second case, it
+//! was stored before that read was sent, and so before T.
+//!
+//! [`migrate`](crate::store::migrate) waits until T + [`NOTICE_TIME`] (10 seconds) before it copies
+//! a store that instances may be using. By then, every claim that will ever be used is in the
+//! store. This holds even for an instance that was paused or cannot read the mark, because its last
+//! read simply stops being valid.
 
 use std::{
     sync::{
@@ -32,12 +46,23 @@ use crate::{
 /// How often a running instance reads the stored settings.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 
-/// For how long after it was sent a read that found no mark allows claims.
+/// How long claims may rely on a read that found no mark. The time counts from when the read was
+/// sent.
 const READ_VALIDITY: Duration = Duration::from_secs(9);
 
 /// The time after which every instance obeys a new mark. It exceeds [`READ_VALIDITY`] to allow for
 /// clocks that run at different rates.
 pub(in crate::store) const NOTICE_TIME: Duration = Duration::from_secs(10);
+
+/// The value of `valid_until` in a store that is not watched, whose claims need no read.
+const ALWAYS_VALID: u64 = u64::MAX;
+/// The value of `valid_until` in a watched store until a read finds no mark.
+const NO_VALID_READ: u64 = 0;
+
+/// As the expected value of a swap of the settings, this requires that the store has none.
+const IF_MISSING: Option<&[u8]> = None;
+/// As the new value of such a swap, this makes it a plain read, whatever value is expected.
+const ONLY_READ: Option<&[u8]> = None;
 
 /// The members of the stored settings that describe the store itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,8 +129,8 @@ pub(in crate::store) fn random_id() -> String {
 /// What an instance has learned from its reads of the stored settings.
 pub(in crate::store) struct IdentityWatch {
     latest: Mutex<Observation>,
-    /// Until when claims need no other read, in milliseconds since boot. There is no limit unless
-    /// [`Store::watch_identity`] was called.
+    /// When the latest read that found no mark stops being valid, in milliseconds since boot. It is
+    /// [`ALWAYS_VALID`] until [`Store::watch_identity`] sets it to [`NO_VALID_READ`].
     valid_until: AtomicU64,
     failure_log: LogLimiter<90>,
 }
@@ -118,11 +143,13 @@ struct Observation {
 }
 
 impl Observation {
-    /// Returns the settings to write back to a store that has lost them.
+    /// Returns the settings to write back to a store that has lost them, or `None` if this instance
+    /// has never seen any.
     fn after_data_loss(self) -> Option<Bytes> {
         let settings = self.settings?;
         match self.identity.moved {
-            // Another run would find only the remaining records, and must not call that a success.
+            // The store has lost data during a migration. A new run of `oncegate migrate` would
+            // copy only the remaining records and report success, so the mark records the loss.
             Some(Mark::Copying { .. }) => {
                 let identity = Identity {
                     moved: Some(Mark::RecordsLost),
@@ -145,12 +172,12 @@ impl IdentityWatch {
 
         Self {
             latest: Mutex::new(latest),
-            valid_until: AtomicU64::new(u64::MAX),
+            valid_until: AtomicU64::new(ALWAYS_VALID),
             failure_log: LogLimiter::new(),
         }
     }
 
-    /// Returns whether a recent read has found no mark.
+    /// Returns whether a read that found no mark is still valid, or the store is not watched.
     pub(in crate::store) fn is_recently_unmarked(&self) -> bool {
         BootTime::now().as_millis() < self.valid_until.load(SeqCst)
     }
@@ -170,7 +197,7 @@ impl Store {
     /// Makes claims depend on a recent read of the settings, and reads them in the background until
     /// the store is dropped.
     pub(in crate::store) fn watch_identity(self: &Arc<Self>) {
-        self.identity.valid_until.store(0, SeqCst);
+        self.identity.valid_until.store(NO_VALID_READ, SeqCst);
 
         let weak_store = Arc::downgrade(self);
         tokio::spawn(async move {
@@ -189,7 +216,7 @@ impl Store {
     pub(in crate::store) async fn read_or_restore_settings(
         &self,
     ) -> Result<Option<Bytes>, StoreError> {
-        let stored = self.swap_and_observe_settings(None, None).await?;
+        let stored = self.swap_and_observe_settings(None, ONLY_READ).await?;
         if stored.is_some() {
             return Ok(stored);
         }
@@ -198,16 +225,20 @@ impl Store {
         let Some(restored) = latest.after_data_loss() else {
             return Ok(None);
         };
-        self.swap_and_observe_settings(None, Some(&restored)).await
+        self.swap_and_observe_settings(IF_MISSING, Some(&restored))
+            .await
     }
 
-    /// Checks a claim that was acknowledged without a recent read of the settings, as after a pause
-    /// or an outage.
+    /// Reads the settings for a claim that was acknowledged while no read was valid, as after a
+    /// pause or an outage. This is the second case in the module's documentation.
     ///
     /// # Errors
     /// Returns [`StoreError::UnsafeClaim`] unless a new read finds no mark.
     pub(in crate::store) async fn confirm_unmarked(&self) -> Result<(), StoreError> {
-        let read = self.swap_and_observe_settings(None, None).await;
+        let read = self.swap_and_observe_settings(None, ONLY_READ).await;
+
+        // The read reports its result through `observe`, which extends `valid_until` if there is no
+        // mark, and remembers the mark otherwise. `read` itself is needed only for its error.
         if self.identity.is_recently_unmarked() {
             return Ok(());
         }
@@ -215,6 +246,7 @@ impl Store {
             return Err(StoreError::UnsafeClaim(SuspendReason::Moved));
         }
 
+        // The read failed, or took so long that it is no longer valid.
         if let Err(error) = read
             && self.identity.failure_log.allow()
         {
@@ -227,7 +259,8 @@ impl Store {
         Err(StoreError::UnsafeClaim(SuspendReason::ConfigUnverified))
     }
 
-    /// Like [`swap_settings`](Self::swap_settings), and adopts the ID and the mark in the result.
+    /// Like [`swap_settings`](Self::swap_settings), and passes the result to
+    /// [`observe`](Self::observe).
     pub(in crate::store) async fn swap_and_observe_settings(
         &self,
         expected: Option<&[u8]>,
@@ -239,11 +272,13 @@ impl Store {
         Ok(stored)
     }
 
-    /// Suspends or resumes claims according to the result of a read that was sent at `sent_at`.
+    /// Adopts the `settings` that a read returned, which was sent at `sent_at`. If the store is
+    /// marked, suspends claims. Otherwise extends `valid_until`, and lifts that suspension.
     fn observe(&self, settings: Option<Bytes>, sent_at: BootTime) {
         let mut latest = self.identity.latest.lock();
 
-        // Missing settings do not remove a mark, and nothing removes a final one.
+        // The previous observation is kept if the settings are missing or damaged, so that a data
+        // loss does not remove a mark. It is also kept if it has a final mark, which is permanent.
         let has_final_mark = latest.identity.moved.as_ref().is_some_and(Mark::is_final);
         if !has_final_mark && let Some(identity) = Identity::of(settings.as_deref()) {
             *latest = Observation { identity, settings };
@@ -304,19 +339,25 @@ mod tests {
     async fn claim_without_a_recent_read_needs_one_that_finds_no_mark() {
         let (store, faults) = stub();
         let unmarked = settings(None);
-        store.swap_settings(None, Some(&unmarked)).await.unwrap();
+        store
+            .swap_settings(IF_MISSING, Some(&unmarked))
+            .await
+            .unwrap();
 
-        store.identity.valid_until.store(0, SeqCst);
+        store.identity.valid_until.store(NO_VALID_READ, SeqCst);
+        // No read is valid and a new one fails, so a mark cannot be ruled out.
         faults.lock().settings_error = Some(|| StoreError::Unreachable("a test".into()));
         assert!(matches!(
             try_claim(&store, 1, 1).await,
             Err(StoreError::UnsafeClaim(SuspendReason::ConfigUnverified))
         ));
 
+        // The new read finds no mark.
         faults.lock().settings_error = None;
         assert_eq!(try_claim(&store, 2, 2).await.unwrap(), SwapResult::Applied);
 
-        store.identity.valid_until.store(0, SeqCst);
+        store.identity.valid_until.store(NO_VALID_READ, SeqCst);
+        // The new read finds a mark. Each claim in this test has its own key and token.
         let marked = settings(copying());
         let swap = store.swap_settings(Some(&unmarked), Some(&marked));
         swap.await.unwrap();
@@ -329,11 +370,13 @@ mod tests {
     #[test]
     fn validity_counts_from_the_sending_of_the_read() {
         let (store, _) = stub();
-        store.identity.valid_until.store(0, SeqCst);
+        store.identity.valid_until.store(NO_VALID_READ, SeqCst);
 
+        // A read that was sent at 500 ms is valid for 9,000 ms more.
         store.observe(Some(settings(None)), BootTime::from_millis(500));
         assert_eq!(store.identity.valid_until.load(SeqCst), 9_500);
 
+        // A read that finds a mark extends nothing.
         store.observe(Some(settings(copying())), BootTime::from_millis(700));
         assert_eq!(store.identity.valid_until.load(SeqCst), 9_500);
     }

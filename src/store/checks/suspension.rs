@@ -104,7 +104,7 @@ impl SuspendReason {
 pub struct Suspensions {
     /// Whether `reasons` is non-empty. Claims read this to avoid the lock.
     suspended: AtomicBool,
-    /// The active reasons, each with the limiter of its log line. The interval of 90 seconds is
+    /// The active reasons, each with a limiter that allows one log line every 90 seconds. That is
     /// longer than the default `store.quarantine`, so that each data loss is logged only once.
     reasons: Mutex<BTreeMap<SuspendReason, LogLimiter<90>>>,
 }

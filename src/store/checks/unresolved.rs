@@ -3,7 +3,8 @@
 //!
 //! Nothing is written when a lease expires, so the claims of a dead instance can only be found by
 //! polling. A background task does that, reports unknown records as metrics and log events, and
-//! rebuilds the index if it is incomplete.
+//! rebuilds the index if it is incomplete. One pass over the index is a *count*. A *rebuild*
+//! restores missing entries of the index, in small steps.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -41,7 +42,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const PAUSE_FACTOR: u32 = 20;
 const MAX_INTERVAL: Duration = Duration::from_secs(15);
 
-/// A rebuild takes one part in this many of the time, which limits its load on the store.
+/// A rebuild step and the pause after it take this many times as long as the step alone, which
+/// limits the load on the store.
 const REBUILD_SLOWDOWN: u32 = 4;
 
 /// How long instances need to write what they could not during an outage. They retry at least every
@@ -236,7 +238,8 @@ pub(crate) fn spawn_watcher(store: Arc<Store>, metrics: &Arc<Metrics>, shutdown:
         store,
         metrics: Arc::clone(metrics),
         gauges,
-        // The first count does not follow an outage, so it has no reason to wait.
+        // `count` takes an incomplete previous snapshot as a sign of an outage, and may then wait.
+        // The first count follows no outage, so this one is marked as complete.
         previous: Snapshot {
             records: BTreeMap::new(),
             is_complete: true,
@@ -268,7 +271,8 @@ impl Watcher {
                     sleep(pause).await;
                     rebuild_time = POLL_INTERVAL;
                 }
-                // The unfinished rebuild takes the place of the pause.
+                // The rebuild is unfinished, so the time until the next count is spent on it
+                // instead of sleeping.
                 IndexProgress::Rebuilding => rebuild_time = pause,
             }
         }

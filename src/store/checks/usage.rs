@@ -139,6 +139,7 @@ mod tests {
         let space = |used| Some(Space { used, limit: 1000 });
         estimate.finish_check(space(100));
 
+        // The estimate is (100 measured + 400 being written) / 1000.
         let write = estimate.begin_write(400);
         assert_eq!(estimate.ratio(), 0.5);
         assert!(!estimate.is_check_due());
@@ -151,6 +152,7 @@ mod tests {
         assert_eq!(estimate.measured_ratio(), Some(0.1));
         assert!(estimate.is_check_due());
 
+        // This check starts after the write, so its measurement replaces the estimate.
         estimate.begin_check();
         estimate.finish_check(space(250));
         assert_eq!(estimate.ratio(), 0.25);

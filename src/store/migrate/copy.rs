@@ -1,9 +1,16 @@
 //! Copies the rows of the source to the destination.
 //!
-//! Rows are copied as bytes, so encrypted and unreadable ones stay as they are. Each is written
-//! like a new claim: only if its ID is free, with the destination's checks for space and data loss.
-//! That restarts its age, which can only delay its expiry and the end of `probe.settle`. Tombstones
-//! concern only running executions, and are left behind.
+//! A *row* is an encoded record. Rows are copied as bytes, so encrypted and unreadable ones stay as
+//! they are. Only a claim is treated differently: the copy waits while its lease is running, and
+//! stores an unknown outcome if it is still a claim afterwards.
+//!
+//! Each row is written like a new claim: only if its ID is free, with the destination's checks for
+//! space and data loss. That restarts its age, which is safe, because it can only delay two things.
+//! One is the record's expiry. The other is the end of `probe.settle`, the time for which an
+//! outcome must have been unknown before a probe can let a retry execute.
+//!
+//! Tombstones, which restrict the former holder of a claim, concern only running executions. They
+//! are left behind.
 
 use std::time::Duration;
 
@@ -25,7 +32,8 @@ use super::{
 };
 use crate::store::backend::{Change, NewRow, Part, Row, When, Written};
 
-/// The most bytes of large rows that are copied at once. A larger row is copied alone.
+/// The most bytes of large rows that are copied at once. A row is *large* if its head, which is
+/// what a first read returns, is not all of it. A row above this limit is copied alone.
 const MAX_LARGE_BYTES: usize = 8 << 20;
 
 const MAX_LISTED_CONFLICTS: usize = 100;
@@ -113,7 +121,7 @@ pub(super) struct Copier<'a> {
     /// The expected number of records, for `progress`.
     total: usize,
     progress: &'a dyn Fn(&str),
-    /// One permit per byte of a large row.
+    /// Enforces [`MAX_LARGE_BYTES`]. The copy of a large row holds one permit per byte.
     large_bytes: Semaphore,
 }
 
@@ -189,7 +197,8 @@ impl<'a> Copier<'a> {
         mut row: Row,
     ) -> Result<Option<Row>, MigrateError> {
         while self.source.is_lease_running(id, &row) {
-            // Without a mark, its instance would go on to claim other keys.
+            // Waiting helps only if the source is marked. Otherwise the instance that holds this
+            // claim would go on to claim other keys.
             if !self.source.has_own_mark {
                 return Err(self.source.running_lease(id));
             }
@@ -206,8 +215,8 @@ impl<'a> Copier<'a> {
         Ok(Some(row))
     }
 
-    /// Copies the row that starts with `listed`. Returns `None` if the source no longer has it,
-    /// which the comparison of the inventories allows only after its expiry.
+    /// Copies the row that starts with `listed`. Returns `None` if the source no longer has it.
+    /// `Migration::verify` later fails the move, unless the row may have expired.
     async fn copy_row(&self, id: &RecordId, listed: &Row) -> Result<Option<Found>, MigrateError> {
         // A listing returns only the first bytes of a row. If it returned as many as it can, the
         // row may be longer, and only a read gives its length.
@@ -297,7 +306,11 @@ impl<'a> Copier<'a> {
     }
 }
 
-/// Returns the [`NewRow::record`] for a row. An unreadable one is indexed as an unknown outcome.
+/// Returns the [`NewRow::record`] for a row, from which the destination fills columns such as the
+/// state and the expiry.
+///
+/// An unreadable row gets a placeholder, so that it is indexed as an unknown outcome. The
+/// placeholder has the row's token and retention if its header is readable, and zeros elsewhere.
 fn record_for_columns(id: &RecordId, bytes: &Bytes) -> Record {
     if let Ok(record) = codec::decode_without_response(id, bytes) {
         return record;

@@ -12,6 +12,9 @@ use crate::{runtime::boot_time::BootTime, store::backend::Row};
 /// How much earlier than calculated a record may expire, because the store has its own clock.
 const EXPIRY_TOLERANCE_MS: u64 = 2000;
 
+/// The expiry time of a record whose absence is never explained by expiry.
+const NEVER: u64 = u64::MAX;
+
 /// One listed record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Entry {
@@ -35,7 +38,7 @@ impl Entry {
                 (requested_at.as_millis() + time_to_live).saturating_sub(EXPIRY_TOLERANCE_MS)
             }
             // The expiry of an unreadable record is not known, so it never explains an absence.
-            (Err(_), _) | (_, Err(_)) => u64::MAX,
+            (Err(_), _) | (_, Err(_)) => NEVER,
         };
 
         Self {
@@ -116,7 +119,7 @@ mod tests {
         RecordId([number; 32])
     }
 
-    /// Returns the entry of a claim with `token` that expires in `seconds`.
+    /// Returns the entry of record `number`, a claim with `token` that expires in `seconds`.
     fn entry(number: u8, token: u8, seconds: u64) -> Entry {
         let record = samples::claim(token, &samples::policy()).record(State::Claimed);
         let bytes = codec::encode(&id(number), &record);
@@ -130,6 +133,7 @@ mod tests {
 
     #[test]
     fn missing_record_is_gone_unless_it_may_have_expired() {
+        // Records 2 and 3 are missing later, but record 2 had only one second left.
         let earlier = Inventory::new(vec![entry(3, 1, 600), entry(2, 1, 1), entry(1, 1, 600)]);
         let later = Inventory::new(vec![entry(1, 2, 600)]);
         assert_eq!(earlier.gone_from(&later), [id(3)]);

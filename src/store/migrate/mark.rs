@@ -1,13 +1,21 @@
 //! Sets, checks and removes the source's [`Mark`].
 //!
-//! Every change is a compare-and-swap of the ID settings, and each run writes its own random ID. A
-//! run therefore succeeds only if its mark was in place from the start of its wait to its end.
+//! The mark is a member of the source's ID settings that stops its instances from using it. A *run*
+//! is one execution of `oncegate migrate`. It sets the mark, waits for the instances to notice,
+//! copies the records, and makes the mark final.
+//!
+//! Each run puts its own random ID into the mark, and every change is a compare-and-swap of the ID
+//! settings. If anyone removes or replaces the mark in between, the run's last swap therefore
+//! fails.
 
 use bytes::Bytes;
 use oncegate_core::idempotency::RecordId;
 
 use super::{MigrateError, side::Side};
 use crate::store::checks::identity::{Identity, Mark, random_id};
+
+/// As the new value of a swap of the settings, this makes it a plain read.
+const ONLY_READ: Option<&[u8]> = None;
 
 /// Marks the source for this run, which replaces the mark of an earlier run. A source that has no
 /// ID settings gets `first_settings` to hold the mark.
@@ -41,21 +49,24 @@ pub(super) async fn make_final(source: &mut Side, destination: String) -> Result
     let finished = settings_with(source, Some(Mark::Final { destination }));
     let is_stored = source.replace_settings(finished).await?;
     if !is_stored {
+        // `check` gives a more specific error if it can tell what has changed.
         check(source).await?;
         return Err(changed_meanwhile());
     }
     Ok(())
 }
 
-/// Checks that the source's ID settings, including any mark, are as this run last saw them.
+/// Checks that the source's ID settings, including any mark, are as this run last saw them. If they
+/// have disappeared, the source has lost data, and this also tries to record that in the mark.
 pub(super) async fn check(source: &Side) -> Result<(), MigrateError> {
-    let current = source.swap_settings(None, None).await?;
+    let current = source.swap_settings(None, ONLY_READ).await?;
     if current == source.settings {
         return Ok(());
     }
 
     if current.is_none() {
-        store_loss(source, None).await;
+        let if_still_missing = None;
+        mark_records_lost(source, if_still_missing).await;
         return Err(records_lost("its ID settings disappeared during the copy"));
     }
     if !source.has_own_mark {
@@ -80,7 +91,7 @@ pub(super) async fn check(source: &Side) -> Result<(), MigrateError> {
 
 /// Notes in the mark that the record `id` is in neither store, and returns the error for that.
 pub(super) async fn report_lost_record(source: &Side, id: &RecordId) -> MigrateError {
-    store_loss(source, source.settings.as_deref()).await;
+    mark_records_lost(source, source.settings.as_deref()).await;
     records_lost(&format!("the record {id} is gone before its expiry"))
 }
 
@@ -92,9 +103,10 @@ pub(super) fn records_lost(evidence: &str) -> MigrateError {
     ))
 }
 
-/// Keeps another run from succeeding with the remaining records, if the source still has the
+/// Changes the mark to [`Mark::RecordsLost`], so that another run cannot copy the remaining records
+/// and report success. Writes only if this run has marked the source, and the source still has the
 /// `expected` settings.
-async fn store_loss(source: &Side, expected: Option<&[u8]>) {
+async fn mark_records_lost(source: &Side, expected: Option<&[u8]>) {
     if source.has_own_mark {
         let lost = settings_with(source, Some(Mark::RecordsLost));
         // The caller reports the loss, which matters more than a failure of this write.

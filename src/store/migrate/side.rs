@@ -41,7 +41,8 @@ pub(super) enum Access {
 pub(super) struct Side {
     role: Role,
     pub(super) backend: Box<dyn Backend>,
-    /// Whether a lock proves that no instance is using the store.
+    /// Whether this is an embedded store. This process then holds the lock on its file, which
+    /// proves that no instance is using it.
     pub(super) is_locked: bool,
     /// The ID settings, as this run first read or last wrote them.
     pub(super) settings: Option<Bytes>,
@@ -71,6 +72,7 @@ impl Side {
             settings: None,
             has_own_mark: false,
         };
+        // A swap without a new value only reads.
         side.settings = side.swap_settings(None, None).await?;
         Ok(side)
     }
@@ -82,7 +84,9 @@ impl Side {
             return Ok(self);
         }
 
-        // The earlier settings are kept, so that a write fails if they changed between the locks.
+        // The file is unlocked between closing and reopening it, so another process could change
+        // its settings. The earlier settings stay the expected ones, so that the next swap then
+        // fails.
         let Self {
             role,
             backend,
@@ -201,12 +205,13 @@ impl Side {
         ping.map_err(|error| self.failed(error))
     }
 
-    /// Fails if the store is in a quarantine. The destination would have none, and would execute
-    /// the retries of the lost keys at once.
+    /// Fails if the source is in a quarantine, which holds back the retries of keys that it has
+    /// lost. The quarantine is not copied, so the destination would execute those retries at once.
     pub(super) async fn check_no_quarantine(&self) -> Result<(), MigrateError> {
         match self.backend.health().await {
             Ok(health) => self.check_no_data_loss(&health),
-            // This check needs writes, but a source that refuses them can still be copied.
+            // The health check needs to write, so it fails on a read-only source. Such a source can
+            // still be copied, so the error is ignored.
             Err(_) => Ok(()),
         }
     }
@@ -247,7 +252,7 @@ pub(super) struct Listing<'a> {
     cursor: Option<Cursor>,
 }
 
-/// The first bytes of some rows.
+/// One page of a listing, with the first bytes of each row (encoded record).
 pub(super) struct ListedPage {
     pub(super) rows: Vec<(RecordId, Row)>,
     /// The ages of the rows were measured after this time.

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Encrypted responses are never compressed, because the compressed length would leak information
-//! about the content.
+//! about the content. The *plain* encoding is that of [`codec`], without compression or encryption.
 
 use bytes::Bytes;
 use oncegate_core::idempotency::{
@@ -29,7 +29,7 @@ pub(crate) fn may_compress(length: usize) -> bool {
 /// Compresses the response that starts at `offset` in a plain encoded record. Returns `None` if
 /// that is not worthwhile.
 pub(crate) fn compress(plain: &[u8], offset: usize) -> Option<Vec<u8>> {
-    let (head, response) = plain.split_at(offset);
+    let (before_response, response) = plain.split_at(offset);
     if !(MIN_LEN..=MAX_LEN).contains(&response.len()) {
         return None;
     }
@@ -37,7 +37,7 @@ pub(crate) fn compress(plain: &[u8], offset: usize) -> Option<Vec<u8>> {
 
     let max_block_len = lz4_flex::block::get_maximum_output_size(response.len());
     let mut out = vec![0; offset + max_block_len];
-    out[..offset].copy_from_slice(head);
+    out[..offset].copy_from_slice(before_response);
     Encoding::Compressed.set(&mut out);
     let block_len = lz4_flex::block::compress_into(response, &mut out[offset..]).ok()?;
 
@@ -52,8 +52,9 @@ pub(crate) fn compress(plain: &[u8], offset: usize) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// Returns the approximate decoded size, so that callers can avoid decompressing a large response
-/// they do not need.
+/// Returns the uncompressed length of the response if `record` is compressed, and otherwise the
+/// length of `record`. Callers use it to avoid decompressing a large response that they do not
+/// need.
 pub(crate) fn decoded_len(record: &[u8]) -> usize {
     if Encoding::of(record) == Some(Encoding::Compressed)
         && let Some(length_field) = record.last_chunk()
@@ -76,7 +77,7 @@ pub(crate) fn decompress(id: &RecordId, bytes: &Bytes) -> Result<Bytes, DecodeEr
             "marked as compressed but has no response",
         ));
     };
-    let (head, rest) = bytes.split_at_checked(offset).ok_or(CORRUPT)?;
+    let (before_response, rest) = bytes.split_at_checked(offset).ok_or(CORRUPT)?;
     let (block, length_field) = rest.split_last_chunk().ok_or(CORRUPT)?;
 
     let response_len = u32::from_be_bytes(*length_field) as usize;
@@ -85,7 +86,7 @@ pub(crate) fn decompress(id: &RecordId, bytes: &Bytes) -> Result<Bytes, DecodeEr
     }
 
     let mut plain = vec![0; offset + response_len];
-    plain[..offset].copy_from_slice(head);
+    plain[..offset].copy_from_slice(before_response);
     Encoding::Plain.set(&mut plain);
     match lz4_flex::block::decompress_into(block, &mut plain[offset..]) {
         Ok(written) if written == response_len => Ok(plain.into()),
@@ -108,6 +109,9 @@ mod tests {
     use crate::store::rows::encoder::{RecordEncoder, tests::unhex};
 
     const ID: RecordId = RecordId([0xA5; 32]);
+
+    /// A length at which a record of these tests is cut off within its response.
+    const PREFIX_LEN: usize = 256;
 
     fn completed(body: Vec<u8>) -> Record {
         record(State::Completed(StoredResponse {
@@ -185,7 +189,8 @@ mod tests {
                 plain.len()
             );
 
-            // The Lua scripts read the header, so only its last byte, the encoding, may differ.
+            // The Redis backend's Lua scripts read the header, so only its last byte, the encoding,
+            // may differ.
             let encoding_offset = codec::HEADER_LEN - 1;
             assert_eq!(compressed[..encoding_offset], plain[..encoding_offset]);
 
@@ -200,6 +205,7 @@ mod tests {
 
     #[test]
     fn small_oversized_and_incompressible_responses_stay_plain() {
+        // The bodies are below `MIN_LEN`, random, and above `MAX_LEN`.
         for body in [payments(2), noise(64 << 10), payments(1_000)] {
             let record = completed(body);
 
@@ -226,7 +232,7 @@ mod tests {
             Err(DecodeError::NotEncrypted)
         );
         assert_eq!(
-            encrypting.decode_prefix(&ID, &compressed.slice(..256)),
+            encrypting.decode_prefix(&ID, &compressed.slice(..PREFIX_LEN)),
             Err(DecodeError::NotEncrypted)
         );
 
@@ -238,7 +244,7 @@ mod tests {
     fn prefix_yields_token_and_fingerprint() {
         let encoder = RecordEncoder::new(&Keyring::new([]));
         let record = completed(payments(100));
-        let prefix = Bytes::from(encode(&record)).slice(..256);
+        let prefix = Bytes::from(encode(&record)).slice(..PREFIX_LEN);
 
         let decoded = encoder.decode_prefix(&ID, &prefix).unwrap();
 

@@ -8,6 +8,9 @@
 //! record up to the response │ key ID (8) │ nonce (24) │ encrypted response │ tag (16)
 //! ```
 //!
+//! In this file, a *key* is an entry of `store.encryption_key`, and the *tag* is the authentication
+//! tag of the cipher.
+//!
 //! The record ID and the unencrypted header are authenticated, so a response cannot be moved to
 //! another record or paired with another token, fingerprint, caller or timestamp. The 192-bit
 //! nonces are long enough to choose at random.
@@ -83,7 +86,8 @@ impl RecordEncoder {
         Ok(record)
     }
 
-    /// Like [`codec::decode_summary`], and also decrypts the references.
+    /// Decodes what a listing shows: the record without its response. It is like
+    /// [`codec::decode_summary`], and also decrypts the references.
     pub(crate) fn decode_summary(
         &self,
         id: &RecordId,
@@ -161,11 +165,15 @@ impl RecordEncoder {
                 "marked as encrypted but has no response",
             ));
         };
-        let (head, encrypted) = bytes.split_at_checked(offset).ok_or(TRUNCATED)?;
+        let (before_response, encrypted) = bytes.split_at_checked(offset).ok_or(TRUNCATED)?;
 
-        let mut plain = head.to_vec();
+        let mut plain = before_response.to_vec();
         Encoding::Plain.set(&mut plain);
-        self.append_decrypted(&mut plain, &response_associated_data(id, head), encrypted)?;
+        self.append_decrypted(
+            &mut plain,
+            &response_associated_data(id, before_response),
+            encrypted,
+        )?;
         Ok(plain.into())
     }
 
@@ -279,10 +287,10 @@ fn encode_encrypted(cipher: &Cipher, id: &RecordId, record: &Record) -> Vec<u8> 
         // The record has no response. An error is not expected, because `plain` was just encoded.
         return plain.into();
     };
-    let (head, response) = plain.split_at(offset);
+    let (before_response, response) = plain.split_at(offset);
 
     let mut out = Vec::with_capacity(plain.len() + KeyId::LEN + NONCE_LEN + TAG_LEN);
-    out.extend_from_slice(head);
+    out.extend_from_slice(before_response);
     Encoding::Encrypted.set(&mut out);
 
     let associated = response_associated_data(id, &out);
@@ -322,8 +330,8 @@ fn encrypt_references(cipher: &Cipher, id: &RecordId, record: &Record) -> Option
 
 /// Returns the data that is authenticated with a response: the record ID and all bytes before the
 /// response, including the encoding.
-fn response_associated_data(id: &RecordId, head: &[u8]) -> Vec<u8> {
-    [RESPONSE_DOMAIN, &id.0, head].concat()
+fn response_associated_data(id: &RecordId, before_response: &[u8]) -> Vec<u8> {
+    [RESPONSE_DOMAIN, &id.0, before_response].concat()
 }
 
 /// Returns the data that is authenticated with the references. It is only the record ID, so that a

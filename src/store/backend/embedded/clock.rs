@@ -68,6 +68,8 @@ impl Clock {
         };
 
         let is_same_boot = startup.boot_id.is_some() && startup.boot_id == previous.boot_id;
+        // Within one boot, the boot clock gives the time since the last write. After a reboot only
+        // the wall clock can, and if it is behind the store's clock, no time has passed.
         let downtime = match since_boot_at_start.checked_sub(previous.since_boot) {
             Some(elapsed) if is_same_boot => elapsed,
             Some(_) | None => startup.wall.saturating_sub(previous.time.0),

@@ -132,13 +132,14 @@ impl Database {
             .set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
         self.connection.pragma_update(None, "journal_mode", "WAL")?;
 
-        // After a change of mode, as for a copy made by `VACUUM INTO`, checkpoints fail until a
-        // read opens the WAL.
+        // The journal mode may have just changed, as it does for a copy made by `VACUUM INTO`.
+        // Checkpoints then fail until a read has opened the WAL, so this reads an arbitrary value.
         self.connection
             .pragma_query_one::<i32>(None, "user_version")?;
 
-        // The database file must say that it needs the WAL before any record is written there. The
-        // first call writes that flag to the WAL, and the checkpoint copies it into the file.
+        // The database file must say that it needs the WAL before any record is written to the WAL.
+        // Otherwise a lost WAL would go unnoticed. `restart_wal` writes that flag to the WAL, and
+        // the checkpoint copies it into the file.
         self.restart_wal(self.generation.with_needs_wal(true))?;
         self.checkpoint()?;
 
@@ -229,6 +230,7 @@ impl Database {
 
     /// Makes the database file complete without its WAL. Nothing may be committed afterwards.
     pub(super) fn detach_wal(&mut self) -> rusqlite::Result<()> {
+        // As in `attach_wal`, the flag goes to the WAL first, and the checkpoint copies it.
         self.restart_wal(self.generation.with_needs_wal(false))?;
         self.connection.execute_batch("PRAGMA wal_checkpoint")
     }
@@ -276,8 +278,9 @@ fn connect(files: &Files) -> Result<Connection, FileError> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let connection = Connection::open_with_flags(path, flags)?;
 
-    // If the store is rejected, closing the connection must not apply an existing WAL. It must
-    // still delete an empty one that the connection has created.
+    // By default, closing a connection copies the WAL into the database file and deletes it. If the
+    // checks reject the store, its files must stay as they are, so that is turned off if a WAL
+    // exists. Otherwise it stays on, to delete the empty WAL that this connection creates.
     let has_wal = !is_missing_or_empty(&files.wal_path)?;
     connection.set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, has_wal)?;
 

@@ -74,9 +74,10 @@ impl From<rusqlite::Error> for FileError {
 
 /// The locked database file and its write-ahead log (WAL).
 ///
-/// The lock is an `flock`. SQLite's own POSIX lock keeps other SQLite programs out, but is released
-/// when this process closes any descriptor of the file. `database` must therefore stay open for as
-/// long as the connection.
+/// Two locks protect the file. An `flock` on `database` keeps other oncegate processes out, and
+/// SQLite's own POSIX lock keeps other SQLite programs out. A process loses its POSIX locks when it
+/// closes any descriptor of the file. `database` must therefore stay open for as long as the
+/// connection.
 pub(super) struct Files {
     pub(super) path: PathBuf,
     pub(super) wal_path: PathBuf,
@@ -185,8 +186,8 @@ impl Files {
 }
 
 impl Drop for Files {
-    /// Closing the file would not release the lock while a newly forked child process shares the
-    /// descriptor.
+    /// Unlocks the file explicitly. Closing it would not release the lock while a newly forked
+    /// child process shares the descriptor.
     fn drop(&mut self) {
         let _ = self.database.unlock();
     }
@@ -201,7 +202,8 @@ fn is_at(file: &Metadata, path: &Path) -> bool {
     }
 }
 
-/// Fails if the write-ahead log of `path` holds records that creating a new store would delete.
+/// Fails if there is a write-ahead log but no database at `path`. Creating a new store would delete
+/// the records in that log.
 pub(super) fn check_no_orphan_wal(path: &Path) -> Result<(), FileError> {
     let wal = wal_path_for(path);
     if !is_missing_or_empty(&wal)? && is_missing_or_empty(path)? {

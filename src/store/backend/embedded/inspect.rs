@@ -168,9 +168,11 @@ fn check_free_space(directory: &Path) -> Finding {
     let check = "store disk";
 
     // Only the disk is checked here, so the store is treated as empty and unlimited in size.
-    let mut space = SpaceLimits::new(u64::MAX);
+    let used = 0;
+    let max_size = u64::MAX;
+    let mut space = SpaceLimits::new(max_size);
     space.refresh(directory);
-    if let Some(low_capacity) = space.low_capacity(0) {
+    if let Some(low_capacity) = space.low_capacity(used) {
         let remedy = "free disk space or change store.url";
         return Finding::error(check, low_capacity.message, remedy);
     }

@@ -3,7 +3,8 @@
 //!
 //! SQLite treats a missing WAL as empty, applies any WAL that it finds, and stops reading one at
 //! the first damaged *frame*, which is its copy of one page. Each of these would silently lose
-//! claims.
+//! claims. A *checkpoint* copies the frames into the database file, after which the WAL starts
+//! again.
 //!
 //! [`check_header`] runs before SQLite opens the files, and [`Header::check_contents`] afterwards.
 //! Neither of them writes. <https://www.sqlite.org/fileformat.html> describes both file formats.
@@ -44,7 +45,9 @@ const FRAME_SALT: Range<usize> = 8..16;
 /// Links a database to its WAL. It is stored as SQLite's `user_version`.
 ///
 /// Every WAL starts with a transaction that writes only the generation. The value in the database
-/// file can therefore be compared with the value that SQLite reads through the WAL.
+/// file can therefore be compared with the value that SQLite reads through the WAL. For example, a
+/// checkpoint copies generation N into the file, and the new WAL starts with the generation after
+/// N. A WAL with an unrelated value belongs to another store or backup.
 ///
 /// The lowest bit says whether the database needs its WAL, which it does from startup until a clean
 /// close. The other bits count checkpoints, starting from a random number.
@@ -138,7 +141,8 @@ impl Header {
 
     /// Compares the file's generation with the `current` one, which SQLite read through the WAL.
     fn check_generation(&self, current: Generation, wal_path: &Path) -> Result<(), FileError> {
-        // A WAL in use is one generation ahead of the file.
+        // A WAL in use is one generation ahead of the file. Both comparisons ignore the flag in
+        // `current`, because a change of the flag reaches the WAL before it reaches the file.
         let needs_wal = self.generation.needs_wal();
         let is_wal_ahead = needs_wal && current.with_needs_wal(true) == self.generation.next();
         if is_wal_ahead {
@@ -194,9 +198,13 @@ pub(super) fn wal_frames(connection: &Connection) -> rusqlite::Result<u32> {
         .query_row([], |columns| columns.get(1))
 }
 
-/// Returns whether SQLite discarded acknowledged commits when it accepted only `valid_frames`. One
-/// discarded commit can be the unacknowledged result of a power loss. Two cannot, because each is
-/// synced before the next begins.
+/// Returns whether the WAL's header is invalid, or SQLite discarded an acknowledged commit when it
+/// accepted only the first `valid_frames`.
+///
+/// This counts the commits after those frames. A power loss can leave the last commit incomplete,
+/// but that one was never acknowledged, so one discarded commit is accepted. Each commit is synced
+/// before the next begins. If there are two, the first was therefore complete, and has been damaged
+/// since.
 fn is_wal_damaged(wal: &File, valid_frames: u32) -> io::Result<bool> {
     const FRAME_LEN: u64 = FRAME_HEADER_LEN as u64 + PAGE_SIZE;
 

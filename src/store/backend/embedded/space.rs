@@ -144,6 +144,7 @@ mod tests {
 
     #[test]
     fn disk_reserve_scales_with_disk_size() {
+        // The reserve is the minimum, a twentieth of the disk, and the maximum.
         for (size, reserve) in [
             (100 * MIB, 16 * MIB),
             (1000 * MIB, 50 * MIB),

@@ -1,4 +1,8 @@
 //! The schema of the embedded store, and its queries.
+//!
+//! An encoded record is *large* above [`HEAD_LEN`] bytes. A large one is split into two columns:
+//! the `head`, which is enough to decode everything but the response, and the `tail`. Any other
+//! record is all in `head`. To *sweep* is to delete the expired records.
 
 use std::time::Duration;
 
@@ -170,6 +174,7 @@ pub(super) fn put(
         ON CONFLICT (id) DO UPDATE
         SET state = ?2, updated_at = ?3, expires_at = ?4, head = ?5, tail = ?6";
 
+    // `oncegate migrate` copies unreadable rows too. They are indexed as unknown outcomes.
     let (phase, retention) = match codec::decode_header(id, row) {
         Ok(header) => (header.phase, header.retention),
         Err(_) => (RecordPhase::Unknown, codec::UNREADABLE_RETENTION),
@@ -182,6 +187,7 @@ pub(super) fn put(
 
     let updated_at = to_nanos(now.0);
     let retention_end = StoreTime(now.0.saturating_add(retention));
+    // The extra second rounds up, so that the sweep never deletes a record early.
     let expires_at = to_seconds(retention_end).saturating_add(1);
 
     // Only a large record is split. Its head keeps just the prefix that a listing needs to decode.
@@ -210,7 +216,8 @@ pub(super) fn expired(
     now: StoreTime,
     limit: usize,
 ) -> Result<Vec<RecordId>> {
-    // Without `+ 0`, the query planner would recompile the statement for each new value.
+    // Without `+ 0`, SQLite's query planner would recompile the statement for each new value of the
+    // parameter.
     const EXPIRED: &str = "
         SELECT id, ifnull(length(tail), 0)
         FROM records

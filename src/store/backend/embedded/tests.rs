@@ -1,7 +1,9 @@
 //! Tests of the embedded store's batching, recovery, sweeping and clock.
 //!
 //! The helpers identify a record by a number, and a claim by the number of its owner. Dropping a
-//! [`Database`] simulates a crash, whereas dropping a [`Store`] closes the files cleanly.
+//! [`Database`] simulates a crash, whereas dropping a [`Store`] closes the files cleanly. To
+//! *sweep* is to delete expired records. *Recovery* happens when a store is opened, and turns the
+//! claims of the previous process into unknown outcomes.
 
 mod damaged_files;
 mod io_errors;
@@ -28,6 +30,9 @@ use crate::store::{
 const HOUR: Duration = Duration::from_secs(3600);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A `store.max_size` that is never reached.
+const UNLIMITED_SIZE: u64 = u64::MAX;
 
 /// The wall-clock time at which each test starts.
 const WALL: Duration = Duration::from_secs(1_800_000_000);
@@ -96,7 +101,7 @@ fn open_database(dir: &TempDir) -> Database {
 }
 
 fn start_backend(database: Database) -> EmbeddedBackend {
-    let writer = Writer::new(database, u64::MAX);
+    let writer = Writer::new(database, UNLIMITED_SIZE);
     EmbeddedBackend::start(writer, TIMEOUT).unwrap()
 }
 
@@ -288,7 +293,7 @@ impl QueuedWrites {
         }
         drop(queue);
 
-        Writer::new(database, u64::MAX).run(&commands);
+        Writer::new(database, UNLIMITED_SIZE).run(&commands);
     }
 }
 
@@ -334,6 +339,7 @@ fn queued_swaps_on_one_record_apply_in_order() {
 
     writes.run(open_database(&dir));
 
+    // Each claim is applied only if the record is absent: at the start, and after the deletion.
     let applied = replies.map(|reply| is_applied(reply).unwrap());
     assert_eq!(applied, [true, false, true, true, false]);
 }
@@ -356,6 +362,8 @@ fn backlog_rejects_only_new_claims() {
     let mut database = open_database(&dir);
     put(&mut database, [1], &record(State::Claimed));
 
+    // Every claim is past its deadline. One that finds a record still gets its conflict, because it
+    // writes nothing.
     let mut writes = QueuedWrites::with_max_claim_delay(Duration::ZERO);
     let new_claim = writes.push(2, claim_write(2));
     let completion = writes.push(1, complete_write(b"paid"));
@@ -424,11 +432,13 @@ async fn kill_keeps_acknowledged_writes() {
             bodies.insert(number, body);
         }
 
+        // Check after every 25 records.
         if number % 25 == 24 {
             assert_kill_would_keep(&store, &dir, &bodies, number).await;
         }
     }
 
+    // A checkpoint is due at about 8 MiB, and the test has written more than twice as much.
     assert!(wal_len(&dir) < 10 << 20, "the WAL should be reused");
 }
 
@@ -521,6 +531,8 @@ fn recovery_marks_all_open_claims_unknown() {
     let dir = tempdir().unwrap();
     let mut database = open_database(&dir);
     let short_lived = claim_with_retention(Duration::from_millis(1));
+    // Later writes replace earlier ones. Even numbers end up completed, the other multiples of
+    // three are claims that expire before the restart, and the rest are open claims.
     put(&mut database, 0..3000, &record(State::Claimed));
     put(&mut database, (0..3000).step_by(3), &short_lived);
     put(&mut database, (0..3000).step_by(2), &paid());
@@ -588,6 +600,7 @@ fn sweep_selects_only_expired_records_up_to_limit() {
         let now = StoreTime(WALL + Duration::from_millis(millis));
         tables::expired(&database.connection, now, limit).unwrap()
     };
+    // The arguments are the elapsed milliseconds and the limit. Record 2 is the first to expire.
     assert_eq!(expired_after(2499, 100), []);
     assert_eq!(expired_after(6000, 2), [2, 3].map(record_id));
     assert_eq!(expired_after(6000, 100), [2, 3, 4, 5].map(record_id));
@@ -642,6 +655,7 @@ fn store_with_corrupt_claims() -> TempDir {
 
     let record_zero = codec::encode(&record_id(0), &claimed);
     let mut unknown_version = record_zero.clone();
+    // The first byte of a record is its format version.
     unknown_version[0] = 9;
     let truncated = vec![1, 2, 3];
 
@@ -710,6 +724,7 @@ async fn corrupt_record_blocks_its_key_until_released() {
 
     // The expiry times of the corrupt records must not apply to the new ones.
     let database = open_database(&dir);
+    // The corrupt records expire a day after `WALL`, and the new ones an hour later.
     let after_old_expiry = StoreTime(WALL + DAY + HOUR / 2);
     let expired = tables::expired(&database.connection, after_old_expiry, 10).unwrap();
     assert_eq!(expired, []);

@@ -5,8 +5,17 @@
 //! state. An operation that changes nothing gets its reply at once, so a replay does not wait for
 //! its batch to be synced.
 //!
+//! A *row* is an encoded record, and its *head* is the row without most of a large response. A
+//! write's precondition needs only the head.
+//!
 //! The writer also *sweeps*, which means that it deletes expired records. After an I/O error it
-//! *freezes*: it still reads, but writes nothing until the process restarts.
+//! *freezes*: it still reads, but writes nothing until the process restarts. A writer for a store
+//! that is opened only for reading is frozen from the start.
+//!
+//! A write that fails gets one of two errors because of this:
+//!
+//! - [`StoreError::Frozen`] if it never reached the file, so it certainly was not applied.
+//! - [`StoreError::Indeterminate`] if its own commit failed, so it may be in the file.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -66,8 +75,9 @@ pub(super) struct WriteRequest {
     /// The token that gets a tombstone, so that the former holder of the ended claim cannot
     /// recreate it.
     tombstone: Option<ClaimToken>,
-    /// Only a claim has a deadline. If it is still queued at this time it is rejected, which leaves
-    /// the disk to the requests in flight.
+    /// `Some` exactly if the write is a claim (including a takeover), so this field also tells
+    /// claims from other writes. `EmbeddedBackend::write` sets it. A claim that is still queued at
+    /// this time is rejected, which leaves the disk to the requests in flight.
     claim_deadline: Option<Instant>,
     reply_to: ReplySender<Written>,
 }
@@ -145,10 +155,12 @@ pub(super) struct Writer {
     /// Whether there may be expired records to sweep. While this is set, the writer does not wait
     /// for commands.
     is_sweeping: bool,
-    /// Why the writer is frozen, which is usually the first I/O error. The file's contents are
-    /// unknown after one, and a repeated sync may falsely succeed because the kernel has dropped
-    /// the dirty pages.
-    failure: Option<String>,
+    /// Why the writer is frozen, or `None` while it may write. The reason is the first failure, or
+    /// that the store was opened with [`Self::read_only`].
+    ///
+    /// An I/O error freezes the writer for good, because the file's contents are unknown after one.
+    /// A repeated sync may falsely succeed, because the kernel has dropped the dirty pages.
+    frozen_because: Option<String>,
 }
 
 impl Writer {
@@ -162,17 +174,18 @@ impl Writer {
             tombstones: Tombstones::default(),
             space,
             is_sweeping: true,
-            failure: None,
+            frozen_because: None,
         }
     }
 
-    /// Returns a writer that only reads. It neither deletes expired records nor writes when it
-    /// closes.
+    /// Returns a writer that only reads. It starts frozen, so it neither deletes expired records
+    /// nor writes when it closes.
     pub(super) fn read_only(database: Database) -> Self {
+        let unlimited_size = u64::MAX;
         Self {
             is_sweeping: false,
-            failure: Some("it is open for reading".to_owned()),
-            ..Self::new(database, u64::MAX)
+            frozen_because: Some("it is open for reading".to_owned()),
+            ..Self::new(database, unlimited_size)
         }
     }
 
@@ -199,12 +212,12 @@ impl Writer {
             if last_maintenance.elapsed() >= MAINTENANCE_INTERVAL {
                 self.space.refresh(&self.database.files.path);
                 self.check_files();
-                self.is_sweeping = self.failure.is_none();
+                self.is_sweeping = self.frozen_because.is_none();
                 last_maintenance = Instant::now();
             }
 
-            // A failure drops the batch's reply channels, so its callers get an indeterminate
-            // result.
+            // A failed commit or a panic drops the batch's reply channels.
+            // `EmbeddedBackend::wait_for` reports that to the callers as `Indeterminate`.
             let result = catch_unwind(AssertUnwindSafe(|| self.run_batch(&mut backlog, queue)));
             match result {
                 Ok(Ok(())) => {}
@@ -219,7 +232,7 @@ impl Writer {
     /// Closes the database cleanly, unless the writer is frozen.
     fn close(mut self) {
         self.check_files();
-        if self.failure.is_some() {
+        if self.frozen_because.is_some() {
             return;
         }
 
@@ -263,7 +276,8 @@ impl Writer {
         self.commit(batch)
     }
 
-    /// Adds the request's change to `batch`, or replies at once if there is none.
+    /// Adds the request's change to `batch`, and records its tombstone, if any. Replies at once if
+    /// the write is refused or fails. Drops a claim whose caller has gone.
     fn stage_write(&mut self, request: WriteRequest, batch: &mut Batch) {
         // A claim whose caller has gone would only expire into an unknown outcome. Other writes are
         // still useful.
@@ -297,11 +311,15 @@ impl Writer {
         });
     }
 
-    /// Returns the result that the write would have, without applying it.
+    /// Returns the result that the write would have, without applying it. Fails if it is a claim
+    /// that [`Self::admit_claim`] rejects, or if the current row cannot be read, which freezes the
+    /// writer.
     fn evaluate(&mut self, request: &WriteRequest, now: StoreTime) -> Result<Written, StoreError> {
         let current = match tables::get(&self.database.connection, &request.id, Load::Head, now) {
             Ok(current) => current,
             Err(error) => {
+                // The write has not been staged, so it certainly is not applied. The error is
+                // therefore `Frozen`, and not the `Indeterminate` that `fail` would return.
                 let message = format!("cannot read the store file: {error}");
                 self.freeze(&message);
                 return Err(StoreError::Frozen(message));
@@ -334,13 +352,15 @@ impl Writer {
     }
 
     /// Commits the batch along with some deletions of expired records, then sends its replies.
+    /// Makes a checkpoint afterwards if one is due. A frozen writer commits nothing, and rejects
+    /// every write.
     fn commit(&mut self, batch: Batch) -> rusqlite::Result<()> {
         let Batch {
             changes, replies, ..
         } = batch;
-        if let Some(failure) = &self.failure {
+        if let Some(reason) = &self.frozen_because {
             for reply in replies {
-                let _ = reply.reply_to.send(Err(frozen(failure)));
+                let _ = reply.reply_to.send(Err(frozen(reason)));
             }
             return Ok(());
         }
@@ -444,8 +464,8 @@ impl Writer {
 
     /// Fails if the writer is frozen.
     pub(super) fn check_writable(&self) -> Result<(), StoreError> {
-        match &self.failure {
-            Some(failure) => Err(frozen(failure)),
+        match &self.frozen_because {
+            Some(reason) => Err(frozen(reason)),
             None => Ok(()),
         }
     }
@@ -458,7 +478,7 @@ impl Writer {
             return;
         }
 
-        if self.failure.is_none() && !self.database.files.has_wal() {
+        if self.frozen_because.is_none() && !self.database.files.has_wal() {
             // The open descriptor still works, so the log's contents can be saved.
             if let Err(error) = self.database.detach_wal() {
                 tracing::error!("cannot copy the write-ahead log into the store file: {error}");
@@ -467,7 +487,9 @@ impl Writer {
         }
     }
 
-    /// Freezes the writer, and returns the error for the caller whose `action` failed.
+    /// Freezes the writer, and returns [`StoreError::Indeterminate`] for the caller whose `action`
+    /// failed. The operation reached the file, but has no usable result. Later writes get
+    /// [`StoreError::Frozen`].
     fn fail(&mut self, action: &str, error: &rusqlite::Error) -> StoreError {
         let message = format!("cannot {action} the store file: {error}");
         self.freeze(&message);
@@ -475,21 +497,22 @@ impl Writer {
     }
 
     /// Stops all writes until the process restarts. Only the first failure is logged and kept.
-    fn freeze(&mut self, failure: &str) {
-        if self.failure.is_some() {
+    fn freeze(&mut self, reason: &str) {
+        if self.frozen_because.is_some() {
             return;
         }
 
         tracing::error!(
             file = %self.database.files.path.display(),
-            "the store cannot be written: {failure}. New keys are rejected, but stored responses \
+            "the store cannot be written: {reason}. New keys are rejected, but stored responses \
              are still replayed. Free disk space or replace the disk, then restart oncegate"
         );
-        self.failure = Some(failure.to_owned());
+        self.frozen_because = Some(reason.to_owned());
         self.is_sweeping = false;
     }
 }
 
-fn frozen(failure: &str) -> StoreError {
-    StoreError::Frozen(format!("the store file cannot be written: {failure}"))
+/// Returns the error for a write that was not attempted, because the writer is frozen.
+fn frozen(reason: &str) -> StoreError {
+    StoreError::Frozen(format!("the store file cannot be written: {reason}"))
 }

@@ -31,6 +31,8 @@ fn encoder(keys: impl IntoIterator<Item = Option<StoreKey>>) -> RecordEncoder {
     RecordEncoder::new(&Keyring::new(keys))
 }
 
+/// Returns a response whose parts all contain "canary", which a test can search for to show that
+/// none of them is stored in the clear.
 fn response() -> StoredResponse {
     StoredResponse {
         status: Some(StatusCode::CREATED),
@@ -81,6 +83,7 @@ fn fixture(name: &str) -> Bytes {
 /// implementation.
 #[test]
 fn golden_records_decrypt() {
+    // The key of the fixtures is the bytes 0 to 31.
     let key_bytes = std::array::from_fn(|index| index as u8);
     let encoder = encoder([Some(StoreKey::new(key_bytes))]);
 
@@ -255,6 +258,7 @@ fn prefix_decoding_checks_key_and_encryption() {
     let with_other_key = encoder([Some(secret(2))]);
     let with_key_or_plaintext = encoder([Some(secret(1)), None]);
     let without_key = encoder([]);
+    // A prefix is a record that is cut off within its response.
     let prefix_of = |bytes: &Bytes| bytes.slice(..bytes.len() - 8);
 
     for record in [completed(), unknown(Some(response()))] {

@@ -1,5 +1,9 @@
 //! Foreign, damaged and mismatched files are rejected and not modified. Files left by a crash are
 //! accepted.
+//!
+//! A store has two files: the database and its write-ahead log (WAL). An [`Image`] holds the bytes
+//! of both. A *frame* is one page in the WAL, and a *checkpoint* copies the frames into the
+//! database. The other helpers are in the parent module.
 
 use rusqlite::Connection;
 
@@ -175,6 +179,7 @@ fn wal_of_another_store_or_backup_is_rejected() {
     let third_run = after_crash(&second_run);
     let other_store = after_crash(&Image::NO_FILES);
 
+    // Each pair combines the database of one image with the WAL of another.
     for (database_from, wal_from) in [
         (&backup, &first_run),
         (&first_run, &third_run),
@@ -206,6 +211,7 @@ fn torn_last_commit_is_ignored_but_earlier_corruption_is_rejected() {
         assert_rejected(files.with_wal_bit_flipped(first + offset), CORRUPT_WAL);
         assert_rejected(files.with_wal_bit_flipped(second + offset), CORRUPT_WAL);
 
+        // Damage in the last commit looks like a power loss, so the first two records remain.
         let torn = files.with_wal_bit_flipped(last + offset);
         assert_eq!(count_rows_in(&torn), 2);
     }
@@ -227,6 +233,7 @@ fn interrupted_checkpoint_is_not_mistaken_for_damage() {
         let old_pages = before.get(copied..).unwrap_or_default();
         let interrupted = files.with_database(Some([new_pages, old_pages].concat()));
 
+        // The 100 records of the closed store and the 100 in the WAL are all there.
         assert_eq!(count_rows_in(&interrupted), 200);
     }
 }

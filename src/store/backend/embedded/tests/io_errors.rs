@@ -1,5 +1,6 @@
 //! After an I/O error the store writes nothing more, still replays, and loses no acknowledged
-//! write.
+//! write. Such a store is *frozen*. The helpers and `WALL`, the time at which each test starts, are
+//! in the parent module.
 
 use std::{env, process};
 
@@ -114,6 +115,7 @@ async fn assert_frozen_until_restart(store: Arc<Store>, dir: &TempDir) -> Arc<St
 
 /// Makes the commit of `write` fail in each of its pages in turn, and checks the store each time.
 async fn fail_each_page_of(write: impl AsyncFn(&Store) -> Result<SwapResult, StoreError>) {
+    // The step is slightly less than a page, so that no page of the commit is skipped.
     for allowed_bytes in (0..).step_by(4000) {
         let dir = tempdir().unwrap();
         let store = start(populated(&dir));
@@ -171,6 +173,8 @@ async fn checkpoint_failure_stops_writes_without_data_loss() {
 
         // Each response triggers a checkpoint. The second fits in the WAL, but not in the database
         // file.
+        // A checkpoint is due at about 8 MiB. The limit of 12 MiB has room for one body, but not
+        // two.
         let body = vec![7; 9 << 20];
         let limit = FileSizeLimit::set(12 << 20);
         for number in [10, 11] {
@@ -191,7 +195,7 @@ async fn checkpoint_failure_stops_writes_without_data_loss() {
 /// Opens the store with one more page of space each time, and returns how often that failed.
 fn count_failures_to_open(dir: &TempDir) -> u64 {
     for pages in 0..50 {
-        let _limit = FileSizeLimit::set(pages * 4096);
+        let _limit = FileSizeLimit::set(pages * integrity::PAGE_SIZE);
         if try_open(dir, WALL).is_ok() {
             return pages;
         }
