@@ -14,6 +14,10 @@
 //!
 //! Each step continues after an error, so one run reports many [`Diagnostic`]s, each with its line
 //! and column.
+//!
+//! In this module and its submodules, a *key* is the name of a TOML setting, such as `store.url`,
+//! unless the text is about idempotency or cryptography. A *span* is the byte range at which a key
+//! or value is written.
 
 mod admin_only;
 mod comma_list;
@@ -164,6 +168,8 @@ pub fn parse(
 pub(crate) fn parse_store_url(url: &str) -> Result<store::Settings, String> {
     // A JSON string is also a TOML string.
     let quoted_url = serde_json::json!(url);
+    // The URL is parsed as part of a minimal file. That file must have an upstream, and for
+    // Sentinel and Cluster also `wait_replicas`, so both get a value that passes validation.
     let text = format!(
         "upstream.url = 'http://unused'\nstore.wait_replicas = 0\nstore.url = {quoted_url}"
     );

@@ -39,7 +39,8 @@ impl ConfigSource {
         } = parse_tree(&text, &self.name(), self);
         retain_admin_keys(&mut root, keys);
 
-        // The diagnostics so far may be about other keys, so they are replaced.
+        // `parse_tree` has reported problems with any flag or variable, which may concern keys that
+        // are not loaded here. Only an error from reading the file is kept.
         report.diagnostics = read_errors;
         if has_syntax_error {
             let message = "invalid TOML; using the `[admin]` settings that can still be read";
@@ -59,8 +60,11 @@ impl ConfigSource {
     }
 }
 
-/// Returns the valid lines of `text` that may belong to `[admin]`, because the parser can lose the
-/// rest of a file after a syntax error. The other lines become empty, which keeps the line numbers.
+/// Returns the lines of `text` that are valid TOML by themselves and may belong to `[admin]`. The
+/// other lines become empty, which keeps the line numbers.
+///
+/// The parser can lose the rest of a file after a syntax error, so the error has to be removed
+/// before the file is parsed.
 fn admin_lines(text: &str) -> String {
     let mut lines = Vec::new();
     // The keys before the first header may start with `admin.`.

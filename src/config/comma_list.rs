@@ -9,6 +9,9 @@ use toml::{Spanned, de::DeValue};
 const KEYS: [(&str, &str); 2] = [("server", "trusted_proxies"), ("upstream", "url")];
 
 /// Makes the schema of a list accept a string too.
+///
+/// `title` completes the message "expected …", and `x-type` names the type in the configuration
+/// reference.
 pub(super) fn allow_string(schema: &mut Schema) {
     let element = schema.remove("items").unwrap_or_default();
     schema.remove("type");
@@ -49,8 +52,8 @@ fn split_into_list(value: &mut Spanned<DeValue<'_>>) {
         return;
     };
 
-    // Each element keeps the string's span. Error reporting uses the span to recognize a value from
-    // `${…}`, which may be a secret and must not be shown.
+    // Each element keeps the span of the whole string. `Report::expanded` recognizes a value from
+    // `${…}` by that span, and so keeps an element that may be a secret out of error messages.
     let elements = split(text)
         .map(|element| DeValue::String(element.to_owned().into()))
         .map(|element| Spanned::new(value.span(), element))
@@ -104,6 +107,7 @@ mod tests {
             ),
             ("'${URLS}'", "invalid value from `${URLS}`"),
         ] {
+            // `hunter2` is not a URL, and stands for a secret in the variable.
             let error = urls(value, "http://a,hunter2").unwrap_err();
 
             assert!(error.contains(expected), "{error}");

@@ -25,7 +25,8 @@ pub(super) struct Cors {
 }
 
 impl Cors {
-    /// Validates the section. See [`cors::Settings::key_headers`] for `key_headers`.
+    /// Validates the section and builds its settings. `key_headers` are the request headers that
+    /// carry an idempotency key or a cancellation, which the allowed origins may send.
     pub(super) fn resolve(
         &self,
         key_headers: Vec<HeaderName>,

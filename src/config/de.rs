@@ -6,6 +6,14 @@
 //!
 //! serde stops at the first error. To find the others, the invalid value is *rejected*: its span is
 //! added to `Report::rejected`, and the table is merged and deserialized again without it.
+//!
+//! For example, `methods = ["post", "put"]` takes four attempts:
+//!
+//! 1. The first fails at `"post"`, which is reported and rejected.
+//! 2. The second sees only `"put"`, which is reported and rejected too.
+//! 3. The third succeeds with an empty list, which shows that there are no more errors.
+//! 4. The fourth uses the inherited list instead, so that validation does not complain about a list
+//!    that the user never wrote.
 
 use std::sync::LazyLock;
 
@@ -71,6 +79,9 @@ fn deserialize_route(table: &DeTable<'_>) -> Result<Route, Error> {
 }
 
 /// Rejects the `outcome` of a `route` if it is a table, and the route inherits a preset.
+///
+/// A *preset* is a named classification of statuses, such as `outcome = "stripe"`. A table in a
+/// route overrides single keys and inherits the rest, but a preset has no keys to inherit.
 fn reject_extension_of_preset(route: &DeTable<'_>, inherited: &DeTable<'_>, report: &mut Report) {
     let Some(outcome) = route.get("outcome") else {
         return;
@@ -98,8 +109,8 @@ fn reject_extension_of_preset(route: &DeTable<'_>, inherited: &DeTable<'_>, repo
     }
 }
 
-/// Reports missing required keys. It reads the tree, because in a [`ConfigFile`] an invalid value
-/// is `None` too.
+/// Reports missing required keys. It reads the tree, because a [`ConfigFile`] has `None` both for a
+/// missing value and for an invalid one, which already has its own error.
 pub(super) fn check_required(root: &DeValue<'_>, report: &mut Report) {
     let upstream = root.get("upstream");
     let url = upstream.and_then(|upstream| upstream.get_ref().get("url"));
@@ -174,7 +185,8 @@ fn deserialize_table<'i, T>(
                 let span = error.span.clone();
                 report.value_error(error);
 
-                // The next attempt would fail in the same way unless it leaves out another value.
+                // The next attempt can only get further if it leaves out one more value. That needs
+                // an error with a span, and a span that has not been rejected before.
                 let span = span?;
                 let is_newly_rejected = report.rejected.insert(span);
                 if !is_newly_rejected {
@@ -215,7 +227,8 @@ fn merge<'i>(
             continue;
         };
 
-        // A replaced value keeps its own span, so that `Report::is_invalid` finds the error.
+        // Even if the inherited value has replaced an invalid one, the result has the span of the
+        // written value. `Report::is_invalid` looks for errors within that span.
         merged.insert(key.clone(), Spanned::new(written.span(), value));
     }
     merged
@@ -235,7 +248,8 @@ fn is_usable(
         return true;
     };
 
-    // A preset and its conditions are one value, so neither is used without the other.
+    // As a list, `outcome` is a preset followed by a table of conditions. The two are one value, so
+    // an error in either makes the whole list unusable.
     if name == "outcome" && contains_rejected(written, report) {
         return false;
     }
@@ -263,7 +277,8 @@ fn merge_value<'i>(
     if let DeValue::Table(table) = written
         && let Some(DeValue::Table(inherited)) = inherited
     {
-        // The keys of `probe.match` are data, so a route replaces that table like a list.
+        // The keys of `probe.match` are JSON Pointers that the user chooses, not settings. A route
+        // therefore replaces that table as a whole, as it replaces a list.
         let base = if name == "match" {
             &DeTable::new()
         } else {

@@ -172,6 +172,7 @@ mod tests {
 
     #[test]
     fn renders_source_line_caret_and_hint() {
+        // The span is the `1`. Its offset counts two bytes for `é`.
         let diagnostic = diagnostic("x = 0\né = 1\nz = 2\n", Some(11..12));
 
         // The value is masked, because `é` is not a known key and could hold a secret.
@@ -209,6 +210,7 @@ warning: bad value
 
     #[test]
     fn json_is_an_array_of_objects() {
+        // The span is the `b`.
         let mut diagnostics = [diagnostic("\nab", Some(2..3))];
         let expected = serde_json::json!([{
             "file": "a.toml",

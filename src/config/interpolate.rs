@@ -72,7 +72,9 @@ pub(super) fn interpolate(
 fn reject_string(span: Span, failure: FailedReference, report: &mut Report) {
     let FailedReference { reference, error } = failure;
 
-    // The reference is not found in the quoted text if it is masked or has escape sequences.
+    // The error points to the reference if it can be found in the text that diagnostics quote. That
+    // fails if the reference is masked or written with TOML escapes, and the error then points to
+    // the whole string.
     let error_span = match report.source.slice(&span).find(&reference) {
         Some(offset) => {
             let start = span.start + offset;
@@ -93,6 +95,7 @@ pub(super) fn refers_to(value: &Spanned<DeValue<'_>>, name: &str) -> bool {
             let without_escapes = text.replace("$${", "");
             let opening = format!("${{{name}");
             let mut after_openings = without_escapes.split(&opening).skip(1);
+            // The name must end here, so that `${AB}` does not count as a reference to `A`.
             after_openings.any(|rest| rest.starts_with(['}', ':']))
         }
         DeValue::Array(list) => list.iter().any(|element| refers_to(element, name)),
@@ -120,6 +123,8 @@ impl Template {
         }
 
         let mut variables = HashMap::new();
+        // The environment is only borrowed, so the variables are copied. This also looks up `file`
+        // and escaped names, which is harmless because expansion does not use them.
         for after_opening in text.split("${").skip(1) {
             let name = after_opening.split([':', '}']).next().unwrap_or_default();
             if let Some(value) = (context.env)(name) {
@@ -172,6 +177,7 @@ fn expand(text: &str, context: &Context<'_>) -> Result<Expanded, FailedReference
     let mut rest = text;
 
     while let Some((before, after_opening)) = rest.split_once("${") {
+        // A `$` before the `${` makes it the escape `$${`.
         if let Some(before_escape) = before.strip_suffix('$') {
             output.push_str(before_escape);
             output.push_str("${");
@@ -403,6 +409,7 @@ mod tests {
     fn rejects_missing_large_and_binary_files() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("bytes"), b"\xff\xfe").unwrap();
+        // This is one byte more than `MAX_FILE_BYTES`.
         std::fs::write(dir.path().join("large"), vec![b'a'; 65_537]).unwrap();
         let dir_prefix = format!("{}/", dir.path().display());
         let error_for = |name: &str| {

@@ -73,7 +73,7 @@ const STATE_DEFAULTS: [(&str, &str); 2] = [
 /// The default of `admin.token_file` in [`STATE_DEFAULTS`].
 pub(super) const SYSTEM_TOKEN_FILE: &str = "/var/lib/oncegate/oncegate.token";
 
-/// The key that [`ConfigSource::is_quick_start`] changes, and its default there.
+/// The key whose default differs if [`ConfigSource::is_quick_start`] holds, and its default then.
 const QUICK_START_DEFAULTS: [(&str, &str); 1] = [("defaults.anonymous", "share")];
 
 const STORE_NOT_SET_IN_CONTAINER: &str = "`store.url` must be set in a container: with the \
@@ -208,7 +208,8 @@ impl ConfigSource {
             .filter(|value| !value.is_empty())
     }
 
-    /// Returns whether there is neither a file nor an upstream, which is the one required setting.
+    /// Returns whether there is nothing to load: there is no file, and no other layer sets
+    /// `upstream.url`, which is the only required setting.
     pub(crate) fn is_empty(&self) -> bool {
         // The container's defaults include an upstream.
         let has_upstream = self.flags.upstream.is_some()
@@ -220,6 +221,9 @@ impl ConfigSource {
     /// Returns whether oncegate runs as in the quick start: with `--upstream` and without a file.
     ///
     /// Only then does `anonymous` default to `"share"`, which is unsafe for an API with users.
+    ///
+    /// With `"share"`, all requests without credentials count as one caller, and so can get each
+    /// other's responses.
     pub(crate) fn is_quick_start(&self) -> bool {
         self.file.is_none() && self.flags.upstream.is_some()
     }
@@ -290,7 +294,9 @@ impl ConfigSource {
 
             self.set(root, &Override { name, key, value }, span, report);
 
-            // A token takes precedence over a token file, but only within one layer.
+            // `admin.token` normally takes precedence over `admin.token_file`. A token in the file
+            // would then defeat this variable, although variables override the file, so that token
+            // is removed. If ONCEGATE_ADMIN_TOKEN is set too, it takes precedence as usual.
             if key == "admin.token_file" && self.variable("ONCEGATE_ADMIN_TOKEN").is_none() {
                 remove_admin_token(root, name, report);
             }
@@ -336,7 +342,8 @@ impl ConfigSource {
         };
 
         let text = self.with_absolute_paths(setting.key, setting.value);
-        // The value is literal, because a password may contain `${`.
+        // A flag or variable is taken literally, because a password may contain `${`. The whole
+        // tree is expanded later, which turns the escape `$${` back into `${`.
         let escaped = text.replace("${", "$${");
         let value = Spanned::new(span, DeValue::String(escaped.into()));
 
@@ -347,8 +354,9 @@ impl ConfigSource {
         }
     }
 
-    /// Resolves the relative paths in a flag or variable against the working directory. Validation
-    /// would resolve them against the file's directory.
+    /// Makes the relative paths in the `value` of a flag or variable absolute, starting from the
+    /// working directory. If they stayed relative, validation would resolve them against the
+    /// directory of the configuration file.
     fn with_absolute_paths(&self, key: &str, value: &str) -> String {
         let base_is_working_dir = self.base_dir().as_os_str().is_empty();
         if base_is_working_dir {
@@ -356,6 +364,7 @@ impl ConfigSource {
         }
 
         match key {
+            // The whole value is a path, so its prefix is empty.
             "admin.token_file" => make_absolute(value, &[""]),
             "store.url" => make_absolute(value, &["file:", "redis+unix:", "valkey+unix:"]),
             "server.listen" => make_absolute(value, &["unix:"]),

@@ -1,4 +1,7 @@
 //! Collects the diagnostics of one configuration while it is loaded.
+//!
+//! A diagnostic is an error or a warning. Values are identified by their *span*, the byte range at
+//! which they are written.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -81,7 +84,8 @@ impl Report {
         if let Some(span) = &span
             && let Some(reference) = self.expanded.get(span)
         {
-            // The hint may quote the value too, so it is dropped along with the message.
+            // The value may be a secret. `redacted` is set if the error may quote it, and then
+            // replaces both the message and the hint.
             if let Some(safe_message) = redacted {
                 error = ParseError::new(safe_message);
             }

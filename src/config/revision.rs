@@ -34,7 +34,8 @@ impl Revision {
         };
 
         for (section_name, section) in root.as_table().into_iter().flatten() {
-            // `[[route]]` is the only section that is an array.
+            // `[[route]]` is the only section that is an array. Its entries are identified by name,
+            // so moving a route changes none of its keys.
             match section.get_ref().as_array() {
                 Some(routes) => {
                     for route in routes {
@@ -100,6 +101,8 @@ fn hash_value(value: &DeValue<'_>) -> u64 {
         return hash(entries.collect::<BTreeMap<_, _>>());
     }
 
+    // Only lists and tables contain spans, so the debug text of any other value is independent of
+    // its position.
     hash(format!("{value:?}"))
 }
 

@@ -70,7 +70,11 @@ impl CredentialTemplates {
     }
 }
 
-/// Returns the current credentials in `url`, whose password `password` replaces if it is set.
+/// Returns the credentials that are now in `store.url`. If `store.password` is set, it replaces the
+/// URL's password.
+///
+/// # Errors
+/// Fails if a setting cannot be read or parsed, or if the URL now names another server.
 fn read_store_credentials(
     url: &Rereadable<Location>,
     password: &Rereadable<Option<String>>,

@@ -343,6 +343,7 @@ impl FromText for ResponseField {
                 Ok(Self(source))
             }
             Err(
+                // The kind of field is allowed, so the parser's own message says what is wrong.
                 error @ (ParseSourceError::HeaderName
                 | ParseSourceError::Pointer
                 | ParseSourceError::XmlPath),

@@ -10,8 +10,8 @@ use serde_json::{Map, Value, json};
 
 use super::{file::ConfigFile, value::remove_defaults};
 
-/// The schema as derived from [`ConfigFile`], without `$ref`. The `title` of a value completes
-/// "expected …".
+/// The schema as derived from [`ConfigFile`], with all subschemas inlined instead of `$ref`. The
+/// `title` of a value is the text that follows "expected" in an error, such as `an integer`.
 pub(super) static SCHEMA: LazyLock<Value> = LazyLock::new(|| derive_schema().to_value());
 
 fn derive_schema() -> Schema {
@@ -61,6 +61,7 @@ fn adapt_for_editors(schema: &mut Schema) {
     }
 
     let keywords = schema.as_value();
+    // A `${…}` reference is a string of arbitrary text, which these schemas would refuse.
     let refuses_references = is_integer_or_boolean(keywords)
         || keywords.get("enum").is_some()
         || keywords.get("pattern").is_some();
@@ -79,7 +80,7 @@ fn restrict_keys(table: &mut Schema) {
         .collect();
     table.insert("required".to_owned(), required);
 
-    // A table whose keys are data, such as `probe.match`, already has this keyword.
+    // A table whose keys the user chooses, such as `probe.match`, already has this keyword.
     table
         .ensure_object()
         .entry("additionalProperties")
@@ -294,6 +295,7 @@ mod tests {
         let modes = &defaults["mode"]["anyOf"][0]["enum"];
         let default_scope = &defaults["scope"]["default"];
         let mismatch_statuses = &defaults["mismatch_status"]["anyOf"][0]["enum"];
+        // The first form of `outcome` is a preset, which again is either the value or a reference.
         let presets = &defaults["outcome"]["anyOf"][0]["anyOf"][0]["enum"];
         assert_eq!(*modes, json!(["enforce", "shadow", "off"]));
         assert_eq!(

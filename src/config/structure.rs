@@ -74,7 +74,8 @@ fn reject_wrong_type(
 }
 
 fn check_table(table: &DeTable<'_>, schema: &Value, path: &str, report: &mut Report) {
-    // Only a table whose keys are data, such as `probe.match`, has a schema for any key.
+    // In a table such as `probe.match`, the user chooses the keys. Only such a table has
+    // `additionalProperties`, which is the schema of all its values.
     let any_key_schema = schema.get("additionalProperties");
 
     for (key, value) in table {
@@ -105,13 +106,16 @@ fn check_table(table: &DeTable<'_>, schema: &Value, path: &str, report: &mut Rep
 fn unknown_key_hint(name: &str, table: &Value) -> Option<String> {
     let valid_names: Vec<_> = keys(table).map(|(valid_name, _)| valid_name).collect();
 
+    // The schema does not name its table, so the table is recognized by one of its keys. A preset,
+    // such as `webhook`, is a value of `outcome` and cannot be a key within it.
     let is_outcome_table = valid_names.contains(&"release_if");
     let names_preset = name == "preset" || name.parse::<Preset>().is_ok();
     if is_outcome_table && names_preset {
         return Some(COMBINATION_HINT.to_owned());
     }
 
-    // The general hint names `[defaults.outcome]`, which a route with a preset would ignore.
+    // The key was written next to `outcome` instead of inside it. `misplaced_key_hint` would
+    // suggest `[defaults.outcome]`, but a route that sets a preset inherits nothing from there.
     let is_beside_outcome = valid_names.contains(&"outcome");
     if is_beside_outcome && matches!(name, "release_if" | "unknown_if") {
         return Some(format!("`{name}` belongs in `outcome`; {COMBINATION_HINT}"));

@@ -91,6 +91,7 @@ fn fixture_diagnostics_match_snapshots() {
         let path = entry.unwrap().path();
         names.insert(path.file_stem().unwrap().to_str().unwrap().to_owned());
     }
+    // The test must not pass merely because it has found no fixtures.
     assert!(names.len() > 15, "{names:?}");
 
     for name in names {
@@ -636,6 +637,7 @@ fn every_invalid_list_element_is_reported() {
         .iter()
         .map(|diagnostic| (diagnostic.line, diagnostic.column))
         .collect();
+    // These are the line and column of each of the four elements.
     assert_eq!(positions, [(6, 12), (6, 15), (6, 24), (6, 35)]);
 }
 
@@ -649,6 +651,7 @@ fn integer_overflow_does_not_hide_other_errors() {
     let Diagnostics(errors) = load_text(&text).unwrap_err();
 
     let lines: Vec<_> = errors.iter().map(|error| error.line).collect();
+    // The errors are the overflow, the unknown key `zzz` and the invalid log level.
     assert_eq!(lines, [3, 4, 6]);
 }
 
@@ -689,6 +692,7 @@ fn mutated_config() -> impl Strategy<Value = String> {
 
     let line = prop::sample::select(example_lines).prop_flat_map(|line| {
         prop_oneof![
+            // The numbers are weights: three of four lines are corrupted.
             1 => Just(line.to_owned()),
             3 => corrupted(line),
         ]

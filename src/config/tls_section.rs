@@ -124,6 +124,8 @@ impl UpstreamTls {
     }
 
     /// Builds the TLS client, or reports an error and returns `None`.
+    ///
+    /// A `ca` together with `verify = false` is an error too, but the client is still built.
     pub(super) fn build_client(&self, base_dir: &Path, report: &mut Report) -> Option<Client> {
         if !self.verify.value && self.ca.value.is_some() {
             let message = "`upstream.tls.ca` has no effect with `verify = false`";
@@ -146,8 +148,11 @@ impl UpstreamTls {
 }
 
 impl ClientTls {
-    /// Returns the `span` field of the first setting that differs from its default, or `None` if
-    /// there is no such setting.
+    /// Tells whether the table is in use, and where to report a problem with it:
+    ///
+    /// - `None` means that every setting has its default.
+    /// - `Some(span)` has the span of the first setting that differs from its default. That span is
+    ///   itself an `Option`, as in [`Located`] and as [`Report::error`] takes it.
     pub(super) fn first_set_span(&self) -> Option<Option<Span>> {
         for pem in [&self.ca, &self.cert, &self.key] {
             if pem.value.is_some() {
@@ -360,7 +365,8 @@ impl<'a> PemSetting<'a> {
         }
     }
 
-    /// Fails if the PEM text is a private key that is written in the file, and not in a `${…}`.
+    /// Fails if this is the setting `key`, and its PEM text is written in the configuration file
+    /// itself. Text that comes from a `${…}` reference is allowed.
     fn refuse_literal_key(&self, report: &mut Report) -> Result<(), Reported> {
         let Some(span) = &self.pem.span else {
             return Ok(());

@@ -1,5 +1,8 @@
 //! Types of configuration values: bounded numbers, enumerations, methods, header names and status
 //! codes. Submodules parse the values that have a syntax of their own.
+//!
+//! Each type implements [`FromText`], which parses it and describes it for the JSON Schema. In a
+//! schema, `x-type` is the name of the type in the configuration reference.
 
 mod address;
 pub(super) mod encryption_key;
@@ -375,7 +378,8 @@ impl FromText for KeySource {
             ParseError::new(format!("`{text}` is not a key source")).hint(hint)
         })?;
 
-        // The source's own parser accepts framing headers.
+        // The parser in `oncegate_core` accepts any header name. This one refuses
+        // `FRAMING_HEADERS`.
         if let Some(name) = source.as_header() {
             HeaderName::parse(name.as_str())?;
         }
@@ -444,7 +448,8 @@ impl FromText for StatusPattern {
     const EXPECTED: &'static str = "a status like 404, \"4xx\" or \"411-415\"";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        // For any number, the valid range is a better hint than the syntax.
+        // A number outside the range gets the error that names the range, which is more helpful
+        // than one about the syntax. `i128` also covers negative and very large numbers.
         if text.parse::<i128>().is_ok() {
             StatusNumber::parse(text)?;
         }

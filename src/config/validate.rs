@@ -79,6 +79,8 @@ fn build_settings(
 
     let listen = resolve_listen(&file.server.listen.value, base_dir);
     check_addresses(&listen, upstream.as_ref(), file, report);
+    // A lookup service is a separate server that answers probes. It takes its limits from the
+    // upstream.
     let lookup_services = match &upstream {
         Some(api) => probe::resolve_lookup_services(file, api, &listen, base_dir, report),
         None => BTreeMap::new(),
@@ -255,6 +257,8 @@ fn resolve_listen(listen: &ListenAddress, base_dir: &Path) -> ListenAddress {
 
 /// Reports an admin or upstream address that equals `server.listen`. Both listeners may use port 0
 /// (any free port).
+///
+/// Nothing is reported if either listener is invalid, because it then has its default address.
 fn check_addresses(
     listen: &ListenAddress,
     upstream: Option<&upstream::Settings>,
@@ -327,8 +331,9 @@ fn resolve_telemetry(section: &file::Telemetry, report: &mut Report) -> otlp::Se
 
 /// Builds the settings of `[admin]`, which depend on no other section.
 pub(super) fn resolve_admin(section: &file::Admin, base_dir: &Path) -> admin::Settings {
-    // A path also counts as the default if the file spells it out, as the example configuration
-    // does.
+    // A token file at the default path is read only if it passes the checks of
+    // `TokenFile::open_if_trusted`. The path also counts as the default if the file spells it out,
+    // as the example configuration does.
     let default_paths = ["oncegate.token", SYSTEM_TOKEN_FILE].map(Path::new);
     let token_file = section.token_file.value.as_deref().map(|path| TokenFile {
         path: base_dir.join(path),

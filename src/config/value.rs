@@ -19,7 +19,8 @@ use super::suggest::quoted_list;
 /// A byte range in the source text.
 pub(super) type Span = Range<usize>;
 
-/// The span of built-in defaults in a TOML tree, where every value needs one.
+/// Stands for "not written anywhere" in a TOML tree, where every value must have a span. Built-in
+/// defaults have it. [`Located::new`] turns it into `None`.
 pub(super) const NO_SPAN: Span = usize::MAX..usize::MAX;
 
 /// Returns the later span. A conflict between two keys is reported at the one written last.
@@ -103,8 +104,9 @@ pub(super) trait FromText: Sized {
     }
 }
 
-/// The empty string is `None`, and the default. TOML has no null, and a route must be able to clear
-/// an inherited value.
+/// An optional setting is `None` if it is the empty string, which is also its default. Omitting the
+/// key would not be enough, because a route must be able to clear an inherited value, and TOML has
+/// no null.
 impl<T: FromText> FromText for Option<T> {
     const EXPECTED: &'static str = T::EXPECTED;
     const ERRORS_OMIT_INPUT: bool = T::ERRORS_OMIT_INPUT;
@@ -169,8 +171,9 @@ impl ValueError {
     }
 }
 
-/// Parses the value at `span`. A serde visitor passes `None`, because toml adds the span to its
-/// errors.
+/// Parses `text`, which is written at `span`. A serde visitor does not know the span and passes
+/// `None`. toml then adds the span to the error, and [`ValueError::from_serde`] reads it from
+/// there.
 pub(super) fn parse_value<T: FromText>(text: &str, span: Option<Span>) -> Result<T, ValueError> {
     T::parse(text).map_err(|error| {
         let redacted = if T::ERRORS_OMIT_INPUT {

@@ -3,6 +3,9 @@
 //! Files with syntax errors are quoted too, so the rule needs no parser: each line is masked from
 //! the first place where a secret could begin. `${VAR}` and `${file:PATH}` stay visible. Messages
 //! are not masked: the parsers of secret values must keep their input out of error messages.
+//!
+//! For example, `url = "redis://:pw@h"` becomes `url = "redis://******`. Each character is replaced
+//! by one of the same UTF-8 length, so the spans of diagnostics stay valid.
 
 use std::sync::LazyLock;
 
@@ -92,12 +95,15 @@ fn visible_length(line: &str) -> usize {
 /// Returns whether `rest`, which follows a match of [`BOUNDARY`], may start with a secret.
 fn may_start_secret(boundary: &Captures<'_>, rest: &str) -> bool {
     if let Some(key) = boundary.name("key") {
-        // An inline table is safe so far, because each of its keys is a later boundary.
+        // The value of a secret or unknown key is masked, because an unknown key may be a
+        // misspelled secret one. An inline table is the exception: each `NAME =` within it is
+        // another match of `BOUNDARY`, and is judged by itself.
         let is_inline_table = rest.starts_with('{') && rest.contains('=');
         return !is_public_setting(key.as_str()) && !is_inline_table;
     }
 
     if boundary.name("url").is_some() {
+        // Credentials come before an `@`. If the host was forgotten, there is no `@` to find.
         return rest.contains('@') || USER_AND_PASSWORD.is_match(rest);
     }
 

@@ -157,6 +157,8 @@ mod tests {
     fn span_is_clipped_to_its_first_line() {
         let source = redact::source("a", "[log]\r\nignore = [\n  1,\n]\n");
 
+        // The lines start at the offsets 0, 7, 18 and 23. The expected span is relative to its
+        // line.
         for (span, expected_text, expected_span) in [
             (7..13, "ignore = [", 0..6),
             (16..24, "ignore = [", 9..10),

@@ -116,6 +116,8 @@ fn each_layer_overrides_those_below_it() {
     let by_flag = "`server.listen` is overridden by --listen";
     let by_variable = "`server.listen` is overridden by ONCEGATE_LISTEN";
 
+    // Each address is named after the layer that sets it. An empty variable is not set, and an
+    // empty warning means that there is none. `0.0.0.0:8080` is the container's default.
     for (file, variable, flag, expected_address, expected_warning) in [
         (literal, "variable:1", Some("flag:1"), "flag:1", by_flag),
         (literal, "variable:1", None, "variable:1", by_variable),
@@ -141,6 +143,8 @@ fn each_layer_overrides_those_below_it() {
 #[test]
 fn every_variable_sets_its_key_and_is_never_quoted() {
     for (name, key) in VARIABLES {
+        // The file's value would fail to expand if it were used. `S3 CRET` stands for a secret. It
+        // is not valid for every key, so loading may fail.
         let text = format!("{key} = '${{UNSET}}'");
 
         let output = match load_file(&text, &[CONTAINER, (name, "S3 CRET")]) {
@@ -364,6 +368,7 @@ fn list_flags_are_comma_separated() {
     );
 
     let error = load(None, &[], flags("10.0.0.0/8,balancer")).unwrap_err();
+    // Each flag is quoted as one line, and `--trusted-proxies` follows `--upstream`.
     let expected = "command line:2:19: `balancer` is not a network";
     assert!(error.to_string().starts_with(expected), "{error}");
 }
@@ -490,6 +495,7 @@ fn wait_replicas_is_read_and_reported_once() {
     let loaded = load_store("redis+cluster://localhost", "1").unwrap();
     assert_eq!(loaded.settings.store.wait_replicas, 1);
 
+    // Each case has one mistake: a missing, malformed or too large count, or an unknown scheme.
     for (store, replicas) in [
         ("redis+cluster://localhost", ""),
         ("redis+cluster://localhost", "two"),

@@ -12,8 +12,10 @@ use crate::config::{interpolate::refers_to, report::Report, suggest::closest_mat
 /// The start of the name of every variable that configures oncegate.
 const PREFIX: &str = "ONCEGATE_";
 
-/// Matches the `NAME=VALUE` pairs that Kubernetes sets for each Service, whose name may start with
-/// `oncegate`.
+/// Matches the `NAME=VALUE` pairs that Kubernetes sets in a pod for each Service. A Service called
+/// `oncegate-redis` gives `ONCEGATE_REDIS_SERVICE_HOST=…`, `ONCEGATE_REDIS_PORT_6379_TCP=…` and
+/// `ONCEGATE_REDIS_PORT=tcp://…`, none of which is a mistake. The last form is recognized by its
+/// URL, so that `ONCEGATE_PORT=8080` is still reported.
 static SERVICE_VARIABLE: LazyLock<Regex> = LazyLock::new(|| {
     let pattern = r"^\w+_(SERVICE_(HOST|PORT\w*)=|PORT_\d+_(TCP|UDP|SCTP)\w*=|PORT=\w+://)";
     Regex::new(pattern).expect("the pattern is valid")

@@ -60,6 +60,8 @@ pub(in crate::config) enum EncryptionKeys {
 }
 
 impl EncryptionKeys {
+    /// Returns the keys in order. An empty string becomes a `None` entry, which stands for
+    /// unencrypted responses.
     pub(in crate::config) fn keyring(&self) -> Keyring {
         match self {
             Self::One(key) => Keyring::new([key.0.clone()]),
@@ -109,6 +111,7 @@ mod tests {
 
     /// Loads a file in which line 4 sets `encryption_key` to the TOML `value`.
     fn load(value: &str, env: Env<'_>) -> Result<LoadedConfig, Diagnostics> {
+        // Encryption requires a hash key. 43 characters of base64 are 32 bytes.
         let hash_key = "E".repeat(43);
         let text = format!(
             "[upstream]\nurl = 'http://127.0.0.1:9000'\n\

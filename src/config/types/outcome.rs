@@ -1,5 +1,11 @@
 //! Parses the `outcome` key, which classifies upstream status codes using explicit lists or a
 //! preset.
+//!
+//! A status has one of three *classes*: `store` (the request was executed), `release` (it was not)
+//! or `unknown`. A *preset* is a named classification, such as `stripe`. A *condition*, such as
+//! `body=fail`, looks at the response to override the class `store`.
+//!
+//! The doc comments of the types that derive `JsonSchema` are also user documentation.
 
 use std::fmt;
 
@@ -259,8 +265,9 @@ fn last_conflicting_entry(
     status: u16,
     classes: [StatusClass; 2],
 ) -> Option<usize> {
-    // Only the most specific patterns for a status can conflict. `max_by_key` returns the last of
-    // them.
+    // A more specific pattern overrides a less specific one, as `404` overrides `4xx`, so only the
+    // most specific patterns for a status can conflict. `max_by_key` returns the last of them,
+    // which is the one written last.
     let (index, _) = entries
         .iter()
         .enumerate()

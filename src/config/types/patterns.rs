@@ -33,6 +33,8 @@ impl FromText for PathTemplate {
             }
         };
 
+        // A segment such as `:id` is a valid literal here, but was almost certainly meant as a
+        // wildcard.
         let respelled = respell_wildcards(text);
         if respelled != text {
             let message = "only braces make a wildcard, so this route would miss its requests";
@@ -86,6 +88,8 @@ fn respell_prefixed(segment: &str, index: usize, last_index: usize) -> String {
     let name_len = unprefixed.bytes().take_while(is_name_byte).count();
     let (name, suffix) = unprefixed.split_at(name_len);
 
+    // Only a final `*`, `**` or `*name` stands for the rest of the path. Any other wildcard matches
+    // one segment. One without a name is called after its position, as in `{part2}`.
     let matches_rest = segment.starts_with('*') && index == last_index && suffix.is_empty();
     if matches_rest && name.is_empty() {
         "{*rest}".to_owned()

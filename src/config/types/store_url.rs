@@ -32,8 +32,8 @@ const SCHEMES: [&str; 11] = [
     "rediss+cluster",
 ];
 
-/// The parts of an unknown scheme that suggest TLS. `ss` is in both `rediss` and `ssl`, and the
-/// last three append an `s` as `https` does.
+/// An unknown scheme that contains one of these was probably meant to use TLS. `ss` occurs in
+/// `rediss` and `ssl`. The last three are a known word with an `s` appended, as in `https`.
 const TLS_MARKERS: [&str; 5] = ["ss", "tls", "valkeys", "clusters", "sentinels"];
 
 impl FromText for Location {
@@ -222,6 +222,7 @@ mod tests {
 
         let no_login = Credentials::default;
         let tls = RedisEndpoint::Tls("redis".to_owned(), 6379);
+        // The number in `tcp` is the port, and the last column is the database.
         for (text, endpoint, credentials, database) in [
             ("redis://redis", tcp("redis", 6379), no_login(), 0),
             ("redis://redis:6380/3", tcp("redis", 6380), no_login(), 3),
@@ -299,6 +300,7 @@ mod tests {
     #[test]
     fn invalid_url_errors_omit_password() {
         for (text, message) in [
+            // `hunter2` stands for a password, which no message repeats.
             ("", "the URL has no scheme"),
             ("oncegate.db", "the URL has no scheme"),
             ("memory:x", "`memory:` takes no path or options"),

@@ -126,7 +126,8 @@ impl FromText for RouteName {
     }
 }
 
-/// The value of `store.namespace`, which becomes part of store key names.
+/// The value of `store.namespace`, which separates deployments in one store. In Redis, it becomes
+/// part of the names of Redis keys.
 #[derive(Clone, PartialEq)]
 pub(in crate::config) struct Namespace(pub(in crate::config) String);
 

@@ -1,4 +1,7 @@
 //! Checks the conditions in `when`, `outcome.release_if` and `outcome.unknown_if`.
+//!
+//! A condition is `FIELD`, which holds if the field is present, or `FIELD=VALUE`. `when` tests the
+//! request. `release_if` and `unknown_if` test the upstream's response.
 
 use oncegate_core::idempotency::FieldSource;
 
@@ -11,8 +14,12 @@ use crate::config::{
 };
 
 /// Checks the `when` of `route`, and returns its rules with the headers in `when` added to the
-/// fingerprint. Requests with equal fingerprints must get the same route, or a retry could get
-/// another record ID or probe.
+/// fingerprint.
+///
+/// `when` selects the route by fields of the request. If a retry could change such a field
+/// unnoticed, it could get another route, and with it another record ID or probe. The fingerprint
+/// must therefore cover every field in `when`. A header is simply added to it. A field of the body
+/// that the fingerprint leaves out is an error.
 pub(super) fn apply_when(route: &Route, report: &mut Report) -> Rules {
     let when = &route.selector.when.value;
     let mut rules = route.rules.clone();
@@ -62,6 +69,8 @@ pub(super) fn check_outcome(conditions: &OutcomeConditions<'_>, report: &mut Rep
         }
     }
 
+    // A match releases the key, so a retry executes again. The mere presence of a field such as
+    // `json:/errors` does not show that nothing was executed.
     for condition in conditions.release_if {
         let tests_only_presence = condition.value.value.is_none();
         if tests_only_presence {

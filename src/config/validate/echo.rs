@@ -1,5 +1,9 @@
-//! Checks `replay.echo`. Its value may differ in a retry, so nothing that identifies, routes or
-//! looks up an operation may depend on it.
+//! Checks that no other setting depends on the field in `replay.echo`.
+//!
+//! `replay.echo` names a JSON field that a client may change in each attempt, such as the `id` of
+//! JSON-RPC. The fingerprint leaves its value out, and a replay gets the value of the retry. If the
+//! idempotency key, a route's `when` or a probe read that field, a retry would get another key or
+//! route, or would probe for another operation.
 
 use oncegate_core::{
     idempotency::{
@@ -43,8 +47,12 @@ pub(super) fn check(rules: &Rules, policy: &Policy, report: &mut Report) {
     }
 }
 
-/// Checks the `when` of each route against its own `replay.echo`, and against that of each route
-/// from which it takes requests. `routes` are those of `file`, in order.
+/// Checks that no route's `when` reads an echoed field. `routes` are those of `file`, in order.
+///
+/// The route's own `replay.echo` counts, and so does that of each route that would get its requests
+/// if `when` did not hold. For example, let `[defaults]` echo `json:/id`, and a route have
+/// `when = ["json:/id=1"]`. A request with the ID 0 gets `[defaults]`, but its retry with the ID 1
+/// gets the route.
 pub(super) fn check_when(
     file: &ConfigFile,
     routes: &[Route],
@@ -79,6 +87,7 @@ pub(super) fn check_when(
     }
 }
 
+/// Returns the field in `replay.echo`, unless the route is off.
 fn echo_in_use(policy: &Policy) -> Option<&JsonPointer> {
     match policy.mode {
         Mode::Enforce | Mode::Shadow => policy.fingerprint.echo.as_ref(),
@@ -89,9 +98,12 @@ fn echo_in_use(policy: &Policy) -> Option<&JsonPointer> {
 /// Returns whether `field` can differ between two requests that differ only in the value at `echo`.
 fn may_read(field: &FieldSource, echo: &JsonPointer) -> bool {
     match field {
-        // An ignored value has no members, and the object around it is never read as a value.
+        // Only the same pointer reads the value. A longer one finds nothing, because an echoed
+        // value has no members. A shorter one selects the enclosing object, and an object is never
+        // read as the value of a field.
         FieldSource::Json(pointer) => pointer == echo,
-        // JSON that is labelled as a form can contain a form field, as in `{"id":"&op=pay&"}`.
+        // A client can send JSON with the content type of a form. The echoed value can then contain
+        // any form field: read as a form, `{"id":"&op=pay&"}` has the field `op`.
         FieldSource::Form(_) => true,
         FieldSource::Header(_) | FieldSource::Query(_) | FieldSource::Xml(_) => false,
         // Only a condition on a response can name the whole body.
@@ -153,6 +165,8 @@ mod tests {
             (&in_match, "the placeholder `{json:/id}`"),
             (&in_fetch, "the placeholder `{json:/id}`"),
         ] {
+            // Each setting is valid without `replay.echo`, and refused with an own or inherited
+            // one.
             assert_eq!(errors("", route), None, "{route}");
 
             let own = errors("", &format!("{ECHO}\n{route}")).unwrap();

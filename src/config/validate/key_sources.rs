@@ -1,5 +1,8 @@
 //! Resolves `key.sources` and its shorthand `key.header`, and checks them against the other rules
 //! of a route.
+//!
+//! A *key source* says where the idempotency key of a request is: in one field, in a combination of
+//! fields, or, with `request-hash`, nowhere, so that a hash of the request serves as the key.
 
 use http::Method;
 use oncegate_core::idempotency::{
@@ -24,8 +27,8 @@ enum SetIn {
     Route,
 }
 
-/// Returns where `value` is set. A built-in default has no span, and an inherited value has that of
-/// `in_defaults`.
+/// Returns where `value` is set. `in_defaults` is the same setting in `[defaults]`. A built-in
+/// default has no span, and an inherited value has the same span as `in_defaults`.
 fn set_in<T>(value: &Located<T>, in_defaults: &Located<T>) -> SetIn {
     if value.span.is_none() {
         SetIn::BuiltIn
@@ -36,8 +39,12 @@ fn set_in<T>(value: &Located<T>, in_defaults: &Located<T>) -> SetIn {
     }
 }
 
-/// Returns the sources that apply. Either setting on a route replaces both settings of
-/// `[defaults]`.
+/// Returns the key sources that apply to `rules`.
+///
+/// `key.sources` and `key.header` are inherited separately, so both always have a value. The one
+/// that is set in the more specific place wins: `key.header` on a route replaces `key.sources` of
+/// `[defaults]`, and the other way round. If both are set in the same place, `key.header` is used,
+/// and `check_only_one_setting` reports any difference.
 pub(super) fn effective(rules: &Rules, file: &ConfigFile) -> List<KeySource> {
     let key = &rules.key;
     let sources_set_in = set_in(&key.sources, &file.defaults.key.sources);
@@ -104,6 +111,8 @@ pub(super) fn check(rules: &Rules, file: &ConfigFile, report: &mut Report) {
 /// Reports a section that sets both `key.header` and `key.sources`, unless they mean the same.
 fn check_only_one_setting(rules: &Rules, file: &ConfigFile, report: &mut Report) {
     let key = &rules.key;
+    // This also covers a section that sets neither, because the built-in defaults name the same
+    // header.
     if let [only_source] = key.sources.value.as_slice()
         && only_source.value.as_header() == Some(&key.header.value)
     {
@@ -120,8 +129,9 @@ fn check_only_one_setting(rules: &Rules, file: &ConfigFile, report: &mut Report)
     }
 }
 
-/// Checks one field of a key. A credential cannot be the key, and the key cannot be in `scope`,
-/// because a key is not secret and does not identify a caller.
+/// Checks one field of an idempotency key. It must not be a credential or an entry in `scope`,
+/// because a key is not secret and does not identify a caller. It gets a warning if it is inside an
+/// array that the fingerprint ignores.
 fn check_field(field: &FieldSource, span: Option<&Span>, rules: &Rules, report: &mut Report) {
     let scope = &rules.scope.value;
     if let Some(entry) = scope.iter().find(|entry| reads_field(&entry.value, field)) {
@@ -156,6 +166,10 @@ fn check_field(field: &FieldSource, span: Option<&Span>, rules: &Rules, report: 
 
 /// Returns whether `field` selects one element of an array whose other elements the fingerprint
 /// does not cover.
+///
+/// For example, let the key be `json:/events/0/id`, and the fingerprint ignore `/events`. The
+/// batches `[A]` and `[A, B]` then look like the same request. The second gets a replay, and the
+/// upstream never receives `B`.
 fn is_in_ignored_array(field: &FieldSource, fingerprint: &Fingerprint) -> bool {
     let array = match field {
         FieldSource::Json(pointer) => outermost_array(pointer.as_str()),
@@ -412,6 +426,7 @@ mod tests {
         let only_source = format!("{probe}\nkey.sources = [['form:a', 'form:b']]");
         assert!(load("", &only_source).is_ok());
 
+        // A second source could supply the key, and the two fields could then differ in a retry.
         let one_of_two = format!("{probe}\nkey.sources = [['form:a', 'form:b'], 'form:c']");
         assert!(load("", &one_of_two).is_err());
     }

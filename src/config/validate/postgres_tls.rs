@@ -3,6 +3,8 @@
 //! The rules are those of libpq: the URL's `sslmode` and `sslrootcert` take precedence over the
 //! variables `PGSSLMODE` and `PGSSLROOTCERT`. In addition, setting any key of `[store.tls]` makes
 //! TLS mandatory.
+//!
+//! A *private CA* is one that the configuration names, as opposed to the system's public CAs.
 
 use std::{
     fs,
@@ -71,6 +73,12 @@ pub(super) fn resolve(
     Ok(Some(settings))
 }
 
+/// Returns the CAs that the URL selects, or else those of `PGSSLROOTCERT`. Returns `None` if
+/// neither is set, or if `store.tls.ca` is set, which the caller loads with the rest of
+/// `[store.tls]`.
+///
+/// # Errors
+/// Fails if both the URL and `store.tls.ca` name CAs.
 fn find_root_cert(
     store: &file::Store,
     address: &PostgresAddress,
@@ -95,6 +103,15 @@ fn find_root_cert(
     Ok(None)
 }
 
+/// Returns the first of these that applies:
+///
+/// 1. The URL's `sslmode`, raised to at least `require` if `[store.tls]` is set.
+/// 2. `verify-full`, if `[store.tls]` is set.
+/// 3. `PGSSLMODE`.
+/// 4. `verify-full` with the root certificate `system`, and otherwise `prefer`.
+///
+/// # Errors
+/// Fails if the URL has no `sslmode` and `PGSSLMODE` is invalid.
 fn choose_mode(
     store: &file::Store,
     address: &PostgresAddress,
@@ -158,6 +175,11 @@ fn load_ca(setting: &str, path: &Path) -> Result<ClientSettings, ParseError> {
     Ok(settings)
 }
 
+/// Returns how the server's certificate is verified. A private CA is always checked as its issuer,
+/// in any mode. The name is checked with `verify-full`, or if `store.tls.server_name` is set.
+///
+/// # Errors
+/// Fails if the settings ask for the issuer alone to be checked against the public CAs.
 fn choose_verification(
     store: &file::Store,
     mode: SslMode,
@@ -264,6 +286,9 @@ mod tests {
         let plain_url = Inputs::default;
         let require = || Inputs::query("sslmode=require");
 
+        // A verification of `None` means no TLS. `Some(Verification::None)` means TLS without a
+        // check of the certificate. The values `missing` and `nonsense` would be errors if they
+        // were used.
         for (inputs, expected_mode, expected_verification) in [
             (plain_url(), Prefer, Some(Verification::None)),
             (

@@ -5,6 +5,10 @@
 //! A probe's path is a template whose placeholders, such as `{key}` or `{json:/order_id}`, are
 //! filled in from the retry. Without `probe.match`, the response's status is the answer. With it,
 //! the probe is a *search*: the operation must be found in the response's body.
+//!
+//! `probe.match` is the field `conditions` here. A *lookup service* is a separate server, named by
+//! `probe.upstream`, that answers probes instead of the API. `probe.settle` is how long an outcome
+//! must have been unknown before "not executed" lets a retry execute.
 
 use std::{collections::BTreeMap, ops::RangeInclusive, path::Path};
 
@@ -87,6 +91,7 @@ pub(super) fn resolve(
         WhenUnknown::Retry => OnUnknown::Retry,
         WhenUnknown::Probe => match resolve_plan(rules, route_path, file, report) {
             Some(plan) => OnUnknown::Probe(plan),
+            // An error has been reported, so this policy is never used.
             None => OnUnknown::Hold,
         },
     }
@@ -119,8 +124,8 @@ fn resolve_plan(
     };
 
     let executed = distinct_values(&probe.executed);
-    // A search reports "not executed" in its body. A 404 could come from a router whose application
-    // is down.
+    // A search ignores `probe.not_executed`: only its body can show that the operation is absent. A
+    // status such as 404 could also come from a router whose application is down.
     let not_executed = match search {
         Some(_) => Vec::new(),
         None => distinct_values(&probe.not_executed),
@@ -183,8 +188,11 @@ fn status_lists_span(probe: &Probe) -> Option<Span> {
 
 /// Returns the status with which a probe's result is replayed, or `None` to keep the probe's own.
 fn resolve_replay_status(probe: &Probe, report: &mut Report) -> Option<StatusCode> {
+    /// The value of `probe.status` that keeps the status of the probe's response.
+    const KEEP_PROBE_STATUS: u16 = 0;
+
     match u16::try_from(probe.status.value.0) {
-        Ok(0) => None,
+        Ok(KEEP_PROBE_STATUS) => None,
         Ok(code @ 200..=203) => StatusCode::from_u16(code).ok(),
         Ok(_) | Err(_) => {
             let message = "invalid `probe.status`";
@@ -196,7 +204,8 @@ fn resolve_replay_status(probe: &Probe, report: &mut Report) -> Option<StatusCod
 }
 
 /// Returns the client settings of each `probe.upstream` that is in use, by its URL. They have the
-/// limits of `api`.
+/// timeouts and limits of `api`, which is the `[upstream]` section. Reports a lookup service whose
+/// address is oncegate's own.
 pub(super) fn resolve_lookup_services(
     file: &ConfigFile,
     api: &upstream::Settings,
@@ -268,7 +277,9 @@ fn check_needs_no_match(probe: &Probe, probe_path: &ProbePath, report: &mut Repo
         return;
     }
 
-    // A lookup service is written for this probe, and its path identifies the operation.
+    // An API may ignore a filter in the query and still answer 200, so its status proves nothing. A
+    // lookup service is exempt, because it is written for this probe. `check_identifies_attempt`
+    // still requires that the part before the `?` identifies the operation.
     let asks_api = probe.upstream.value.is_none();
     let (cause, span) = if probe.results.value.is_some() {
         ("`probe.results`", &probe.results.span)
@@ -314,8 +325,11 @@ fn resolve_search(probe: &Probe, report: &mut Report) -> Search {
     }
 }
 
-/// Checks that the probe can tell the attempt from an earlier operation with the same business
-/// values.
+/// Checks that the probe can tell the *attempt*, which is the request whose outcome is unknown,
+/// from an earlier operation with the same values.
+///
+/// For example, a probe that matches only the amount and the customer would find last week's
+/// payment of the same amount, and report the attempt as executed.
 fn check_identifies_attempt(
     probe: &Probe,
     probe_path: &ProbePath,
@@ -354,7 +368,11 @@ fn check_identifies_attempt(
     report.error(span.clone(), message).hint(hint);
 }
 
-/// Returns whether the probe compares a result's time, a unique value or the whole key.
+/// Returns whether the probe compares at least one of these:
+///
+/// - The time of a result, which excludes operations from before the first attempt.
+/// - A value that is unique to the operation: `{stamp}`, `{record_id}` or `{key}`.
+/// - Every field of the route's only key source, which together are the key.
 fn identifies_attempt(
     probe: &Probe,
     probe_path: &ProbePath,
@@ -364,8 +382,10 @@ fn identifies_attempt(
         return true;
     }
 
-    // The upstream may ignore a filter. The query therefore never counts, and with `match`, neither
-    // does the path.
+    // A placeholder counts only if the answer certainly depends on it. Without `match`, that holds
+    // for the path but not for the query, because the upstream may ignore a filter. With `match`,
+    // the answer comes from comparing members of the body, so only the placeholders in `match`
+    // count.
     let compared: Vec<&Placeholder> = if probe.conditions.is_empty() {
         probe_path.placeholders_before_query().collect()
     } else {
@@ -399,8 +419,8 @@ fn only_source(key_sources: &[Located<KeySource>]) -> Option<&KeySource> {
     }
 }
 
-/// Checks that each placeholder has the same value in a retry as in the request that the upstream
-/// received.
+/// Checks that each placeholder can be filled in, and that it has the same value in a retry as in
+/// the request that the upstream received. Otherwise the probe would look for another operation.
 fn check_placeholders(
     rules: &Rules,
     route_path: Option<&PathTemplate>,
@@ -449,6 +469,8 @@ impl PlaceholderChecker<'_> {
         }
     }
 
+    /// Returns why `placeholder` cannot be used, if it cannot. `name` is the text between its
+    /// braces, and `span` is that of the setting that contains it.
     fn problem(
         &self,
         name: &str,
@@ -537,6 +559,7 @@ impl PlaceholderChecker<'_> {
             .any(|source| source.value.fields().len() > 1)
     }
 
+    /// Returns whether a retry can have another value in `field`, and still be accepted as a retry.
     fn may_differ_in_retry(&self, field: &FieldSource) -> bool {
         // A field of the only key source cannot differ, because that would be another key.
         if let Some(source) = only_source(self.key_sources)
@@ -549,8 +572,11 @@ impl PlaceholderChecker<'_> {
     }
 }
 
-/// Returns whether a retry in which `field` differs is rejected with `key-reused`. The module
-/// `echo` checks the field in `replay.echo`.
+/// Returns whether the fingerprint covers `field`, so that a retry in which it differs is rejected
+/// with `key-reused`.
+///
+/// This does not consider `replay.echo`, whose value the fingerprint also leaves out. The module
+/// `echo` refuses the settings that could read that value.
 pub(super) fn is_fingerprinted(field: &FieldSource, rules: &Rules) -> bool {
     use FieldSource::{Body, Form, Header, Json, Query, Xml};
 
@@ -558,6 +584,7 @@ pub(super) fn is_fingerprinted(field: &FieldSource, rules: &Rules) -> bool {
     let ignored = &rules.fingerprint.ignore.value;
 
     match (field, rules.fingerprint.body.value) {
+        // The query is part of every fingerprint.
         (Query(_), _) => true,
         (Header(name), _) => {
             selects_operation(name.as_str()) || headers.iter().any(|header| header.value == name)
@@ -567,9 +594,13 @@ pub(super) fn is_fingerprinted(field: &FieldSource, rules: &Rules) -> bool {
             .iter()
             .any(|entry| is_within(field.name(), &entry.value)),
         (Form(name), BodyFormat::Form) => !ignored.iter().any(|entry| entry.value == *name),
-        // No body is both JSON and XML, so `ignore` does not apply to one that has the field.
+        // `ignore` applies only to bodies in the configured format. A body that has this field is
+        // in the other format, and no body is both JSON and XML. Nothing of it is therefore
+        // ignored.
         (Json(_), BodyFormat::Xml) | (Xml(_), BodyFormat::Json) => true,
-        // A body can be both a form and JSON or XML, so any ignored part might contain the field.
+        // The remaining formats either allow no `ignore`, or pair a form with JSON or XML. The same
+        // bytes can be read both as a form and as JSON or XML, so any ignored part might contain
+        // the field.
         (Json(_) | Xml(_) | Form(_) | Body, _) => ignored.is_empty(),
     }
 }

@@ -1,5 +1,8 @@
 //! Parses and checks the `reference` setting. References are shown to operators, so they must not
 //! be credentials.
+//!
+//! A *reference* is a value from the request, such as an order ID, that is stored so that operators
+//! can find the record. It has nothing to do with a `${…}` reference in the configuration.
 
 use http::HeaderName;
 use oncegate_core::idempotency::{
@@ -115,6 +118,7 @@ pub(super) fn resolve(
             let message = format!("`{source}` appears twice in `reference`");
             report.error(span, message).hint("remove one of them");
         } else if sources.len() == MAX_REFERENCES {
+            // Only the first entry beyond the limit is reported.
             let message = format!("`reference` has more than {MAX_REFERENCES} entries");
             let hint = "list only the values that you need to find an operation";
             report.error(span, message).hint(hint);
@@ -177,7 +181,8 @@ pub(crate) fn is_credential_name(name: &str) -> bool {
         return true;
     }
 
-    // A wrapper such as `/token/value` is judged by the name before it.
+    // The remaining rules look at the letters of all segments together, so `/api/key` counts as
+    // `apikey`. A final `value` is removed, so `/token/value` counts as `token`.
     let letters = lowercase_letters(name);
     let unwrapped = letters.trim_end_matches("value");
     if unwrapped.contains("password") {

@@ -186,6 +186,7 @@ fn check_ignore(fingerprint: &Fingerprint, report: &mut Report) {
             BodyFormat::Xml => check_ignored_xml_path(&entry.value),
             BodyFormat::Form => check_ignored_form_field(&entry.value),
             BodyFormat::Auto | BodyFormat::Raw | BodyFormat::Multipart | BodyFormat::None => {
+                // The problem is the format and not this entry, so it is reported only once.
                 let conflict_span = later_span(ignore.span.as_ref(), body.span.as_ref());
                 let span = conflict_span.or_else(|| entry.span.clone());
                 let message = "`ignore` requires `body = \"json\"`, `\"xml\"` or `\"form\"`";
@@ -354,8 +355,9 @@ fn caller_headers(rules: &Rules, key: &KeyRules) -> CallerHeaders {
     exclude.extend(distinct_values(&rules.fingerprint.headers));
     exclude.extend(key.headers().cloned());
 
-    // Two users of one API key can send identical requests, which have the same `request-hash`.
-    // Unless `scope` tells users apart, their cookies may be the only difference.
+    // With `request-hash`, two users of one API key who send identical requests get the same
+    // record. Unless `scope` tells users apart, their cookies may be the only difference. The
+    // cookies are therefore compared, so that one user does not get the other's response.
     let tells_users_apart = find_in_scope(rules, identifies_user).is_some();
     let compares_cookies = key.sources.contains(&KeySource::RequestHash)
         && !tells_users_apart

@@ -24,8 +24,9 @@ use crate::config::{
     types::{Auto, WhenInFlight},
 };
 
-/// The default `max_executions` of a `[[route]]`. It admits a burst of 500 requests. That many slow
-/// responses reserve an eighth of the default `limits.body_memory`.
+/// The default `max_executions` of a `[[route]]`. It is large enough for a burst of 500 requests. A
+/// slow response reserves at least 64 KiB while it is recorded, so 512 of them reserve 32 MiB, an
+/// eighth of the default `limits.body_memory`.
 const ROUTE_MAX_EXECUTIONS: usize = 512;
 
 /// The default `max_executions` of `[defaults]`, which means no limit. Requests that match no route
@@ -34,12 +35,14 @@ const DEFAULTS_MAX_EXECUTIONS: usize = 0;
 
 /// Builds the route for the requests that match no `[[route]]`.
 pub(super) fn resolve_defaults(file: &ConfigFile, report: &mut Report) -> Route {
-    let policy = resolve_policy(&file.defaults, None, file, report);
+    let no_path = None;
+    let policy = resolve_policy(&file.defaults, no_path, file, report);
 
     Route {
         name: RouteName::from(RouteName::DEFAULTS),
         matcher: Matcher::any(),
         policy,
+        // `[defaults]` is numbered after the last route.
         index: file.routes.len(),
         own_fields: OwnFields::default(),
     }
@@ -91,7 +94,9 @@ pub(super) fn resolve(file: &ConfigFile, report: &mut Report) -> Option<Vec<Rout
     Some(routes)
 }
 
-/// Returns the `reference` and `stamp` of `policy`, unless the route only inherits them.
+/// Returns the `reference` and `stamp` of `policy` that the route sets itself, and omits those that
+/// it inherits. The route's requests are expected to have its own fields, whereas those in
+/// `[defaults]` may be meant for other routes.
 fn own_fields(rules: &Rules, defaults: &Rules, policy: &Policy) -> OwnFields {
     let mut fields = OwnFields::default();
 
@@ -139,12 +144,14 @@ fn resolve_policy(
         Some(timeout) => timeout.0,
         None => file.upstream.response_timeout.value.0,
     };
+    // `Auto(None)` is the value `"auto"`. Only a `[[route]]` has a path.
     let max_executions = match rules.max_executions.value {
         Auto(Some(limit)) => limit.as_usize(),
         Auto(None) if path.is_some() => ROUTE_MAX_EXECUTIONS,
         Auto(None) => DEFAULTS_MAX_EXECUTIONS,
     };
-    // The path is stored as a reference, so it needs a free slot.
+    // A record stores the request's path as one more reference, and has room for only
+    // `MAX_REFERENCES` of them.
     let keep_path = rules.keep_path.value && rules.reference.value.len() < MAX_REFERENCES;
 
     let policy = Policy {
@@ -182,6 +189,8 @@ fn resolve_policy(
 
 fn key_rules(rules: &Rules, outcome: &StatusClasses, file: &ConfigFile) -> KeyRules {
     let sources = key_sources::effective(rules, file);
+    // By default, only webhooks have separate keys for each path, so that two endpoints can receive
+    // the same event.
     let per_path = match rules.key.per_path.value {
         Auto(Some(per_path)) => per_path,
         Auto(None) => outcome.is_webhook(),
@@ -203,6 +212,8 @@ fn fingerprint_rules(rules: &Rules, key: &KeyRules) -> FingerprintRules {
         body: rules.fingerprint.body.value,
         ignore: distinct_values(&rules.fingerprint.ignore),
         headers: distinct_values(&rules.fingerprint.headers),
+        // With `request-hash`, the fingerprint is the key. `auto` normalizes JSON only up to a size
+        // limit, so a reformatted retry that crosses the limit would get another key.
         detects_json: !key.sources.contains(&KeySource::RequestHash),
         echo: rules.replay.echo.value.clone().map(|field| field.0),
     }

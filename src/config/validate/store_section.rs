@@ -11,8 +11,8 @@ use crate::{
     tls::{self, ClientSettings},
 };
 
-/// Builds the store's settings, even if there are errors. `config::parse` sets `rotation`
-/// afterwards.
+/// Builds the store's settings, even if there are errors. `rotation`, which rereads credentials
+/// from files, is left empty. `config::parse_with_layers` sets it afterwards.
 pub(super) fn resolve(
     store: &file::Store,
     base_dir: &Path,
@@ -50,7 +50,8 @@ pub(super) fn resolve(
     }
 }
 
-/// Reports the keys that are set although they apply only to another store.
+/// Reports the keys that are set although they apply only to another store. A key that spells out
+/// its default is accepted for any store, and so is `wait_replicas = 0`.
 fn check_applicable_keys(store: &file::Store, report: &mut Report) {
     if report.is_invalid(&store.url) {
         return;
@@ -177,6 +178,8 @@ fn resolve_tls(
 
     let tls_span = store.tls.first_set_span();
     let has_tls_section = tls_span.is_some();
+    // For Sentinel and Cluster, `[store.tls]` enables TLS by itself. A single Redis needs
+    // `rediss://`. A PostgreSQL URL gets here only if it rules out TLS.
     let uses_tls = match location {
         Location::Memory | Location::File(_) | Location::Postgres(_) => false,
         Location::Redis(address) => matches!(address.endpoint, RedisEndpoint::Tls(..)),
@@ -198,8 +201,11 @@ fn resolve_tls(
     None
 }
 
-/// Returns the hash key. An encrypted store requires one, because its readers could otherwise still
-/// test guesses of credentials and request bodies.
+/// Returns the key with which record IDs, fingerprints and credentials are hashed, or
+/// `HashKey::PLAIN` if there is none.
+///
+/// An encrypted store requires a key. Without one, anyone who can read the store could hash a guess
+/// of a credential or request body, and compare it with the stored hashes.
 fn resolve_hash_key(store: &file::Store, report: &mut Report) -> HashKey {
     if let Some(secret) = &store.hash_key.value.0 {
         return secret.hash_key();
@@ -217,8 +223,11 @@ fn resolve_hash_key(store: &file::Store, report: &mut Report) -> HashKey {
     HashKey::PLAIN
 }
 
-/// Returns `store.wait_replicas`. Sentinel and Cluster have no safe default: 0 risks duplicates on
-/// failover, and 1 blocks claims without a replica.
+/// Returns `store.wait_replicas`, or 0 if it is not set.
+///
+/// For Sentinel and Cluster, an unset value is an error, because no default is safe. With 0, a
+/// failover can lose records, and their retries execute again. With 1, a primary that has no
+/// replica refuses all claims.
 fn resolve_wait_replicas(store: &file::Store, report: &mut Report) -> u32 {
     if let Some(count) = store.wait_replicas.value.0 {
         return count;

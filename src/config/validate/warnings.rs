@@ -41,6 +41,8 @@ pub(super) fn report_warnings(
     env: Env<'_>,
     report: &mut Report,
 ) {
+    // Each section is compared with what it inherits from: `[defaults]` with the built-in defaults,
+    // and a route with `[defaults]`.
     let built_in = default_file().defaults;
     rules::check(&file.defaults, &built_in, settings, report);
     for route in &file.routes {
@@ -243,8 +245,10 @@ fn uses_probe(rules: &Rules) -> bool {
     rules.unknown.value == WhenUnknown::Probe
 }
 
-/// Returns each place where a key is set, but neither that section nor one that inherits the value
-/// uses it. `key_of` selects the key in a section.
+/// Returns the span of each value of one setting that has no effect. A value has an effect if the
+/// section that sets it uses it, or if a route that inherits it does.
+///
+/// `key_of` selects the setting in a section, and `uses_key` tells whether a section uses it.
 fn unused_spans<T>(
     file: &ConfigFile,
     key_of: fn(&Rules) -> &Located<Option<T>>,
@@ -279,7 +283,8 @@ fn check_trusted_proxies(file: &ConfigFile, settings: &Settings, report: &mut Re
 }
 
 fn check_unreachable_routes(file: &ConfigFile, settings: &Settings, report: &mut Report) {
-    // The routes correspond, because `settings` is built only if no route was skipped.
+    // The two lists have the same routes in the same order, because `settings` is built only if no
+    // route was skipped.
     for (route, section) in settings.routes.routes.iter().zip(&file.routes) {
         let Some(covering) = settings.routes.covering_routes(route) else {
             continue;
@@ -305,8 +310,12 @@ fn check_unreachable_routes(file: &ConfigFile, settings: &Settings, report: &mut
     }
 }
 
-/// Warns about a field in `when` that the fingerprint of another route ignores. A retry of that
-/// route's request could change the field, and would then match this route.
+/// Warns about a body field in a route's `when` that the fingerprint of an overlapping route
+/// ignores.
+///
+/// A request for which `when` does not hold goes to that other route. Its client may change the
+/// ignored field in a retry. If `when` then holds, the retry gets a different route than the
+/// original, and may execute again.
 fn check_when(file: &ConfigFile, settings: &Settings, report: &mut Report) {
     for (route, section) in settings.routes.routes.iter().zip(&file.routes) {
         for condition in &section.selector.when.value {
@@ -346,6 +355,7 @@ fn check_guarantee(file: &ConfigFile, settings: &Settings, report: &mut Report) 
     }
 
     for route in settings.routes.all() {
+        // The index of `[defaults]` is one past the last route.
         let rules = match file.routes.get(route.index) {
             Some(section) => &section.rules,
             None => &file.defaults,

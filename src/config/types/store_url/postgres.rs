@@ -1,4 +1,8 @@
 //! Parses a PostgreSQL URL, which has the syntax of libpq's connection URIs.
+//!
+//! A password with an unencoded `@`, `/`, `?` or `&` can end up in another part of the URL, which
+//! errors and logs would then show. Several checks here exist only to refuse such a URL, or to keep
+//! that part out of the message.
 
 use std::{net::Ipv6Addr, time::Duration};
 
@@ -95,8 +99,9 @@ fn split_url(rest: &str) -> Result<UrlParts<'_>, ParseError> {
     };
     let (location, query) = after_login.split_once('?').unwrap_or((after_login, ""));
 
-    // The text before this `@` is probably part of a password, and would be logged as a host or
-    // database name.
+    // The login has been removed, so no `@` should be left before the query. If there is one, the
+    // text before it is probably part of a password, and would be logged as a host or database
+    // name.
     if location.contains('@') {
         return Err(malformed());
     }
@@ -112,8 +117,10 @@ fn split_url(rest: &str) -> Result<UrlParts<'_>, ParseError> {
     })
 }
 
-/// Returns whether the text before the first `@` is `user[:password]`. If it is not, the `@`
-/// belongs to a parameter. As in libpq, a password may contain `?` and `#`.
+/// Returns whether `text`, which precedes the URL's first `@`, is `user[:password]`.
+///
+/// It is not if the path or the query has already begun, as in `db/x?user=a@b` or `db?user=a@b`. As
+/// in libpq, a password may contain `?` and `#`, so a `?` counts only before the colon.
 fn is_login(text: &str) -> bool {
     let (user, _password) = text.split_once(':').unwrap_or((text, ""));
     !text.contains('/') && !user.contains('?')
@@ -164,6 +171,8 @@ impl ServerList {
     }
 }
 
+/// Returns a host name, IP address or socket directory, and its port. Empty text selects the
+/// default.
 fn parse_server(host: String, port_text: &str) -> Result<(String, u16), ParseError> {
     // A socket directory also has a port, which is part of the socket's file name.
     let port = if port_text.is_empty() {
@@ -222,6 +231,8 @@ fn apply_query(
     Ok(())
 }
 
+/// Returns `Some(true)` if channel binding is required, `Some(false)` if it is disabled, and `None`
+/// if it is only preferred.
 fn parse_channel_binding(value: &str) -> Result<Option<bool>, ParseError> {
     match value {
         "disable" => Ok(Some(false)),
@@ -234,6 +245,8 @@ fn parse_channel_binding(value: &str) -> Result<Option<bool>, ParseError> {
     }
 }
 
+/// Parses `target_session_attrs`, and returns whether the server must accept writes. `any` and
+/// `primary` mean the same, because oncegate never uses a standby.
 fn parse_requires_writes(value: &str) -> Result<bool, ParseError> {
     match value {
         "read-write" => Ok(true),
@@ -280,6 +293,8 @@ fn has_misplaced_password(address: &PostgresAddress, servers: &ServerList) -> bo
         .any(|value| value.contains("password="))
 }
 
+/// Returns the error for the unsupported parameter `name` of `query`. It names the parameter only
+/// if that cannot reveal a password.
 fn unknown_parameter_error(name: &str, query: &str) -> ParseError {
     let hint = "use `host`, `port`, `user`, `password`, `dbname`, `sslmode`, `sslrootcert`, \
                 `channel_binding`, `target_session_attrs`, `application_name`, `connect_timeout` \
@@ -388,6 +403,7 @@ mod tests {
 
     #[test]
     fn errors_never_quote_the_url() {
+        // Every URL is invalid. `hunter2` stands for a password that may be in the wrong place.
         for rest in [
             "hunter2",
             "//app:hunter2",

@@ -107,7 +107,9 @@ fn check_shutdown_grace(rules: &Rules, base: &Rules, settings: &Settings, report
     warn_unless_inherited(&overrides, &message, hint, report);
 }
 
-/// Checks `probe.settle`, the time after which a probe's "not executed" is believed.
+/// Checks `probe.settle`: how long an outcome must have been unknown before a probe's "not
+/// executed" lets a retry execute. It should outlast a request that is still running, and end
+/// before the record expires.
 fn check_settle(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Report) {
     let Some(BoundedDuration(settle)) = rules.probe.settle.value else {
         return;
@@ -204,7 +206,8 @@ fn first_inconclusive_status(list: &List<StatusPattern>) -> Option<u16> {
 /// Warns about a body limit that allows more than `limits.body_memory` can hold.
 fn check_body_limits(rules: &Rules, settings: &Settings, report: &mut Report) {
     let memory = settings.proxy.body_memory;
-    // Request bodies over `LARGE_REQUEST_BYTES` may use only half of the memory.
+    // A request body of up to `LARGE_REQUEST_BYTES` may use all of the memory, and a larger one
+    // only half of it. The largest body that fits is the greater of these two bounds.
     let small_request_room = memory.min(LARGE_REQUEST_BYTES);
     let request_room = small_request_room.max(memory / 2);
 

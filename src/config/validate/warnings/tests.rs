@@ -4,7 +4,8 @@ use std::path::Path;
 
 use crate::config::{Diagnostics, Env, LoadedConfig, parse};
 
-/// The first four lines of each file. The line numbers in the expected warnings include them.
+/// The first four lines of each file. An expected warning starts with `LINE:COLUMN`, and its line
+/// number includes these four. The short timeouts let a test use a short `retention`.
 const UPSTREAM: &str = "[upstream]\n\
                         url = 'http://127.0.0.1:9000'\n\
                         response_timeout = '1s'\n\
@@ -80,6 +81,7 @@ fn warns_about_unencrypted_remote_redis() {
     let warnings = warnings_for(&store(local_url, "wait_replicas = 1"));
     assert!(!warnings.contains(&expected), "{warnings:?}");
 
+    // These are 32 bytes in base64.
     let key = "A".repeat(43);
     let keys = format!("encryption_key = '{key}'\nhash_key = '{key}'");
     assert_no_warnings(&store("redis://redis", &keys));

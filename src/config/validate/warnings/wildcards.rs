@@ -12,8 +12,9 @@ use crate::config::{
 
 const MESSAGE: &str = "`*` is not a wildcard and only matches literally";
 
-/// Warns about a `*` inside a segment of a route's path, as in `/api*`. It may be meant literally,
-/// unlike one that starts a segment, which is an error.
+/// Warns about a `*` inside a segment of a route's path, as in `/api*`. This is only a warning,
+/// because it may be meant literally. A `*` that starts a segment is an error, which
+/// `types::patterns` reports.
 pub(super) fn check_paths(file: &ConfigFile, report: &mut Report) {
     for route in &file.routes {
         let Some(path) = &route.selector.path else {
