@@ -48,10 +48,15 @@ pub(crate) use crate::{
 };
 pub use crate::{runtime::workers::Workers, telemetry::log};
 
-/// Extra time after `server.shutdown_grace` for writing the outcomes of the last requests to the
-/// store. The rest of `control_loop::EXIT_MARGIN` is needed to stop the admin API, close the store
-/// and flush the log.
-const FINAL_WRITE_TIMEOUT: Duration = Duration::from_millis(450);
+/// How long to wait for the proxy task once `server.shutdown_grace` has expired.
+///
+/// The value must lie between two limits:
+///
+/// - The task itself may need 400 ms to store the last outcomes and send the last responses
+///   (`FINAL_WRITES_TIMEOUT` plus `FINAL_RESPONSES_TIMEOUT` in `server.rs`).
+/// - The process must exit within one second (`control_loop::EXIT_MARGIN`). In that time it also
+///   has to stop the admin API, close the store and flush the log.
+const PROXY_STOP_TIMEOUT: Duration = Duration::from_millis(450);
 
 /// How often an instance that is not ready yet checks its store and its signing keys.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -59,7 +64,9 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A running oncegate instance. Dropping it does not stop it: call [`App::stop`].
 pub struct App {
     settings: Settings,
-    /// The content that `settings` was last loaded from.
+    /// Hashes of the configuration that was loaded last, with which a reload finds what has
+    /// changed. `start_on` gets only the settings and leaves this empty. [`run`] then sets it.
+    /// After [`App::start`] it stays empty, because such an instance never reloads.
     revision: Revision,
     store: Arc<Store>,
     upstream: Arc<Upstream>,
@@ -79,13 +86,15 @@ pub struct App {
 }
 
 impl App {
-    /// Opens the store, binds the listeners and starts serving with one worker. Unlike [`run`],
-    /// this checks the settings that determine record IDs only once, so no key is claimed if the
-    /// store is unreachable at that time.
+    /// Opens the store, binds the listeners and starts serving with one worker.
+    ///
+    /// This is for the demo, tests and benchmarks. Unlike [`run`], it compares the ID settings with
+    /// the store's only once. If the store is unreachable at that time, the instance never claims a
+    /// key.
     ///
     /// # Errors
-    /// Fails if the store cannot be used or a listener cannot be bound. Resources opened so far are
-    /// released.
+    /// Fails if the store cannot be used, its ID settings differ, or a listener cannot be bound.
+    /// Resources opened so far are released.
     pub async fn start(settings: Settings) -> Result<Self, AppError> {
         let workers = Workers::start(1)
             .map_err(|error| AppError::Internal(format!("cannot start worker threads: {error}")))?;
@@ -94,8 +103,10 @@ impl App {
         // Without a receiver, the admin API refuses every reload.
         let (reloads, _) = mpsc::channel(1);
 
-        let (app, _id_check) =
-            Self::start_on(settings, ConfigChange::RollbackOnly, reloads, &workers).await?;
+        // As for `oncegate run` without `--accept-config-change`, the ID settings must be those
+        // that the store has accepted last, or those that it accepted before them (a rollback).
+        let change = ConfigChange::RollbackOnly;
+        let (app, _id_check) = Self::start_on(settings, change, reloads, &workers).await?;
         Ok(app)
     }
 
@@ -183,6 +194,7 @@ impl App {
 
         let app = Self {
             settings,
+            // `run` replaces this empty value.
             revision: Revision::default(),
             store,
             upstream,
@@ -281,13 +293,13 @@ impl App {
         tokio::spawn(async move { shutdown.run(delay, grace).await });
     }
 
-    /// Waits for the proxy task to finish, giving up [`FINAL_WRITE_TIMEOUT`] after the grace period
+    /// Waits for the proxy task to finish, giving up [`PROXY_STOP_TIMEOUT`] after the grace period
     /// ends. Cancel-safe, but must not be called again after it has returned.
     async fn wait_for_proxy(&mut self) -> Result<(), AppError> {
         let shutdown = self.shutdown.clone();
         let overdue = async {
             shutdown.reached(Phase::GraceExpired).await;
-            tokio::time::sleep(FINAL_WRITE_TIMEOUT).await;
+            tokio::time::sleep(PROXY_STOP_TIMEOUT).await;
         };
 
         tokio::select! {
@@ -313,8 +325,8 @@ impl App {
         }
     }
 
-    /// Exports the last spans, within about the `remaining` grace period. The wait is capped so
-    /// that an unreachable collector cannot delay the exit for long.
+    /// Exports the last spans. Waits for the `remaining` grace period, but at least `MIN_TIMEOUT`,
+    /// and at most `MAX_TIMEOUT` so that an unreachable collector cannot delay the exit for long.
     async fn flush_traces(&self, remaining: Duration) {
         const MIN_TIMEOUT: Duration = Duration::from_millis(250);
         const MAX_TIMEOUT: Duration = Duration::from_secs(2);
@@ -323,9 +335,13 @@ impl App {
         self.tracer.flush(timeout).await;
     }
 
-    /// Stops the admin API. Call this after the proxy has stopped.
+    /// Ends the grace period and stops the admin API. Call this after the proxy has stopped.
     async fn shut_down_admin(mut self) {
+        // The proxy stops before the end of the grace period if its requests finish early, or if it
+        // fails. Advancing to the last phase wakes every task that still waits for a phase, such as
+        // the one that `begin_shutdown` has spawned.
         self.shutdown.advance(Phase::GraceExpired);
+
         self.stop_admin.cancel();
 
         if let Some(task) = self.admin_task.take() {
@@ -334,8 +350,8 @@ impl App {
     }
 }
 
-/// Opens the store. An unusable one is fatal only if a route enforces idempotency: shadow mode must
-/// not stop traffic.
+/// Opens the store. An unusable one is fatal only if a route enforces idempotency. Otherwise
+/// opening is retried in the background, because shadow mode must not stop traffic.
 async fn open_store(
     settings: &Settings,
     memory: &MemoryBudget,

@@ -1,5 +1,7 @@
-//! Describes what a reload has changed. Apart from a route's mode, only keys are named, because
-//! values may be secrets.
+//! Describes what a reload has changed.
+//!
+//! In this file, a *key* is the name of a setting, such as `server.listen`. Apart from a route's
+//! mode, the description names only keys and no values, because values may be secrets.
 
 use std::collections::BTreeSet;
 
@@ -33,7 +35,8 @@ fn needs_restart(key: &Key) -> bool {
     key.path.starts_with("store.") || key.path == "server.listen" || key.path == "admin.listen"
 }
 
-/// Adds the settings that can change in a file that the configuration only names.
+/// Adds the settings that can change although the configuration file has not. For example,
+/// `server.tls` names a certificate file, whose content can be replaced.
 fn add_indirect_changes(old: &Settings, new: &Settings, keys: &mut BTreeSet<Key>) {
     let comparisons = [
         ("store credentials", old.store != new.store),

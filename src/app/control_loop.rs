@@ -104,7 +104,8 @@ fn log_starting(source: &ConfigSource, loaded: &LoadedConfig) {
 
 /// A started [`App`] and the sources of the events that control it.
 ///
-/// The fields from `certificates` on are dropped in the reverse order of their creation.
+/// Fields are dropped in the order of their declaration. Those from `certificates` on are declared
+/// in the reverse order of their creation, so they are dropped like local variables.
 struct ControlLoop {
     app: App,
     /// The drain, once it has started.
@@ -145,7 +146,7 @@ enum Event {
 #[derive(Clone, Copy)]
 struct Drain {
     started: Instant,
-    /// How long the drain may take in total.
+    /// How long the drain may take: `server.shutdown_delay` plus `server.shutdown_grace`.
     budget: Duration,
 }
 
@@ -187,6 +188,7 @@ impl ControlLoop {
     }
 
     /// Reloads the configuration, unless the process is draining or a signal interrupts the reload.
+    /// `request` is the `POST /reload` that waits for the result, or `None` for SIGHUP.
     async fn reload(&mut self, request: Option<ReloadRequest>) {
         if self.drain.is_some() {
             tracing::warn!("not reloaded: shutdown is in progress");
@@ -198,8 +200,8 @@ impl ControlLoop {
             () = self.app.reload(&self.source, &self.log, &mut self.id_check, request) => {
                 self.systemd.ready(&self.app.address);
             }
-            // A reload can be slow. Cancelling it is safe because it changes nothing before its
-            // last await.
+            // A reload can be slow, so a signal cancels it. That is safe, because `App::try_reload`
+            // changes the settings only after its last await.
             signal = self.signals.next() => self.pending_signal = Some(signal),
         }
     }
@@ -251,6 +253,7 @@ impl ControlLoop {
             None => Duration::ZERO,
         };
         tokio::select! {
+            // A stop signal ends the wait for the trace collector.
             () = self.app.flush_traces(remaining) => {}
             () = self.signals.wait_for_stop() => {}
         }

@@ -185,7 +185,8 @@ pub(crate) async fn check_unknown_in_store(settings: &store::Settings) -> Option
         Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {}
     }
 
-    // Counting needs no replication, and a wait for replicas would write a dummy key to Redis.
+    // Counting needs no replication. The wait for replicas is turned off, because it would write a
+    // dummy Redis key.
     let without_replicas = store::Settings {
         wait_replicas: 0,
         ..settings.clone()

@@ -151,8 +151,10 @@ impl App {
     ) -> Result<(), ReloadError> {
         let store = &self.settings.store;
 
-        // Changes to `[store]` apply only after a restart, but the reload already refuses what that
-        // restart would refuse.
+        // The namespace and the hash key are ID settings, but they are in `[store]`, so a new value
+        // applies only after a restart. There are therefore two sets of ID settings: those that
+        // apply after this reload, and those that the next restart would use. Both are checked, so
+        // that the reload already refuses a file that the restart would refuse.
         let after_restart = id_settings_after_restart(store, new);
         let after_reload = IdSettings::new(&new.routes, &store.namespace, &store.hash_key);
 
@@ -288,10 +290,12 @@ fn id_settings_after_restart(current: &store::Settings, new: &Settings) -> IdSet
     match current.location {
         // A memory store starts empty, so nothing can differ from it.
         Location::Memory => IdSettings::new(&new.routes, &current.namespace, &current.hash_key),
+        // In the embedded store, a new namespace and a new hash key both count as changes.
         Location::File(_) => {
             IdSettings::new(&new.routes, &new.store.namespace, &new.store.hash_key)
         }
-        // On a server, another namespace is a separate store.
+        // On a server, each namespace is a separate store with its own ID settings. A new namespace
+        // is thus never compared with the current one, and does not count as a change.
         Location::Postgres(_)
         | Location::Redis(_)
         | Location::Sentinel(_)

@@ -22,7 +22,8 @@ use tokio_util::task::AbortOnDropHandle;
 /// Prevents a stalled systemd from blocking the proxy.
 const SEND_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The lower limit for the watchdog's timeout, because half of that timeout is a timer's period.
+/// The lower limit for the watchdog's timeout. Half of the timeout is the period of a timer, and
+/// tokio panics if a period is zero.
 const MIN_WATCHDOG_TIMEOUT: Duration = Duration::from_millis(1);
 
 /// A connection to systemd's notification socket. All methods are no-ops if there is no socket.

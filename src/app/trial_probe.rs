@@ -1,5 +1,9 @@
 //! Runs a route's probe for a sample request, without a proxy or a store
 //! (`oncegate explain --probe`).
+//!
+//! The probe's URL is a template with *placeholders*, which are filled with values from the
+//! request. The setting `probe.settle` is how long an outcome must have been unknown before the
+//! answer "not executed" lets a retry execute.
 
 use std::collections::HashMap;
 
@@ -22,7 +26,7 @@ use crate::{
 /// The sample request to probe for, with the key and record ID that were derived from it.
 pub(crate) struct TrialProbe<'a> {
     pub(crate) route: &'a Route,
-    /// An empty `authority` stands for that of the upstream.
+    /// The method, authority, target and headers. An empty authority stands for the upstream's.
     pub(crate) head: RequestHead<'a>,
     pub(crate) body: &'a [u8],
     pub(crate) key: &'a IdempotencyKey,
@@ -65,6 +69,7 @@ impl TrialProbe<'_> {
             .upstream
             .as_ref()
             .and_then(|url| settings.proxy.lookup_services.get(url));
+        // The probe goes to the lookup service if the route names one, and otherwise to the API.
         let destination = lookup_service.unwrap_or(api);
         let authority = self.head.authority;
         let outcome =
@@ -118,8 +123,8 @@ impl TrialProbe<'_> {
         subject
     }
 
-    /// Returns each spelling of the credentials that the probe's URL can contain. A redirect often
-    /// repeats that URL.
+    /// Returns the credentials that the probe's URL can contain, both escaped and unescaped. They
+    /// are redacted from the steps, which can quote that URL, for example as part of a redirect.
     fn credentials(&self, values: &HashMap<Placeholder, String>) -> Vec<String> {
         let mut credentials = self.query_credentials();
         for (placeholder, value) in values {
