@@ -88,8 +88,8 @@ impl Settings {
     }
 }
 
-/// A `POST /reload`, which waits for the result or for the reason why the previous configuration
-/// stays in use.
+/// The channel on which a `POST /reload` waits for its answer: what has changed, or the reason why
+/// the previous configuration stays in use.
 pub(crate) type ReloadRequest = oneshot::Sender<Result<Reloaded, String>>;
 
 /// The admin API and the state that its handlers share.
@@ -181,8 +181,10 @@ impl Admin {
             .fallback(not_found)
             .with_state(Arc::clone(self));
 
-        // A layer on `token_routes` itself would run after routing, and axum would add an `Allow`
-        // header to a 401.
+        // The token must be checked before routing. A layer on `token_routes` itself would run
+        // after routing, and axum would add an `Allow` header to a 401, which reveals that the path
+        // exists. An outer router without routes therefore gets the layer, and passes every request
+        // on.
         let require_token =
             middleware::map_request_with_state(Arc::clone(&self.auth), auth::require_token);
         let authenticated: Router = Router::new()

@@ -1,6 +1,10 @@
 //! The request and response types that the admin API shares with the CLI.
 //!
 //! `docs/reference/admin-api.md` describes each member. Timestamps are RFC 3339 in UTC.
+//!
+//! To *resolve* a record is to state whether its operation was executed. To *release* a record is
+//! to delete it, and to *purge* is to delete all completed records that match a filter. A *cursor*
+//! is an opaque text from one page, with which the next request continues.
 
 use std::collections::BTreeMap;
 
@@ -67,7 +71,8 @@ pub(crate) struct RecordInfo {
     pub(crate) route: Option<String>,
     /// When the key was claimed.
     pub(crate) since: Option<String>,
-    /// An opaque value that changes when the key is claimed again or the record is resolved.
+    /// Identifies one claim of the key. This opaque value changes when the key is claimed again or
+    /// the record is resolved.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) attempt: Option<String>,
     /// An opaque value that is equal for records with the same credentials.
@@ -151,6 +156,7 @@ pub(crate) struct ResolveRequest {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ReleaseRequest {
+    /// Whether to also release a live claim or an unreadable record. `None` means `false`.
     pub(crate) force: Option<bool>,
     pub(crate) reason: Option<String>,
 }

@@ -105,7 +105,8 @@ pub(super) fn purge_ended(
 /// Logs requests that failed authorization.
 #[derive(Debug, Default)]
 pub(super) struct RejectionLog {
-    /// This allows ten lines per second, so that an attacker cannot flood the log.
+    /// This allows 10 lines in each window of 1 second, so that an attacker cannot flood the log.
+    /// The `()` means that all rejections share one limit.
     limiter: LogLimiter<1, (), 10>,
     /// Rejections that were not logged. The next line reports and resets this count.
     suppressed: AtomicU64,

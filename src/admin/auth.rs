@@ -47,8 +47,12 @@ impl Auth {
             return Err(ApiError::new(StatusCode::UNAUTHORIZED, detail));
         }
 
-        // A request from another site is rejected even with a valid token. Any `Host` is accepted,
-        // because browsers never attach a bearer token automatically, so DNS rebinding is harmless.
+        // A request from another site is rejected even with a valid token.
+        //
+        // `Host` is not checked against a list of names. Such a check defends against DNS
+        // rebinding, in which an attacker's page reaches this API under the attacker's host name.
+        // That page would still lack the token, because browsers never attach a bearer token
+        // automatically.
         if is_cross_origin(headers) {
             let detail = "Cross-origin requests are not allowed. Use the console at /ui/, or \
                           remove the `Origin` header.";

@@ -22,6 +22,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Json<T> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
+        // `admin::server` enforces the size limit, and passes a failure on as an error of the body.
         let Ok(body) = Bytes::from_request(request, state).await else {
             let detail = "The request body is incomplete or larger than 1 MiB.";
             return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, detail));

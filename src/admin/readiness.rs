@@ -34,8 +34,9 @@ const PING_CACHE_TTL: Duration = Duration::from_millis(250);
 /// readiness probes typically time out after 1 to 3 seconds.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The suspensions that do not fail `/startupz`. They come from a store that has accepted the
-/// login, and they affect the old instances too.
+/// The suspensions that do not fail `/startupz`. A store reports them only after it has accepted
+/// the login, so the new instance can use it. They are *shared*: the old instances are suspended
+/// too, so keeping those would not help.
 const SHARED_SUSPENSIONS: [SuspendReason; 3] = [
     SuspendReason::Full,
     SuspendReason::LowDisk,
@@ -156,8 +157,8 @@ impl ReadinessCheck {
         reasons
     }
 
-    /// Returns the reason if this instance has not shown that it can use its store, whatever the
-    /// routes' modes.
+    /// Answers `/startupz`. Returns `None` if this instance can use its store, and otherwise the
+    /// reason. Unlike readiness, this checks the store even if no route enforces idempotency.
     pub(super) async fn startup_reason(&self) -> Option<NotReady> {
         let Err(reason) = self.ping_store().await else {
             return None;
@@ -166,8 +167,9 @@ impl ReadinessCheck {
             return Some(reason);
         };
 
-        // A ping reports only one suspension, which can be the consequence of a shared one. For
-        // example, a full store may be unable to save the ID settings.
+        // Several suspensions can be active, but a ping reports only one. That one may merely be
+        // the consequence of a shared suspension: for example, a full store may be unable to save
+        // the ID settings. Any active shared suspension therefore lets the check pass.
         for shared in SHARED_SUSPENSIONS {
             if shared == reported || self.store.is_suspended_for(shared) {
                 return None;
@@ -206,7 +208,8 @@ impl ReadinessCheck {
     }
 }
 
-/// Logs the `reply` to a ping whose result differs from the `previous` one.
+/// Logs the `reply` to a ping whose result differs from the `previous` one. `reply` is `None` if
+/// the ping timed out, and `previous` is `None` for the first ping.
 fn log_change(reply: Option<Result<(), StoreError>>, previous: Option<Result<(), NotReady>>) {
     match reply {
         Some(Ok(())) => {

@@ -67,8 +67,8 @@ async fn reindex(
 ) -> Result<Json<serde_json::Value>, ApiError> {
     audit::requested(peer, "reindex", "index rebuild requested");
 
-    // A restart only marks the index of unresolved records as incomplete.
-    // `store::checks::unresolved` then rebuilds it.
+    // With `restart`, this call only marks the index of unresolved (claimed or unknown) records as
+    // incomplete. `store::checks::unresolved` then rebuilds it in the background.
     let restart = true;
     let progress = admin.store.rebuild_index(restart).await?;
 
@@ -180,6 +180,7 @@ mod tests {
 
     #[test]
     fn query_error_names_invalid_parameter() {
+        // A cursor is `b` and a record ID, or `s` and a position in a Redis scan.
         let id_cursor = format!("cursor=b{}", "00".repeat(32));
         let valid = [
             "",

@@ -68,8 +68,8 @@ const MAX_UNAUTHORIZED_BODY_BYTES: usize = 64 * 1024;
 /// receives the error response instead of a connection reset.
 const BODY_DISCARD_FACTOR: usize = 4;
 
-/// Serves `router` until `stop` completes. `auth` only selects the body limit: the router rejects
-/// invalid tokens.
+/// Serves `router` until `stop` completes. Here `auth` only selects the body limit. It is the
+/// router that rejects invalid tokens.
 pub(super) async fn serve(
     listener: TcpListener,
     router: Router,
@@ -88,6 +88,7 @@ pub(super) async fn serve(
 
 /// Accepts connections and serves each in a task of `tracker`.
 async fn accept(listener: TcpListener, router: Router, auth: Arc<Auth>, tracker: &TaskTracker) {
+    // Each open connection holds one permit of this semaphore.
     let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     // This lists the open connections, oldest first.
     let mut open: Vec<Weak<Connection>> = Vec::new();
@@ -130,8 +131,9 @@ async fn accept(listener: TcpListener, router: Router, auth: Arc<Auth>, tracker:
                 () = connection.evicted.notified() => {}
             }
 
-            // The connection must leave `open` before its permit is freed. Otherwise `accept` could
-            // evict this connection and free nothing.
+            // The order matters. Dropping the connection makes its entry in `open` dead. If the
+            // permit were freed first, a new connection could take it while that entry is still
+            // alive. `accept` could then evict the finished connection, which frees no permit.
             drop(connection);
             drop(permit);
         });

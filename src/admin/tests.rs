@@ -372,6 +372,7 @@ async fn incomplete_requests_do_not_block_health_probe() {
 
     for partial_request in partial_requests {
         let mut slow_clients = Vec::new();
+        // This is well above the server's limit of 64 connections.
         for _ in 0..200 {
             slow_clients.push(connect_and_send(address, partial_request).await);
         }

@@ -19,10 +19,12 @@ use tempfile::NamedTempFile;
 
 use super::auth::generate_token;
 
+/// The user ID of root.
 const ROOT: u32 = 0;
 
-/// The permission bits of a file's group and of all other users.
+/// The write bits for a file's group and for all other users.
 const OTHERS_WRITE: u32 = 0o022;
+/// The read bits for the same users.
 const OTHERS_READ: u32 = 0o044;
 
 /// The setting `admin.token_file`.
@@ -102,7 +104,9 @@ impl TokenFile {
         writeln!(file, "{}", generate_token()?)?;
         file.as_file().sync_all()?;
 
-        // Renaming a complete file into place lets instances that start together read one token.
+        // Instances that start together must get the same token. The file therefore appears only
+        // when it is complete, and never replaces another. If another instance was faster, its file
+        // is used.
         match file.persist_noclobber(&self.path) {
             Err(failure) if failure.error.kind() != io::ErrorKind::AlreadyExists => {
                 Err(failure.error)
@@ -152,7 +156,8 @@ impl Access {
 
 /// Checks that only `user`, root or the owner of `directory` can have chosen what `file` contains.
 fn check_access(file: Access, directory: Access, user: u32) -> Result<(), Distrust> {
-    // With the directory's owner, root can read the token of a service that has its own user.
+    // The owner of the directory is trusted too. For example, a service that runs as its own user
+    // creates the file in its own directory, and root must be able to read it for `oncegate token`.
     if ![user, ROOT, directory.owner].contains(&file.owner) {
         return Err(Distrust::OtherOwner(file.owner));
     }
@@ -160,7 +165,8 @@ fn check_access(file: Access, directory: Access, user: u32) -> Result<(), Distru
         return Err(Distrust::Writable);
     }
 
-    // Another user could have renamed or linked a file whose content they know.
+    // A user who can write to the directory can rename or link a trusted user's file to this path.
+    // If they can also read that file, they know the token.
     if directory.mode & OTHERS_WRITE != 0 && file.mode & OTHERS_READ != 0 {
         return Err(Distrust::SharedDirectory);
     }

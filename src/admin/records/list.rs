@@ -1,4 +1,7 @@
 //! Reads one page of `GET /records`, from the index of unresolved records or by scanning the store.
+//!
+//! A record is *unresolved* if it is claimed or unknown. One page of the response can be made of
+//! several pages from the store, because the filters are applied here.
 
 use std::time::Duration;
 
@@ -83,8 +86,8 @@ async fn read_page(
         Some(RecordState::Unknown | RecordState::Claimed) => true,
         Some(RecordState::Completed | RecordState::Unreadable) | None => false,
     };
-    // A cursor into the index is the start or a record ID. Any other one continues a Redis scan
-    // from an earlier page.
+    // A cursor into the index is either the start or a record ID. Any other cursor is a position in
+    // a Redis `SCAN`. It means that an earlier page has fallen back to a scan, which must continue.
     let continues_scan = cursor.in_id_order().is_none();
     if !is_indexed || continues_scan {
         return store.list(Selection::All, cursor, limit).await;
@@ -187,7 +190,9 @@ fn searchable_values(details: &RequestDetails) -> Vec<String> {
     values
 }
 
-/// Uses upper case, because the lower case of a Greek sigma depends on its position in the word.
+/// Prepares `text` for a comparison that ignores case. It gets the same replacements as the values
+/// that the API shows. Upper case is used, because the lower case of a Greek sigma depends on its
+/// position in the word.
 fn fold_case(text: &str) -> String {
     view::printable(text).to_uppercase()
 }

@@ -1,5 +1,12 @@
 //! `POST /records/purge`: deletes the completed records that match a filter, in one part of the
 //! store per request.
+//!
+//! A request continues at the cursor that the previous one returned. Each record takes three steps:
+//!
+//! 1. A listing yields its *summary*, which is its metadata without the response. Most filters are
+//!    checked against that.
+//! 2. If it matches, the whole record is read, and all filters are checked.
+//! 3. The record is deleted, on the condition that it still has the token that was read.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -205,8 +212,9 @@ fn matches_status(request: &PurgeRequest, response: &StoredResponse) -> bool {
         return true;
     }
 
-    // The filter selects responses of the upstream. Purging a cancellation along with them would
-    // let a delayed request execute after its client has given up.
+    // A cancellation is stored as a 410, but a status filter is meant for responses of the
+    // upstream. The cancellation must stay: without it, a delayed copy of the request could still
+    // execute after its client was told that it never will.
     if response.is_cancellation() {
         return false;
     }
@@ -238,6 +246,7 @@ fn matches_summary(request: &PurgeRequest, summary: &RecordSummary) -> bool {
         return false;
     }
 
+    // `idle` is the time since the last write, which normally is the one that completed the record.
     let since_completion = summary.idle;
     if let Some(min_age) = request.older_than_seconds
         && since_completion.as_secs() < min_age
@@ -245,7 +254,8 @@ fn matches_summary(request: &PurgeRequest, summary: &RecordSummary) -> bool {
         return false;
     }
 
-    // A migration restarts `idle`, which must not make an old record look new.
+    // `oncegate migrate` writes each record again, which resets `idle`. An old record must not then
+    // match `newer_than_seconds`, so the time since its request arrived counts too.
     let since_arrival = timestamp::now().since(summary.started_at);
     let age = since_completion.max(since_arrival);
     request

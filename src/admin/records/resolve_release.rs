@@ -1,7 +1,12 @@
 //! `POST /records/{id}/resolve` and `POST /records/{id}/release`.
 //!
-//! Both read the record, check that the change is allowed, and write with compare-and-swap. If the
-//! record changes in between, the operator gets 409 and the newer record is preserved.
+//! To *resolve* an unknown outcome is to state whether the operation was executed. To *release* a
+//! record is to delete it. An *attempt* identifies one claim of a key. An operator can name the
+//! attempt that they checked, so that their decision is not applied to a later one.
+//!
+//! Both endpoints read the record, check that the change is allowed (`operator::decide`), and write
+//! with compare-and-swap. If the record changes in between, the operator gets 409 and the newer
+//! record is preserved.
 
 use std::{net::SocketAddr, ops::Range, time::Duration};
 
@@ -29,8 +34,9 @@ use crate::{
     telemetry::metrics::Metrics,
 };
 
-/// The `timeout` for [`swap_with_retry`], which retries for four times as long. That is still
-/// shorter than the lifetime of an admin connection.
+/// The `timeout` for [`swap_with_retry`], which retries for four times as long. These 4 seconds are
+/// less than the 10 seconds that an admin connection may last (`CONNECTION_TIMEOUT` in
+/// `admin/server.rs`).
 const STORE_TIMEOUT: Duration = Duration::from_secs(1);
 
 const MAX_REASON_CHARS: usize = 500;
@@ -76,7 +82,9 @@ impl Change {
         let (expect, write) = operator::decide(&self.action, current, token)
             .inspect_err(|error| audit.failed(describe_refusal(*error)))?;
 
-        // The write expects the token that was read, so the attempt cannot change after this check.
+        // This compares the attempt of the record that was read. A later attempt would have another
+        // token, and the write expects the token that was read. The write therefore fails if the
+        // attempt changes after this check.
         self.check_attempt(current, &audit)?;
 
         let result = apply_write(store, &record_id, expect, &write)
@@ -138,9 +146,13 @@ impl Change {
     }
 }
 
-/// Applies `write` with retries. Releasing the record of a running request takes two writes: the
-/// record is marked unknown, then deleted only if it is still unknown. A response stored in between
-/// is therefore preserved.
+/// Applies `write` with retries, and returns the result of the last swap.
+///
+/// `Write::MarkUnknown` stands for the forced release of a running request, which takes two swaps:
+///
+/// 1. The record is marked unknown, which stops the request from renewing its lease.
+/// 2. The record is deleted, but only if it is still unknown. If the request has stored its
+///    response in between, that response is preserved.
 async fn apply_write(
     store: &Store,
     record_id: &RecordId,
@@ -154,8 +166,9 @@ async fn apply_write(
 
     let is_marked_unknown = match &result.swapped {
         SwapResult::Applied | SwapResult::Recreated => true,
-        // An earlier try may have been applied although its reply was lost, or the outcome may have
-        // become unknown by itself.
+        // Despite the conflict, the same claim may be unknown already. Either an earlier try was
+        // applied although its reply was lost, or the outcome has become unknown by itself, for
+        // example because the lease has expired.
         SwapResult::Conflict {
             current: Some(stored),
         } => stored.record.token == record.token && stored.is_outcome_unknown(),
@@ -189,7 +202,10 @@ fn check_applied(
         SwapResult::Conflict { current } => current,
     };
 
-    // The conflict may be with an earlier try of this write, whose reply was lost.
+    // An earlier try of this write may have been applied although its reply was lost. The retry
+    // then conflicts with the result of that try. There are two signs of this:
+    // - The record has `token`, which is random and which only this write stores.
+    // - The record is gone, this write deletes it, and an earlier try got no reply.
     let was_applied_earlier = match &current {
         Some(stored) => stored.record.token == token,
         None => result.delayed_write && deletes_record(write),

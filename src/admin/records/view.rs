@@ -1,5 +1,7 @@
 //! Converts records to admin API responses. Includes only metadata, never the stored response's
 //! headers or body.
+//!
+//! A [`RecordSummary`] is what a listing reads of a record: its metadata, without the response.
 
 use std::time::Duration;
 
