@@ -63,9 +63,11 @@ pub(super) struct AdminClient {
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum OnError {
     Fail,
-    /// Print the error and use the default, unless `--config` names the file. This suits probes and
-    /// hooks: the instance keeps its last valid configuration, so a bad edit must not get it
-    /// restarted or stopped without draining.
+    /// Print the error and use the default. If `--config` names the file, fail nevertheless.
+    ///
+    /// This is for `oncegate healthcheck` and `oncegate drain`. After a bad edit of the file, the
+    /// instance keeps running with its last valid configuration. If these commands failed, an
+    /// orchestrator would restart the healthy instance, or stop it without draining.
     UseDefault,
 }
 
@@ -104,8 +106,8 @@ impl AdminArgs {
     }
 }
 
-/// Loads these `keys` of `[admin]`, given the value of `--config`. The rest of the configuration
-/// may be invalid.
+/// Loads only the settings of `[admin]` that are named in `keys`, and prints their warnings. `file`
+/// is the value of `--config`. The rest of the configuration may be invalid.
 pub(super) fn load_settings(
     file: Option<&Path>,
     keys: &[&str],
@@ -319,7 +321,8 @@ async fn send(
     limits: Limits,
 ) -> Result<(StatusCode, String), RequestError> {
     let request = head.body(body)?;
-    let response = HttpClient::new(None, limits).send(request).await?;
+    let no_tls = None;
+    let response = HttpClient::new(no_tls, limits).send(request).await?;
 
     let text = String::from_utf8_lossy(response.body())
         .chars()

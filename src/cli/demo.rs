@@ -123,8 +123,9 @@ async fn start_proxy(api: &PaymentApi, dir: &TempDir, token: &str) -> Result<App
         .replace("${API}", &api.address.to_string())
         .replace("${TOKEN}", token);
     let no_variables = |_: &str| None;
+    let use_color = false;
     let loaded = config::parse(&text, "demo", dir.path(), &no_variables)
-        .map_err(|diagnostics| diagnostics.render(false))?;
+        .map_err(|diagnostics| diagnostics.render(use_color))?;
 
     Ok(App::start(loaded.settings).await?)
 }

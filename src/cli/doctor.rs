@@ -115,6 +115,7 @@ async fn check_unknown_records(settings: &Settings) -> Option<Finding> {
     };
 
     let metrics = Metrics { text };
+    // The counts come from the index of unresolved records. This gauge is 0 until that is complete.
     let covers_whole_store = metrics.sum("oncegate_unknown_index_complete") > 0.0;
     let totals = metrics.unknown_totals();
     Some(doctor::describe_unknown_totals(totals, covers_whole_store))

@@ -119,6 +119,7 @@ impl Demo<'_> {
     /// Reusing a key with a different amount is rejected with 422.
     async fn reused_key(&mut self, proxy: &str) -> Result<(), BoxError> {
         let other_amount = 9900;
+        // `lost_response` has already used this key.
         let payment = self.begin(proxy, "order-1002", other_amount);
 
         let response = payment.send().await?;
@@ -306,7 +307,8 @@ impl PaymentRequest {
             .header("Idempotency-Key", self.key)
             .body(Bytes::from(body.to_string()))?;
 
-        match HttpClient::new(None, LIMITS).send(request).await {
+        let no_tls = None;
+        match HttpClient::new(no_tls, LIMITS).send(request).await {
             Ok(response) => Ok(PaymentResponse::new(&response)),
             Err(RequestError::Timeout(_) | RequestError::Response(_)) => {
                 Ok(PaymentResponse::none())

@@ -75,6 +75,9 @@ fn probe_request_line(plan: &ProbePlan) -> String {
     format!("probe GET {}{service}, executed {executed}", plan.path.0)
 }
 
+/// Describes when the probe concludes "not executed". `settle` is how long an outcome must have
+/// been unknown before that conclusion lets a retry execute. Without it, the probe can only confirm
+/// an execution.
 fn probe_verdict_line(plan: &ProbePlan) -> String {
     let rule = match &plan.search {
         Some(search) => {
@@ -123,6 +126,7 @@ fn optional_feature_lines(policy: &Policy) -> Vec<String> {
             "key.forward false: in enforce mode, the upstream does not receive the key header";
         lines.push(line.to_owned());
     }
+    // Zero means that there is no limit.
     if policy.max_executions > 0 {
         lines.push(format!("max_executions {}", policy.max_executions));
     }

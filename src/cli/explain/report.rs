@@ -1,5 +1,9 @@
 //! Builds the output of `oncegate explain` by applying the proxy's checks in the same order as the
 //! proxy.
+//!
+//! Each line of the output has a label and a text. An *admission* is a route's decision about a
+//! request: to protect, reject or pass it through, or to observe it in shadow mode. `when` is the
+//! setting with which a route matches on the content of a request.
 
 use oncegate_core::{
     idempotency::{
@@ -73,8 +77,10 @@ pub(super) fn explain<'s>(settings: &'s Settings, request: &ExplainRequest) -> E
 /// Routes the request as the proxy does: first without the body, and again with it only if `when`
 /// or the key needs the body and it is small enough.
 fn route_request<'s>(settings: &'s Settings, request: &ExplainRequest) -> Routed<'s> {
-    let without_body = settings.routes.admit(&request.head(), None);
+    let unread_body = None;
+    let without_body = settings.routes.admit(&request.head(), unread_body);
 
+    // The result has a `body_limit` if `when` needs the body, and is `NeedsBody` if the key does.
     let body_limit = if let Some(limit) = without_body.body_limit {
         limit
     } else if without_body.admission == Admission::NeedsBody {
@@ -117,6 +123,7 @@ impl Report<'_, '_> {
 
     /// Adds the selected route, and the `when` conditions that kept others from being selected.
     fn add_route(&mut self, routed: &Routed<'_>) {
+        // A condition with an error is neither true nor false, because its field cannot be read.
         let is_undecided = routed.failed.iter().any(|failure| failure.error.is_some());
         if is_undecided {
             self.line(
@@ -149,6 +156,8 @@ impl Report<'_, '_> {
     fn add_admission(&mut self, admission: Admission) {
         let policy = &self.route.policy;
         let head = self.request.head();
+
+        // A method override header or `Idempotency-Cancel` can change the route's decision.
         let admission = self.settings.routes.check_method_override(&head, admission);
         let admission = self.request.cancel.admit(policy, admission);
 

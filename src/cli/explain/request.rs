@@ -16,8 +16,8 @@ pub(super) struct ExplainRequest {
     pub(super) headers: HeaderMap,
     /// The `Idempotency-Cancel` header, which has been removed from `headers`.
     pub(super) cancel: CancelHeader,
-    /// The identity in the client certificate, and the result to assume for a `forward-auth`
-    /// lookup.
+    /// The identity in `--client-cert`, and the caller ID in `--identity`. The latter stands in for
+    /// the upstream's answer if `scope` lists `forward-auth`.
     pub(super) credentials: VerifiedIdentity,
     pub(super) body: Vec<u8>,
 }

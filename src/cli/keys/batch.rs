@@ -28,7 +28,8 @@ pub(super) struct Options<'a> {
     /// The reason for the rows that have none.
     pub(super) default_reason: Option<&'a str>,
     pub(super) dry_run: bool,
-    /// Whether to attach a response even if a record of another caller has the same reference.
+    /// Whether to attach a response even if a record of another caller has the same reference. To
+    /// *attach* a response is to store it for replay.
     pub(super) force: bool,
 }
 
@@ -145,15 +146,17 @@ impl Batch {
             return Ok(outcome);
         };
 
-        // Another operator or a late response may have changed the record since it was read. If so,
-        // that is the row's result.
+        // The request has failed. Another operator or a late response may have changed the record
+        // since it was read, so it is compared again. If the verdict no longer applies, that is the
+        // row's result. Otherwise the failure has another cause, and stops the batch.
         match self.check(row.id, verdict) {
             Ok(changed) if changed.result != RowResult::Resolved => Ok(changed),
             Ok(_) | Err(_) => Err(error),
         }
     }
 
-    /// Reads the record, and compares `verdict` with it.
+    /// Reads the record, and compares `verdict` with it. Changes nothing: `Resolved` only means
+    /// that the verdict can be applied.
     fn check(&self, id: RecordId, verdict: &Verdict) -> Result<RowOutcome, CliError> {
         let record = self.client.find_record::<RecordDetails>(id)?;
 
@@ -263,8 +266,9 @@ fn holds_attempt(record: &RecordDetails, attempt: Attempt) -> bool {
         return false;
     };
 
-    // An attempt includes its start time. Resolving a record changes the other part, so only the
-    // start time of a resolved record is compared.
+    // An attempt consists of the start time of the request and a hash of the record's token.
+    // Resolving a record as executed replaces its token, but keeps the start time. A resolved
+    // record therefore still describes `attempt` if the start times are equal.
     let is_resolved = record.resolved_by_operator || record.resolved_by_probe;
     current == attempt || (is_resolved && current.is_same_request(attempt))
 }

@@ -80,8 +80,10 @@ pub(super) fn to_csv(records: &[RecordInfo]) -> Result<String, csv::Error> {
     Ok(String::from_utf8_lossy(writer.get_ref()).into_owned())
 }
 
-/// Puts an apostrophe before text that a spreadsheet would run as a formula. In many locales a
-/// semicolon also starts a new cell. The admin API has already replaced tabs and line breaks.
+/// Puts an apostrophe before text that a spreadsheet would run as a formula.
+///
+/// In many locales a spreadsheet starts a new cell at a semicolon, so each part after one is
+/// escaped too. Tabs and line breaks need no such care, because the admin API has replaced them.
 fn escape_formula(text: &str) -> String {
     let mut escaped = String::new();
     for cell in text.split_inclusive(';') {

@@ -74,6 +74,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 
         let room = limit - records.len();
         let has_more_pages = page.cursor.is_some();
+        // If this page fills the limit exactly, a further page may or may not have more records.
         is_truncated = new_records.len() > room || (new_records.len() == room && has_more_pages);
         new_records.truncate(room);
 

@@ -85,7 +85,8 @@ impl RecordSelector {
         digits: &str,
         connection: &AdminArgs,
     ) -> Result<(AdminClient, RecordId), CliError> {
-        // clap does not enforce `requires = "key"` when --key would conflict with RECORD_ID.
+        // These options are declared with `requires = "key"`. But `--key` conflicts with RECORD_ID,
+        // and clap does not require an argument that conflicts with one that is present.
         if self.has_option_that_requires_key() {
             return Err(CliError::usage(
                 "--path, --query, --identity, --caller, --client-cert and --route require \
@@ -119,7 +120,8 @@ impl RecordSelector {
             || self.route.is_some()
     }
 
-    /// Selects the record by computing its ID from `--key`, the caller and the configuration.
+    /// Selects the record by computing its ID from `--key`, the caller and the configuration. If no
+    /// such record exists, prints a note but still returns the ID.
     fn resolve_by_key(&self, connection: &AdminArgs) -> Result<(AdminClient, RecordId), CliError> {
         let source = config_lookup::locate(connection.config.as_deref(), Flags::default());
         if source.is_empty() {
@@ -199,6 +201,8 @@ impl RecordSelector {
         let policy = &route.policy;
         let key = self.key_for_route(route)?;
 
+        // The ID of a globally unique key does not depend on the caller. `keyed` applies
+        // `store.hash_key`, if that is set.
         if policy.scope.uniqueness == Uniqueness::Global {
             let record_id = RecordId::global(&settings.proxy.namespace, &key);
             return Ok(record_id.keyed(&settings.store.hash_key));
@@ -303,7 +307,10 @@ fn decode_token(headers: &HeaderMap) -> Option<VerifiedToken> {
     jwt::unverified_claims(token).ok()
 }
 
-/// Parses `--key`. Header quoting is removed only if the key cannot come from the query or body.
+/// Parses one value of `--key`.
+///
+/// In a header, a key may be quoted, and the quotes are not part of it. In the query or body, they
+/// are. Quotes are therefore removed only if all fields that the route reads are headers.
 fn parse_key(text: &str, rules: &KeyRules) -> Result<IdempotencyKey, String> {
     let has_query_or_body_source = rules.fields().count() > rules.headers().count();
     if has_query_or_body_source {

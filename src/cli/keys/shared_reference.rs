@@ -1,7 +1,12 @@
 //! Finds records that share a reference with a record of another caller.
 //!
-//! Clients choose references, so a stranger can send someone else's order ID. An operator who looks
-//! that ID up and attaches the result would hand the stranger the other caller's response.
+//! An operator who resolves a record can *attach* a response, which retries then receive. Clients
+//! choose references, so that can leak a response:
+//!
+//! 1. An attacker sends a request with someone else's order ID, and its outcome becomes unknown.
+//! 2. An operator looks up that order ID, finds the victim's order, and attaches its response to
+//!    the attacker's record.
+//! 3. The attacker retries, and receives the victim's response.
 
 use std::collections::{HashMap, HashSet};
 

@@ -307,14 +307,15 @@ fn read_csv(bytes: &[u8]) -> Result<Vec<RawRow>, LineError> {
             break;
         }
 
-        // The bytes that the reader has consumed can begin with blank lines.
+        // The reader has consumed `bytes[start..end]` for this row. It skips blank lines, so those
+        // are trimmed to find the line on which the row itself starts.
         let end = usize::try_from(reader.position().byte()).unwrap_or(bytes.len());
         let text = bytes.get(start..end).unwrap_or_default().trim_ascii_start();
         let line = lines.line_at(end - text.len());
         start = end;
 
         // The csv crate accepts an unclosed quote, and would read the following rows as part of one
-        // cell.
+        // cell. In valid CSV all quotes come in pairs, so an odd number reveals this.
         if count_byte(b'"', text) % 2 == 1 {
             let message = "a double quote is not closed; write it as \"\" inside a quoted cell";
             return Err(LineError::new(line, message));
@@ -411,6 +412,7 @@ struct LineIndex {
 
 impl LineIndex {
     fn new(bytes: &[u8]) -> Self {
+        // The filter skips the CR of a CRLF, so that the pair counts once.
         let line_ends = memchr::memchr2_iter(b'\r', b'\n', bytes)
             .filter(|&offset| !bytes[offset..].starts_with(b"\r\n"))
             .collect();

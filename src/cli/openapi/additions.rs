@@ -1,5 +1,9 @@
 //! The objects that `oncegate openapi` adds to a document: parameters, the descriptions of errors
 //! and shared components. They depend only on a route's policy.
+//!
+//! A route takes its key from one of its *sources*. A source is a *field* that the client sends,
+//! such as a header or a JSON member, or `request-hash`, which derives the key from the request
+//! itself.
 
 use std::collections::BTreeMap;
 
@@ -54,8 +58,9 @@ pub(super) fn omits_key_pattern(policy: &Policy) -> bool {
     pattern.is_some_and(|pattern| !is_portable(pattern.source()))
 }
 
-/// Conservatively checks that `pattern` has the same meaning in ECMA-262, the regex dialect of
-/// OpenAPI.
+/// Checks that `pattern` has the same meaning in ECMA-262, the regex dialect of OpenAPI. The check
+/// only searches for Rust's syntax for flags, anchors, Unicode and class operations, so it can also
+/// reject a portable pattern.
 fn is_portable(pattern: &str) -> bool {
     const NON_PORTABLE: [&str; 10] = [
         "(?", "\\A", "\\z", "\\p", "\\P", "\\x", "\\u", "[[", "&&", "--",

@@ -2,6 +2,9 @@
 //! OpenAPI document.
 //!
 //! The additions are derived from the route table, so they match the proxy's behaviour.
+//!
+//! An *operation* is one method of one path in the document. A route's `when` conditions depend on
+//! the content of a request, so the document alone cannot always tell which route applies.
 
 use std::collections::HashMap;
 
@@ -48,7 +51,8 @@ pub(super) fn augment(
     let mut root = document.root.clone();
     let mut notes = Vec::new();
     let mut changed = 0;
-    // For the JSON Pointer of each operation, this has the name of the route that protects it.
+    // This maps the JSON Pointer of each operation that has been seen to the name of the route that
+    // protects it, or to `None` if it is unprotected.
     let mut route_names: HashMap<String, Option<String>> = HashMap::new();
 
     for operation in document.operation_nodes()? {
@@ -165,8 +169,8 @@ impl<'a> OperationEditor<'a> {
     /// between several routes, the result requires a key only if all of them require the same one.
     fn match_route(&self, routes: &RouteTable, server: &Server) -> Option<RouteMatch> {
         let method = &self.operation.method;
-        // The path template can be matched as a request path, because `{id}` never equals a literal
-        // route segment.
+        // The template, such as `/payments/{id}`, is matched as if it were a request path. That
+        // works because the segment `{id}` never equals a literal segment of a route.
         let path = format!("{}{}", server.base, self.operation.path);
         let candidates = routes.candidates(method, &server.authority, &path);
 
@@ -292,8 +296,10 @@ impl<'a> OperationEditor<'a> {
             return Some(parameter);
         }
 
-        // For an external `$ref`, only the component name is known, and it may be spelled
-        // differently.
+        // The parameter may be a `$ref` to another file, which is not loaded. Its name is then
+        // guessed from the reference, and may be spelled differently: `IdempotencyKey` for
+        // `Idempotency-Key`. A similar name counts only for such a parameter, which is the one case
+        // in which `required` is `None`.
         let is_similar = |found: &str| names_match(found, name);
         let parameter = self
             .document

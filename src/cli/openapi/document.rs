@@ -1,6 +1,7 @@
 //! Reads the version, servers, operations and header parameters of an OpenAPI 3.0 to 3.2 document.
 //!
-//! The YAML reader keeps numbers and booleans as strings, so every scalar is read with `text`.
+//! The module `yaml` keeps numbers and booleans as strings with a marker in front. Every scalar is
+//! therefore read with `yaml::text`, which removes the marker.
 
 use std::path::Path;
 
@@ -51,7 +52,8 @@ pub(super) struct Resolved<'a> {
 /// A parameter that the document declares.
 pub(super) struct Parameter<'a> {
     pub(super) name: &'a str,
-    /// `None` for a `$ref` that cannot be resolved, of which only the name is known.
+    /// Whether the document requires the parameter. This is `None` if the parameter is a `$ref`
+    /// that cannot be resolved. `name` is then only a guess from the text of the reference.
     pub(super) required: Option<bool>,
 }
 

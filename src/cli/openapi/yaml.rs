@@ -4,6 +4,10 @@
 //! A serde round trip would round large numbers, and would have to decide whether `on` or
 //! `2024-01-31` is a string, on which YAML 1.1 and 1.2 disagree. Such unquoted scalars are
 //! therefore kept as text and written back as they were.
+//!
+//! In the [`Value`], such a scalar is a string that starts with the marker `VERBATIM`. For example,
+//! `1.10` becomes `"\u{FFFF}1.10"` and is written without quotes, whereas `"1.10"` gets no marker
+//! and keeps its quotes.
 
 use std::{collections::HashMap, sync::LazyLock};
 
@@ -167,7 +171,8 @@ fn scalar(text: &str, is_bare: bool) -> Result<Value, &'static str> {
 /// Builds a map from alternating keys and values. OpenAPI treats every key as a string.
 fn to_map(children: Vec<Value>) -> Result<Value, String> {
     let mut map = Map::new();
-    // The mapping's own keys override these without being duplicates.
+    // These names were copied from another mapping by a merge key (`<<`). The mapping may define
+    // one of them itself, which overrides the copy and is not a duplicate.
     let mut merged_names = Vec::new();
 
     let mut children = children.into_iter();
@@ -231,8 +236,8 @@ pub(super) fn to_yaml(root: &Value) -> String {
     format!("{}\n", block(root, "\n").trim_start())
 }
 
-/// Formats `value` to follow a `:` or `-`. `newline` includes the indentation of the value's own
-/// lines.
+/// Formats `value` as the text that follows a `:` or `-`. `newline` starts each line of the value:
+/// it is a line break followed by the indentation.
 fn block(value: &Value, newline: &str) -> String {
     let nested = |value| block(value, &format!("{newline}  "));
 
@@ -371,6 +376,8 @@ mod tests {
             exponential += &format!("a{level}: &a{level} [*a{previous}, *a{previous}]\n");
         }
 
+        // In order, these have no document, two documents, a duplicate key, a tag, a key that is
+        // not a string, an alias inside its own anchor, the `VERBATIM` marker, and huge aliases.
         for source in [
             "",
             "a: b\n---\nc: d",

@@ -3,6 +3,9 @@
 //! Four kinds of line are counted: the predictions of shadow mode, warnings about suspected
 //! duplicates, warnings about keys in a header that the route ignores, and requests that matched no
 //! route.
+//!
+//! A *suspected duplicate* is a request that seems to be a retry, but executed again because its
+//! credential had changed. The `target` of a line tells which of the first three kinds it is.
 
 use std::{
     borrow::Cow,
@@ -70,12 +73,15 @@ struct Line<'a> {
     redirected: bool,
     /// For an ignored key, the name of its header.
     header: &'a str,
+    /// For a prediction, what enforce mode would have done, such as `would_replay`.
     verdict: &'a str,
+    /// For a predicted rejection, its problem type, such as `key-reused`.
     #[serde(borrow)]
     reason: Cow<'a, str>,
     /// For a duplicate, the outcome of the original request.
     first: &'a str,
     status: Option<u16>,
+    /// For a prediction, whether the request counts as a stored 2xx or 3xx.
     stored_success: bool,
     method: &'a str,
     /// For a request that matched no route, this is logged only with `log.path`.
@@ -234,7 +240,8 @@ struct RouteLog {
 
 impl RouteLog {
     fn into_report(self, name: String, mode_name: String) -> RouteReport {
-        // A route in another mode appears only through a warning, so it always has a problem.
+        // `conclude` needs a mode. Without predictions, the route is in the log only because of a
+        // warning. It then has a problem, and `conclude` gives the same result for both modes.
         let mode = match self.shadow {
             Some(_) => Mode::Shadow,
             None => Mode::Enforce,
@@ -247,15 +254,16 @@ impl RouteLog {
             ..RouteReport::default()
         };
         report.add_suspected_duplicates(self.suspected_duplicates);
-        // The proxy logs a warning only once ignored keys are a problem, so each warning stands
-        // for at least that many requests.
+        // The proxy does not log each ignored key. It logs one warning when their count reaches
+        // `IGNORED_KEYS_FOR_PROBLEM`, so each warning stands for at least that many requests.
         let ignored_keys = self.ignored_keys.count() * IGNORED_KEYS_FOR_PROBLEM;
         report.add_ignored_keys(ignored_keys, &self.ignored_keys);
         if let Some(stats) = self.shadow {
             report.add_shadow(stats);
         }
 
-        // Requests that need no key and have none are not logged.
+        // The number of requests without a key is unknown, because they are not logged unless the
+        // route requires a key.
         if let Some(counts) = &mut report.requests {
             counts.without_key = None;
         }
@@ -264,6 +272,7 @@ impl RouteLog {
         report
     }
 
+    /// Returns whether the logs show a stored success on this route, or else the likely causes.
     fn shown(&self) -> Shown {
         if self.has_success {
             return Shown::Success;
@@ -286,6 +295,9 @@ mod tests {
     use super::*;
     use crate::cli::report::text::render;
 
+    /// A startup line, a line that is not JSON, and four predictions for the route `pay`: an
+    /// execution, its replay, a rejection and a request that was not observed. The timestamps are
+    /// not in order.
     const LOG: &str = concat!(
         r#"{"timestamp":"2026-12-01T10:00:00.000Z","level":"INFO","target":"oncegate::app","#,
         r#""message":"oncegate starting"}"#,

@@ -1,4 +1,8 @@
 //! Formats the report on the routes as text for a terminal.
+//!
+//! `crate::report` defines the report. One that was built from logs has an end time (`until`), and
+//! one from a running instance has none. If no line of the logs was counted, both times are
+//! missing.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
