@@ -8,6 +8,11 @@
 //! Each URL in `upstream.url` is a [`Target`]. Each address that it resolves to is an [`Endpoint`]
 //! with its own pools. [`headers`] rewrites messages for forwarding. The caller is responsible for
 //! retries and for all timeouts except `connect_timeout`.
+//!
+//! A *head* is the request line or status line with the headers. A *permit* ([`UpstreamPermit`]) is
+//! one of the `upstream.max_connections` places for concurrent protected requests. An address is
+//! *down* while it is unreachable or keeps failing. It is then skipped, except for an occasional
+//! retry.
 
 mod body;
 mod connect;
@@ -71,8 +76,9 @@ pub struct Settings {
     /// `response_timeout`, up to this limit, so that a slow response can still be stored for
     /// retries.
     pub max_execution: Duration,
-    /// How long the upstream must keep an idle HTTP/1.1 connection open before any is reused. Zero
-    /// disables that reuse.
+    /// HTTP/1.1 connections are reused only after the upstream has been seen to keep an idle one
+    /// open for this long (see `http1::pool`). Zero disables their reuse. The value is also the
+    /// limit for [`Freshness::Recent`].
     pub idle_reuse: Duration,
     /// Maximum number of concurrent protected requests.
     pub max_connections: usize,
@@ -210,7 +216,9 @@ pub struct Upstream {
 pub enum Freshness {
     /// Reuse any connection that the pool offers.
     Any,
-    /// Like `Any`, but an HTTP/2 connection must have received data within `idle_reuse`.
+    /// Like `Any`, but an HTTP/2 connection must have received data within `idle_reuse`. This is
+    /// for a request that is not safe to repeat, because the upstream may be about to close a
+    /// long-idle connection.
     Recent,
     /// Always use a new connection.
     New,
@@ -333,9 +341,9 @@ impl Upstream {
         &self.settings
     }
 
-    /// Acquires a permit for a protected request on `route`, which must leave some for other
-    /// routes. Without a route, any free permit will do. Returns `None` if none is available within
-    /// `connect_timeout`.
+    /// Acquires a permit for a protected request. A `route` can take only its share of the permits,
+    /// so that some remain for other routes (see `permits`). With `None`, any free permit will do.
+    /// Returns `None` if none is available within `connect_timeout`.
     pub async fn acquire_permit(&self, route: Option<&RouteName>) -> Option<UpstreamPermit> {
         timeout(self.settings.connect_timeout, self.permits.acquire(route))
             .await
@@ -387,9 +395,11 @@ impl Upstream {
         .await
     }
 
-    /// Records the `result` of [`Connection::send`], so that an address whose application is dead
-    /// is skipped although something accepts its connections. Do not pass a failure of the client's
-    /// upload.
+    /// Records the `result` of [`Connection::send`] in the health of `endpoint`.
+    ///
+    /// A gateway can accept connections while the application behind it is dead. Only the results
+    /// of requests reveal that, so an address whose requests keep failing is skipped. Do not pass a
+    /// failure of the client's upload, which says nothing about the address.
     pub fn record_result(
         &self,
         endpoint: &Endpoint,
@@ -465,7 +475,9 @@ impl Upstream {
             let time_limit = time_for_attempt(endpoint, candidates.get(index + 1), time_left);
             let result = self.connect_to(endpoint, requirements, time_limit).await;
 
-            // The only address is never marked as down, but its recovery is recorded.
+            // If there is only one address, it is never marked as down, because no other could take
+            // its requests. It can still be down from a time when there were several, and its
+            // recovery is then recorded.
             if candidates.len() > 1 || endpoint.is_down() {
                 match &result {
                     Ok(_) => endpoint.record_reachable(),
@@ -475,8 +487,8 @@ impl Upstream {
 
             match result {
                 Ok(connection) => return Ok(connection),
-                // The earlier error says more, because a refusal may come from an unused IPv6
-                // address.
+                // A host name may also have an address on which the upstream does not listen, often
+                // an IPv6 one. Its refusal must not replace an earlier, more informative error.
                 Err(ConnectError::Connect(_)) if failure.is_some() => {}
                 Err(error) => failure = Some(error),
             }
@@ -485,6 +497,7 @@ impl Upstream {
         Err(failure.unwrap_or(ConnectError::ConnectTimeout))
     }
 
+    /// Connects to `endpoint` within `time_limit`. Does not record the result in its health.
     async fn connect_to(
         &self,
         endpoint: &Arc<Endpoint>,
@@ -514,8 +527,10 @@ fn is_gateway_error(response: &Response<UpstreamBody>) -> bool {
     }
 }
 
-/// Returns how long connecting to `endpoint` may take. Half of the time is left for the `next`
-/// address, unless that is down and `endpoint` is not.
+/// Returns how long connecting to `endpoint` may take.
+///
+/// Normally it gets half of `time_left`, so that the `next` address can still be tried. It gets all
+/// of it if there is no next address, or if `endpoint` is up and `next` is down.
 fn time_for_attempt(
     endpoint: &Endpoint,
     next: Option<&Arc<Endpoint>>,

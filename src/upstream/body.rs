@@ -1,4 +1,7 @@
 //! Wrappers for the request body sent to the upstream and the response body received from it.
+//!
+//! Both filter their trailers. The *nominated* names are those that the message's `Connection`
+//! header listed. They are hop-by-hop, so they are removed from the trailers too.
 
 use std::{
     pin::Pin,
@@ -24,8 +27,7 @@ pub(super) struct TrackedBody {
     inner: RequestBody,
     /// `None` on HTTP/2, where writes are not tracked per request.
     end_guard: Option<EndGuard>,
-    /// The hop-by-hop names that the request's `Connection` header *nominated* (listed), to remove
-    /// from the trailers.
+    /// The names to remove from the trailers.
     nominated: NominatedHeaders,
 }
 

@@ -21,7 +21,9 @@ use super::{
 };
 use crate::tls;
 
-/// An address that is down is skipped for as long as it has been down, within these bounds.
+/// The bounds of the delay between two retries of an address that is down. The delay equals the
+/// time for which the address has been down, so it doubles: retries come after 1, 2, 4, 8 seconds
+/// and so on.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
@@ -173,7 +175,8 @@ impl Endpoint {
         true
     }
 
-    /// Stops skipping the address if it has this `health`.
+    /// Stops skipping the address if its outage is of the kind `health`. Each kind has its own
+    /// proof of recovery. For example, a successful connect ends `Unreachable` but not `Failing`.
     fn end_outage(&self, health: Health) {
         let mut outage = self.outage.lock();
         let ended = outage.take_if(|outage| outage.health == health);
@@ -191,8 +194,9 @@ impl Endpoint {
         now: Instant,
         max_idle: Duration,
     ) -> Option<ConnectionKind> {
+        let created_after = None;
         if self.allows_http2(purpose)
-            && let Some(stream) = self.http2_pool(purpose).take(now, max_idle, None)
+            && let Some(stream) = self.http2_pool(purpose).take(now, max_idle, created_after)
         {
             return Some(ConnectionKind::Http2(stream));
         }
@@ -233,8 +237,10 @@ impl Endpoint {
         self.open(settings, uploads, purpose).await
     }
 
-    /// Reserves a stream on an HTTP/2 connection that another task has opened. If reuse is
-    /// forbidden, the connection must have been opened after the checkout began.
+    /// Reserves a stream on an HTTP/2 connection that another task has opened.
+    ///
+    /// A `max_idle` of `None` asks for a new connection. One that was opened after the checkout
+    /// began counts as new.
     fn share_http2(&self, requirements: Requirements) -> Option<Http2Stream> {
         let pool = self.http2_pool(requirements.purpose);
         let now = Instant::now();

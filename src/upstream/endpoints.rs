@@ -102,7 +102,8 @@ impl Endpoints {
     }
 
     /// Returns the next address in turn that is up or due for a retry. Only one caller gets each
-    /// retry.
+    /// retry. Returns `None` if there is no such address. If there is only one address, it is
+    /// returned whatever its health.
     pub(super) fn next(&self, now: Instant) -> Option<Arc<Endpoint>> {
         let endpoints = self.table.endpoints.load();
         if let [only] = endpoints.as_slice() {
@@ -136,7 +137,8 @@ impl Endpoints {
         let start = self.turn.load(Relaxed) % candidates.len();
         candidates.rotate_left(start);
 
-        // The keys are cached because the health can change during the sort.
+        // `first` sorts before all others. The sort keys are cached because the health can change
+        // during the sort.
         candidates.sort_by_cached_key(|endpoint| {
             let is_first = first.is_some_and(|first| Arc::ptr_eq(first, endpoint));
             let rank = if is_first { 0 } else { 1 };
@@ -160,8 +162,9 @@ impl Endpoints {
     /// Records a lost response or a gateway error from `endpoint`, and skips it if that keeps
     /// happening.
     ///
-    /// At least half of the reachable addresses stay in use, because the cause may be common to all
-    /// of them, or be the requests themselves.
+    /// At least half of the reachable addresses stay in use. The failures may have a cause that all
+    /// addresses share, or the requests themselves may cause them. Skipping more addresses would
+    /// then not help.
     pub(super) fn record_failure(&self, endpoint: &Endpoint, now: Instant) {
         let consecutive_failures = endpoint.record_failure();
         if consecutive_failures < MAX_FAILURES {
@@ -325,6 +328,7 @@ mod tests {
                 retry_seconds.push(second);
             }
         }
+        // The delay doubles until it reaches its maximum of 30 seconds.
         assert_eq!(retry_seconds, [1, 2, 4, 8, 16, 32, 62, 92]);
 
         first.record_reachable();

@@ -5,8 +5,9 @@
 //! repeated headers are grouped at the first occurrence. Values are handled as bytes and need not
 //! be UTF-8.
 //!
-//! Each lookup in a `HeaderMap` hashes the name. Headers that most messages lack are therefore
-//! found in one pass over the names that are present.
+//! Each lookup in a `HeaderMap` hashes the name, even if the header is absent. Most messages lack
+//! headers such as `TE` and `Upgrade`, so the functions here find them in one loop over the names
+//! that are present, instead of looking each one up.
 
 pub(super) mod forwarded;
 pub(super) mod framing;
@@ -85,7 +86,8 @@ impl From<header::MaxSizeReached> for RewriteError {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NominatedHeaders {
     names: Vec<Vec<u8>>,
-    /// Additional names set by [`exclude_from_trailers`]. Hyphens and underscores compare equal.
+    /// Names that are not hop-by-hop, but that [`exclude_from_trailers`] has marked for removal
+    /// from the trailers. Hyphens and underscores compare equal.
     excluded_trailers: Option<Arc<[HeaderName]>>,
 }
 
@@ -142,7 +144,9 @@ pub(crate) fn rewrite_request(
         }
     }
 
-    // A header that is replaced below is not removed here, so that it keeps its position.
+    // The closure returns `true` for a header to remove. A header that gets a new value later is
+    // kept, so that it keeps its position. `Host` is set below, and the framing headers are set
+    // when the request is sent.
     remove_headers(headers, |name| match *name {
         header::HOST | header::CONTENT_LENGTH | header::TRANSFER_ENCODING => false,
         header::CONNECTION => own.connection().is_none(),
@@ -252,8 +256,8 @@ pub(super) fn rewrite_response(head: &mut response::Parts) -> NominatedHeaders {
     nominated
 }
 
-/// Reduces `Content-Length` to its first member, and removes it if it has none. hyper has already
-/// rejected conflicting lengths.
+/// Reduces a repeated `Content-Length`, such as `5, 5`, to its first value, and removes an empty
+/// one. The values are all equal, because hyper has already rejected conflicting lengths.
 fn keep_first_content_length(headers: &mut HeaderMap) {
     let is_number = |line: &[u8]| !line.is_empty() && line.iter().all(u8::is_ascii_digit);
     if only_line(headers, header::CONTENT_LENGTH).is_some_and(is_number) {

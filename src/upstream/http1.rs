@@ -8,6 +8,11 @@
 //!
 //! The connection is closed instead if sending fails, the body is dropped early, or the response
 //! forbids reuse. Dropping an [`Http1Connection`] closes its socket, even with a request in flight.
+//!
+//! A *head* is the request line or status line with the headers. An *upload* is the sending of a
+//! request body. A *permit* is one of the `upstream.max_connections` places, which every protected
+//! request holds. The [`WriteTracker`] of a connection records how much of the request has been
+//! written, and the [`Pool`] decides whether a connection is safe to reuse.
 
 pub(super) mod pool;
 pub(super) mod tracked_io;
@@ -231,7 +236,8 @@ impl Http1Checkout {
         }
     }
 
-    /// Pauses reuse if the upstream has closed a reused connection instead of responding.
+    /// Pauses reuse if the upstream has closed a reused connection instead of responding. Also
+    /// warns if any of the request was written, because its outcome is then unknown.
     fn record_close(&self, state: SendState) {
         if !self.is_reused {
             return;
@@ -258,7 +264,8 @@ impl Http1Checkout {
         request_info: &RequestInfo,
     ) -> Result<Response<UpstreamBody>, SendError> {
         if self.connection.tracker.send_state() == SendState::NeverWritten {
-            // The request has not been written yet, so this cannot be its response.
+            // The request has not been written yet, so this cannot be its response. The connection
+            // is closed without a grace period, so that the request is not written after all.
             drop(response);
             let reason = "the upstream responded before the request was sent".into();
             return Err(Box::pin(self.close_with_error(reason, Duration::ZERO)).await);
@@ -288,6 +295,7 @@ impl Http1Checkout {
         Ok(Response::from_parts(head, body))
     }
 
+    /// Decides what happens to the connection once the response body has been read.
     fn choose_after_response(
         &self,
         request_info: &RequestInfo,
@@ -299,9 +307,10 @@ impl Http1Checkout {
             return AfterResponse::Close;
         }
 
-        // An upstream may respond first and read the request body afterwards. The successful
-        // response to a protected request will be replayed to retries, so the rest of its body must
-        // still be delivered. A protected request is recognized by its permit.
+        // An upstream may respond first and read the request body afterwards. If that response is a
+        // success and the request is protected, retries will get a replay of the success. The
+        // upstream must then really receive the whole body, so the upload continues. In every other
+        // case, the upload is abandoned. A protected request is recognized by its permit.
         let tracker = self.tracker();
         if !tracker.is_sent() {
             let is_error = status.is_client_error() || status.is_server_error();
@@ -312,8 +321,9 @@ impl Http1Checkout {
             };
         }
 
-        // The upstream ends a body without framing by closing the connection (RFC 9112 §6.3). The
-        // pool must not take that for a close without notice.
+        // A body with neither a length nor chunks ends when the upstream closes the connection (RFC
+        // 9112 §6.3). That close is expected. If the connection were offered to the pool, the pool
+        // would take it for a close without notice, and would pause all reuse.
         let is_framed = body.size_hint().exact().is_some() || response_info.has_transfer_encoding;
         let is_tied_to_caller =
             request_info.uses_connection_auth || response_info.uses_connection_auth;
@@ -325,7 +335,8 @@ impl Http1Checkout {
     }
 
     /// Closes the connection, then builds the error. The order matters: a failed connection may
-    /// still flush buffered bytes, which changes the [`SendState`].
+    /// still flush buffered bytes, which changes the [`SendState`]. The connection's task gets
+    /// `grace_period` to exit by itself, and is then aborted.
     async fn close_with_error(
         mut self: Box<Self>,
         source: BoxError,
@@ -532,8 +543,9 @@ impl Http1Connection {
         match self.after_response {
             AfterResponse::Close => {}
             AfterResponse::Reuse if self.sender.is_ready() => self.return_to_pool(&pool),
-            // The body can end slightly before the connection task becomes ready. A connection
-            // that closes instead is returned too, because the pool then pauses reuse.
+            // The body can end slightly before the connection task becomes ready, so a task waits
+            // for that. If the connection closes instead, it is still passed to the pool. That is
+            // how the pool learns of a close without notice, and pauses reuse.
             AfterResponse::Reuse => {
                 tokio::spawn(async move {
                     let ready_or_closed = timeout(READY_TIMEOUT, self.sender.ready()).await;
@@ -634,6 +646,8 @@ mod tests {
         assert_eq!(parse(b"timeout=5, \xe9"), None);
     }
 
+    /// After an upload has finished, its connection *lingers*: it stays open until the upstream
+    /// closes it. At most `MAX_IDLE_CONNECTIONS` connections may linger at once.
     #[tokio::test]
     async fn finished_upload_lingers_only_below_the_limit() {
         for (other_count, lingers) in [
@@ -664,6 +678,7 @@ mod tests {
             let is_running = finishing.as_mut().now_or_never().is_none();
             assert_eq!(is_running, lingers);
             assert_eq!(uploads.pending.len(), 0);
+            // Either this connection took the last place, or the others already held all places.
             assert_eq!(uploads.lingering.len(), MAX_IDLE_CONNECTIONS);
 
             if lingers {

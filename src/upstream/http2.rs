@@ -79,6 +79,7 @@ pub(super) struct Http2Connection {
 #[must_use]
 pub(super) struct Http2Stream {
     connection: Arc<Http2Connection>,
+    /// The request's share of `upstream.max_connections`, which is released with the stream.
     pub(super) permit: Option<UpstreamPermit>,
 }
 
@@ -89,8 +90,9 @@ impl Drop for Http2Stream {
 }
 
 impl Http2Pool {
-    /// Reserves a stream on the newest connection that has capacity, received data within
-    /// `max_idle` and was opened after `created_after`.
+    /// Reserves a stream on the newest connection that has capacity and has received data within
+    /// `max_idle`. If `created_after` is given, the connection must also have been opened after
+    /// that time. Also removes the connections that have closed or expired.
     pub(super) fn take(
         &self,
         now: Instant,
@@ -229,7 +231,9 @@ impl Http2Stream {
             Err(error) => return Err(unsent_error(original_head, body, error.into())),
         };
         let nominated = NominatedHeaders::of_request(&original_head.extensions);
-        let request = Request::from_parts(head, TrackedBody::new(body, None, nominated));
+        // Streams share a socket, so their writes are not tracked.
+        let write_tracker = None;
+        let request = Request::from_parts(head, TrackedBody::new(body, write_tracker, nominated));
 
         let mut sender = self.connection.sender.clone();
         let response = match sender.try_send_request(request).await {
@@ -280,8 +284,8 @@ fn unsent_error(head: request::Parts, body: RequestBody, source: BoxError) -> Se
 /// Returns whether the upstream guarantees that it did not process the stream (RFC 9113 §8.7): it
 /// sent `REFUSED_STREAM`, or a `GOAWAY` whose last stream ID is lower than this stream's ID.
 ///
-/// `h2` reports a `GOAWAY` error only to streams above that ID. Other streams fail with the
-/// connection's error.
+/// The stream IDs need no comparison here, because `h2` reports a `GOAWAY` error only to streams
+/// above that last ID. Other streams fail with the connection's error.
 fn is_refused(error: &hyper::Error) -> bool {
     let mut next_cause: Option<&(dyn std::error::Error + 'static)> = Some(error);
     while let Some(cause) = next_cause {

@@ -1,15 +1,19 @@
 //! Chooses the local ports of TCP connections to remote addresses, so that they do not run out.
 //!
 //! The side that closes a connection first keeps it in `TIME_WAIT` for a minute, and the kernel
-//! does not choose its port for that address meanwhile. Linux has about 28,000 ports, which last
-//! for 470 connections per second.
+//! does not choose its port for that address meanwhile. Linux has about 28,000 ports, so they run
+//! out at about 470 new connections per second.
 //!
 //! A socket can ask for such a port with `bind`. If both sockets have `SO_REUSEADDR`, and the peer
 //! uses TCP timestamps (RFC 7323), Linux replaces the old connection, as it would with the sysctl
-//! `tcp_tw_reuse`. It refuses while that connection is open or has unacknowledged data.
+//! `tcp_tw_reuse`. It refuses while that connection is open or has unacknowledged data. This module
+//! therefore remembers the ports of recent connections, and asks for them in turn once there are
+//! many.
 //!
-//! Both alternatives can lose the body of a request that the upstream answers before reading it: a
-//! reset discards data in transit, and `Connection: close` ends the upload with the response.
+//! There are two other ways to avoid `TIME_WAIT`: closing with a TCP reset, and sending
+//! `Connection: close` so that the upstream closes first. Both can lose the body of a request that
+//! the upstream answers before reading it. A reset discards data in transit, and with `Connection:
+//! close` the upload ends with the response.
 
 use std::{
     collections::VecDeque,
@@ -24,8 +28,9 @@ use tokio::net::{TcpSocket, TcpStream};
 /// How long Linux keeps a connection in `TIME_WAIT`.
 const TIME_WAIT: Duration = Duration::from_secs(60);
 
-/// Once this many ports were used within [`TIME_WAIT`], they are used again in turn. The kernel
-/// chooses none of them for any other connection meanwhile, so most ports must be left to it.
+/// Once this many ports were used within [`TIME_WAIT`], they are used again in turn. The number is
+/// a small part of all ports, because the kernel does not give a port that was bound explicitly to
+/// any other connection.
 const MAX_RECENT_PORTS: usize = 4096;
 
 /// All upstreams share the machine's ports, also across a reload.
@@ -111,8 +116,9 @@ impl RecentPorts {
             return None;
         }
 
-        // A port that turns out to be in use stays listed. Replacing such ports would take more
-        // and more of them from the kernel.
+        // The port moves to the end of the list, even if it then turns out to be in use. If each
+        // such port were replaced with a new one, ever more ports would be bound explicitly, and
+        // the kernel would have ever fewer to choose from.
         let port = self.0.pop_front()?.port;
         self.record(port, now);
         Some(port)

@@ -1,8 +1,12 @@
 //! Enforces `upstream.max_connections`, and shares it between routes.
 //!
-//! Each route has a *reserve* of a tenth of the limit. Beyond that, all routes draw on one *common*
-//! part, whose size lets a single route reach three quarters of the limit. Routes whose requests
-//! hang thus leave some permits for the others: three of them hold 192, 25 and 25 of 256.
+//! A *permit* is the right to have one request running at the upstream. Each route has a *reserve*
+//! of a tenth of the permits. Beyond that, all routes draw on one *common* part, whose size lets a
+//! single route reach three quarters of the limit.
+//!
+//! For example, a limit of 256 gives reserves of 25 and a common part of 167. A route whose
+//! requests hang holds at most 25 + 167 = 192 permits. Two more such routes hold 25 each, which
+//! still leaves 14 for the others.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -33,7 +37,8 @@ pub struct UpstreamPermit {
 #[derive(Debug)]
 struct HeldPermits {
     _total: OwnedSemaphorePermit,
-    /// A permit from the route's reserve or from the common part.
+    /// A permit from the route's reserve or from the common part. `None` if the request has no
+    /// route, or the limit is too small to share.
     _share: Option<OwnedSemaphorePermit>,
 }
 

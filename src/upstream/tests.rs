@@ -52,6 +52,9 @@ fn loopback(port: u16) -> Target {
 
 /// A client that is ready to reuse connections, and the TCP listener it connects to. The test acts
 /// as the server.
+///
+/// A pool normally reuses nothing until it has seen a connection stay open for `idle_reuse`. The
+/// fixture skips that wait with `assume_evidence`.
 struct TcpFixture {
     listener: TcpListener,
     upstream: Upstream,

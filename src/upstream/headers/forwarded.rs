@@ -18,8 +18,9 @@ const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
-/// This process's name in `Via` (RFC 9110 §7.6.3). Every request needs one of the three members, so
-/// they are built in advance.
+/// This process's name in `Via` (RFC 9110 §7.6.3). Each request gets a `Via` member such as `1.1
+/// NAME`, which depends only on the client's HTTP version. The three possible members are built in
+/// advance.
 #[derive(Debug)]
 pub(crate) struct Pseudonym {
     name: String,
@@ -121,7 +122,8 @@ fn add_x_forwarded(headers: &mut HeaderMap, hop: &ClientHop<'_>) -> Result<(), R
     Ok(())
 }
 
-/// Returns the same text as `to_string`, which takes more than 1% of the instructions of a request.
+/// Formats `address` in dotted decimal. `to_string` gives the same text, but would account for more
+/// than 1% of the CPU instructions of a request.
 fn format_ipv4(address: Ipv4Addr) -> String {
     let digit = |value: u8| char::from(b'0' + value % 10);
 

@@ -54,7 +54,8 @@ pub(crate) fn set_framing(request: &mut Request<RequestBody>) -> Result<(), MaxS
     Ok(())
 }
 
-/// Returns whether there is one `Content-Length`, which is `length` without a sign or padding.
+/// Returns whether there is one `Content-Length`, which is `length` without a sign or padding. It
+/// is `false` for a length of zero, so the caller then writes the header again.
 fn has_content_length(headers: &HeaderMap, length: u64) -> bool {
     let Some(line @ [b'1'..=b'9', ..]) = only_line(headers, CONTENT_LENGTH) else {
         return false;

@@ -1,4 +1,7 @@
 //! Tests for the rewriting of request and response heads.
+//!
+//! Headers are written as `name: value` lines. A header is *nominated* if `Connection` lists its
+//! name, which makes it hop-by-hop.
 
 use std::path::PathBuf;
 

@@ -1,7 +1,9 @@
 //! The idle HTTP/1.1 connections to one address, and the evidence that they are safe to reuse.
 //!
-//! A request that crosses the upstream's close on the network has an unknown outcome, and some
-//! servers close without notice after every response, or after a short idle time. Therefore:
+//! The upstream may close an idle connection just as a request is sent on it. The proxy then cannot
+//! tell whether the request was read, so its outcome is unknown. Some servers make that likely:
+//! they close after every response or after a short idle time, and do so *without notice*, that is,
+//! without `Connection: close`. The pool therefore follows three rules:
 //!
 //! 1. Nothing is reused until one *watched* connection has stayed open and idle for `idle_reuse`.
 //!    That is the *evidence*. The other connections are closed meanwhile, because an idle
@@ -28,9 +30,11 @@ use crate::{runtime::workers, upstream::Target};
 const MIN_PAUSE: Duration = Duration::from_secs(60);
 const MAX_PAUSE: Duration = Duration::from_secs(16 * 60);
 
-/// A pause for a remote address ends after this many connections. Without TCP timestamps,
-/// `local_ports` cannot reuse the port of a closed connection for a minute, and Linux has only
-/// about 28,000.
+/// A pause for a remote address ends early once this many connections have been closed in it.
+///
+/// During a pause, every request opens and closes its own connection. If the upstream does not use
+/// TCP timestamps, the local port of each stays unusable for a minute (see `local_ports`). Linux
+/// has only about 28,000 such ports, so a long pause could use them all.
 const MAX_CLOSED_PER_PAUSE: usize = 10_000;
 
 /// The shortest time between two checks for expired connections.
@@ -133,8 +137,9 @@ impl Pool {
             if state.idle.len() == MAX_IDLE_CONNECTIONS {
                 state.idle.pop_front();
             }
-            // The pool is locked, so the request that waits for this permit will find the
-            // connection.
+            // Releasing the `upstream.max_connections` permit may wake a waiting request. That
+            // request cannot look into the pool until the lock is released, so it will find this
+            // connection instead of opening another.
             connection.tracker.release_permit();
             state.idle.push_back(IdleConnection {
                 connection,
@@ -145,6 +150,7 @@ impl Pool {
         }
 
         if state.is_paused(now) {
+            // During a pause, the connection is dropped, which closes it.
             state.closed_in_pause += 1;
             if self.is_remote && state.closed_in_pause >= MAX_CLOSED_PER_PAUSE {
                 state.resume_at = Some(now);
@@ -165,8 +171,10 @@ impl Pool {
         self.pause(&mut self.state.lock(), Instant::now());
     }
 
-    /// Records the evidence `stays_open`, and closes expired connections. Pauses instead if there
-    /// is no evidence, or a connection has closed early.
+    /// Records the evidence, and closes the connections that are too old to reuse.
+    ///
+    /// `stays_open` is how long the watched connection stayed open, or `None` if it did not last.
+    /// In that case, or if an idle connection has closed early, a pause starts instead.
     fn sweep(&self, stays_open: Option<Duration>) {
         let mut state = self.state.lock();
         let now = tokio::time::Instant::now().into_std();
@@ -240,7 +248,7 @@ async fn maintain(pool: Weak<Pool>, connection: Http1Connection, duration: Durat
 }
 
 /// Returns the index of this worker's newest connection if it is within [`WORKER_AFFINITY_WINDOW`],
-/// and otherwise of the newest overall. Either must be fresh.
+/// and otherwise of the newest overall. Returns `None` if that connection is too old to reuse.
 fn select_connection(idle: &VecDeque<IdleConnection>, now: Instant) -> Option<usize> {
     let current_worker = workers::current_index();
     let newest_own = idle
@@ -266,6 +274,7 @@ impl IdleConnection {
         now.saturating_duration_since(self.since)
     }
 
+    /// Returns half of the expected lifetime. The other half is the safety margin (rule 2).
     fn max_reuse_age(&self) -> Duration {
         self.lifetime / 2
     }

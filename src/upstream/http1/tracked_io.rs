@@ -1,7 +1,9 @@
 //! A socket wrapper for HTTP/1.1 that tracks how much of the current request has been written.
 //!
-//! The byte count, and whether those bytes include the blank line that ends the head, determine the
-//! [`SendState`] of a failed request. Both are final only after the connection task has exited.
+//! The *head* of a request is its request line and headers, and ends with a blank line. The
+//! [`SendState`] of a failed request follows from two facts: whether any byte was written, and
+//! whether that blank line was. Both are final only after the *connection task*, in which hyper
+//! drives the socket, has exited.
 
 use std::{
     io::{self, IoSlice},
@@ -54,10 +56,11 @@ pub(in crate::upstream) struct WriteTracker {
     flushed: AtomicBool,
     /// Once set, later writes are discarded.
     write_failed: AtomicBool,
-    /// The time of the last write. Skipping each request's first write, often its only one, saves
-    /// reading the clock.
+    /// The time of the last write, other than the first write of a request. That is often the only
+    /// one, so most requests never read the clock.
     last_write: AtomicInstant,
-    /// The request's permit is stored here, so that closing the socket releases it.
+    /// The request's share of `upstream.max_connections`. It is stored here, so that closing the
+    /// socket releases it.
     permit: Mutex<Option<UpstreamPermit>>,
 }
 
@@ -179,10 +182,14 @@ impl WriteTracker {
 
     /// Records the result of a write.
     ///
-    /// If the peer closed the connection mid-request, reports success and discards the data, so
-    /// that hyper still reads a response sent before the close. If there is no such response, the
-    /// read fails promptly. If nothing was written there can be no response, so the error is
-    /// returned.
+    /// An upstream may respond early, for example with 413, and close without reading the rest of
+    /// the request. The next write then fails, and hyper would give up without reading that
+    /// response. This function therefore hides the error: it reports the data as written, but does
+    /// not count it. hyper goes on to read, and gets the response, or fails promptly if there is
+    /// none.
+    ///
+    /// If no byte was written before the error, there can be no response, so the error is returned.
+    /// So is any error other than a close by the peer.
     fn record_write(&self, result: io::Result<usize>, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         let written = match result {
             Ok(written) => written,
@@ -345,7 +352,8 @@ impl AsyncWrite for Http1Io {
             }
         }
 
-        // hyper flushes only when its own buffer is empty, so no byte is left anywhere.
+        // hyper flushes only when its own buffer is empty, so neither hyper nor TLS holds a byte
+        // now. The flag is also set after a failed write, but `is_sent` checks for that.
         self.0.flushed.store(true, Ordering::Release);
         Poll::Ready(Ok(()))
     }
@@ -383,6 +391,7 @@ mod tests {
 
     #[tokio::test]
     async fn head_end_is_found_across_split_writes() {
+        // The stray `\r` and `\n` resemble the end of the head, which is only the last four bytes.
         let head = b"GET / HTTP/1.1\r\nHost: a\r\r\nX: y\n\r\n\r\n";
         for split in 1..head.len() {
             let (tracker, mut socket, _peer) = socket_pair();
@@ -409,6 +418,7 @@ mod tests {
 
         let written = socket.write_vectored(&slices).await.unwrap();
 
+        // The two slices have 17 and 5 bytes.
         assert_eq!(written, 22);
         assert_eq!(tracker.send_state(), SendState::ResponseLost);
         assert_eq!(tracker.written.load(Ordering::Acquire), 22);

@@ -55,6 +55,9 @@ async fn connection_serves_sequential_requests() {
 }
 
 // The runtime is multi-threaded, so that the connection task can lag behind the test.
+/// With `max_connections = 1`, the next request starts as soon as the only permit is released. The
+/// connection must be back in the pool by then, or that request would open a second one. The
+/// requests are repeated because this is a race.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn connection_is_pooled_before_permit_is_released() {
     let fixture = TcpFixture::with_settings(|settings| settings.max_connections = 1).await;
@@ -263,6 +266,7 @@ async fn unexpected_data_closes_idle_connection() {
     assert_eq!(latin1(&peer.received), "");
 }
 
+/// `timeout=0` announces that the upstream keeps no idle connection, so it is not pooled.
 #[tokio::test]
 async fn keep_alive_timeout_is_respected() {
     let fixture = TcpFixture::new().await;

@@ -383,6 +383,9 @@ async fn send_concurrently(settings: &Settings, round: usize) -> Vec<Attempt> {
     attempts_by_client.concat()
 }
 
+/// The server closes each connection without notice after one to four responses, so requests race
+/// with those closes. A request that is reported as not sent must never have reached the server,
+/// and no request may reach it twice.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn never_written_is_accurate_when_racing_with_close() {
     const MIN_ROUNDS: usize = 75;
@@ -431,8 +434,10 @@ async fn never_written_is_accurate_when_racing_with_close() {
     server.abort();
 }
 
-/// Forces both results of the race. The server closes after the request has been queued for the
-/// connection task, and goes on reading, so that it sees every byte that is written.
+/// Forces both results of the race between a request and a close. If the connection task notices
+/// the close first, the request is never written. Otherwise its response is lost. The server closes
+/// after the request has been queued for the connection task, and goes on reading, so that it sees
+/// every byte that is written.
 #[test]
 fn close_while_request_is_queued_is_never_written_only_if_no_byte_arrives() {
     // This runtime polls for socket events after each task.
