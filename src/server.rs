@@ -119,8 +119,12 @@ impl Server {
         self.close_connections().await;
     }
 
-    /// Waits briefly for the executions that the end of the grace period has interrupted. They
-    /// store unknown outcomes and reply to their clients. All other work is aborted.
+    /// Waits briefly for the executions that the end of the grace period has interrupted. Each of
+    /// them notices [`Phase::GraceExpired`] itself, in `proxy::protect::execute`, stores an unknown
+    /// outcome and replies to its client.
+    ///
+    /// This function aborts nothing, and only stops waiting. Whatever still runs afterwards is
+    /// dropped when `cli::run` stops the worker threads and the main runtime.
     async fn finish_after_grace(&self) {
         let proxy = &self.proxy;
         let stored = timeout(FINAL_WRITES_TIMEOUT, proxy.outcome_tasks.wait()).await;

@@ -1,12 +1,20 @@
 //! Lets the memory budget *shed* (abort) protected responses that their clients do not read.
 //!
 //! A response's *backlog* is the data that has been passed to hyper but not written to the socket.
-//! hyper can hold that data long after it has dropped the body, so the data itself keeps the
-//! [`Backlog`] alive. Most backlogs are gone by the time hyper yields, and the budget never learns
-//! of them.
+//! hyper can hold that data long after it has dropped the body, so the body cannot tell when the
+//! backlog is gone. Instead, each piece of data holds an `Arc` of the [`Backlog`], and all other
+//! references are weak. The `Backlog` is thus dropped with the last piece. A waiting HTTP/2
+//! response head has no such data, so `Lists::heads` holds its backlog.
 //!
-//! Each response has a [`BacklogTracker`], which creates its backlogs. [`Backlogs::monitor`]
-//! registers those that remain with the budget, which sheds one through its [`BacklogHandle`].
+//! A backlog goes through these steps:
+//!
+//! 1. The response's [`BacklogTracker`] creates it when hyper takes data and none is waiting.
+//! 2. After each poll of hyper, [`Backlogs::monitor`] registers the backlogs that still exist with
+//!    the memory budget. Most are gone by then, and the budget never learns of them.
+//! 3. If memory is short, the budget sheds a backlog through its [`BacklogHandle`]. On HTTP/2, that
+//!    resets the stream.
+//! 4. If the data is still in memory then, `monitor` completes, and `listener` closes the
+//!    connection.
 
 use std::{
     collections::VecDeque,
@@ -51,8 +59,8 @@ pub(super) struct Backlogs {
 struct Lists {
     /// The backlogs that were created since the connection was last polled.
     new: Vec<Weak<Backlog>>,
-    /// The heads of HTTP/2 responses. Flow control does not delay them, so they wait only on a
-    /// blocked socket.
+    /// The backlogs for the heads (status and headers) of HTTP/2 responses. Flow control does not
+    /// delay them, so they wait only on a blocked socket.
     heads: VecDeque<Arc<Backlog>>,
     /// The backlogs that were shed, but may still be in memory.
     shed: Vec<Weak<Backlog>>,
@@ -80,9 +88,9 @@ impl Backlogs {
         poll_fn(|cx| {
             self.connection_task.register(cx.waker());
 
-            // If the task has used up its cooperative scheduling budget, tokio may have forced
-            // hyper to yield. A remaining backlog then says nothing about the client, so wait for
-            // the next poll.
+            // tokio limits how much work a task does in one poll. If this task has reached that
+            // limit, hyper may have stopped writing although the client is reading. A remaining
+            // backlog then says nothing about the client, so wait for the next poll.
             drop(ready!(coop::poll_proceed(cx)));
 
             // If no socket write is waiting for the client to read, the HTTP/2 heads have been

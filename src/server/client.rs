@@ -58,7 +58,8 @@ const HALF_CLOSE_GRACE: Duration = Duration::from_secs(2);
 /// How often to check for a disconnect while unread input hides it.
 const DISCONNECT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum size of an encrypted `close_notify` record (RFC 8446 §6.1, RFC 5288 §3).
+/// Maximum size of an encrypted `close_notify` record (RFC 8446 §6.1, RFC 5288 §3). It is reached
+/// with AES-GCM in TLS 1.2: a header of 5 bytes, a nonce of 8, the alert of 2 and a tag of 16.
 const MAX_CLOSE_NOTIFY_BYTES: usize = 31;
 
 /// What a client has sent that hyper has not read yet.
@@ -162,6 +163,9 @@ impl ClientConnection for Client {
         })
     }
 
+    /// Completes at once if the client resets the connection. If it only closes its write side, it
+    /// may still be reading, so this completes after a delay. The delay is the one that `grace`
+    /// selects, or `response_timeout` if the client's input has not all been read.
     fn disconnected_during_response(
         self: Arc<Self>,
         grace: HalfCloseGrace,
@@ -281,8 +285,9 @@ impl Socket {
             stream.try_io(Interest::READABLE, || {
                 let length = stream.try_read_buf(buf)?;
 
-                // A read that does not fill `buf` has emptied the socket. `WouldBlock` makes tokio
-                // clear its readiness, which saves the system call that would find it empty.
+                // A read that does not fill `buf` has emptied the socket. tokio does not know that,
+                // and would learn it only from another system call that finds nothing. Returning
+                // `WouldBlock` tells it now. The data is already in `buf`.
                 is_short_read = 0 < length && length < capacity;
                 if is_short_read {
                     return Err(io::ErrorKind::WouldBlock.into());

@@ -1,5 +1,8 @@
 //! Serves one client connection over HTTP/1.1 or HTTP/2.
 //!
+//! At shutdown, the server *drains*: it waits for the running requests, and then cancels
+//! `Server::drained`. A connection is *blocked* while a write waits for the client to read.
+//!
 //! An idle HTTP/1.1 connection is *parked*: its hyper state and buffers are dropped, and recreated
 //! when more input arrives.
 
@@ -131,8 +134,9 @@ async fn close_http1(connection: &Connection<'_>, reason: &CloseReason) {
 
     if activity.is_close_delimited() {
         // `request::handle` has set the socket to close with a TCP reset, so that a truncated body
-        // does not appear complete. Keep that setting after an error, or if a write is still
-        // waiting for the client to read.
+        // does not appear complete. After an error, or if a write is still waiting for the client
+        // to read, the body may be truncated, so the setting stays. Otherwise the body is complete,
+        // and a normal close marks its end.
         if matches!(reason, CloseReason::Failed(_)) || activity.is_blocked() {
             tracing::debug!("reset a client connection because its response was incomplete");
             return;
@@ -174,6 +178,7 @@ async fn linger(server: &Server, client: &Client) {
 /// Counts and logs a request that hyper has rejected, and that therefore has no line in the access
 /// log.
 fn report_unparsable(server: &Server, client: &Client, error: &hyper::Error) {
+    // At most 10 lines are logged in 60 seconds.
     static WARNINGS: LogLimiter<60, (), 10> = LogLimiter::new();
 
     server.proxy.metrics.unparsable_requests.inc();
@@ -253,10 +258,13 @@ pub(super) async fn serve_http2(connection: &Connection<'_>, io: Io) {
     } = connection;
     let shutdown = &server.proxy.shutdown;
 
-    // A client is *late* if it connects during `server.shutdown_delay`, because its load balancer
-    // still sends it here. With an immediate GOAWAY, it could reconnect again and again without
-    // sending its request. It therefore gets the GOAWAY with its first request, or when draining
-    // starts.
+    // GOAWAY tells a client to send further requests on a new connection. Normally it is sent as
+    // soon as shutdown starts.
+    //
+    // A client is *late* if it connects after that, during `server.shutdown_delay`, because its
+    // load balancer still sends it here. With an immediate GOAWAY, it could reconnect again and
+    // again without sending its request. It therefore gets the GOAWAY with its first request, or
+    // when draining starts.
     let is_late = shutdown.phase() > Phase::Running;
     let goaway_phase = if is_late {
         Phase::Draining

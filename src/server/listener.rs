@@ -131,9 +131,9 @@ impl Listener {
 
     /// Waits for the next connection.
     ///
-    /// The peer's address must come from `accept`. `peer_addr` fails once the client has reset the
-    /// connection, although its request is still readable, and a peer without an address would be
-    /// trusted as a Unix socket client.
+    /// The peer's address must come from `accept`, and not from `peer_addr`. That call fails once
+    /// the client has reset the connection, although its request is still readable. The peer would
+    /// then have no address, like a client on a Unix socket, and such clients are trusted.
     async fn accept(&self) -> io::Result<NewConnection> {
         match &self.acceptor {
             Acceptor::Tcp(listener) => {
@@ -231,6 +231,7 @@ fn spawn_connection(server: Arc<Server>, connection: NewConnection, workers: &Wo
     let NewConnection { socket, peer } = connection;
     let connection_token = server.connections.token();
     let worker = workers.assign();
+    // A worker without a runtime of its own uses the main runtime, on which this code runs.
     let runtime = worker.runtime.clone().unwrap_or_else(Handle::current);
 
     // The connection's future is created inside the task, because a future that is moved into an
@@ -379,6 +380,8 @@ async fn negotiate_tls(
         }
     };
 
+    // ALPN has already chosen the version, so the bytes are not inspected here. Reading them waits
+    // for the client's first data, as on a plaintext connection.
     let sniffed = sniff(&mut stream).await.ok()?;
     Some(Negotiated {
         sniffed,

@@ -106,8 +106,9 @@ pub(super) fn handle(
         guard.access.record_response(response.status());
 
         // The memory budget may shed (abort) a protected response that the client does not read.
-        // The exception is a close-delimited body on a Unix socket, which has no reset: the aborted
-        // body would appear complete.
+        // The client must be able to tell that it was aborted. A close-delimited body has no end
+        // marker, so only a TCP reset can show that. A Unix socket has no reset, so such a body is
+        // never shed there.
         let may_shed = guard.access.is_protected() && (is_tcp || !is_close_delimited);
         let backlog = if may_shed {
             Some(BacklogTracker::start(backlogs, &response))

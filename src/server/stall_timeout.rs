@@ -223,9 +223,11 @@ impl http_body::Body for ProgressBody {
             }
         }
 
-        // hyper accepts a chunk as soon as part of it fits the window, and the stream task ends
-        // after the last chunk. Sending a frame's last byte separately keeps the task and its stall
-        // timeout running until the rest fits.
+        // The last byte of a frame is passed on as a chunk of its own, for this reason. hyper
+        // accepts a chunk as soon as part of it fits the flow-control window. After the last chunk,
+        // the stream's task ends, and the stall timeout ends with it. A large last chunk could thus
+        // wait in memory without any timeout. A single byte is accepted only when it fits, and by
+        // then everything before it has fitted too.
         let remaining = self.rest.len();
         let is_last_byte = remaining == 1;
         let is_small_frame = is_new_frame && remaining <= MAX_UNSPLIT_BYTES;

@@ -7,6 +7,9 @@
 //! `header_timeout` starts at the first byte of a request head, and `idle_timeout` applies between
 //! requests. hyper's `header_read_timeout` cannot separate the two, because it also runs while a
 //! keep-alive connection is idle.
+//!
+//! A *head* is the request line with the headers. A connection is *blocked* while a write waits for
+//! the client to read, and the write-stall timeout limits that wait.
 
 use std::{
     io,
@@ -240,8 +243,9 @@ impl Activity {
         written
     }
 
-    /// Records received bytes. Empty lines do not start a request (RFC 9112 §2.2); some clients
-    /// send one after a body.
+    /// Records received bytes, which are progress if they belong to an upload or start a request
+    /// head. Later bytes of a head are not, so that a slow client cannot extend `header_timeout`.
+    /// Empty lines do not start a request (RFC 9112 §2.2); some clients send one after a body.
     fn record_read(&self, bytes: &[u8]) {
         let mut state = self.state();
         if state.upload == Upload::Receiving {
@@ -512,8 +516,8 @@ impl<C: Future<Output = hyper::Result<()>>> Future for TimedConnection<C> {
 
         // The deadlines are checked after the poll above, because it updates `activity`.
         loop {
-            // No timeout applies while a request is being served, so there is nothing to do unless
-            // the timer has fired and must be reset.
+            // No timeout applies while a request is being served, so `ready!` normally returns
+            // here. If the timer has fired, the code below sets it again.
             if self.activity.state().is_serving() {
                 ready!(self.timer.as_mut().poll(cx));
             }
@@ -531,9 +535,12 @@ impl<C: Future<Output = hyper::Result<()>>> Future for TimedConnection<C> {
             let next_check = match (time_out_at, park_at) {
                 (Some(time_out_at), Some(park_at)) => time_out_at.min(park_at),
                 (Some(deadline), None) | (None, Some(deadline)) => deadline,
+                // There is no deadline now, but there will be one when the request has ended.
                 (None, None) => now + self.activity.shortest_timeout(),
             };
-            // A timer that fires too early is left running, so most requests never reset it.
+            // The timer is reset only if it has fired or would fire too late. If it fires too
+            // early, this loop merely checks the deadlines again. Most requests thus never reset
+            // it.
             if self.timer.is_elapsed() || next_check < self.timer.deadline() {
                 self.timer.as_mut().reset(next_check);
             }
