@@ -175,9 +175,11 @@ impl Client {
 
     /// Performs a TLS handshake with `host` over `stream`, offering the protocols in `alpn`.
     ///
-    /// A TLS 1.3 server rejects a client certificate only after the client has finished its
-    /// handshake. This function waits briefly for that rejection, so that it is not mistaken for a
-    /// request that was sent and got no response.
+    /// In TLS 1.3, the client finishes its handshake before the server has checked the client's
+    /// certificate. If a request were sent at once, a rejection would look like a lost response,
+    /// and the outcome would be unknown. If the server asks for certificates, this function
+    /// therefore waits briefly for its answer. A server need not confirm that it accepts a
+    /// certificate, so silence counts as acceptance.
     ///
     /// # Errors
     /// Returns the handshake error. [`explain_error`] turns it into advice.
@@ -207,6 +209,8 @@ impl Client {
             // handshake. Allow twice that.
             let wait = MIN_CERT_ACCEPTANCE_WAIT.max(started.elapsed().saturating_mul(2));
             let answer = tokio::time::timeout(wait, wait_for_cert_acceptance(&mut stream)).await;
+
+            // A timeout is not an error, because only a rejection is certain to be sent.
             if let Ok(Err(rejection)) = answer {
                 return Err(rejection);
             }
@@ -382,8 +386,9 @@ fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
 pub(crate) fn identity(pem: &[u8]) -> Result<Option<Identity>, String> {
     let certificates = certificates(pem)?;
 
-    // `certificate::identity` would report an unparsable certificate as having no name.
-    // `certificate::validity` fails only for such a certificate.
+    // `certificate::identity` returns `None` both for a certificate without a name and for an
+    // unparsable one. `certificate::validity` returns `None` only for the latter, so it tells the
+    // two apart.
     match certificates.first() {
         Some(leaf) if certificate::validity(leaf).is_some() => Ok(certificate::identity(leaf)),
         Some(_) | None => Err("the PEM data is not a valid X.509 certificate".to_owned()),
@@ -593,6 +598,8 @@ mod tests {
 
     #[test]
     fn advice_tells_old_servers_from_missing_client_certificates() {
+        // Each row has the server's alert, whether the advice mentions cipher suites, and whether
+        // it mentions the client certificate.
         for (alert, names_suites, names_certificate) in [
             (AlertDescription::HandshakeFailure, true, true),
             (AlertDescription::ProtocolVersion, true, false),

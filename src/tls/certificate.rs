@@ -1,8 +1,10 @@
 //! Reads the validity period and identity from an X.509 certificate, without verifying it.
 //!
-//! Record IDs depend on the identity, and therefore on the parser. `x509-cert`, which the
-//! PostgreSQL client uses, cannot replace `x509-parser`: it reorders the attributes of some
-//! subjects, and rejects some certificates that rustls accepts. The tests have examples of both.
+//! A client certificate's identity can name the caller, and is then part of its record IDs. A
+//! parser that read it differently would change those IDs, so that retries would execute again.
+//! `x509-cert`, which the PostgreSQL client uses, cannot replace `x509-parser`: it reorders the
+//! attributes of some subjects, and rejects some certificates that rustls accepts. The tests have
+//! examples of both.
 
 use rustls::pki_types::CertificateDer;
 use x509_parser::{
@@ -236,6 +238,8 @@ mod tests {
             let algorithm = sequence(&[element(OID, ED25519)]);
             let issuer = name(&[attribute(COMMON_NAME, UTF8_STRING, b"ca")]);
             let not_after = element(GENERALIZED_TIME, b"99991231235959Z");
+            // A bit string starts with its number of unused bits. An Ed25519 key then has 32 bytes,
+            // and a signature 64.
             let public_key = sequence(&[algorithm.clone(), element(BIT_STRING, &[0; 33])]);
 
             let mut signed_fields = vec![
@@ -320,7 +324,8 @@ mod tests {
                 UUID_OID,
                 "69 83 f0 9d a7 eb cf de e0 c7 a1 a7 b2 c0 94 8c c8 f9 d7 76",
             ),
-            // This is 2.999.1. The parser takes both of the first two arcs from the first byte.
+            // This is 2.999.1, whose first two arcs share two bytes. The parser wrongly takes both
+            // from the first byte. The text is part of record IDs, so it must stay as it is.
             (b"\x88\x37\x01", "3.16.55.1"),
         ];
         for (oid, text) in cases {
@@ -395,7 +400,8 @@ mod tests {
         assert_eq!(validity(&fields.encode()), Some(expected));
     }
 
-    /// Record IDs are derived from these bytes.
+    /// Record IDs are derived from these bytes. Each part follows its length, which is a big-endian
+    /// number of 8 bytes.
     #[test]
     fn encoded_identity_is_stable_across_versions() {
         let uri = Identity::Uri("u".into()).encoded();

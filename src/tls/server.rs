@@ -96,8 +96,8 @@ impl ServerSettings {
             return file.clone();
         }
 
-        // Inline PEM has not changed, so an error in it, such as a key mismatch, is reported for
-        // the certificate.
+        // The setting is inline PEM, which a reload cannot change. An error in it, such as a key
+        // mismatch, must come from a changed file, so the certificate's file is reported.
         self.cert.file.clone().unwrap_or_default()
     }
 }
@@ -429,6 +429,7 @@ mod tests {
 
         let server = Server::new(settings(&cert, &key)).unwrap();
 
+        // These are the two dates in Unix seconds.
         let expected = Validity {
             not_before: 1_577_836_800,
             not_after: 1_609_459_200,

@@ -2,7 +2,9 @@
 //! `upstream.tls.verify = false` and for PostgreSQL's `sslmode`.
 //!
 //! The commands in PostgreSQL's manual create certificates that OpenSSL accepts and rustls does
-//! not: X.509 v1, self-signed and marked as a CA, or with the host only in the common name.
+//! not: X.509 v1, self-signed and marked as a CA, or with the host only in the common name. This
+//! module accepts them by *laxer rules*: it does not reject those forms, and lets the common name
+//! stand for the host. The *leaf* is the server's own certificate, and `der` is its encoding.
 
 use std::net::IpAddr;
 
@@ -91,8 +93,11 @@ impl Verifier {
     }
 
     /// Returns whether `leaf` is itself trusted, or was signed by a trusted CA that has no name
-    /// constraints. Only such a certificate gets the laxer rules, because they would evade the
-    /// constraints in a chain.
+    /// constraints. It must also be valid at `now`.
+    ///
+    /// Only such a certificate gets the laxer rules. A CA's name constraints limit the names for
+    /// which it may issue certificates, and the laxer rules do not check them. Any other
+    /// certificate must therefore pass [`Self::verify_chain`].
     fn is_trusted_directly(
         &self,
         der: &CertificateDer<'_>,
