@@ -5,6 +5,9 @@
 //! against them. [`oncegate_core::idempotency::identity::caller`] derives the caller from the
 //! verified claims.
 //!
+//! In this module, a *claim* is a field of a token, such as `sub`, and a *key* is a public signing
+//! key. The issuer publishes its keys as a JSON Web Key Set (JWKS).
+//!
 //! For the CLI, [`unverified_claims`] and [`certificate_name`] read a caller's token or certificate
 //! without any check.
 

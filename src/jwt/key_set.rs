@@ -252,20 +252,25 @@ mod tests {
     #[test]
     fn key_set_skips_unusable_keys() {
         let unusable = [
+            // The key material or its type is wrong. An Ed25519 key has 32 bytes.
             with("x", json!(encode([7; 31]))),
             with("x", json!("=")),
             with("crv", json!("X25519")),
             with("kty", json!("oct")),
+            // The key is not meant for verifying signatures, or the member has the wrong type.
             with("use", json!("enc")),
             with("use", json!(1)),
             with("key_ops", json!(["sign"])),
             with("key_ops", json!("verify")),
+            // The algorithm does not fit the key, or the member has the wrong type.
             with("alg", json!("ES256")),
             with("alg", json!("HS256")),
             with("alg", json!(1)),
             with("kid", json!(1)),
+            // A coordinate must have 32 bytes for P-256, and 48 for P-384.
             json!({"kty": "EC", "crv": "P-256", "x": encode([1; 32]), "y": encode([1; 31])}),
             json!({"kty": "EC", "crv": "P-384", "x": encode([1; 32]), "y": encode([1; 32])}),
+            // The modulus has 1024 bits, or 8200 bits, or the exponent is missing.
             json!({"kty": "RSA", "n": encode([255; 128]), "e": "AQAB"}),
             json!({"kty": "RSA", "n": encode([255; 1025]), "e": "AQAB"}),
             json!({"kty": "RSA", "n": encode([255; 256])}),

@@ -96,6 +96,7 @@ struct RefreshState {
     last_on_demand: Option<Instant>,
     /// Number of consecutive failed loads.
     failures: u32,
+    /// Limits the log to one failure per hour.
     error_log: LogLimiter<3600>,
     /// The last valid JWKS document, so that reloading an unchanged one is not logged.
     document: Vec<u8>,
@@ -437,6 +438,8 @@ mod tests {
         let second = cache.cached().unwrap();
         assert!(!Arc::ptr_eq(&first, &second));
 
+        // Neither call loads again: `first` has already been replaced, and the call with `second`
+        // comes within `ON_DEMAND_INTERVAL`.
         for _ in 0..3 {
             cache.refresh_on_demand(&first).await.unwrap();
             cache.refresh_on_demand(&second).await.unwrap();
@@ -480,6 +483,7 @@ mod tests {
         cache_ttl(&lines.iter().map(line).collect()).as_secs()
     }
 
+    /// The lifetime is between 60 and 600 seconds. Without a valid `max-age`, it is 300 seconds.
     #[test]
     fn ttl_follows_max_age_within_bounds() {
         assert_eq!(ttl_seconds(&[]), 300);

@@ -1,4 +1,7 @@
 //! Checks a token's signature, validity period, issuer and audience with the `jsonwebtoken` crate.
+//!
+//! Here a *claim* is a field of the token's payload, and a *key* is one of the issuer's public
+//! keys. A token can name its key with the key ID `kid` in its header.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -408,6 +411,7 @@ mod tests {
             issuer: Some("i".to_owned()),
             audience: vec!["a".to_owned()],
         };
+        // `\u0074` is `t`, so the claim `tenant` appears twice.
         let repeated_claim = r#""iss":"i","aud":"a","tenant":"x","\u0074enant":"y""#;
 
         for (members, expected) in [
@@ -473,6 +477,9 @@ mod tests {
         }
     }
 
+    /// The keys have valid sizes but impossible values, such as an RSA exponent of zero. The tokens
+    /// have no `kid`, so each is tried with every key of its type. The signature lengths include
+    /// the valid ones: 64 bytes for ES256 and EdDSA, 96 for ES384, and 256 for RSA.
     #[test]
     fn degenerate_keys_and_signatures_do_not_panic() {
         let rsa = |modulus_byte: u8, exponent: &[u8]| {
