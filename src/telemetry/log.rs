@@ -137,7 +137,8 @@ pub(crate) fn with_sources(error: &dyn Error) -> String {
 /// Returns the filter for `log.level`.
 fn targets(level: Level) -> Targets {
     let own_level = LevelFilter::from_level(level);
-    // A greater filter is a more verbose one.
+    // A greater filter is a more verbose one. Dependencies thus log at most warnings, and audit
+    // events, which are `info`, are always written.
     let dependency_level = own_level.min(LevelFilter::WARN);
     let audit_level = own_level.max(LevelFilter::INFO);
 
@@ -330,8 +331,9 @@ fn start_writer(out: impl Write + Send + 'static) -> (NonBlocking, FlushGuard) {
         .finish(output);
     dropped.get_or_init(|| queue.error_counter());
 
-    // If the queue is full, dropping this guard prints to stdout. With `2>&1`, that would block the
-    // exit indefinitely.
+    // The library's own guard must never be dropped. If the queue is full, its destructor prints to
+    // stdout. With `2>&1`, stdout is the same stalled pipe, so that would block the exit
+    // indefinitely. `FlushGuard` does the final flush instead.
     std::mem::forget(worker_guard);
 
     let flush_guard = FlushGuard {
@@ -444,7 +446,8 @@ mod tests {
             level: Level::INFO,
             format,
         };
-        let (subscriber, log) = subscriber(settings, false, file.reopen().unwrap());
+        let use_color = false;
+        let (subscriber, log) = subscriber(settings, use_color, file.reopen().unwrap());
 
         with_default(subscriber, || emit(&log));
 
@@ -565,6 +568,8 @@ mod tests {
         assert!(second.contains(r#""message":"second""#), "{second}");
     }
 
+    /// `é` has two bytes, so 1024 of them fit in `MAX_FIELD_BYTES`. In the text format, the opening
+    /// quote takes one byte, which leaves room for 1023.
     #[test]
     fn long_value_is_truncated_at_char_boundary() {
         let long = "é".repeat(5000);
@@ -600,6 +605,8 @@ mod tests {
         assert!(!targets(Level::ERROR).would_enable("h2::hpack", &Level::WARN));
     }
 
+    /// Nothing reads the pipe until the end, so the pipe and then the queue fill up. Logging must
+    /// drop lines instead of waiting, and the lines that were queued must arrive in order.
     #[test]
     fn stalled_writer_blocks_neither_logging_nor_exit() {
         const LINES: usize = 20_000;

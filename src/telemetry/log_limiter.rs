@@ -5,7 +5,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Allows `LINES` log lines in each window of `SECONDS`.
+/// Allows `LINES` log lines in each window of `SECONDS`. For example, `LogLimiter<60>` allows one
+/// line per minute, and `LogLimiter<60, (), 10>` allows ten.
 ///
 /// A line about another `Subject`, such as a different error, starts a new window at once.
 #[derive(Debug)]

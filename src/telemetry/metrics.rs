@@ -3,6 +3,9 @@
 //! Label values are route names or fixed strings, never client input, so cardinality is bounded.
 //! The request path uses [`RouteMetrics`] and [`StoreMetrics`], which hold their series directly
 //! and need no label lookups.
+//!
+//! A *family* is a metric name, and a *series* is its counter, gauge or histogram for one set of
+//! label values.
 
 mod label_values;
 mod process;

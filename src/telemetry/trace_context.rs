@@ -89,6 +89,7 @@ mod tests {
             .map(|context| format!("{} {}", context.trace, context.sampled))
     }
 
+    /// The last field holds the flags. Only its lowest bit means "sampled", so `09` does too.
     #[test]
     fn valid_header_yields_trace_id_and_sampled_flag() {
         assert_eq!(

@@ -105,7 +105,8 @@ pub enum ResolvedBy {
     Operator,
 }
 
-/// What a check of a probe reported for an operation that was just executed (label `verdict`).
+/// The result of a *check* (label `verdict`). A check tests a route's probe by running it for an
+/// operation that has just succeeded, which the probe should therefore find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum ProbeVerdict {

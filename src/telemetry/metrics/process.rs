@@ -53,6 +53,7 @@ fn stat_samples() -> Option<Vec<Sample>> {
     // parentheses.
     let (_, after_name) = text.rsplit_once(')')?;
     let values: Vec<&str> = after_name.split_whitespace().collect();
+    // `values` starts at the state, so a field's index is its distance from that field.
     let read = |number: usize| values.get(number - field::STATE)?.parse::<u64>().ok();
 
     let cpu_ticks = read(field::USER_TICKS)? + read(field::SYSTEM_TICKS)?;

@@ -88,7 +88,8 @@ impl<L: VariantArray + Copy + PartialEq + Into<&'static str>, M> PerLabel<L, M> 
     }
 
     pub(crate) fn get(&self, label: L) -> &M {
-        // The series are in the order of the variants, so the index is the number before `label`.
+        // The series are in the order of the variants, so the index is the number of variants that
+        // precede `label`.
         let index = L::VARIANTS
             .iter()
             .take_while(|&&variant| variant != label)

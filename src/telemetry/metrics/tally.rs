@@ -6,18 +6,24 @@ use oncegate_core::idempotency::new_key_retries::RecentKeys;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 
-/// What the requests of one enforcing route have carried.
+/// The counts of one route. The first four fields are used only if it enforces idempotency.
 #[derive(Debug, Default)]
 pub(crate) struct RouteTally {
+    /// Requests that had an idempotency key, even an invalid one.
     pub(crate) with_key: Counter,
+    /// Requests that had no idempotency key.
     pub(crate) without_key: Counter,
+    /// Whether requests have had the fields that the route's `reference` setting names.
     pub(crate) references: MissingFields,
+    /// Whether requests could be given the route's `stamp`.
     pub(crate) stamps: MissingFields,
-    /// The suspected duplicates in which neither attempt was redirected. Shadow mode uses this
-    /// member and the following ones too.
+    /// The *suspected duplicates*: requests that executed again with the same key and fingerprint,
+    /// under another credential. This counts those in which neither attempt got a redirect.
     pub(crate) suspected_duplicates: Counter,
-    /// The other suspected duplicates.
+    /// The suspected duplicates in which an attempt got a redirect. They are weaker evidence,
+    /// because a redirect can be a refusal that leads to a login page.
     pub(crate) redirected_duplicates: Counter,
+    /// The recent requests from which `proxy::new_key_retries` notices a retry with a new key.
     pub(crate) recent_keys: Mutex<RecentKeys>,
 }
 

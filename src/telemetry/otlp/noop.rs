@@ -1,5 +1,5 @@
 //! No-op tracing types for builds without the `otlp` feature. They mirror the signatures of the
-//! real ones.
+//! real ones in `tracer.rs` and `spans.rs`, so callers need no `cfg` attributes.
 
 #![allow(missing_docs, reason = "the methods are documented on the real types")]
 
@@ -33,7 +33,7 @@ pub struct UpstreamSpan(());
 impl Tracer {
     /// Warns if an `OTEL_*` endpoint is set. Configuration validation already rejects
     /// `telemetry.otlp_endpoint`.
-    pub fn start(_: &Settings, _: &Self) -> Self {
+    pub fn start(_settings: &Settings, _previous: &Self) -> Self {
         if let Some(variable) = endpoint_variable() {
             tracing::warn!(
                 variable,
@@ -44,7 +44,10 @@ impl Tracer {
         Self(())
     }
 
-    pub fn start_request<'a>(&self, _: impl FnOnce() -> RequestInfo<'a>) -> RequestSpan {
+    pub fn start_request<'a>(
+        &self,
+        _request_info: impl FnOnce() -> RequestInfo<'a>,
+    ) -> RequestSpan {
         RequestSpan(())
     }
 
@@ -52,7 +55,7 @@ impl Tracer {
         Vec::new()
     }
 
-    pub async fn flush(&self, _: Duration) {}
+    pub async fn flush(&self, _within: Duration) {}
 }
 
 impl RequestSpan {
@@ -64,18 +67,18 @@ impl RequestSpan {
         SpanParent(())
     }
 
-    pub fn link_to(&mut self, _: &TraceContext) {}
+    pub fn link_to(&mut self, _origin: &TraceContext) {}
 
-    pub fn end(&mut self, _: impl FnOnce() -> ResponseInfo) {}
+    pub fn end(&mut self, _response_info: impl FnOnce() -> ResponseInfo) {}
 }
 
 impl SpanParent {
-    pub fn record_step(&self, _: &'static str, _: Instant, _: &'static str) {}
+    pub fn record_step(&self, _name: &'static str, _started: Instant, _value: &'static str) {}
 
     pub fn start_upstream(
         &self,
-        _: &Method,
-        _: impl FnOnce() -> (String, Option<u16>),
+        _method: &Method,
+        _upstream: impl FnOnce() -> (String, Option<u16>),
     ) -> UpstreamSpan {
         UpstreamSpan(())
     }
@@ -86,9 +89,9 @@ impl SpanParent {
 }
 
 impl UpstreamSpan {
-    pub fn inject_headers(&self, _: &mut HeaderMap) {}
+    pub fn inject_headers(&self, _headers: &mut HeaderMap) {}
 
-    pub fn end_with_status(&mut self, _: StatusCode) {}
+    pub fn end_with_status(&mut self, _status: StatusCode) {}
 
-    pub fn end_with_error(&mut self, _: &'static str) {}
+    pub fn end_with_error(&mut self, _error_type: &'static str) {}
 }
