@@ -1,7 +1,8 @@
 //! Injects crashes, panics and deliberate bugs for the crash tests.
 //!
-//! Failpoints exist only with the `failpoints` cargo feature and in unit tests. In other builds
-//! these functions compile to nothing. Three environment variables control them:
+//! A *failpoint* is a place in the code that calls `hit` with its [`Point`]. Failpoints exist only
+//! with the `failpoints` cargo feature and in unit tests. In other builds these functions compile
+//! to nothing. Three environment variables control them:
 //!
 //! - `ONCEGATE_CRASH_AT`: the [`Point`] at which the process kills itself with SIGKILL.
 //! - `ONCEGATE_PANIC_AT`: the [`Point`] at which the current task panics.
@@ -55,4 +56,4 @@ pub(crate) fn announce() {}
 /// Marks a failpoint. Does nothing, because failpoints are disabled in this build.
 #[cfg(not(any(test, feature = "failpoints")))]
 #[inline]
-pub(crate) fn hit(_: Point) {}
+pub(crate) fn hit(_point: Point) {}

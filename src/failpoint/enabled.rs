@@ -116,7 +116,8 @@ pub(crate) fn hit(point: Point) {
 
     if plan.crash.fires_at(point) {
         print_stderr(&format!("crashing at {}", point_name(point)));
-        // SIGKILL ensures that no destructor runs and no buffer is flushed.
+        // SIGKILL ensures that no destructor runs and no buffer is flushed. The loop keeps this
+        // thread from continuing until the signal takes effect.
         let _ = kill_process(getpid(), Signal::KILL);
         loop {
             std::thread::park();
