@@ -111,6 +111,8 @@ impl HttpClient {
             .headers_mut()
             .entry(header::USER_AGENT)
             .or_insert(HeaderValue::from_static(USER_AGENT));
+        // After a timeout, this handle tells whether a connection had been established. If not,
+        // nothing was sent.
         let connection = capture_connection(&mut request);
 
         let timeout = self.limits.timeout;
