@@ -2,12 +2,10 @@
 //!
 //! This module is public so that the tests of the `oncegate` crate can use it too.
 
-use std::sync::Arc;
-
 use http::Method;
 
-use super::{Matcher, OwnFields, PathTemplate, Route, RouteTable};
-use crate::idempotency::{Policy, RouteName, policy::ScopeRules, samples};
+use super::{Matcher, OwnFields, PathTemplate, Route};
+use crate::idempotency::{Policy, policy::ScopeRules, samples};
 
 /// Returns a route for `methods` that does not require a key.
 ///
@@ -28,7 +26,12 @@ pub fn route(name: &str, path: &str, methods: &[Method]) -> Route {
 }
 
 /// Returns a table with `routes`, and defaults for POST and PATCH.
-pub(crate) fn table(routes: Vec<Route>) -> RouteTable {
+#[cfg(test)]
+pub(super) fn table(routes: Vec<Route>) -> super::RouteTable {
+    use std::sync::Arc;
+
+    use crate::idempotency::RouteName;
+
     let defaults = Route {
         name: RouteName::DEFAULTS.into(),
         matcher: Matcher::any(),
@@ -42,7 +45,7 @@ pub(crate) fn table(routes: Vec<Route>) -> RouteTable {
         .enumerate()
         .map(|(index, route)| Arc::new(Route { index, ..route }))
         .collect();
-    RouteTable {
+    super::RouteTable {
         routes,
         defaults: Arc::new(defaults),
         authority: "own.example:9000".to_owned(),

@@ -24,16 +24,14 @@ mod verified;
 
 use http::{HeaderMap, HeaderName, header};
 
+pub(crate) use self::headers::is_caller_header;
 use self::{
     credential::{Credential, ScopeValue, all_cookies, scope_values},
     jwt::Issuer,
 };
 pub use self::{
     credential::{bearer_token, credential_headers, with_query_credentials},
-    headers::{
-        compared_headers, is_caller_header, is_credential_header, is_csrf_header,
-        strip_untrusted_headers,
-    },
+    headers::{compared_headers, is_credential_header, is_csrf_header, strip_untrusted_headers},
     record_id::{ParseRecordIdError, RecordId},
     verified::{CertificateName, ClaimValue, UpstreamIdentity, VerifiedIdentity, VerifiedToken},
 };
@@ -188,11 +186,6 @@ impl Caller {
     /// one signer.
     pub fn id(&self) -> CallerId {
         self.identity
-    }
-
-    /// Returns the hash of the caller's full credentials.
-    pub(crate) fn tag(&self) -> CallerTag {
-        self.tag
     }
 
     /// Returns the tag for the record of `key`.

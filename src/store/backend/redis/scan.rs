@@ -28,6 +28,8 @@ const MAX_SCANS_PER_PAGE: usize = 16;
 const READS_PER_STEP: usize = 100;
 
 /// Returns up to `limit` records from `cursor` on, or `None` if the cursor is not from this store.
+///
+/// The page is longer if `SCAN` returns more surplus keys than a cursor can hold.
 pub(super) async fn page(
     router: &Router,
     cursor: &Cursor,

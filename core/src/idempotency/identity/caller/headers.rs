@@ -142,7 +142,7 @@ pub fn is_csrf_header(name: &HeaderName) -> bool {
 }
 
 /// Returns whether the upstream may use the header `name` to determine the caller or tenant.
-pub fn is_caller_header(rules: &ScopeRules, name: &HeaderName) -> bool {
+pub(crate) fn is_caller_header(rules: &ScopeRules, name: &HeaderName) -> bool {
     if rules.caller_headers.include.contains(name) || is_in_scope(rules, name) {
         return true;
     }

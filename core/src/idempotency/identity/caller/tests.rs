@@ -195,7 +195,7 @@ fn different_credential_is_different_caller() {
     let other = authorized("Basic abd");
 
     assert_ne!(record_id(&one), record_id(&other));
-    assert_ne!(one.tag(), other.tag());
+    assert_ne!(one.tag, other.tag);
 }
 
 #[test]
@@ -365,7 +365,7 @@ fn new_signature_has_same_id_and_different_tag() {
         let other_user = signed_by("b", "1");
 
         assert_eq!(first.id(), retry.id(), "{template}");
-        assert_ne!(first.tag(), retry.tag(), "{template}");
+        assert_ne!(first.tag, retry.tag, "{template}");
         assert_ne!(first.id(), other_user.id(), "{template}");
         assert!(!first.is_verified(), "{template}");
     }
@@ -652,7 +652,7 @@ fn refreshed_jwt_has_same_id_and_different_tag() {
     assert!(first.uses_unverified_jwt());
     assert!(refreshed.uses_unverified_jwt());
     assert_eq!(record_id(&first), record_id(&refreshed));
-    assert_ne!(first.tag(), refreshed.tag());
+    assert_ne!(first.tag, refreshed.tag);
     assert_eq!(first, bearer_caller(payload));
 }
 
@@ -688,7 +688,7 @@ fn jwt_is_combined_with_other_sources() {
     let other = caller(&rules, &[("authorization", &jwt), ("x-api-key", "b")]);
 
     assert_ne!(record_id(&one), record_id(&other));
-    assert_ne!(one.tag(), other.tag());
+    assert_ne!(one.tag, other.tag);
     assert!(one.uses_unverified_jwt());
 }
 
@@ -703,8 +703,8 @@ fn jwt_scheme_case_and_spacing_are_ignored() {
     }
 
     assert_ne!(
-        authorized("Bearer abc").tag(),
-        authorized("bearer abc").tag(),
+        authorized("Bearer abc").tag,
+        authorized("bearer abc").tag,
         "opaque credentials are compared as sent"
     );
 }
@@ -732,7 +732,7 @@ fn issuer_may_have_any_json_type() {
             record_id(&refreshed),
             "a refreshed token from issuer {iss} must map to the same record"
         );
-        assert_ne!(one.tag(), refreshed.tag(), "{iss}");
+        assert_ne!(one.tag, refreshed.tag, "{iss}");
     }
 }
 
@@ -1026,7 +1026,7 @@ fn globally_unique_key_has_one_record_for_all_callers() {
     let global_id = RecordId::global("oncegate", &key("k"));
     assert_eq!(record_id(&one), global_id);
     assert_eq!(record_id(&other), global_id);
-    assert_ne!(one.tag(), other.tag());
+    assert_ne!(one.tag, other.tag);
 }
 
 #[test]
@@ -1057,7 +1057,7 @@ fn verified_callers_are_stable_across_versions() {
         (trusted, VerifiedIdentity::default()),
     ] {
         let caller = identify_verified(&rules([source]), &[("x-user", "7")], &identity).unwrap();
-        hashes += &format!("{} {}\n", record_id(&caller), hex::encode(caller.tag().0));
+        hashes += &format!("{} {}\n", record_id(&caller), hex::encode(caller.tag.0));
     }
 
     let expected = include_str!("../../../../../tests/fixtures/formats/v1/verified-callers.txt");
@@ -1132,7 +1132,7 @@ fn forward_auth_verifies_the_caller_and_its_tag_covers_the_endpoint() {
     assert!(one.is_verified());
     assert_ne!(one.id(), identify("/me", "8").id());
     assert_eq!(one.id(), moved.id());
-    assert_ne!(one.tag(), moved.tag());
+    assert_ne!(one.tag, moved.tag);
 }
 
 #[test]
