@@ -1,8 +1,9 @@
 //! Detects a rollback with a counter that each instance raises on each primary, once per second.
 //!
 //! A *rollback* returns Redis to an earlier state, as when an old dump is restored or a lagging
-//! replica is promoted. That state usually has the current epoch, so the epoch does not reveal the
-//! loss. But its counter is lower than the value that the instance wrote last.
+//! replica is promoted. A partition's *epoch* is a random ID that is replaced whenever an instance
+//! reports a loss. The earlier state usually has the current epoch, so the epoch does not reveal a
+//! rollback. But its counter is lower than the value that the instance wrote last.
 
 use std::time::Duration;
 
@@ -37,12 +38,13 @@ pub struct WrittenCounter {
     pub epoch: Epoch,
     /// The value.
     pub count: u64,
-    /// When the write was acknowledged, on the [`since_boot` clock](super).
+    /// When the write was acknowledged, as the time since this machine booted.
     pub written_at: Duration,
 }
 
 impl WrittenCounter {
-    /// Returns whether `reading` shows that Redis has lost this write.
+    /// Returns whether `reading` shows that Redis has lost this write. `since_boot` is the current
+    /// time, on the same clock as `written_at`.
     #[must_use]
     pub fn is_rolled_back(
         self,

@@ -161,6 +161,8 @@ mod tests {
             remaining: Duration::from_secs(1),
         });
 
+        // The columns are the `epoch` key, the epoch that this instance read last, the `quarantine`
+        // key, and the loss that this instance must report.
         for (epochs, known, quarantine, expected) in [
             // The key is missing.
             (None, None, None, Some(EpochMissing)),
@@ -174,7 +176,7 @@ mod tests {
             // The known epoch is listed.
             (Some(list(&[OLD])), Some(OLD), None, None),
             (Some(list(&[NEW, OLD])), Some(OLD), None, None),
-            // The known epoch is not listed, so only a quarantine shows a report.
+            // The known epoch is not listed, so only a running quarantine shows a report.
             (Some(list(&[NEW])), Some(OLD), None, Some(EpochReplaced)),
             (Some(list(&[NEW])), Some(OLD), running, None),
         ] {
@@ -193,6 +195,7 @@ mod tests {
 
     #[test]
     fn epoch_is_not_found_across_two_entries() {
+        // The 16 bytes of `OLD` are the second half of one entry and the first half of the next.
         let straddling = EpochList([&[0; 8][..], &OLD.0, &[0; 8]].concat());
 
         assert!(!straddling.contains(OLD));

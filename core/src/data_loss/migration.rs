@@ -75,7 +75,7 @@ impl ClusterView {
             return true;
         }
 
-        // The owner redirects requests to the node that it exports to, so those two count as one.
+        // The owner redirects requests to the node that it exports to, so that node is not counted.
         let separate_holders = self
             .primaries
             .iter()
@@ -85,8 +85,8 @@ impl ClusterView {
     }
 
     /// Returns those of `slots` whose keys the next check must count: the moving slots, and those
-    /// in `split`, which were found to be split. The latter are listed separately, because no node
-    /// may report an interrupted migration as moving.
+    /// in `split`, which were found to be split. `split` is needed because a migration that was
+    /// interrupted may no longer be listed as moving by any node.
     #[must_use]
     pub fn slots_to_watch(
         &self,

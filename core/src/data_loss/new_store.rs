@@ -1,8 +1,9 @@
 //! Decides how long claims must wait on an empty store, which may be new or may have lost its data.
 //!
-//! A new instance cannot tell the two apart. Only an instance that used the store earlier can,
-//! because it misses the epoch that it knows, and it then starts a quarantine for all. If there may
-//! be such an instance, the new one waits for a *grace period* to give it time.
+//! A new instance cannot tell the two apart. An instance that used the store earlier can, because
+//! it remembers a random ID, the *epoch*, that the store no longer has. It then starts a
+//! quarantine, which makes all instances refuse new claims. If there may be such an instance, the
+//! new one waits for a *grace period* to give it time.
 
 use std::time::Duration;
 

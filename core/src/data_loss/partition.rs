@@ -1,5 +1,9 @@
 //! What an instance knows about one partition, and the decisions that depend on it.
 //!
+//! A partition's *epoch* is a random ID in Redis that is replaced after each loss of data. A
+//! *quarantine* is the period after a loss in which new claims are refused. `now` and the end of a
+//! quarantine are points in time: the `Duration` since the origin of a local monotonic clock.
+//!
 //! A claim is checked twice:
 //!
 //! 1. [`PartitionState::preconditions`] decides whether it may be written.
@@ -32,13 +36,15 @@ pub struct PartitionState {
     pub quarantine: Option<Quarantine>,
     /// A loss that is not yet stored in Redis for other instances.
     pub(crate) unreported_loss: Option<LossCause>,
-    /// This instance's counter, if it has written one in this partition.
+    /// This instance's counter, if it has written one in this partition. The instance keeps raising
+    /// it, so that a lower value reveals a rollback.
     pub counter: Option<WrittenCounter>,
     /// Whether the partition's primary has too little free memory for new claims.
     pub is_full: bool,
-    /// Whether the partition's slot is moving or split.
+    /// Whether the partition's cluster slot is being moved to another node, or `is_split`.
     pub is_migrating: bool,
-    /// Whether some of its keys may be on a node that requests do not reach.
+    /// Whether an interrupted migration may have left some of the partition's keys on a node that
+    /// requests do not reach.
     pub is_split: bool,
 }
 
@@ -148,6 +154,7 @@ impl PartitionState {
         };
 
         self.extend_quarantine(cause, now + length);
+        // This keeps the next poll from skipping the partition as unchanged.
         self.verified_on = None;
     }
 
@@ -199,6 +206,8 @@ impl PartitionState {
 
     /// Decides what a poll does after it has read `keys`.
     pub fn next_step(&self, keys: &LossKeys) -> NextStep {
+        // The keys themselves can reveal a loss, if the known epoch is gone and no instance has
+        // reported that. Otherwise another check may have found a loss that awaits its report.
         if let Some(cause) = keys.unreported_loss(self.epoch) {
             return NextStep::ReportLoss(cause);
         }
@@ -221,8 +230,9 @@ impl PartitionState {
         self.epoch = Some(epoch);
     }
 
-    /// Marks `loss` as reported, if the epochs that are `stored` after the report prove that.
-    /// `lost_epoch` is the epoch that this instance knew before the report.
+    /// Marks `loss` as reported, if `stored` proves that. `stored` is the list of the current and
+    /// earlier epochs that Redis holds after the report. `lost_epoch` is the epoch that this
+    /// instance knew before the report.
     pub fn confirm_report(
         &mut self,
         loss: LossCause,
@@ -234,7 +244,7 @@ impl PartitionState {
         // report is still needed.
         let is_listed = lost_epoch.is_none_or(|epoch| stored.contains(epoch));
 
-        // A loss with another cause was detected in the meantime, and needs its own report.
+        // If a loss with another cause was detected in the meantime, it needs its own report.
         let is_same_loss = self.unreported_loss == Some(loss);
 
         if is_listed && is_same_loss {
@@ -383,6 +393,7 @@ mod tests {
 
     #[test]
     fn unsafe_claim_starts_a_quarantine_and_leaves_the_report_to_a_poll() {
+        // An earlier quarantine keeps its cause only if it is still running at `NOW`.
         for (earlier, expected_cause) in [
             (None, EpochMissing),
             (quarantine(Evicted, NOW), EpochMissing),
@@ -522,6 +533,8 @@ mod tests {
 
     #[test]
     fn loss_stays_unreported_until_its_epoch_is_listed() {
+        // The loss that awaits its report is always `Evicted`. The first three columns are the
+        // arguments of `confirm_report`.
         for (reported, lost_epoch, stored, still_unreported) in [
             (Evicted, Some(KNOWN), list(&[OTHER, KNOWN]), None),
             (Evicted, None, list(&[OTHER]), None),

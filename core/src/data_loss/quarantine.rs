@@ -1,7 +1,14 @@
 //! The period after a loss in which new claims are refused, and the count of losses.
 //!
+//! Records that Redis has lost look like new idempotency keys, so their retries would execute
+//! again. After a loss, a partition therefore refuses new claims for a *quarantine*, whose length
+//! is the setting `store.quarantine`.
+//!
 //! A quarantine is stored in its partition's Redis key `quarantine`, so other instances adopt it,
 //! and it follows the partition to another node.
+//!
+//! This crate reads no clock, so a point in time is a `Duration`: the time since the origin of this
+//! instance's monotonic clock. That origin is arbitrary, so only differences have a meaning.
 
 use std::time::Duration;
 
@@ -14,7 +21,7 @@ const SAME_LOSS_WINDOW: Duration = Duration::from_secs(5);
 /// A quarantine as this instance knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quarantine {
-    /// The time at which it ends.
+    /// The point in time at which it ends, on this instance's monotonic clock.
     pub until: Duration,
     /// The latest loss that started or extended it.
     pub cause: LossCause,
@@ -23,9 +30,9 @@ pub struct Quarantine {
 /// A quarantine as it was read from Redis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoredQuarantine {
-    /// The value of the key.
+    /// The cause of the loss, which is the value of the Redis key.
     pub cause: LossCause,
-    /// The TTL of the key.
+    /// How much longer the quarantine lasts, which is the TTL of the Redis key.
     pub remaining: Duration,
 }
 
@@ -33,18 +40,19 @@ pub struct StoredQuarantine {
 #[derive(Debug, Default)]
 pub struct LossCounter {
     count: u64,
-    /// The end of the quarantine that was counted last.
+    /// The [`Quarantine::until`] of the quarantine that was counted last, or `None` if none was.
     counted_until: Option<Duration>,
 }
 
 impl LossCounter {
     /// Counts the `latest` quarantine, unless it belongs to the loss that was counted last.
     ///
-    /// Each detection starts a quarantine of the same `length`, which is `store.quarantine`. Two
-    /// quarantines therefore end as far apart as their losses were detected.
+    /// The aim is to compare the times of two detections, but a quarantine holds only its end.
+    /// Every quarantine has the same `length`, which is `store.quarantine`, so two ends are as far
+    /// apart as the two detections, and the ends are compared instead.
     pub fn observe(&mut self, latest: Quarantine, length: Duration) {
-        // A detection after the previous quarantine has ended is a new loss, however short that
-        // quarantine was.
+        // A detection after the previous quarantine has ended is always a new loss, so the window
+        // is never longer than a quarantine.
         let window = length.min(SAME_LOSS_WINDOW);
         let is_new_loss = match self.counted_until {
             Some(counted_until) => latest.until >= counted_until + window,
@@ -69,7 +77,8 @@ mod tests {
 
     #[test]
     fn quarantines_that_end_close_together_are_one_loss() {
-        // The columns are `store.quarantine` and the ends of the quarantines, in seconds.
+        // The columns are `store.quarantine` in seconds, the second at which each observed
+        // quarantine ends, and the expected number of losses.
         for (length, ends, expected) in [
             (60, vec![], 0),
             (60, vec![100], 1),
@@ -79,7 +88,7 @@ mod tests {
             // The window starts at the quarantine that was counted, not at the last one seen.
             (60, vec![100, 104, 108], 2),
             (60, vec![100, 105, 109], 2),
-            // A quarantine that is shorter than the window replaces it.
+            // A quarantine of 2 seconds shortens the window from 5 seconds to 2.
             (2, vec![100, 101], 1),
             (2, vec![100, 102], 2),
         ] {

@@ -7,6 +7,9 @@
 //!
 //! A claim is *verified* on a connection if it was written there, or if the monitor has since found
 //! that it was not lost.
+//!
+//! `now`, `acknowledged_at` and `exists_until` are points in time. Each is the `Duration` since the
+//! arbitrary origin of this instance's monotonic clock.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -53,7 +56,8 @@ impl RecentClaims {
             self.claims.pop_front();
         }
 
-        // After the marker of a purge has expired, a purged record would look like a lost one.
+        // An operator's bulk deletion, a *purge*, leaves only a marker with this TTL as evidence.
+        // Once that has expired, a purged record would look like a lost one.
         let lifetime = certain_lifetime(retention).min(PURGE_MARKER_TTL);
         self.claims.push_back(RecentClaim {
             id: *id,
@@ -64,8 +68,8 @@ impl RecentClaims {
         });
     }
 
-    /// Notes that the record is about to be completed. With `key.window`, that shortens its
-    /// retention.
+    /// Notes that the record is about to be completed with this `retention`. On a route with
+    /// `key.window`, that is shorter than the retention of the claim.
     pub fn complete(&mut self, id: &RecordId, retention: Duration, now: Duration) {
         let Some(claim) = self.claims.iter_mut().rfind(|claim| claim.id == *id) else {
             return;
@@ -106,7 +110,7 @@ impl RecentClaims {
             .collect()
     }
 
-    /// Notes that the claims on `ids` were not lost on the way to `connection`.
+    /// Notes that the server behind `connection` has not lost the claims on `ids`.
     pub fn set_verified(&mut self, ids: &[RecordId], connection: ConnectionId) {
         for claim in &mut self.claims {
             if ids.contains(&claim.id) {
@@ -116,6 +120,7 @@ impl RecentClaims {
     }
 
     /// Returns whether Redis has lost the record `id`, which was found missing on `connection`.
+    /// `deletion` is the evidence in Redis that an operator has deleted it instead.
     #[must_use]
     pub fn is_lost(
         &self,
@@ -131,7 +136,8 @@ impl RecentClaims {
             return false;
         };
 
-        // The record may have been completed at any time since it was claimed.
+        // A tombstone always explains the missing record. A purge explains it only if it may have
+        // followed the record's completion, which may have been at any time since the claim.
         let age = now.saturating_sub(claim.acknowledged_at);
         !deletion.explains(Some(age))
     }
@@ -282,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn age_ignores_a_claim_on_the_connection_being_verified() {
+    fn claim_that_was_written_on_the_same_connection_is_not_checked() {
         let claims = claims_on(&[OLD], DAY);
 
         assert!(!claims.is_lost(&OLD, FIRST, Deletion::default(), NOW));

@@ -41,8 +41,8 @@ struct Clocks {
 }
 
 impl ServerHistory {
-    /// Records `info`, and returns the loss that it reveals. `since_boot` is the time at which it
-    /// was requested.
+    /// Records `info`, and returns the loss that it reveals. `since_boot` is when `info` was
+    /// requested, as the time since this machine booted.
     #[must_use]
     pub fn observe(
         &mut self,
