@@ -399,6 +399,8 @@ impl Acquire {
 
     /// Handles a read that found no record.
     fn on_absent(&mut self, if_absent: IfAbsent, situation: &Situation<'_>) -> Step {
+        // The store has lost the record of a request that runs in this process. That request's
+        // renewal writes the record again.
         if if_absent == IfAbsent::InProgress && self.renewals < MAX_RENEWALS {
             self.renewals += 1;
             return self.issue(Pending::Renew, Step::Renew);
@@ -431,6 +433,9 @@ impl Acquire {
             // This process is still running the original request, so even an expired claim must not
             // be taken over.
             Some(local @ (LocalExecution::Executing | LocalExecution::Persisting)) => {
+                // This turns a takeover into a wait or an "in progress" rejection. While the
+                // original is storing its outcome, it does so for every decision about an unknown
+                // outcome.
                 decision = decision.with_local_execution(policy, &current, local);
             }
             Some(LocalExecution::ClaimLost) | None => {}
@@ -561,7 +566,7 @@ impl Acquire {
     /// Takes over `record` if a probe's "not executed" can be trusted.
     ///
     /// The verdict may still be wrong, as when a router answers 404 for an application that is
-    /// down. Releasing the new claim therefore restores the record.
+    /// down. If the new claim is released, the unknown record is therefore restored, not deleted.
     fn on_not_executed(
         &mut self,
         record: Box<Record>,
@@ -602,6 +607,7 @@ impl Acquire {
     }
 
     /// Returns whether this request knows of an earlier outcome whose record should still exist.
+    /// Unlike `has_seen_record`, this ignores claims, and a stored outcome that may have expired.
     fn has_seen_outcome(&self) -> bool {
         self.is_executed || !self.outcome_ttl.is_zero()
     }

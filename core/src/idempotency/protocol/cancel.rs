@@ -99,7 +99,10 @@ impl CancelHeader {
     }
 
     /// Returns the rejection for a request whose caller could not be identified because of
-    /// `rejection`. An invalid token keeps its own rejection, so that the client refreshes it.
+    /// `rejection`.
+    ///
+    /// A cancellation without credentials (`CallerUnknown`) is refused as unsupported. Every other
+    /// rejection is unchanged, so that a client with an invalid token, for example, refreshes it.
     #[must_use]
     pub fn on_unidentified(self, rejection: Rejection) -> Rejection {
         if self != Self::Absent && rejection == Rejection::CallerUnknown {
@@ -152,7 +155,8 @@ pub fn check_route(policy: &Policy) -> Result<(), CancelRefusal> {
         return Err(CancelRefusal::RequestHash);
     }
 
-    // With either setting, an operation can have an effect and leave no record.
+    // In both of the next cases, an operation can have an effect and leave no record. A bypass
+    // forwards the request without the store, and a webhook route releases a failed attempt.
     if policy.store_down == OnStoreDown::Bypass {
         return Err(CancelRefusal::Bypass);
     }

@@ -50,7 +50,8 @@ impl ClaimRequest {
     pub fn to_claim(&self, token: ClaimToken, previous: Option<Box<Record>>) -> Claim {
         let mut request = self.clone();
 
-        // A retry may omit headers, so it inherits details from the record that it takes over.
+        // A retry may omit headers, so details that it lacks, such as the request ID, come from the
+        // record that it takes over. The first attempt's time is kept too, for probes.
         if let Some(previous) = &previous
             && let Some(own_details) = &self.details
         {
@@ -67,7 +68,8 @@ impl ClaimRequest {
         }
     }
 
-    /// Replaces the record ID, fingerprint and caller tag with their HMACs. Apply this only once.
+    /// Replaces the record ID, fingerprint and caller tag with their HMACs. Apply this only once,
+    /// because a second call would hash them again and address another record.
     #[must_use]
     pub fn keyed(self, hmac_key: &HashKey) -> Self {
         Self {
@@ -105,6 +107,7 @@ impl Deref for Claim {
 impl Claim {
     /// Returns this claim's record in `state`.
     pub fn record(&self, state: State) -> Record {
+        // To save space, a completed record keeps only some details, such as its references.
         let details = match state {
             State::Completed(_) => self
                 .details
@@ -159,6 +162,8 @@ impl Claim {
     pub fn release(&self) -> Write {
         match &self.previous {
             None => Write::Delete,
+            // If the previous record is an expired claim, `to_unknown` marks it unknown. Written
+            // back unchanged, it would have a new lease and look like a running claim.
             Some(previous) => Write::Restore(previous.to_unknown()),
         }
     }

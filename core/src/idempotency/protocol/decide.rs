@@ -103,7 +103,8 @@ fn admit_enforcing(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>)
     }
 
     // Headers listed in `Connection` are not forwarded. This is checked first, so that the code
-    // below never relies on a header that the upstream will not receive.
+    // below never relies on a header that the upstream will not receive. A `Connection` header that
+    // is too long to be searched is rejected too.
     if connection_may_list(headers, |name| is_essential_header(policy, name)) {
         return reject_as_invalid(InvalidRequest::HopByHopAbuse);
     }
@@ -125,8 +126,8 @@ fn admit_enforcing(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>)
     }
 
     match lookup {
-        // This covers caller headers that are not listed in `scope`, which matter only if the
-        // request has a key.
+        // The check of `Connection` above omits tenant and credential headers that are not listed
+        // in `scope`. Those matter only if the request has a key, so they are checked here.
         Ok(KeyLookup::Found(..)) if hides_caller_header(policy, headers) => {
             reject_as_invalid(InvalidRequest::HopByHopAbuse)
         }
@@ -181,6 +182,7 @@ fn is_essential_header(policy: &Policy, name: &str) -> bool {
         ScopeSource::Query(_) | ScopeSource::ClientCert | ScopeSource::ForwardAuth => false,
     };
 
+    // `selects_operation` covers method overrides, and headers such as `SOAPAction`.
     ALWAYS.into_iter().any(is_named)
         || selects_operation(name)
         || configured.any(|header| is_named(header.as_str()))
@@ -472,6 +474,8 @@ fn may_hide_webhook_failure(policy: &Policy, response: ResponseFields<'_>) -> bo
         .content
         .is_some_and(|content| !content.contains(&b'{') && !content.contains(&b'<'));
 
+    // `rule_out_failure` succeeds only if every `outcome` condition on the body is certainly false.
+    // `classify_response` has already handled a condition that matches.
     !is_plain_text && policy.rule_out_failure(response).is_err()
 }
 
@@ -501,6 +505,7 @@ impl StoreFailure {
     pub(crate) fn rejection(self) -> Rejection {
         match self {
             Self::MemoryLimit => Rejection::Overloaded(Overload::BodyMemory),
+            // The record may be that of an execution, so it is never treated as absent.
             Self::Unreadable => Rejection::OutcomeUnknown { since: None },
             Self::Unreachable | Self::Refused | Self::UnsafeClaim | Self::Indeterminate => {
                 Rejection::StoreUnavailable

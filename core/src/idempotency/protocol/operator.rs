@@ -115,6 +115,8 @@ fn on_completed(action: &OperatorAction, record: &Record) -> Result<(Expect, Wri
 fn on_live_claim(action: &OperatorAction, record: &Record) -> Result<(Expect, Write), ActionError> {
     match action {
         OperatorAction::Release { force: true } => {
+            // This is the first of the two swaps. It uses the holder's token, because only `HeldBy`
+            // can mark a live claim unknown.
             let write = Write::MarkUnknown(record.with_lease_expired());
             Ok((Expect::HeldBy(record.token), write))
         }
@@ -162,6 +164,9 @@ pub enum LateOutcome {
 }
 
 /// Compares a claim holder's final `write` with the `current` record that it conflicted with.
+///
+/// The write shows what became of the holder's request: `Complete` means executed or cancelled,
+/// `MarkUnknown` means perhaps executed, and `Delete` and `Restore` mean not executed.
 pub fn classify_late_outcome(write: &Write, current: &Record) -> LateOutcome {
     // This is `Some` if an operator or probe completed the record as executed, and `None` if the
     // record belongs to a request.
@@ -198,6 +203,7 @@ fn classify_late_completion(late: &Record, current: &Record) -> LateOutcome {
         return LateOutcome::WronglyCancelled;
     }
 
+    // Unless an operator or probe wrote the record, another request has claimed the key.
     let Some(resolver) = current.token.resolver() else {
         return LateOutcome::MayHaveRunTwice;
     };

@@ -25,8 +25,9 @@ pub enum Expect {
     OutcomeUnknown(ClaimToken),
     /// Like `OutcomeUnknown`, and the outcome has been unknown for at least this long.
     ///
-    /// Used to claim the key again after a probe reports "not executed". The minimum age excludes a
-    /// record that was marked unknown after the probe was sent.
+    /// Used to claim the key again after a probe reports "not executed". Any write resets the
+    /// record's age, so the minimum age excludes a record that was rewritten after the probe was
+    /// sent.
     UnknownFor(ClaimToken, Duration),
     /// The record has this token, in any state including completed. Used only for an operator's
     /// release.
@@ -189,8 +190,10 @@ impl SwapResult {
         }
     }
 
-    /// Returns the result of a swap whose predicate did not hold for `current`. A repeated
-    /// completion succeeds, and changes neither the stored response nor its expiry.
+    /// Returns the result of a swap whose predicate did not hold for `current`.
+    ///
+    /// That is a conflict, unless the holder is repeating a completion that was already applied.
+    /// Such a write is reported as applied, and changes neither the stored response nor its expiry.
     #[must_use]
     pub fn refused(expect: Expect, write: &Write, current: Option<StoredRecord>) -> Self {
         if let Write::Complete(_) = write
@@ -277,7 +280,8 @@ impl Predicate {
             && unknown_for >= self.min_unknown_for
     }
 
-    /// Returns whether the write is allowed if there is no record.
+    /// Returns whether the write is allowed if there is no record. `has_tombstone` tells whether
+    /// someone other than its holder has ended the claim with a given token.
     #[must_use]
     pub fn matches_absent(&self, has_tombstone: impl FnOnce(ClaimToken) -> bool) -> bool {
         let phase = if self.token.is_some_and(has_tombstone) {
@@ -445,7 +449,7 @@ impl Transition {
                 Renew(_) | Complete(_) | MarkUnknown(_) | Delete | Restore(_) => forbid(),
             },
 
-            // `Absent` lets a holder recreate a record that the store has lost.
+            // Listing the phase `Absent` lets a holder recreate a record that the store has lost.
             Expect::HeldBy(_) => match write {
                 Renew(_) => allow(Kind::Renewal, &[Running, Absent]),
                 // A cancellation never recreates its record. While the record was missing, another

@@ -372,6 +372,8 @@ fn key_seen_before_a_restart_is_not_bypassed() {
 #[test]
 fn disappeared_outcome_is_rejected_unless_it_expired() {
     let mut request = Request::taking_over();
+    // The unknown outcome vanishes long before its expiry. The request reads instead of claiming,
+    // and refuses to execute if the record is still missing.
     assert_eq!(request.after(SECOND, ABSENT), Step::Read);
     assert_eq!(request.clone().next(STORE_DOWN), UNAVAILABLE);
     assert_eq!(request.clone().after(SECOND, ABSENT), UNAVAILABLE);
@@ -452,6 +454,7 @@ fn probe_response_is_stored_before_replay() {
 #[test]
 fn probe_miss_allows_takeover_only_after_settle_and_without_local_execution() {
     let settled = Request::probing(SETTLE);
+    // The probe takes one second, which the takeover adds to the age that it requires.
     let min_age = SETTLE + SECOND - CLOCK_TOLERANCE;
     let takeover = Step::Claim {
         expect: Expect::UnknownFor(record(UNKNOWN).token, min_age),

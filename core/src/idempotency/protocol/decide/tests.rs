@@ -64,6 +64,8 @@ fn protected() -> Admission {
     Admission::Protect(key)
 }
 
+/// Returns the sample policy. It protects POST and PATCH, and its `scope` lists `Authorization` and
+/// `X-Api-Key`.
 fn key_optional() -> Policy {
     samples::policy()
 }
@@ -364,7 +366,7 @@ fn connection_listing_scope_source_is_rejected() {
         ("Cookie", HOP_BY_HOP_ABUSE),
         ("x-tenant", HOP_BY_HOP_ABUSE),
         ("session", protected()),
-        // `Authorization` is not listed in this route's `scope`.
+        // `Authorization` is not listed in this route's `scope`, and the request has none.
         ("authorization", protected()),
     ] {
         let admission = admit_post(&policy, &[connection(name), KEY]);
@@ -387,6 +389,7 @@ fn connection_listing_authorization_is_rejected_if_scope_has_a_jwt() {
 fn connection_listing_tenant_header_is_rejected_only_with_a_key() {
     let policy = key_optional();
 
+    // `X-Tenant` is not in `scope`, but is recognized by its name as a tenant header.
     for (name, expected) in [("x-tenant", HOP_BY_HOP_ABUSE), ("x-other", protected())] {
         let listed: Line = (name, b"a");
 
@@ -401,6 +404,7 @@ fn connection_listing_tenant_header_is_rejected_only_with_a_key() {
 #[test]
 fn connection_listing_fingerprint_header_is_rejected() {
     let mut policy = samples::policy();
+    // The request has no `X-Tenant` header, so listing it matters only once it is fingerprinted.
     let lines = [connection("X-Tenant"), KEY];
     assert_eq!(admit_post(&policy, &lines), protected());
 
@@ -851,6 +855,7 @@ fn default_status_classes() {
         };
         assert_eq!(class_of(&policy, code, OTHER_HEADER), expected, "{code}");
 
+        // With `Retry-After`, only a 503 changes its class.
         let expected = if code == 503 {
             StatusClass::Release
         } else {

@@ -488,6 +488,9 @@ fn cancellation_completes_only_its_own_existing_claim() {
 /// - `R`: recreated.
 /// - `K`: reported as applied, but the record is kept as it is.
 /// - `.`: a conflict.
+///
+/// For example, `.RRR..` under `HeldBy` says that Renew, Complete and MarkUnknown recreate the
+/// record, and that the other three writes conflict. `Unknown` is `Expect::OutcomeUnknown`.
 #[rustfmt::skip]
 const TABLE: [(&str, [&str; 4]); 15] = [
     //                             Absent    HeldBy    Unknown   AnyState
@@ -568,8 +571,8 @@ fn check_cell(row: &Row, expect: Expect, write: &Write, code: char) {
         other => panic!("invalid result code {other} in TABLE"),
     };
 
-    // A write ends someone else's claim unless it comes from the holder or keeps the record
-    // unknown.
+    // A write leaves a tombstone if it ends someone else's claim. An applied write does so unless
+    // it comes from the holder or keeps the record unknown.
     let is_by_holder = matches!(expect, Expect::Absent | Expect::HeldBy(_));
     let stays_unknown = matches!(write, Write::MarkUnknown(_));
     let mut expected_tombstones = Vec::new();
@@ -821,6 +824,7 @@ fn realistic_writes(expect: Expect, newcomer: u8) -> [Write; 6] {
     };
     let is_takeover = matches!(expect, Expect::OutcomeUnknown(_) | Expect::UnknownFor(..));
     let claimant = if is_takeover { newcomer } else { holder };
+    // A restore puts back the record of another owner. Any other will do, so this takes the next.
     let previous_holder = if holder == THIRD { MINE } else { holder + 1 };
 
     [
