@@ -164,8 +164,8 @@ impl Record {
     /// Returns whether an outcome was stored, so that the record remains until it expires or an
     /// operator releases it.
     ///
-    /// This is false for a claim, even one marked `LeaseExpired`: the holder may still find that
-    /// the request was not sent, and delete the record.
+    /// This is false for a claim, and for an unknown outcome whose reason is `LeaseExpired`. In
+    /// both cases the holder may still find that the request was not sent, and delete the record.
     pub fn has_recorded_outcome(&self) -> bool {
         match self.state {
             State::Claimed => false,

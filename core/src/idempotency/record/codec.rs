@@ -74,8 +74,8 @@ pub const ID_PREFIX_LEN: usize = 16;
 /// A Lua number represents this value exactly, and adding it to a timestamp cannot overflow.
 pub const MAX_MILLIS: u64 = 1 << 48;
 
-/// The retention of a copied record whose header is invalid. Its expiry is not known, so it stays
-/// until it is released.
+/// The retention that a record with an invalid header gets when it is copied to another store. Its
+/// expiry is not known, so it stays until it is released.
 pub const UNREADABLE_RETENTION: Duration = Duration::from_millis(MAX_MILLIS);
 
 /// The maximum number of headers, or of trailers, in a record. No upstream response exceeds it:
@@ -426,6 +426,7 @@ pub fn decode_header(id: &RecordId, bytes: &[u8]) -> Result<Header, DecodeError>
         STATE_UNKNOWN => RecordPhase::Unknown,
         _ => return Err(DecodeError::Corrupt("invalid state")),
     };
+    // Reading a `u128` and converting it back copies the 16 bytes unchanged.
     let token = ClaimToken(fields.get_u128().to_be_bytes());
     let lease = decode_duration(fields.get_u64())?;
     let retention = decode_duration(fields.get_u64())?;

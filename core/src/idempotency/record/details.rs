@@ -19,8 +19,9 @@ pub const MAX_SOURCE_LEN: usize = 128;
 /// The maximum length in bytes of [`Reference::value`].
 pub const MAX_VALUE_LEN: usize = 255;
 
-/// The [`Reference::source`] of the path that `keep_path` stores until the record is completed. It
-/// is empty, so that it differs from every entry of the `reference` setting.
+/// The `keep_path` setting stores the request path as an extra reference until the record is
+/// completed. This is the [`Reference::source`] of that reference. It is empty, so that it differs
+/// from every entry of the `reference` setting.
 pub const KEPT_PATH: &str = "";
 
 /// Describes the request that claimed a record.
@@ -97,9 +98,10 @@ impl RequestDetails {
     pub(crate) fn inheriting(&self, earlier: &Self, first_started_at: u64) -> Self {
         let request_id = self.request_id.as_ref().or(earlier.request_id.as_ref());
 
-        // A probe that does not find the stamp concludes that no attempt was executed. That holds
-        // only if every attempt carried the same stamp in the same field. So the first stamp is
-        // kept only if the retry uses that field too.
+        // The stamp is sent in a field of the request, which `field_hash` identifies. A probe that
+        // does not find the stamp concludes that no attempt was executed. That holds only if every
+        // attempt carried the same stamp in the same field. So the first stamp is kept only if the
+        // retry uses that field too.
         let stamp = match (earlier.stamp, self.stamp) {
             (Some(first), Some(own)) if own.field_hash == first.field_hash => Some(first),
             _ => None,

@@ -49,6 +49,7 @@ fn read(
         // The client did not send this key, so an operator could not look it up anywhere.
         ReferenceSource::Key if key.is_request_hash() => None,
         ReferenceSource::Key => {
+            // A key that is composed of several fields has one part for each.
             let parts: Vec<_> = key.parts().collect();
             Some(parts.join(" "))
         }
