@@ -96,7 +96,9 @@ impl Placeholder {
 }
 
 impl ProbePlan {
-    /// Interprets the `response` to a control that had these `values`.
+    /// Interprets the `response` to a control. `values` fills the probe's placeholders, with decoys
+    /// where they identify the operation. `started_at` is the time of the attempt that the probe
+    /// looks for.
     ///
     /// # Errors
     /// Returns a message if the response does not test the probe. For example, a 400 for a value in
@@ -221,8 +223,8 @@ fn padded(text: &str) -> impl Iterator<Item = char> {
 /// Replaces the first digit of a value of `length` bytes. The value may be a number, which must
 /// neither start with zero nor exceed its integer type.
 fn leading_digit(old: char, length: usize, random_byte: u8) -> char {
-    // A shorter value gets at most nine digits, which always fit. A longer one could overflow, so
-    // it starts with the lowest digit that is allowed.
+    // A value of up to nine bytes is padded to at most nine digits, which always fit. A longer one
+    // could overflow, so it starts with the lowest digit that is allowed.
     if length > MIN_RANDOM_CHARACTERS {
         '1'
     } else {
@@ -247,6 +249,8 @@ fn replace_character(old: char, random_byte: u8) -> char {
 /// Returns a character of `alphabet` other than `old`.
 fn pick_other(alphabet: &str, old: char, random_byte: u8) -> char {
     let others = alphabet.chars().filter(|&other| other != old);
+    // Cycling takes the random byte modulo the number of characters. No alphabet is empty, so the
+    // fallback is never used.
     others.cycle().nth(random_byte.into()).unwrap_or(old)
 }
 
@@ -360,8 +364,8 @@ mod tests {
         }
     }
 
-    /// Returns the control of a probe by status that has `not_executed = [410]`, for a response
-    /// without headers. Returns `None` for an error.
+    /// Returns the control for a response without headers or body, or `None` for an error. For this
+    /// probe, status 200 means "executed" and 410 means "not executed".
     fn control(path: &str, status: u16) -> Option<Control> {
         let plan = ProbePlan {
             path: ProbePath::parse(path).unwrap(),
@@ -395,6 +399,7 @@ mod tests {
 
     #[test]
     fn control_without_a_date_fails_only_if_its_status_says_executed() {
+        // `{since}` makes the probe depend on time, so its verdict needs a `Date` header.
         let path = "/{key}/{since}";
 
         assert_eq!(control(path, 200), None);

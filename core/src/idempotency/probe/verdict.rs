@@ -127,7 +127,7 @@ pub struct MatchCounts {
 
 impl ProbePlan {
     /// Returns what `response` proves about the operation whose first attempt arrived at
-    /// `started_at`.
+    /// `started_at`. `values` returns that operation's value for each placeholder, such as `{key}`.
     ///
     /// # Errors
     /// Fails if the response proves nothing.
@@ -143,6 +143,9 @@ impl ProbePlan {
             return Err(InconclusiveReason::UnlistedStatus(status));
         }
 
+        // A probe with `probe.timestamp` or `{since}` compares our clock with the upstream's, so an
+        // unusable `Date` prevents every verdict. A status that says "executed" gets its own error,
+        // because a control must not treat it as merely inconclusive.
         let date = self.date_if_needed(response);
         match &self.search {
             Some(search) => {
@@ -385,6 +388,7 @@ impl<'s> Expected<'s> {
 
 impl ExpectedMember<'_> {
     fn is_in(&self, element: &RawValue) -> bool {
+        // `scalar` returns a string's content, or a number or boolean as it is written.
         self.pointer.scalar(element).as_ref() == Some(&self.value)
     }
 
@@ -620,6 +624,8 @@ mod tests {
 
     #[test]
     fn verdict_by_body() {
+        // In the tables, `{M}` is an element that matches and `{X}` one that does not. `total` is
+        // the `Total` header, which this plan does not read.
         let plan = search(&[Results]);
 
         for (total, body, expected) in [

@@ -69,6 +69,8 @@ impl Paths {
             Err(_) => return Err(Incomplete),
         }
 
+        // `read_body` calls the closure unless the body is empty or compressed. The closure's
+        // result is nested: the outer error is about decoding, and the inner one about the listing.
         let listing = message.read_body(|body| {
             let document = xml::decode(body)?;
             Ok(Some(self.add_xml(&document)))
@@ -272,10 +274,12 @@ mod tests {
 
     #[test]
     fn listing_stops_at_its_limits() {
+        // The body has `count` distinct paths. Its last element repeats one, which must not count.
         let with_elements = |count: usize| {
             let children: String = (1..count).map(|index| format!("<e{index}/>")).collect();
             format!("<a>{children}<e1/></a>")
         };
+        // The leading slash is one byte of the path.
         let with_path_bytes = |length: usize| format!(r#"{{"{}": 1}}"#, "n".repeat(length - 1));
 
         assert!(paths(&with_elements(MAX_PATHS)).is_complete);
