@@ -65,6 +65,8 @@ impl ShadowDecision {
                 first_status: *original_status,
             },
             Decision::Reject(rejection) => Self::Reject(rejection.label()),
+            // Both mean that the first outcome is unknown. Shadow mode sends no probe, so it
+            // predicts the rejection that enforce mode gives if the outcome stays unknown.
             Decision::MarkUnknown | Decision::Probe { .. } => Self::Reject(OUTCOME_UNKNOWN),
         }
     }
@@ -74,7 +76,8 @@ impl ShadowDecision {
         self.into()
     }
 
-    /// Returns the rejection label, or an empty string if the request would not have been rejected.
+    /// Returns the `reason` field of the request's log line: the rejection label, or an empty
+    /// string if the request would not have been rejected.
     pub fn reason(&self) -> &'static str {
         match self {
             Self::Reject(reason) => reason,
@@ -82,8 +85,11 @@ impl ShadowDecision {
         }
     }
 
-    /// Returns the first request's outcome as seen by this duplicate: a status, `running` or
-    /// `unknown`. Returns an empty string if the request is not a duplicate.
+    /// Returns what this request found of the earlier one with its key, as text for the log line
+    /// and [`ShadowStats::add`]. That is a status such as `201`, `running` or `unknown`.
+    ///
+    /// Returns an empty string if enforce mode would have executed the request, or rejected it for
+    /// another reason than an unknown outcome. The statistics then do not count it as a duplicate.
     pub fn first_outcome(&self) -> String {
         let outcome = match self {
             Self::Replay {
@@ -114,17 +120,25 @@ pub fn record_id(namespace: &str, caller: &Caller, key: &IdempotencyKey) -> Reco
     RecordId::derive(&shadow_namespace, caller, key)
 }
 
+/// The [`buffer_limit`] with which a body is buffered whatever its length.
+const ANY_LENGTH: u64 = u64::MAX;
+
 /// Returns how many bytes of a request body shadow mode buffers to compute the fingerprint. A body
 /// that is not buffered is hashed while it streams, by a [`BodyHasher`].
 ///
-/// - `Some(u64::MAX)`: the fingerprint parses the body, so it needs all of it, whatever its length.
+/// - `Some(ANY_LENGTH)`: the fingerprint parses the body, so it needs all of it.
 /// - `Some(limit)`: the body may be detected as JSON, which happens only up to that length.
 /// - `None`: the body is never parsed, so nothing is buffered.
 pub fn buffer_limit(rules: &FingerprintRules, headers: &HeaderMap) -> Option<u64> {
+    // The route says that its bodies are JSON, XML, a form or multipart.
+    let has_fixed_format = rules.body.names_a_format();
     let detects_multipart = rules.body == BodyFormat::Auto && is_multipart(headers);
+    // `replay.echo` names a JSON field whose value may differ between attempts, and is therefore
+    // left out of the fingerprint. The body must be parsed to find that value.
+    let omits_a_field = rules.echo.is_some();
 
-    if rules.body.names_a_format() || detects_multipart || rules.echo.is_some() {
-        Some(u64::MAX)
+    if has_fixed_format || detects_multipart || omits_a_field {
+        Some(ANY_LENGTH)
     } else if may_detect_json(rules, headers) {
         Some(MAX_DETECTED_JSON_BYTES as u64)
     } else {
@@ -142,8 +156,9 @@ impl BodyHasher {
         self.0.update(bytes);
     }
 
-    /// Returns the request's fingerprint. It is comparable only with other fingerprints from a
-    /// `BodyHasher`.
+    /// Returns the request's fingerprint. It combines separate hashes of the head and the body, so
+    /// it differs from the result of [`Fingerprint::compute`] for the same request. It is
+    /// comparable only with other fingerprints from a `BodyHasher`.
     #[must_use]
     pub fn fingerprint(self, rules: &FingerprintRules, head: &RequestHead<'_>) -> Fingerprint {
         let bodiless = FingerprintRules {
@@ -164,8 +179,10 @@ impl BodyHasher {
     }
 }
 
-/// Returns the response stored in a shadow record: a status without headers or body. A missing body
-/// needs a reason, and there is none for shadow mode, so `TooLarge` is a placeholder.
+/// Returns the response stored in a shadow record: a status without headers or body.
+///
+/// The record format requires a reason for a missing body, and has none for shadow mode. `TooLarge`
+/// is only a placeholder, and says nothing about the size of the response.
 pub fn status_only(status: StatusCode) -> StoredResponse {
     StoredResponse {
         status: Some(status),
@@ -175,7 +192,8 @@ pub fn status_only(status: StatusCode) -> StoredResponse {
 }
 
 /// Adapts a claim request for shadow mode. Shadow claims are never renewed, so the lease is
-/// extended to cover `max_execution`, but not beyond the retention.
+/// extended to cover `max_execution`, but not beyond the retention. The route name is replaced by
+/// the one that marks a shadow record.
 pub fn claim_request(
     request: ClaimRequest,
     policy: &Policy,
@@ -288,11 +306,17 @@ mod tests {
 
     #[test]
     fn body_is_buffered_only_as_far_as_it_is_normalized() {
+        // The columns are the route's body format, the request's `Content-Type`, and the limit.
+        // 65,536 is `MAX_DETECTED_JSON_BYTES`.
         for (body, content_type, expected) in [
             (BodyFormat::Auto, "application/json", Some(65_536)),
-            (BodyFormat::Auto, "multipart/x; boundary=b", Some(u64::MAX)),
+            (
+                BodyFormat::Auto,
+                "multipart/x; boundary=b",
+                Some(ANY_LENGTH),
+            ),
             (BodyFormat::Auto, "text/plain", None),
-            (BodyFormat::Json, "text/plain", Some(u64::MAX)),
+            (BodyFormat::Json, "text/plain", Some(ANY_LENGTH)),
             (BodyFormat::Raw, "application/json", None),
             (BodyFormat::Raw, "multipart/x; boundary=b", None),
         ] {

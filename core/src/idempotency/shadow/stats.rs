@@ -31,8 +31,9 @@ pub struct ShadowStats {
     /// Counts of duplicates that reached the upstream. Each map key is the first request's outcome
     /// followed by the duplicate's status, such as `201 -> 201`.
     pub duplicates: BTreeMap<String, u64>,
-    /// Repeated requests that reached the upstream, and that it did not [refuse](is_refused). This
-    /// includes retries with a changed credential. The report shows even one as a problem.
+    /// Repeated requests that reached the upstream, and that it did not [refuse](is_refused).
+    /// Despite the name, this counts not only duplicates but also retries with a changed
+    /// credential. The report shows even one as a problem, and its JSON omits the count itself.
     #[serde(skip)]
     pub accepted_duplicates: u64,
 }
@@ -67,7 +68,8 @@ impl ShadowStats {
             _ => return false,
         }
 
-        // Only a duplicate has a first outcome.
+        // `first_outcome` is the earlier request's status, `running` or `unknown` for a duplicate,
+        // and empty for any other request.
         let is_duplicate = !first_outcome.is_empty();
         if is_duplicate {
             self.count_duplicate(first_outcome, status);
@@ -111,6 +113,7 @@ impl ShadowStats {
 /// Anyone can cause that by sending a request twice with invented credentials, so it is not
 /// reported as a problem.
 fn is_refused(first_outcome: &str, status: Option<u16>) -> bool {
+    // A success is a 2xx or 3xx. `running`, `unknown` and an empty string do not parse as a status.
     let first_has_succeeded = first_outcome.parse().is_ok_and(is_success);
     !first_has_succeeded && matches!(status, Some(400..500))
 }
@@ -143,7 +146,7 @@ mod tests {
         ]);
         assert_eq!(stats.duplicates, expected_pairs);
 
-        // The report's JSON has this count only as a problem.
+        // `accepted_duplicates` is not serialized, so it would not survive the round trip.
         stats.accepted_duplicates = 0;
         let text = serde_json::to_string(&stats).unwrap();
         assert_eq!(serde_json::from_str::<ShadowStats>(&text).unwrap(), stats);
