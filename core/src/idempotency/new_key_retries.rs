@@ -4,12 +4,13 @@
 //! therefore a *case* only if its client did not receive the result, an identical request then
 //! succeeded, and its own key has not been sent again.
 //!
-//! A case is *certain* if a stranger cannot have caused it with requests that the API refuses. Only
-//! certain cases can make the report show a problem.
+//! Only *certain* cases can make the report show a problem. A *stranger*, meaning someone without
+//! valid credentials, must not be able to raise that alarm. A case is therefore certain only if a
+//! stranger cannot have caused it with requests that the API refuses.
 //!
-//! The retry often ends before the first attempt, and a correct retry with the original key can
-//! arrive at any time. [`RecentKeys`] therefore keeps the evidence, and counts the cases only when
-//! the report asks for them.
+//! The retry with the new key often ends before the first attempt, and a correct retry with the
+//! original key can arrive at any time. [`RecentKeys`] therefore keeps the evidence, and counts the
+//! cases only when the report asks for them.
 
 use std::time::Duration;
 
@@ -41,9 +42,12 @@ impl ShortHash {
 /// A request with a key, reduced to what is compared.
 #[derive(Clone, Copy, Debug)]
 pub struct KeyedRequest {
+    /// The record ID, which stands for the idempotency key.
     record: ShortHash,
     fingerprint: ShortHash,
+    /// Who the request claims to come from. This can stay the same when a token is refreshed.
     caller: ShortHash,
+    /// The caller tag, which is a hash of the credentials themselves.
     credentials: ShortHash,
 }
 
@@ -125,7 +129,8 @@ pub struct Cases {
 }
 
 impl Cases {
-    /// Returns whether the cases are a problem, and not only a note.
+    /// Returns whether the cases are a problem, and not only a note. They stay a note once some
+    /// client of the route has been seen to retry correctly.
     pub fn is_problem(self) -> bool {
         self.certain >= PROBLEM_CASES && !self.has_repeated_key
     }
@@ -136,9 +141,9 @@ impl Cases {
             return;
         };
 
-        // Both requests have the same caller, but a stranger can name any caller in an unverified
-        // token. The case is therefore certain only if both requests had the same credentials, or
-        // if the API accepted both.
+        // The retry must be a definite success. Both requests have the same caller, but a stranger
+        // can name any caller in an unverified token, and so may have sent the first one. That is
+        // ruled out if the first had the same credentials as the retry, or succeeded too.
         let is_certain = match retry {
             Retry::PossibleSuccess => false,
             Retry::OtherCredentials => missed.ending == Ending::Success,
@@ -258,7 +263,7 @@ impl RecentKeys {
         }
     }
 
-    /// Removes the entries that are not cases and can no longer become any. If the list is still
+    /// Removes the entries that have had no retry and are too old to get one. If the list is still
     /// full, this also evicts the oldest missed result, and keeps its count if it is a case. It
     /// never removes a running request.
     fn make_room(&mut self, now: WallMillis) {
@@ -291,6 +296,7 @@ impl RecentKeys {
         for earlier in &mut self.entries[..index] {
             if earlier.awaits_retry(now) {
                 let evidence = earlier.retry_by(request, ending);
+                // `None` is less than any `Retry`, so this keeps the strongest evidence.
                 earlier.retry = earlier.retry.max(evidence);
             }
         }
@@ -427,6 +433,8 @@ mod tests {
             ..same
         };
 
+        // The columns are how the first request concluded, the second request and how it ended, and
+        // the expected numbers of all cases and of certain cases.
         for (first, retry, retry_ending, total, certain) in [
             (missed(Success), same, Success, 1, 1),
             (missed(Unknown), same, Success, 1, 1),
@@ -478,6 +486,7 @@ mod tests {
             keys.end(&request(2), delivered(Success), WallMillis(delay));
 
             let much_later = WallMillis(10 * FIVE_MINUTES);
+            // A new arrival removes the expired entries, but must keep one that is a case.
             run(&mut keys, request(3), delivered(NoSuccess), much_later);
             assert_eq!(keys.cases().total, total);
             assert_eq!(keys.entries.len() as u64, total);
@@ -495,9 +504,11 @@ mod tests {
     #[test]
     fn key_that_comes_back_is_no_case() {
         let mut keys = with_cases(2);
+        // Key 0 comes back after its result was missed, which withdraws its case.
         assert!(!keys.begin(request(0), NOW));
         assert_eq!(keys.cases().total, 1);
 
+        // Key 7 comes back while it is running, so the retry with key 8 adds no case.
         assert!(keys.begin(request(7), NOW));
         assert!(!keys.begin(request(7), NOW));
         run(&mut keys, request(8), delivered(Success), NOW);
