@@ -62,6 +62,7 @@ pub struct Caller {
     is_verified: bool,
     /// See [`Self::has_trusted_header`].
     has_trusted_header: bool,
+    /// `key.uniqueness`: whether the record ID contains `identity`, or is the same for all callers.
     uniqueness: Uniqueness,
 }
 
@@ -94,14 +95,17 @@ impl Caller {
     ) -> Result<Self, CallerError> {
         let mut caller = Self::from_scope(rules, headers, query, verified)?;
 
-        // The same user ID from another `forward-auth` endpoint can belong to another user.
+        // The same user ID from another `forward-auth` endpoint can belong to another user, so the
+        // tag covers the endpoint.
         if let Some(auth) = &rules.forward_auth
             && verified.upstream.is_some()
         {
             caller.tag = caller.tag.with_endpoint(auth);
         }
 
-        // A retry that changes a tenant or credential header outside `scope` must be refused too.
+        // A header such as `X-Tenant-Id` can change whom the upstream acts for, even if `scope`
+        // does not list it. `compared_headers` recognizes such headers by name. The tag covers
+        // them, so a retry that changes one is refused.
         let compared = compared_headers(rules, headers);
         if !compared.is_empty() {
             caller.tag = caller.tag.with_headers(&compared, headers);
@@ -121,6 +125,8 @@ impl Caller {
             return Ok(Self::shared("everyone", rules.uniqueness));
         }
 
+        // These are the entries of `scope` for which the request has a credential, in a fixed
+        // order.
         let values = scope_values(rules, headers, query, verified)?;
         if !values.is_empty() {
             return Ok(Self::from_values(&values, rules.uniqueness));
@@ -225,7 +231,7 @@ impl Caller {
     }
 }
 
-/// The unfinished hashes of a caller's ID and tag.
+/// The unfinished hashes of a caller's ID and tag. `identity` becomes the [`CallerId`].
 struct CallerDigests {
     identity: Digest,
     tag: Digest,
@@ -302,7 +308,7 @@ impl CallerDigests {
 pub struct CallerTag(pub [u8; 32]);
 
 impl CallerTag {
-    /// Returns the HMAC of this tag, or the tag unchanged if there is no key.
+    /// Returns the HMAC of this tag, or the tag unchanged if `store.hash_key` is not set.
     #[must_use]
     pub fn keyed(self, hmac_key: &HashKey) -> Self {
         Self(hmac_key.apply("oncegate/caller-tag/keyed/v1", self.0))

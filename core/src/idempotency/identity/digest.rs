@@ -31,6 +31,7 @@ impl Digest {
         const HIGH_BIT: u8 = 0x80;
 
         while number >= usize::from(HIGH_BIT) {
+            // The cast keeps the lowest eight bits, of which `HIGH_BIT` overwrites the highest.
             self.0.update([number as u8 | HIGH_BIT]);
             number >>= 7;
         }

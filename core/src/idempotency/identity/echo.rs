@@ -81,6 +81,8 @@ impl Echo {
             Scalar::Number(text) => digest.part(b"number").part(text.as_bytes()),
         };
 
+        // `apply` returns the HMAC of the digest, or the digest itself if `store.hash_key` is not
+        // set.
         let hash = hmac_key.apply("oncegate/echo/keyed/v1", digest.finish());
         HeaderValue::try_from(hex::encode(&hash[..HASH_BYTES]))
             .expect("invariant: hexadecimal digits are a valid header value")
@@ -115,8 +117,8 @@ impl Echo {
         self.token.clone()
     }
 
-    /// Returns the same value without a literal `<`, so that it cannot add markup to a response
-    /// that a browser reads as HTML.
+    /// Returns the same value with each `<` as a JSON escape, so that it cannot add markup to a
+    /// response that a browser reads as HTML.
     pub fn without_markup(&self) -> String {
         self.token.replace('<', r"\u003c")
     }
@@ -163,6 +165,8 @@ fn locate(
     pointer: &JsonPointer,
     message: &Message<'_>,
 ) -> Result<Option<Range<usize>>, ExtractError> {
+    // `read_body` returns `None` for an empty body, and fails for a compressed one. `select`
+    // returns the unparsed JSON text of the value.
     message.read_body(|body| {
         let Some(value) = pointer.select(body.json()?)? else {
             return Ok(None);
@@ -214,6 +218,7 @@ mod tests {
 
     #[test]
     fn unreadable_request_has_no_value() {
+        // The bodies are empty, truncated, with a repeated `id`, and an array.
         for body in ["", r#"{"id":1"#, r#"{"id":1,"\u0069d":2}"#, r#"[{"id":1}]"#] {
             assert!(find(body).is_none(), "{body}");
         }
@@ -263,6 +268,7 @@ mod tests {
 
     #[test]
     fn markup_is_escaped_without_changing_the_value() {
+        // The value is a backslash and `<b>`. The escaped backslash must not absorb the new escape.
         let escaped = echo(r#""\\<b>""#).unwrap().without_markup();
 
         assert_eq!(escaped, r#""\\\u003cb>""#);

@@ -61,7 +61,8 @@ impl Fingerprint {
 
     /// Like [`compute`](Self::compute), but returns `None` if a non-empty body is not in the format
     /// that `rules.body` names, or cannot be normalized. An equivalent request could then have
-    /// another fingerprint.
+    /// another fingerprint. `request-hash` uses the fingerprint as the key, so such a retry would
+    /// execute again.
     pub(crate) fn compute_normalized(
         rules: &FingerprintRules,
         head: &RequestHead<'_>,
@@ -76,7 +77,8 @@ impl Fingerprint {
         Some(hashed.fingerprint)
     }
 
-    /// Returns the HMAC of this fingerprint, or the fingerprint unchanged if there is no key.
+    /// Returns the HMAC of this fingerprint, or the fingerprint unchanged if `store.hash_key` is
+    /// not set.
     #[must_use]
     pub fn keyed(self, hmac_key: &HashKey) -> Self {
         Self(hmac_key.apply("oncegate/fingerprint/keyed/v1", self.0))
@@ -162,6 +164,9 @@ fn hash_request(rules: &FingerprintRules, head: &RequestHead<'_>, body: &[u8]) -
     hash_headers(&mut digest, headers, rules.headers.iter());
 
     let request = Message::request(head, body);
+
+    // `replay.echo` names a JSON field, such as the `id` of JSON-RPC, that a client changes in each
+    // attempt. `Echo::find` locates its value, so that the hash can leave it out.
     let echo = rules
         .echo
         .as_ref()
@@ -232,8 +237,8 @@ fn hash_body(
     // Compressed bodies are not decoded, so they cannot be parsed.
     let can_parse = || !has_content_encoding(headers) && !is_too_large_to_normalize(rules, body);
 
-    // `format_of` returns `Json` for JSON that `Auto` detects. If it returns `Auto`, the body can
-    // therefore be normalized only as multipart.
+    // `format_of` has already turned `Auto` into `Json` if the body is detected as JSON. The only
+    // other format that `Auto` recognizes is multipart, so the two share an arm.
     let is_normalized = match format_of(rules, headers, body) {
         BodyFormat::None => {
             digest.part(b"none");
@@ -278,6 +283,9 @@ fn try_hash_xml(digest: &mut Digest, headers: &HeaderMap, body: &[u8], ignore: &
         query: "",
         body,
     };
+
+    // `xml::without` returns the document's text without the nodes in `ignore`. `read_body`
+    // supplies the charset, and returns `None` for an empty body.
     let Ok(Some(kept)) = message.read_body(|body| xml::without(body, ignore).map(Some)) else {
         return false;
     };
@@ -308,6 +316,9 @@ fn try_hash_multipart(digest: &mut Digest, content_type: &ContentType<'_>, body:
     // The parts go into a copy, because a later one may turn out to be malformed.
     let mut with_parts = digest.clone();
     with_parts.part(b"multipart");
+
+    // The number of parts is not known in advance. Each is therefore hashed as a present optional
+    // value, and an absent one ends the list.
     let add_part = |part: &[u8]| {
         with_parts.optional(Some(part));
     };
@@ -315,7 +326,7 @@ fn try_hash_multipart(digest: &mut Digest, content_type: &ContentType<'_>, body:
         return false;
     };
 
-    // The number of parts is not known in advance, so an absent one ends the list.
+    // This ends the list of parts. The preamble and epilogue are the text before and after them.
     with_parts.optional(None);
     with_parts.optional(envelope.preamble);
     with_parts.part(envelope.epilogue);
@@ -326,8 +337,8 @@ fn try_hash_multipart(digest: &mut Digest, content_type: &ContentType<'_>, body:
 
 /// Hashes the body byte for byte.
 fn hash_raw(digest: &mut Digest, content_type: &ContentType<'_>, body: &[u8]) {
-    // A multipart boundary that occurs in the body is hashed too, because it determines how the
-    // body is split.
+    // The hash of `Content-Type` leaves a multipart boundary out. If the body contains the
+    // boundary, it is hashed here, because it determines how these bytes are split into parts.
     let used_boundary = match content_type.boundary() {
         Some(boundary) if multipart::contains_delimiter(body, boundary) => Some(boundary),
         Some(_) | None => None,

@@ -140,7 +140,8 @@ impl IdempotencyKey {
         self.text.starts_with(REQUEST_HASH_PREFIX)
     }
 
-    /// Returns [`KeyRules::window`], which applies only to a `request-hash` key.
+    /// Returns how long the completed record of a `request-hash` key is kept (`key.window`).
+    /// Returns `None` for any other key, whose record is kept for the route's retention.
     pub fn window(&self, rules: &KeyRules) -> Option<Duration> {
         if self.is_request_hash() {
             Some(rules.window)
@@ -223,7 +224,9 @@ fn parse_bare(value: &[u8]) -> Result<String, KeyError> {
 /// Parses a structured field string (RFC 9651 §4.2.5). Parameters are rejected rather than ignored,
 /// because a client may intend `"a";v=1` and `"a";v=2` to be different keys.
 fn parse_quoted(value: &[u8]) -> Result<String, KeyError> {
-    // The parser needs an error type for its visitors, but their errors are discarded.
+    // The `sfv` parser passes the item to `visit_item`, which accepts only a string. It then passes
+    // any parameters to the `NoParameters` that `visit_item` returns. Every failure becomes
+    // `Malformed`, so `fmt::Error` serves only as an error type without content.
     let visit_item = |item: BareItemFromInput<'_>| match item.as_string() {
         Some(text) => Ok(NoParameters(text.as_str().to_owned())),
         None => Err(fmt::Error),

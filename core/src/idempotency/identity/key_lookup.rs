@@ -75,7 +75,9 @@ fn hash_request(
     head: &RequestHead<'_>,
     body: &[u8],
 ) -> Result<IdempotencyKey, KeyError> {
-    // With a hash of the raw bytes, a retry that is encoded differently would execute again.
+    // `compute_normalized` returns `None` if the body is not valid in the format that
+    // `fingerprint.body` names. Hashing the raw bytes instead would give a retry that is encoded
+    // differently another key, and it would execute again.
     let fingerprint = Fingerprint::compute_normalized(rules, head, body);
     let fingerprint = fingerprint.ok_or(KeyError::NotNormalized)?;
 
@@ -132,6 +134,8 @@ impl FieldReader<'_> {
         let request = Message::request(self.head, self.body.unwrap_or_default());
         let found = match field.extract(&request) {
             Ok(found) => found,
+            // The body is not in this field's format, but a later source may be able to read it.
+            // `find_key` refuses the request if none can.
             Err(ExtractError::OtherFormat) => {
                 self.has_skipped_body = true;
                 return Ok(None);

@@ -202,6 +202,8 @@ mod tests {
 
     #[test]
     fn plain_key_leaves_hashes_unchanged() {
+        // A `ClaimRequest` holds a record ID, a fingerprint and a caller tag (`caller`), and its
+        // `keyed` applies the HMAC to all three.
         let request = samples::claim_request(&samples::policy());
 
         assert_eq!(request.clone().keyed(&HashKey::PLAIN), request);

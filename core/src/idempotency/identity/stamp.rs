@@ -98,8 +98,9 @@ impl Insertion {
 
         if let FieldSource::Json(pointer) = field {
             let attempt = request.read_body(|body| Ok(Some(Self::in_json(pointer, body))))?;
-            // `attempt` is `None` if the body is empty, and so has no object to add to. Otherwise
-            // it holds the result of `in_json`.
+            // `read_body` does not call the closure for an empty body, and returns `None`. Such a
+            // body has no object to add to. The result of `in_json` is wrapped in `Ok(Some(…))`,
+            // because the closure itself can fail only with an `ExtractError`.
             return attempt.unwrap_or(Err(NotStamped::NoParent));
         }
 
@@ -223,6 +224,7 @@ impl Insertion {
 /// Frameworks such as Rails and Laravel merge the query and the body, so that one value would hide
 /// the other.
 fn has_name_elsewhere(field: &FieldSource, request: &Message<'_>) -> bool {
+    // The name of `json:/ref` is `/ref`, which corresponds to `ref` in a query or form.
     let name = field.name().trim_start_matches('/');
     let is_in = |other: FieldSource| other != *field && may_be_present(&other, request);
 
@@ -230,6 +232,7 @@ fn has_name_elsewhere(field: &FieldSource, request: &Message<'_>) -> bool {
 }
 
 /// Returns whether `field` has a value, even an unusable one, or the request is too large to tell.
+/// Other errors, such as a body in another format, count as no value.
 fn may_be_present(field: &FieldSource, request: &Message<'_>) -> bool {
     use ExtractError::{Ambiguous, NotText, TooLarge};
 
@@ -254,6 +257,8 @@ fn is_signed(request: &Message<'_>) -> bool {
     }
 
     let mut credentials = request.headers.get_all(header::AUTHORIZATION).iter();
+
+    // `signer` recognizes the schemes that sign a request, such as AWS Signature Version 4.
     credentials.any(|credential| signer(credential.as_bytes()).is_some())
 }
 

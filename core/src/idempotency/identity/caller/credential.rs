@@ -50,7 +50,8 @@ pub(super) enum Credential<'a> {
 }
 
 impl<'a> Credential<'a> {
-    /// Recognizes the structure of a header, cookie or query value.
+    /// Recognizes the structure of a header, cookie or query value. A Kerberos token counts as
+    /// `Signed`, because it too changes with each request.
     fn from_text(text: Cow<'a, [u8]>) -> Self {
         if let Some(signer) = signed::signer_or_kerberos(&text) {
             return Self::Signed { signer, text };
@@ -131,8 +132,11 @@ fn read_credential<'a>(
             let issuer = &token.issuer;
             return Ok(Some(Credential::VerifiedClaim { issuer, value }));
         }
+        // `header:Cookie` makes all cookies together the credential.
         ScopeSource::Header(name) if name == header::COOKIE => all_cookies(headers),
         ScopeSource::Header(name) | ScopeSource::TrustedHeader(name) => {
+            // If `scope` lists `Signature` or `Signature-Input`, both headers are read as one
+            // credential, whose key ID names the signer.
             if signed::is_message_signature_header(name)
                 && let Some(signature) = Credential::from_message_signature(headers)
             {
@@ -246,14 +250,20 @@ pub(super) fn all_cookies(headers: &HeaderMap) -> Option<Cow<'_, [u8]>> {
 }
 
 /// Returns the request's credential and tenant headers, for sending another request on the caller's
-/// behalf. Cookies are limited to those listed in `scope`, except with `forward-auth`.
+/// behalf. Cookies are limited to those listed in `scope`, unless the route uses `forward-auth` or
+/// lists the whole `Cookie` header.
 pub fn credential_headers(policy: &Policy, headers: &HeaderMap) -> HeaderMap {
     // The name of the key's header may look like that of a credential, as `X-Key` does.
     let carries_key = |name: &HeaderName| policy.key.headers().any(|listed| listed == name);
+
+    // `is_caller_header` accepts the headers that the route lists, and those whose name suggests a
+    // credential or tenant.
     let mut selected = filter_headers(headers, |name| {
         is_caller_header(&policy.scope, name) && !carries_key(name)
     });
 
+    // `Cookie` is already selected, with all of its cookies, if the route uses `forward-auth` or
+    // lists the whole header.
     if !selected.contains_key(header::COOKIE)
         && let Some(cookies) = listed_cookies(&policy.scope, headers)
     {

@@ -101,6 +101,7 @@ fn classify(name: &HeaderName) -> Option<Kind> {
         return None;
     };
 
+    // A name such as `X-CSRF-Token` looks like a credential, but its value may change in a retry.
     if contains_any(letters, PER_REQUEST_WORDS) {
         return None;
     }
@@ -141,12 +142,16 @@ pub fn is_csrf_header(name: &HeaderName) -> bool {
     contains_any(name.as_str(), CSRF_WORDS)
 }
 
-/// Returns whether the upstream may use the header `name` to determine the caller or tenant.
+/// Returns whether the upstream may use the header `name` to determine the caller or tenant. Unlike
+/// the [`compared_headers`], this includes the headers in `scope` and those that may differ in a
+/// retry.
 pub(crate) fn is_caller_header(rules: &ScopeRules, name: &HeaderName) -> bool {
     if rules.caller_headers.include.contains(name) || is_in_scope(rules, name) {
         return true;
     }
 
+    // The `forward-auth` request carries the cookies and `forward_auth.headers`, so the endpoint
+    // may identify the caller by them.
     if let Some(auth) = &rules.forward_auth
         && (*name == header::COOKIE || auth.headers.contains(name))
     {
@@ -173,6 +178,9 @@ fn is_compared(rules: &ScopeRules, headers: &HeaderMap, name: &HeaderName) -> bo
     if is_in_scope(rules, name) {
         return false;
     }
+
+    // The operator can add headers with `caller_headers.include`. The list `exclude`, which is
+    // tested below, has `caller_headers.exclude`, `fingerprint.headers` and the key's headers.
     if rules.caller_headers.include.contains(name) {
         return true;
     }
@@ -267,6 +275,8 @@ pub fn strip_untrusted_headers(
 ) {
     let is_spoofed = |sent: &HeaderName, listed: &HeaderName| {
         let is_allowed = is_trusted_peer && sent == listed;
+
+        // `is_same_name` treats `_` and `-` as equal.
         is_same_name(sent.as_str(), listed.as_str()) && !is_allowed
     };
 

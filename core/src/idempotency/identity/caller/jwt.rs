@@ -55,8 +55,9 @@ impl Issuer {
 /// Returns `None` unless the token has three base64url parts, of which the first two are JSON
 /// objects.
 ///
-/// If a claim is repeated, the last value wins, as in most parsers. Choosing the wrong subject is
-/// safe, because the token will not match that subject's records and the result is a 409.
+/// If a claim is repeated, the last value wins, as in most parsers. It is safe if the upstream
+/// chooses another value, because the subject only selects a record, and a replay also needs the
+/// identical token.
 pub(super) fn parse_unverified(credential: &[u8]) -> Option<UnverifiedJwt> {
     let unquoted = credential.strip_suffix(b"\"").unwrap_or(credential);
     let mut parts = unquoted.split(|&byte| byte == b'.').map(trim_padding);
@@ -69,6 +70,8 @@ pub(super) fn parse_unverified(credential: &[u8]) -> Option<UnverifiedJwt> {
     }
 
     let header = without_scheme(scheme_and_header)?;
+
+    // The header is decoded only to check that the credential is a JWT.
     decode_object::<AnyObject>(header)?;
     let claims = decode_object::<Claims>(payload)?;
 
@@ -77,6 +80,8 @@ pub(super) fn parse_unverified(credential: &[u8]) -> Option<UnverifiedJwt> {
     {
         subject
     } else {
+        // `Claims` keeps only `iss` and `sub`, so the payload is decoded again in full. If that
+        // fails, for example because it is nested too deeply, the subject is empty.
         let all_claims = decode_object::<Value>(payload).unwrap_or_default();
         substitute_subject(&all_claims)
     };
@@ -288,6 +293,7 @@ fn flatten(path: &str, value: &Value, claims: &mut Vec<FlatClaim>) {
             value: number.to_string(),
         }),
         Value::Object(members) => {
+            // The name of a wrapper is dropped, so `{"data": {"uid": 7}}` has the claim `uid`.
             let prefix = if WRAPPERS.contains(&path) { "" } else { path };
             for (name, member) in members {
                 flatten(&member_path(prefix, name), member, claims);

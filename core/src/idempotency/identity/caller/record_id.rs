@@ -41,6 +41,8 @@ impl RecordId {
         digest.part(namespace.as_bytes());
         digest.part(owner);
         digest.part(key.as_str().as_bytes());
+
+        // A key has a path only on a route with `key.per_path`.
         if let Some(path) = key.path() {
             digest.part(path.as_bytes());
         }
@@ -48,7 +50,7 @@ impl RecordId {
         Self(digest.finish())
     }
 
-    /// Returns the HMAC of this record ID, or the ID unchanged if there is no key.
+    /// Returns the HMAC of this record ID, or the ID unchanged if `store.hash_key` is not set.
     #[must_use]
     pub fn keyed(self, hmac_key: &HashKey) -> Self {
         Self(hmac_key.apply("oncegate/record-id/keyed/v1", self.0))

@@ -59,10 +59,14 @@ pub(crate) type Signer = Vec<Vec<u8>>;
 pub(crate) fn signer(credential: &[u8]) -> Option<Signer> {
     let scheme_length = credential.iter().position(u8::is_ascii_whitespace)?;
     let (scheme, rest) = credential.split_at(scheme_length);
+
+    // These two schemes never carry a request signature, whatever their text looks like.
     if is_one_of(scheme, &["bearer", "basic"]) {
         return None;
     }
 
+    // The credential can have three forms: a scheme with known parameters, another scheme with a
+    // signature parameter, or `signer:signature`. They are tried in that order.
     let parameters = Parameters::parse(rest);
     let known_scheme = PARAMETER_SCHEMES
         .iter()
@@ -133,7 +137,8 @@ pub(super) fn signer_or_kerberos(credential: &[u8]) -> Option<Signer> {
     signer(credential)
 }
 
-/// Returns whether a credential is an NTLM message, which `Negotiate` can carry too.
+/// Returns whether a credential is an NTLM message, which `Negotiate` can carry too. The proxy
+/// warns about NTLM, which authenticates a connection and so cannot work through it.
 pub fn is_ntlm(credential: &[u8]) -> bool {
     let starts_with = |prefix: &str| {
         let start = credential.get(..prefix.len());
@@ -239,6 +244,8 @@ mod tests {
         let plain = signer(br#"Hawk id="a", mac="1""#);
         assert_eq!(plain, Some(vec![b"a".to_vec()]));
 
+        // These differ in case and whitespace, and in a quoted text that contains another `id`.
+        // `\a` is an escaped `a`.
         for other in [
             r#"hawk  mac="2",ID = a"#,
             r#"Hawk ext="x, id=\"b\"", id="\a""#,

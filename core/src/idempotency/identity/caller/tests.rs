@@ -1,4 +1,8 @@
 //! Tests for caller identification and record IDs.
+//!
+//! A caller has two hashes. Its *ID* goes into the record ID, and so selects the record. Its *tag*
+//! is stored in the record, and a retry with another tag gets 409 `caller-changed`. The same ID
+//! with a different tag therefore means that a retry is refused instead of executed again.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
@@ -20,10 +24,12 @@ use crate::idempotency::{
     samples,
 };
 
+/// Returns the `scope` entry `header:NAME`.
 fn header(name: &str) -> ScopeSource {
     ScopeSource::Header(name.parse().unwrap())
 }
 
+/// Returns the `scope` entry `cookie:NAME`.
 fn cookie(name: &str) -> ScopeSource {
     ScopeSource::Cookie(name.to_owned())
 }
@@ -39,6 +45,7 @@ fn default_rules() -> ScopeRules {
     rules([header("authorization"), header("x-api-key")])
 }
 
+/// Changes `rules` so that all requests without a credential are one caller, instead of an error.
 fn share_anonymous(rules: ScopeRules) -> ScopeRules {
     ScopeRules {
         anonymous: Anonymous::Share,
@@ -135,6 +142,7 @@ fn bearer_caller(payload: &str) -> Caller {
     authorized(&bearer(payload))
 }
 
+/// Returns the `scope` entry `jwt:CLAIM`, which needs a verified JWT.
 fn claim(name: &str) -> ScopeSource {
     ScopeSource::Jwt(name.to_owned())
 }
@@ -373,6 +381,7 @@ fn new_signature_has_same_id_and_different_tag() {
 
 #[test]
 fn message_signature_does_not_replace_another_credential() {
+    // The signer is the same in both requests, so only `Authorization` can tell them apart.
     let signature = ("signature", "keyId=a, signature=1");
     let id = |token| caller(&default_rules(), &[("authorization", token), signature]).id();
 
@@ -385,6 +394,10 @@ fn message_signature_does_not_replace_another_credential() {
 fn tenant_headers_and_unverified_credentials_are_compared() {
     let trusted = rules([ScopeSource::TrustedHeader("x-user".parse().unwrap())]);
 
+    // A header is *compared* if it goes into the tag although `scope` does not list it. A tenant
+    // header is compared unless `forward-auth` verifies it. A credential header is compared unless
+    // `scope` is empty or provides a verified identity in its place.
+    //
     // Each row has the rules, the headers of a request, and those of them that are compared.
     for (rules, sent, compared) in [
         (
@@ -401,6 +414,7 @@ fn tenant_headers_and_unverified_credentials_are_compared() {
             "accept x-forwarded-host x-shop-id x-tenant",
             "x-forwarded-host x-tenant",
         ),
+        // The endpoint is assumed to have verified `X-Token` only if that is the only credential.
         (&forward_auth(), "accept x-token", ""),
         (&forward_auth(), "cookie x-token", "x-token"),
         (&forward_auth(), "authorization x-token", "x-token"),
@@ -574,6 +588,8 @@ fn split_cookie_headers_are_joined() {
     assert_ne!(record_id(&whole), record_id(&fewer));
 }
 
+/// A `request-hash` key is computed from the request, so two users can have the same one. Their
+/// cookies may then be the only difference between them.
 #[test]
 fn cookies_are_compared_only_for_a_request_hash_and_if_configured() {
     let request_hash = IdempotencyKey::request_hash(&[0; 32]);
@@ -609,6 +625,7 @@ fn anonymous_request_follows_route_policy() {
     assert_ne!(record_id(&anonymous), record_id(&named_anonymous));
 }
 
+/// Any cookie could be a login session, and logged-in users must not become one caller.
 #[test]
 fn request_with_unrecognized_cookie_is_never_shared() {
     let by_header = share_anonymous(default_rules());
@@ -1348,6 +1365,7 @@ proptest! {
         let with_any_header = format!("Bearer {header}{dots}{payload}.{signature}");
         let _ = jwt::parse_unverified(with_any_header.as_bytes());
 
+        // `e30` is the header `{}` in base64url.
         let with_valid_header = format!("Bearer e30.{payload}.{signature}");
         let _ = jwt::parse_unverified(with_valid_header.as_bytes());
     }

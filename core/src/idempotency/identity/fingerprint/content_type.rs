@@ -1,5 +1,5 @@
 //! Parses `Content-Type` for fingerprinting. The header is hashed as sent, except for a multipart
-//! boundary.
+//! boundary, which is left out because most clients choose a new one for each attempt.
 
 use http::{HeaderMap, header};
 
@@ -84,6 +84,8 @@ impl<'a> Multipart<'a> {
             return None;
         }
 
+        // The pieces are the media type and the parameters. A `;` inside quotes does not split
+        // them.
         let mut pieces = split_unquoted(value, b';')?;
         let position = pieces.iter().position(|piece| may_be_boundary(piece))?;
         let parameter = pieces.remove(position);

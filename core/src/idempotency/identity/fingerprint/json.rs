@@ -38,6 +38,7 @@ type Path<'p> = &'p [String];
 /// next tag, so there are no commas or colons. For example, `{"b": [1, true], "a": null}` becomes
 /// `{"a·n"b·[#1t]}`, where `·` stands for [`STRING_END`].
 pub(super) fn canonical(body: &[u8], ignore: &[String]) -> Option<Vec<u8>> {
+    // The encoding is checked once here, so the rest of the code can work on bytes.
     str::from_utf8(body).ok()?;
 
     let pointers: Vec<JsonPointer> = ignore
@@ -144,7 +145,8 @@ impl Canonicalizer<'_> {
     fn sort_members(&mut self, start: usize, mut members: Vec<Member>) -> Option<()> {
         let out = &self.out;
         let name = |member: &Member| out.get(member.start..member.value_start);
-        // The order is strict, so it excludes duplicates.
+        // If the members are already sorted and none is ignored, the output can stay as it is. The
+        // comparison is `<`, so a duplicate name does not count as sorted.
         let is_ascending =
             |members: &[Member]| members.is_sorted_by(|one, next| name(one) < name(next));
 
@@ -334,7 +336,8 @@ impl Canonicalizer<'_> {
     }
 }
 
-/// Returns the `paths` that continue into a child value, without the segment that names the child.
+/// Returns the `paths` that continue into a child value, without their first segment. `names_child`
+/// says whether a segment is that child's member name or array index.
 fn descend<'p>(paths: &[Path<'p>], names_child: impl Fn(&str) -> bool) -> Vec<Path<'p>> {
     let mut in_child = Vec::new();
     for path in paths {
@@ -355,7 +358,8 @@ fn selects_current_value(paths: &[Path<'_>]) -> bool {
 /// Returns whether a pointer's `segment` names the array element at `index`. An index has no sign
 /// or leading zero (RFC 6901 §4), so `007` can only be a member name.
 fn is_index(segment: &str, index: usize) -> bool {
-    // Parsing first avoids an allocation for every other element.
+    // The second comparison alone would be correct. The first avoids its allocation for all
+    // elements but the one with the segment's number.
     segment.parse() == Ok(index) && segment == index.to_string()
 }
 

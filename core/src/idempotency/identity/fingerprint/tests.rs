@@ -1,4 +1,8 @@
 //! Tests for request fingerprints.
+//!
+//! Equal fingerprints mean that a request counts as a retry, and different ones that it gets 422. A
+//! test named `covers_…` checks that a part of the request changes the fingerprint. A body is
+//! *compared raw* if it is hashed byte for byte, which is the fallback if it cannot be parsed.
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use proptest::prelude::*;
@@ -227,6 +231,7 @@ fn authority_case_and_default_port_are_ignored() {
     ];
     assert_all_different(names.map(hash));
 
+    // An `:80` or `:` at the end of an IPv6 address must not be mistaken for a port.
     let addresses = ["[2001:db8::80]", "[2001:db8:]", "[2001:db8::]"];
     assert_all_different(addresses.map(hash));
 }
@@ -356,6 +361,7 @@ fn covers_content_type_except_boundary() {
     ];
     assert_all_different(types.map(|value| request().content_type(value).raw()));
 
+    // The boundary does not occur in the body, so even `Raw` leaves it out.
     let one = request()
         .content_type("multipart/form-data; boundary=a")
         .body("x");
@@ -505,9 +511,10 @@ fn ignored_json_members_are_omitted() {
     assert_ne!(original, hash(r#"{"a":2,"meta":{"sent_at":1}}"#));
 }
 
-/// Returns whether `other_rules` compare the body of `request` as JSON.
-fn is_compared_as_json(request: &Request, other_rules: &FingerprintRules) -> bool {
-    let fingerprint = request.fingerprint(other_rules);
+/// Returns whether `tested_rules` compare the body of `request` as JSON. Also asserts that they
+/// otherwise compare it raw.
+fn is_compared_as_json(request: &Request, tested_rules: &FingerprintRules) -> bool {
+    let fingerprint = request.fingerprint(tested_rules);
     let is_json = fingerprint == request.hashed_as(BodyFormat::Json);
 
     assert_eq!(is_json, fingerprint != request.raw());
@@ -544,6 +551,7 @@ fn auto_detects_only_objects_and_arrays_of_up_to_64_kib() {
         (" \n{}".to_owned(), true),
         (of_length(65_536), true),
         (of_length(65_537), false),
+        // A lone JSON string could also be read as a form.
         (r#""&op=pay&""#.to_owned(), false),
     ] {
         let is_json = is_compared_as_json(&request().body(&body), &rules(BodyFormat::Auto));
@@ -561,6 +569,8 @@ fn auto_compares_json_raw_if_detection_is_off() {
     assert!(!is_compared_as_json(&request(), &without_detection));
 }
 
+/// Returns rules with `replay.echo` at `/amount`. A client may change the value of that field in
+/// each attempt, so the fingerprint leaves it out if it is a string or a number.
 fn rules_with_echo(body: BodyFormat) -> FingerprintRules {
     FingerprintRules {
         echo: JsonPointer::parse("/amount").ok(),
@@ -777,7 +787,8 @@ fn identity_encoded_body_is_parsed() {
 
 // Boundaries between hashed parts
 
-/// The headers of the generated requests.
+/// The headers of the generated requests. Two names are repeated, so that bytes also move between
+/// the values of one header.
 const HEADERS: [&str; 8] = [
     "x-http-method-override",
     "x-http-method",

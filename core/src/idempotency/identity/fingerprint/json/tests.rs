@@ -1,4 +1,7 @@
 //! Tests for JSON canonicalization.
+//!
+//! Two bodies count as the same request if they have the same canonical form. The JSON Pointers in
+//! `ignore` name the values that are left out of that form.
 
 use proptest::prelude::*;
 
@@ -38,7 +41,7 @@ fn assert_all_different(bodies: &[&str]) {
 }
 
 /// Asserts that `body` has no canonical form.
-fn assert_not_json(body: &str) {
+fn assert_no_canonical_form(body: &str) {
     assert_eq!(canonicalize(body), None, "{body}");
 }
 
@@ -122,6 +125,7 @@ fn strings_are_compared_unescaped() {
     assert_same("\"\u{1F600}\"", r#""\ud83d\ude00""#);
     assert_same(r#"{"a":1}"#, r#"{"\u0061":1}"#);
 
+    // Unicode is not normalized, so `é` differs from `e` with a combining accent.
     assert_different("\"é\"", "\"e\u{301}\"");
     assert_different(r#""\u0000""#, r#""""#);
 }
@@ -147,10 +151,10 @@ fn lone_surrogates_stay_distinct() {
 
 #[test]
 fn duplicate_members_are_rejected() {
-    assert_not_json(r#"{"a":1,"a":1}"#);
-    assert_not_json(r#"{"a":1,"b":2,"a":3}"#);
-    assert_not_json(r#"{"a":1,"\u0061":2}"#);
-    assert_not_json(r#"[{"x":{"a":1,"a":2}}]"#);
+    assert_no_canonical_form(r#"{"a":1,"a":1}"#);
+    assert_no_canonical_form(r#"{"a":1,"b":2,"a":3}"#);
+    assert_no_canonical_form(r#"{"a":1,"\u0061":2}"#);
+    assert_no_canonical_form(r#"[{"x":{"a":1,"a":2}}]"#);
     assert!(canonicalize(r#"{"a":{"a":1},"b":{"a":1}}"#).is_some());
 }
 
@@ -240,7 +244,7 @@ fn invalid_json_is_rejected() {
         "1\u{b}",
         "1\0",
     ] {
-        assert_not_json(body);
+        assert_no_canonical_form(body);
     }
 }
 
@@ -267,13 +271,13 @@ fn nesting_is_limited_to_128() {
     };
 
     assert!(canonicalize(&nest("[", "1", "]", 128)).is_some());
-    assert_not_json(&nest("[", "1", "]", 129));
+    assert_no_canonical_form(&nest("[", "1", "]", 129));
     assert!(canonicalize(&nest(r#"{"a":"#, "1", "}", 128)).is_some());
-    assert_not_json(&nest(r#"{"a":"#, "1", "}", 129));
+    assert_no_canonical_form(&nest(r#"{"a":"#, "1", "}", 129));
 
-    assert_not_json(&"[".repeat(1_000_000));
-    assert_not_json(&nest("[", "", "]", 1_000_000));
-    assert_not_json(&r#"{"a":["#.repeat(1_000_000));
+    assert_no_canonical_form(&"[".repeat(1_000_000));
+    assert_no_canonical_form(&nest("[", "", "]", 1_000_000));
+    assert_no_canonical_form(&r#"{"a":["#.repeat(1_000_000));
 }
 
 #[test]
@@ -316,6 +320,7 @@ fn pointer_traverses_objects_and_arrays() {
     );
 }
 
+/// None of these pointers selects an array element, but each selects the member with that name.
 #[test]
 fn index_has_no_leading_zero_or_sign() {
     for pointer in ["/01", "/+1", "/-", "/1 ", "/99999999999999999999"] {
@@ -407,6 +412,7 @@ enum Value {
     Object(Vec<(String, Value)>),
 }
 
+/// Generates a value of up to 4 levels and about 24 nodes.
 fn any_value() -> impl Strategy<Value = Value> {
     let scalar = prop_oneof![
         prop::sample::select(vec!["true", "false", "null"]).prop_map(Value::Literal),
@@ -569,6 +575,7 @@ proptest! {
 
     #[test]
     fn different_values_have_different_forms(one in any_value(), other in any_value()) {
+        // `b"a"` and `b"b"` are arbitrary bytes that select two different formattings.
         let form = canonicalize(&printed(&one, b"a"));
         let other_form = canonicalize(&printed(&other, b"b"));
 
