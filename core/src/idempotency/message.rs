@@ -95,8 +95,8 @@ impl FieldSource {
         }
     }
 
-    /// Like [`extract`](Self::extract), but also accepts any JSON number or boolean, and returns
-    /// `None` instead of an error.
+    /// Like [`extract`](Self::extract), but also accepts any JSON number or boolean. Returns `None`
+    /// both if the value is absent and if it cannot be read.
     pub fn scalar(&self, message: &Message<'_>) -> Option<String> {
         let fields = Fields::read(message, [self]);
         fields.get(self).scalar.clone().ok().flatten()
@@ -242,7 +242,8 @@ impl<'a> Message<'a> {
         }
     }
 
-    /// Searches the body with `find`. An empty body yields `None` without a search.
+    /// Searches the body with `find`, which gets the content and its parsed `Content-Type`, and
+    /// returns `None` if the wanted value is absent. An empty body yields `None` without a search.
     ///
     /// # Errors
     /// Fails if the body is compressed, if its `Content-Type` is malformed, or if `find` fails.
@@ -284,6 +285,7 @@ impl<'a> Message<'a> {
         match at_most_one(values.iter()) {
             Ok(Some(value)) => Ok(value.as_bytes()),
             Ok(None) => Ok(b""),
+            // `Content-Type` is repeated. `Ambiguous` would suggest that the wanted value is.
             Err(_) => Err(ExtractError::Malformed),
         }
     }
@@ -315,7 +317,8 @@ fn to_text(value: &[u8]) -> Result<String, ExtractError> {
     String::from_utf8(value.to_vec()).map_err(|_| ExtractError::NotText)
 }
 
-/// Returns the result of a parser that was given one location.
+/// Returns the result of a parser that was given one location. A parser returns one result for each
+/// location, so the list is never empty, and `Malformed` only avoids a panic.
 fn only_result<T>(results: Vec<Result<T, ExtractError>>) -> Result<T, ExtractError> {
     let first = results.into_iter().next();
     first.unwrap_or(Err(ExtractError::Malformed))
@@ -453,6 +456,8 @@ mod tests {
         let long = "x".repeat(MAX_VALUE_BYTES + 1);
         let brackets = "[".repeat(body::MAX_JSON_DEPTH + 1);
 
+        // The brackets are inside a string, after an escaped quote, so they do not count as
+        // nesting.
         let long_other_member = format!(r#"{{"{long}":"\"{brackets}","k":1}}"#);
         assert_eq!(extract("json:/k", JSON, long_other_member), found("1"));
         let long_member = format!(r#"{{"k":"{long}"}}"#);
@@ -469,6 +474,8 @@ mod tests {
 
     #[test]
     fn content_type_does_not_hide_json() {
+        // The UTF-16 and commented bodies are `Malformed` instead of `OtherFormat`, because a
+        // lenient parser could read them as JSON.
         let with_mark = "\u{feff}{\"k\":1}";
         let with_comment = "/**/{\"k\":1}";
         let utf16: Vec<u8> = with_mark
@@ -519,6 +526,8 @@ mod tests {
 
     #[test]
     fn multipart_fields_cannot_be_hidden_or_repeated() {
+        // `key` is the wanted field `k`. `file` is another field, whose file name is `k`. The decoy
+        // is a `name=f` inside the quoted file name of the wanted field.
         let key = part("name=\"k\"", "1");
         let file = part("name=f; filename=\"k\"", &"x".repeat(100_000));
         let file_with_bare_line_feed = format!("{}\n", file.trim_end());

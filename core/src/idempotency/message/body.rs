@@ -31,6 +31,7 @@ impl<'a> Body<'a> {
     /// Fails with `Malformed` if the content is invalid but seems to be meant as JSON, with
     /// `OtherFormat` if it does not, and with `TooLarge` if it is nested too deeply.
     pub(crate) fn json(&self) -> Result<&'a RawValue, ExtractError> {
+        // The depth is checked before parsing, to bound the parser's memory.
         if self.resembles_json() && is_nested_too_deeply(self.content) {
             return Err(ExtractError::TooLarge);
         }
@@ -44,7 +45,8 @@ impl<'a> Body<'a> {
 
     /// Returns the content without surrounding whitespace, or `None` if nothing else is left.
     pub(super) fn trimmed_text(&self) -> Result<Option<String>, ExtractError> {
-        // UTF-16 text can also be valid UTF-8, and would then differ from every configured value.
+        // The bytes of UTF-16 text can also be valid UTF-8. Without this check, such a body would
+        // be read as other text, and a condition such as `body=fail` would wrongly be false.
         self.check_charset()?;
 
         let trimmed = self.content.trim_ascii();

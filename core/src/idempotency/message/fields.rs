@@ -72,8 +72,11 @@ impl Reading {
         };
 
         match selection.node {
-            // The element has the attribute only with a prefix, as in `p:a`. The document's DTD
-            // could add a default for the unprefixed `a`, which the same path selects. The
+            // `may_have_default` means that the path selects an attribute `a`, that the document
+            // has a DTD, and that the element has no unprefixed `a`. The DTD, which is not loaded,
+            // could then add `a` with a default value.
+            //
+            // In this arm the element has a prefixed `p:a`, which the path selects too. The
             // attribute is therefore certainly present, but its value is not certain.
             Some(_) if selection.may_have_default => {
                 Self::new(Ok(true), Err(ExtractError::DependsOnDtd))
@@ -88,7 +91,8 @@ impl Reading {
     fn from_text(value: Result<Option<String>, ExtractError>) -> Self {
         let is_present = match &value {
             Ok(text) => Ok(text.is_some()),
-            // These errors concern only the value, such as an uploaded file.
+            // The field was found, but its value is binary or too long, as that of an uploaded file
+            // may be.
             Err(ExtractError::NotText | ExtractError::TooLarge) => Ok(true),
             Err(error) => Err(*error),
         };
@@ -157,7 +161,7 @@ impl<'f> Fields<'f> {
     }
 
     /// Returns the reading of `field`. A field that was not passed to [`read`](Self::read) is
-    /// unreadable.
+    /// reported as unreadable, so that it cannot be mistaken for an absent one.
     pub(crate) fn get(&self, field: &FieldSource) -> &Reading {
         static NOT_READ: Reading = Reading::unreadable(ExtractError::Malformed);
         self.readings.get(field).unwrap_or(&NOT_READ)
@@ -352,7 +356,8 @@ mod tests {
                 let reading = together.get(field);
                 prop_assert_eq!(reading, alone.get(field), "{}", field);
 
-                // A key in the same place has the same value, unless it is of the wrong type.
+                // `extract`, which reads idempotency keys, must find the same value as a condition
+                // does. It accepts fewer JSON types, so the two are compared only if both succeed.
                 if let (Ok(key), Ok(scalar)) = (field.extract(&message), &reading.scalar) {
                     prop_assert_eq!(&key, scalar, "{}", field);
                 }

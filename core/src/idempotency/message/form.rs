@@ -57,11 +57,13 @@ fn find_in_unlabelled(body: &Body<'_>, names: &[&str]) -> Result<Vec<Value>, Ext
 
 /// Returns the value of each of `names` in URL-encoded `input`.
 pub(super) fn url_encoded(input: &[u8], names: &[&str]) -> Vec<Value> {
-    // Decoding copies, so decode only names that can match. An escape turns one byte into three.
+    // Decoding a name copies it, so a name is decoded only if its length allows it to be one of
+    // `names`. An escape such as `%61` spells one byte with three.
     let lengths = names.iter().map(|name| name.len());
     let min_length = lengths.clone().min().unwrap_or(0);
     let max_length = 3 * lengths.max().unwrap_or(0);
 
+    // `found` keeps only the fields in `names`, and its `get` fails for one that is repeated.
     let mut found = ByName::new(names);
     for field in input.split(|&byte| byte == b'&') {
         let equals_sign = field.iter().position(|&byte| byte == b'=');
@@ -83,7 +85,8 @@ fn decode_value(field: &[u8]) -> Result<String, ExtractError> {
     let mut pairs = form_urlencoded::parse(field);
     let (_, value) = pairs.next().unwrap_or_default();
 
-    // The decoder replaces invalid UTF-8, which would make different values equal.
+    // The decoder replaces invalid UTF-8 with U+FFFD, which would make different values equal. A
+    // value that really contains that character cannot be told apart, and is refused too.
     if value.contains(char::REPLACEMENT_CHARACTER) {
         return Err(ExtractError::NotText);
     }
@@ -98,6 +101,9 @@ fn find_in_multipart(
 ) -> Result<Vec<Value>, ExtractError> {
     let mut found = ByName::new(names);
     let mut has_malformed_part = false;
+
+    // `split` calls the closure with each part, and returns `None` if the delimiters are malformed.
+    // The closure cannot stop it, so a malformed part is remembered in a flag.
     let envelope = multipart::split(content, boundary.as_bytes(), |part| {
         if has_malformed_part {
             return;

@@ -90,6 +90,9 @@ fn descend<'a>(value: &'a RawValue, cursors: Vec<Cursor<'_>>, results: &mut [Sel
     }
 
     let segments: Vec<&str> = by_segment.keys().copied().collect();
+
+    // `Children` parses one level of `value`, and returns one result for each segment, in order.
+    // Each child stays unparsed text (`RawValue`) until a cursor descends into it.
     let children = serde_json::Deserializer::from_str(value.get())
         .deserialize_any(Children(&segments))
         .unwrap_or_else(|_| vec![Err(ExtractError::Malformed); segments.len()]);
@@ -120,6 +123,8 @@ impl<'de> Visitor<'de> for Children<'_> {
         let max_lengths = segments.iter().map(|name| *quoted_lengths(name).end());
         let max_length = max_lengths.max().unwrap_or(0);
 
+        // `found` keeps only the members in `segments`, and its `get` fails for one that is
+        // repeated.
         let mut found = ByName::new(segments);
         let mut undecodable_lengths = BTreeSet::new();
         while let Some((quoted, value)) = members.next_entry::<&'de RawValue, &'de RawValue>()? {

@@ -48,6 +48,8 @@ pub(crate) fn split<'a>(
 
     // Any other delimiter must be the closing one, and nothing may follow it on its line.
     let epilogue = after_delimiter.strip_prefix(b"--")?;
+
+    // A bare line feed is tolerated only as the last byte of the body, where no part can follow.
     let ends_line = matches!(epilogue, [] | [b'\n'] | [b'\r', b'\n', ..]);
     if !ends_line || finder.find(epilogue).is_some() {
         return None;

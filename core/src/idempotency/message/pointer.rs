@@ -91,6 +91,7 @@ impl JsonPointer {
             return Ok(Some(json.to_owned()));
         }
 
+        // `null` becomes `None`, a string is unescaped, and any other type fails.
         serde_json::from_str::<Option<String>>(json).map_err(|_| ExtractError::NotText)
     }
 
@@ -107,6 +108,7 @@ fn follow<'a>(
     document: &'a RawValue,
     segments: &[String],
 ) -> Result<Option<&'a RawValue>, ExtractError> {
+    // `select_all` follows a list of pointers, and `only_result` takes the result of this one.
     let target = only_result(json::select_all(document, &[segments]))?;
     Ok(target.value())
 }

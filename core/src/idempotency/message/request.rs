@@ -53,9 +53,9 @@ pub fn remove_headers(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) 
         return;
     };
 
-    // `HeaderMap::remove` avoids a copy, but preserves the order of the other headers only if it
-    // removes the last. If the first header to remove is the last in the map, it is also the only
-    // one to remove.
+    // `HeaderMap::remove` avoids a copy, but moves the last header into the gap, which changes the
+    // order. It is therefore used only if the first match is the last header in the map. No other
+    // header can match in that case.
     let is_last = index + 1 == headers.keys_len();
     if is_last {
         headers.remove(name.clone());
@@ -126,6 +126,7 @@ pub(crate) fn unquote(value: &[u8]) -> Option<Vec<u8>> {
             [b'"'] => return Some(text),
             // The closing quote is missing, or something follows it.
             [] | [b'"', ..] => return None,
+            // A backslash is dropped, and the byte after it is copied even if it is a quote.
             [b'\\', byte, after @ ..] | [byte, after @ ..] => {
                 text.push(*byte);
                 rest = after;
@@ -217,10 +218,12 @@ pub(crate) fn connection_may_list(headers: &HeaderMap, predicate: impl Fn(&str) 
         if length > MAX_BYTES {
             return true;
         }
-        // Joining the lines would add a comma.
+        // Each line counts one byte more, for the comma that would join it to the next. This also
+        // limits the number of empty lines.
         length += 1;
     }
 
+    // A length of zero means that there is no `Connection` header.
     length != 0 && connection_lists(headers, predicate)
 }
 

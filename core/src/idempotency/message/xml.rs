@@ -103,13 +103,17 @@ pub(crate) fn without(body: &Body<'_>, ignored: &[String]) -> Result<String, Ext
     let removed_ranges = locate(&document, ignored)?;
 
     let mut kept = String::new();
+
+    // `document` lacks the byte order mark. It is put back, because only the ignored nodes may be
+    // removed.
     if body.has_byte_order_mark {
         kept.push('\u{feff}');
     }
 
     let mut position = 0;
     for removed in removed_ranges {
-        // A node that is inside the previous one starts before `position`, so nothing is added.
+        // A node that is inside the previous one starts before `position`. `get` then returns
+        // `None` for the reversed range, so nothing is added.
         kept += document.get(position..removed.start).unwrap_or_default();
         position = position.max(removed.end);
     }
@@ -130,6 +134,9 @@ fn locate(document: &str, paths: &[String]) -> Result<Vec<Range<usize>>, Extract
         let Some(node) = selection?.node else {
             continue;
         };
+
+        // Only the range is needed, so other errors of the value do not matter. The range of a
+        // repeated node, however, covers only its first occurrence.
         if node.value == Err(Ambiguous) {
             return Err(Ambiguous);
         }
@@ -320,6 +327,8 @@ mod tests {
         }
     }
 
+    /// A DTD can give an attribute a type in which consecutive spaces collapse to one. The tab
+    /// counts as a space.
     #[test]
     fn attribute_that_a_dtd_could_normalize_is_unreadable() {
         for (body, expected) in [
@@ -353,6 +362,8 @@ mod tests {
             .flat_map(u16::to_le_bytes)
             .collect();
 
+        // `Encoded` means that the encoding is unsupported, or that the labels allow two readings.
+        // If two labels conflict but the bytes are valid in only one encoding, that one is used.
         for (content_type, body, expected) in [
             (XML, "\u{feff}<r>é</r>".into(), found("é")),
             (XML, latin1.clone(), found("é")),
@@ -387,9 +398,11 @@ mod tests {
             (nested(120_000), Err(TooLarge)),
             (format!("<k>{long}</k>"), Err(TooLarge)),
             (
+                // Each half is within the limit of 1 MiB for a value, but their sum is not.
                 format!("<k>{0}&amp;{0}</k>", &long[..600_000]),
                 Err(TooLarge),
             ),
+            // The parser sees only the first 1 MiB of a tag, and so finds it unterminated.
             (format!("<{long}/>"), Err(Malformed)),
         ] {
             let body = format!("<r>{content}</r>");

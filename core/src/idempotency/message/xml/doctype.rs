@@ -1,5 +1,8 @@
 //! Checks the syntax of a document type declaration (XML 1.0 §2.8).
 //!
+//! An *internal subset* is a list of definitions in square brackets inside the declaration. It can
+//! define entities and default attributes, which change the document's values, so it is refused.
+//!
 //! The check is strict, so that no parser can find an internal subset or the end of the declaration
 //! in another place. Each `skip_` function returns `None` if the text does not have the expected
 //! form.
@@ -54,7 +57,7 @@ fn skip_literal(text: &str) -> Option<&str> {
     let quote = text.chars().next()?;
     let (literal, rest) = after_quote.split_once(quote)?;
 
-    // A URI does not need these, and a parser that ignores quotes would take them for markup.
+    // A URI does not need `<` or `>`, and a parser that ignores quotes would take them for markup.
     if literal.contains(['<', '>']) {
         return None;
     }

@@ -26,6 +26,7 @@ const MAX_DECLARATION_BYTES: usize = 1024;
 /// Fails if the body does not start like XML, if its encoding is unsupported or ambiguous, or if it
 /// is too large to convert.
 pub(crate) fn decode<'a>(body: &Body<'a>) -> Result<Cow<'a, str>, ExtractError> {
+    // A body resembles XML if it starts with `<`, and JSON if it starts with `{`, `[` or `/`.
     if !body.resembles_xml() {
         let is_meant_as_xml = body.media_type.ends_with(b"xml") && !body.resembles_json();
         return Err(if is_meant_as_xml {
@@ -70,6 +71,7 @@ impl NamedEncodings {
             match label.to_ascii_lowercase().as_str() {
                 "utf-8" | "utf8" => named.utf8 = true,
                 "iso-8859-1" | "latin1" => named.latin1 = true,
+                // ASCII content is the same in both encodings, so this label selects neither.
                 "us-ascii" if body.content.is_ascii() => {}
                 _ => return Err(Encoded),
             }
@@ -87,6 +89,8 @@ fn declared_encoding(content: &[u8]) -> Result<Option<String>, ExtractError> {
             let encoding = declaration.encoding().transpose().map_err(|_| Malformed)?;
             Ok(encoding.map(String::from))
         }
+        // The declaration is malformed or too long, and may name an encoding. Any other error is
+        // left to the parsing of the whole document.
         Err(_) if content.starts_with(b"<?xml") => Err(Malformed),
         Ok(_) | Err(_) => Ok(None),
     }

@@ -56,8 +56,9 @@ pub(super) fn for_each_event(
     }
 }
 
-/// Returns as much of the `unread` bytes as the parser may see for its next event. It copies the
-/// names of elements, so it must not see more of a tag than the limit.
+/// Returns as much of the `unread` bytes as the parser may see for its next event. The parser
+/// copies the names of elements, so a tag is cut off at the limit. A longer tag then has no end,
+/// and is reported as malformed.
 fn limit_next_tag(unread: &[u8]) -> &[u8] {
     // `<!` starts a comment, a CDATA section or a DOCTYPE, which the parser does not copy.
     let starts_with_tag = unread.starts_with(b"<") && !unread.starts_with(b"<!");
@@ -89,6 +90,7 @@ impl Checker {
     ) -> Result<(), ExtractError> {
         let is_outside_root = self.open_name_bytes == 0;
 
+        // Empty elements are expanded into a start and an end, so `Event::Empty` never occurs.
         let is_valid = match event {
             Event::Start(tag) | Event::Empty(tag) => {
                 let is_second_root = self.has_root && is_outside_root;
@@ -104,6 +106,7 @@ impl Checker {
             Event::Text(_) | Event::CData(_) | Event::GeneralRef(_) if is_outside_root => {
                 source.trim_matches(WHITESPACE).is_empty()
             }
+            // XML 1.0 §2.4 forbids the end marker of a CDATA section in ordinary text.
             Event::Text(_) => !source.contains("]]>"),
             Event::GeneralRef(_) => is_valid_reference(source),
             Event::Decl(declaration) => {

@@ -1,4 +1,5 @@
-//! Selects the nodes of several paths in one pass over a document.
+//! Selects the nodes of several paths in one pass over a document. A *node* is an element or an
+//! attribute, with its position and its text.
 //!
 //! The paths are merged into a tree of [`Step`]s, which is followed while the document is parsed.
 //! The work for each element therefore does not depend on the number of paths. For example, `/a/b`
@@ -142,7 +143,8 @@ impl<'d, 'p> Search<'d, 'p> {
 
     /// Handles the start of a child of the current element.
     fn enter(&mut self, tag: &BytesStart<'_>, range: Range<usize>) -> Result<(), ExtractError> {
-        // An element with children has no value.
+        // An element with children has no text value. This records `NotText` as the value of the
+        // current element, which is the parent of `tag`. The search continues.
         self.append(Err(NotText));
 
         let name = tag.local_name().into_inner();
@@ -174,8 +176,11 @@ impl<'d, 'p> Search<'d, 'p> {
         // The parser reports no positions of attributes, but returns slices of the document.
         let offset = |part: &str| part.as_ptr().addr() - self.document.as_ptr().addr();
 
+        // `for_each_event` has refused any tag with a malformed attribute, so `flatten` drops none.
         for attribute in tag.attributes().flatten() {
             let key = attribute.key;
+
+            // `xmlns:k` declares a prefix, and is not an attribute with the local name `k`.
             if key.as_namespace_binding().is_some() {
                 continue;
             }
@@ -239,6 +244,9 @@ impl<'d, 'p> Search<'d, 'p> {
     /// Returns what `path` selects, once the whole document has been visited.
     fn selection(&self, path: &XmlPath) -> Result<Selection, ExtractError> {
         let mut step = &self.steps[DOCUMENT];
+
+        // A repeated step before the last fails the whole path. If only the selected element is
+        // repeated, it is certainly present, and only its value is ambiguous.
         for name in &path.elements {
             if step.is_repeated {
                 return Err(Ambiguous);
