@@ -47,14 +47,15 @@ pub struct Policy {
     pub stamp: Option<FieldSource>,
     /// The parts of a request that are stored to identify its record.
     pub reference: Vec<ReferenceSource>,
-    /// Whether the request's path is stored until the record is completed. The path counts towards
-    /// the limit on the number of references.
+    /// Whether the request's path is stored as one more reference, until the record is completed.
+    /// This is false if `reference` already has as many entries as a record allows.
     pub keep_path: bool,
     /// Which response statuses store the response, release the key or leave the outcome unknown.
     pub outcome: StatusClasses,
-    /// Responses that release the key although their status is stored.
+    /// Conditions under which a response releases the key, although `outcome` would store it.
     pub release_if: Vec<Condition>,
-    /// Responses that leave the outcome unknown although their status is stored.
+    /// Conditions under which a response leaves the outcome unknown, although `outcome` would store
+    /// it.
     pub unknown_if: Vec<Condition>,
     /// The status of a `key-reused` response: 422 or 409.
     pub mismatch_status: StatusCode,
@@ -211,7 +212,8 @@ pub struct CallerHeaders {
     /// Headers that are not compared as part of the caller: `caller_headers.exclude`,
     /// `fingerprint.headers` and the headers that carry the key.
     pub exclude: Vec<HeaderName>,
-    /// Whether requests that are identified by `request-hash` must have the same cookies.
+    /// Whether a retry must have the same cookies if its key is a `request-hash`. That key is
+    /// computed from the request, so cookies may be all that tells two users apart.
     pub compares_cookies: bool,
 }
 

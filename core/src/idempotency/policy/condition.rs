@@ -14,6 +14,8 @@ use crate::idempotency::message::{
 ///
 /// - `FIELD`, such as `json:/errors`, holds if the field is present.
 /// - `FIELD=VALUE`, such as `json:/code=Busy`, holds if the field has exactly that value.
+///
+/// A JSON `null`, `false` or `[]` does not count as present.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Condition {
     /// The field to test.
@@ -37,6 +39,8 @@ impl Condition {
     /// # Errors
     /// Fails if the field could not be read.
     pub(crate) fn holds_for(&self, reading: &Reading) -> Result<bool, ExtractError> {
+        // `reading` says separately whether the field is present, and what its value (`scalar`) is.
+        // Either can be an error: a repeated header is present, but has no single value.
         let Some(expected) = &self.value else {
             return reading.is_present;
         };
@@ -237,6 +241,8 @@ mod tests {
         assert!(!error("json:a=fail").contains("`body`"));
     }
 
+    /// The external DTD is never loaded, and could give `a` a default value wherever the element
+    /// has no unprefixed `a`. A path ignores prefixes, so `p:a` makes the attribute present.
     #[test]
     fn attribute_that_a_dtd_could_supply_is_unreadable() {
         for (condition, root, expected) in [

@@ -12,7 +12,8 @@ use crate::idempotency::message::{FieldSource, ParseSourceError};
 pub struct KeyRules {
     /// Where to look for the key, in order.
     pub sources: Vec<KeySource>,
-    /// How long the completed record of a `request-hash` key is kept.
+    /// How long the completed record of a `request-hash` key is kept. Within this time, an
+    /// identical request counts as a retry.
     pub window: Duration,
     /// Whether a request without a key is rejected.
     pub required: bool,

@@ -32,8 +32,9 @@ pub struct ProbePlan {
     /// execute. Until then, the first request may still take effect. If this is `None`, that
     /// verdict never lets a retry execute.
     pub settle: Option<Duration>,
-    /// Whether the probe is checked against real traffic, and must have passed before a retry
-    /// executes.
+    /// `probe.verify`: whether oncegate tests the probe. "Executed" then counts only if a control
+    /// does not get that verdict too, and "not executed" only if the probe has passed its checks
+    /// against real traffic.
     pub verify: bool,
 }
 
@@ -221,7 +222,7 @@ impl Template {
         self.parts.iter().map(|part| &part.placeholder)
     }
 
-    /// Returns each placeholder after its name, which is the text between its braces.
+    /// Returns `(name, placeholder)` pairs, in order. The name is the text between the braces.
     pub fn named_placeholders(&self) -> impl Iterator<Item = (&str, &Placeholder)> {
         self.parts
             .iter()
@@ -319,6 +320,7 @@ impl ProbePath {
 
     /// Returns whether a placeholder is in the query.
     pub fn has_query_placeholder(&self) -> bool {
+        // A prefix is followed by a placeholder, so a `?` in any prefix puts one in the query.
         self.0.parts.iter().any(|part| part.prefix.contains('?'))
     }
 
@@ -447,6 +449,8 @@ mod tests {
 
     #[test]
     fn placeholders_in_the_query_are_told_apart() {
+        // `in_path` is the number of placeholders before the query. A `?` inside braces does not
+        // start the query.
         for (text, in_path) in [
             ("/a/{key}", 1),
             ("/a/{key}?b=c", 1),

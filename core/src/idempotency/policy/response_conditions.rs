@@ -3,8 +3,8 @@
 //! Some APIs report failures inside a 200. `release_if` names the failures that have no effect, so
 //! that the key is released. `unknown_if` names those that may have one.
 //!
-//! A field can be unreadable, so a condition has three results. An unreadable field never releases
-//! a key, and never lets a probe prove anything.
+//! A field can be unreadable, so a condition has three results: true, false and unreadable. An
+//! unreadable field never releases a key, and never lets a probe prove anything.
 //!
 //! In this file, a status *is stored* if the route's `outcome` puts it in [`StatusClass::Store`],
 //! as it does with 200 by default. The conditions can change only the class of such a response.
@@ -235,7 +235,8 @@ impl ResponseFields<'_> {
 
 /// Returns whether the body is a well-formed JSON or XML document, other than an HTML page.
 fn is_json_or_xml(message: &Message<'_>) -> bool {
-    // The error page of a server in front of the API is often well-formed.
+    // An HTML page may be the error page of a server in front of the API, and then says nothing
+    // about the operation. It is excluded first, because it is often well-formed XML too.
     if HTML_ROOT.holds(message) == Ok(true) {
         return false;
     }
@@ -244,7 +245,8 @@ fn is_json_or_xml(message: &Message<'_>) -> bool {
         return true;
     }
 
-    // The default path selects nothing, but checks the whole document.
+    // The default path selects nothing, but extracting it parses the whole document. That succeeds
+    // only for well-formed XML.
     let any_xml = FieldSource::Xml(XmlPath::default());
     any_xml.extract(message).is_ok()
 }

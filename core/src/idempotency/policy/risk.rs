@@ -55,8 +55,8 @@ impl Risk {
             return risks;
         }
 
-        // An empty scope, releasing errors and an ignored body are normal for a webhook. It has one
-        // sender, which signs each event and redelivers it after any error.
+        // The next three settings are normal on a route with `outcome = "webhook"`. A webhook has
+        // one sender, which signs each event and redelivers it after any error.
         if !policy.outcome.is_webhook() {
             if policy.scope.sources.is_empty() && policy.key.pattern.is_none() {
                 risks.push(Self::SharedScope);

@@ -17,7 +17,8 @@ pub(crate) fn is_slash_redirect(
     status: StatusCode,
     headers: &HeaderMap,
 ) -> bool {
-    // This applies only to a 301 that the route's `outcome` does not classify itself.
+    // `is_default_redirect` is true only for a 301, and only if the route's `outcome` has no preset
+    // or list that classifies 301. The operator's own choice takes precedence.
     if !policy.outcome.is_default_redirect(status) {
         return false;
     }
@@ -28,6 +29,7 @@ pub(crate) fn is_slash_redirect(
     let requested = Url::new(request.authority, request.target);
     let redirected = Url::from_location(location, request.authority);
 
+    // `normalize_authority` ignores case and the ports 80 and 443.
     normalize_authority(redirected.authority) == normalize_authority(requested.authority)
         && redirected.query == requested.query
         && redirected.path.starts_with('/')

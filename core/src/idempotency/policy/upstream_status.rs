@@ -70,7 +70,8 @@ pub enum StatusPattern {
     /// An inclusive range, such as `411-415`.
     #[display("{_0}-{_1}")]
     Range(u16, u16),
-    /// All statuses with this first digit, such as `4xx`.
+    /// All statuses with this first digit, such as `4xx`. HTTP calls this a class of statuses. It
+    /// is unrelated to [`StatusClass`], which "class" means elsewhere in this file.
     #[display("{_0}xx")]
     Class(u8),
 }
@@ -114,7 +115,7 @@ impl FromStr for StatusPattern {
 
         match text.as_bytes() {
             [digit @ b'2'..=b'9', b'x' | b'X', b'x' | b'X'] => Ok(Self::Class(digit - b'0')),
-            [b'1', b'x' | b'X', b'x' | b'X'] => Err(not_a_status(text, RANGE_HINT)),
+            [b'1', b'x' | b'X', b'x' | b'X'] => Err(not_a_status(text, OUT_OF_BOUNDS_HINT)),
             _ => parse_status(text, text).map(Self::Exact),
         }
     }
@@ -129,7 +130,7 @@ pub struct ParseStatusError {
     pub hint: String,
 }
 
-const RANGE_HINT: &str = "use a status from 200 to 999";
+const OUT_OF_BOUNDS_HINT: &str = "use a status from 200 to 999";
 const SYNTAX_HINT: &str = "for example 404, \"4xx\" or \"411-415\"";
 
 /// Parses the three `digits` of a status. They are a part of `pattern`, which an error quotes.
@@ -146,7 +147,7 @@ fn parse_status(digits: &str, pattern: &str) -> Result<u16, ParseStatusError> {
     if status < MIN_FINAL_STATUS {
         return Err(ParseStatusError {
             message: format!("{status} is out of range"),
-            hint: RANGE_HINT.to_owned(),
+            hint: OUT_OF_BOUNDS_HINT.to_owned(),
         });
     }
     Ok(status)
@@ -177,6 +178,7 @@ impl StatusClasses {
     /// Fails if the most specific patterns for a status assign it different classes.
     pub fn new(lists: &[(StatusPattern, StatusClass)]) -> Result<Self, StatusConflict> {
         for status in MIN_FINAL_STATUS..=MAX_STATUS {
+            // Only the error matters here, which reports a conflict for this status.
             configured_class(lists, status)?;
         }
 
@@ -215,7 +217,7 @@ impl StatusClasses {
     fn chosen_class(&self, status: StatusCode) -> Option<StatusClass> {
         match self.preset {
             Some(preset) => Some(preset.class(status)),
-            // `new` has refused lists with a conflict.
+            // The error cannot occur, because `new` has refused lists with a conflict.
             None => configured_class(&self.lists, status.as_u16()).unwrap_or(None),
         }
     }
@@ -553,6 +555,8 @@ mod tests {
                 (Range(first, last), Release),
                 (Class(digit), Unknown),
             ];
+
+            // The three patterns differ in specificity, so they can never conflict.
             prop_assert!(StatusClasses::new(&lists).is_ok());
         }
     }
