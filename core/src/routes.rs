@@ -62,9 +62,9 @@ pub struct Route {
     pub own_fields: OwnFields,
 }
 
-/// The `reference` and `stamp` that are set on a route itself, in configuration syntax. Its
-/// requests are expected to supply them, whereas those in `[defaults]` may be meant for other
-/// routes.
+/// The `reference` and `stamp` that are set on a route itself instead of inherited, in
+/// configuration syntax. A route's requests are expected to supply the fields that it names itself.
+/// A field that it inherits from `[defaults]` may be meant for other routes.
 #[derive(Clone, Debug, Default)]
 pub struct OwnFields {
     /// The entries of `reference`.
@@ -105,8 +105,9 @@ impl Matcher {
         }
     }
 
-    /// Returns whether `self` matches every request that `other` does, with an equally specific
-    /// template.
+    /// Returns whether `self` matches every request that `other` does. The two templates must match
+    /// the same paths: a broader one is less specific, so it is tried later and cannot hide
+    /// `other`.
     fn covers(&self, other: &Self) -> bool {
         let covers_hosts = match (&self.host, &other.host) {
             (None, _) => true,
@@ -154,8 +155,9 @@ impl Route {
         self.policy.mode == Mode::Enforce && !self.policy.methods.is_empty()
     }
 
-    /// Decides whether a request on this route is protected, like [`decide::admit`], and applies
-    /// `key.per_path`.
+    /// Decides whether a request on this route is protected. [`decide::admit`] finds the key and
+    /// applies the policy. With `key.per_path`, the key is then tied to the request's path, so that
+    /// the same key on another path has another record.
     pub fn admit(&self, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
         let admission = decide::admit(&self.policy, head, body);
         if self.policy.key.per_path {
@@ -167,16 +169,18 @@ impl Route {
 
     /// Ties the key in `admission` to the path of `target`, or rejects an ambiguous path.
     fn apply_per_path(&self, admission: Admission, target: &str) -> Admission {
-        // The route would not protect this request even if it had a key.
+        // A request that is forwarded for another reason than a missing key, such as its method,
+        // would not be protected even if it had a key. Its path does not matter.
         if let Admission::Passthrough(reason) = admission
             && reason != PassthroughReason::NoKey
         {
             return admission;
         }
 
-        // The upstream may give an ambiguous path to another handler, whose response would then be
-        // stored under the key of the canonical path. Such a path is rejected even if the request
-        // has no key.
+        // A path is ambiguous if it has a dot segment or `%2F`. The upstream may give such a path
+        // to another handler, whose response would then be stored under the key of the canonical
+        // path. It is rejected even if the request has no key. `Admission::Shadow` holds the key or
+        // the rejection that enforce mode would produce.
         if path::is_ambiguous(target) {
             return match self.policy.mode {
                 Mode::Shadow => Admission::Shadow(Err(AMBIGUOUS_PATH)),
@@ -219,6 +223,9 @@ impl Route {
     /// Compares routes by the order in which they are tried. The lesser is tried first.
     fn compare_order(&self, other: &Self) -> Ordering {
         let more_specific_first = other.matcher.path.compare_specificity(&self.matcher.path);
+
+        // `true` is greater than `false`, so the operands are swapped to put a route with `when`
+        // first.
         let conditional_first = other.is_conditional().cmp(&self.is_conditional());
         let file_order = self.index.cmp(&other.index);
 
@@ -376,7 +383,8 @@ impl RouteTable {
     }
 
     /// Returns the routes that a request may get, in the order in which they are tried. All but the
-    /// last have `when`. The last is the defaults (for any method) if no other route matches.
+    /// last have `when`. If no route without `when` matches, the last is `[defaults]`, even if that
+    /// does not list `method`.
     ///
     /// `authority` may include a port or be empty. `path` is the path as sent; a query is ignored.
     ///
@@ -421,6 +429,8 @@ impl RouteTable {
             None => true,
         };
 
+        // `fallback` is the best matching route without `when` so far. It takes every request that
+        // reaches it, so a route that would be tried after it is not a candidate.
         let mut conditional = Vec::new();
         let mut fallback: Option<&Arc<Route>> = None;
         for route in &self.routes {

@@ -66,6 +66,7 @@ impl HostPattern {
         if !other.wildcard {
             return self.matches(&other.name);
         }
+        // Only a wildcard covers a wildcard. `*.example.com` covers itself and `*.a.example.com`.
         self.wildcard && (self.name == other.name || self.matches(&other.name))
     }
 }

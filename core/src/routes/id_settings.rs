@@ -4,7 +4,9 @@
 //! that reaches another instance finds no record and executes again.
 //!
 //! A route has two kinds of such settings. Its *rules*, such as `scope`, say how it derives an ID.
-//! Its *matcher*, such as `path`, says which requests those rules apply to.
+//! Its *matcher*, such as `path`, says which requests those rules apply to. In the code, a route
+//! that does not enforce is *unprotected*, and it is *disabled* if it enforced in the older of two
+//! compared settings.
 //!
 //! A route is in one of three groups:
 //!
@@ -27,7 +29,8 @@ use crate::idempotency::HashKey;
 /// Maps the name of a setting to its values, in the configuration syntax.
 type Values = BTreeMap<String, Vec<String>>;
 
-/// The entry of a matcher that lists the routes which take some of its requests.
+/// The entry of a route's matcher that lists the other routes which are tried first, match some of
+/// the same requests, and have other rules.
 const OVERLAPPING_ROUTES: &str = "overlapping routes";
 
 /// The settings of a configuration that determine record IDs. They contain no secrets.
@@ -63,6 +66,8 @@ struct RouteSettings {
 impl IdSettings {
     /// Describes `table`, `store.namespace` and `store.hash_key`.
     pub fn new(table: &RouteTable, namespace: &str, hash_key: &HashKey) -> Self {
+        // The key is a secret, so only its public ID is stored. Without a key, the setting is
+        // empty.
         let hash_key_id = hash_key.id().map(|id| format!("digest {id}"));
         let mut store = Values::new();
         set(&mut store, "namespace", [namespace]);
@@ -104,7 +109,8 @@ impl IdSettings {
     }
 
     /// Returns whether these settings may protect requests that `old` did not: a route starts to
-    /// enforce, or one that did not enforce is removed.
+    /// enforce, or one that did not enforce is removed. The requests of a removed route then go to
+    /// another route, which may enforce.
     pub fn enforces_more_than(&self, old: &Self) -> bool {
         if !self.is_enforcing {
             return false;
@@ -113,6 +119,7 @@ impl IdSettings {
             return true;
         }
 
+        // A name leaves `unprotected` both if its route starts to enforce and if it is removed.
         let mut formerly_unprotected = old.unprotected.keys();
         formerly_unprotected.any(|name| !self.unprotected.contains_key(name))
     }
@@ -129,6 +136,7 @@ impl IdSettings {
     /// Describes each difference from `old` that can change a record ID, naming the route and the
     /// setting.
     pub fn changes_from(&self, old: &Self) -> Vec<String> {
+        // Settings that protect nothing derive no record IDs, so they cannot conflict.
         if !self.is_enforcing || !old.is_enforcing {
             return Vec::new();
         }
@@ -138,6 +146,8 @@ impl IdSettings {
 
         let names: BTreeSet<&String> = old.routes.keys().chain(self.routes.keys()).collect();
         for name in names {
+            // The route enforces on only one side, so there are no two sets of rules to compare. A
+            // route that starts to enforce yields no changes.
             if old.unprotected.contains_key(name) || self.unprotected.contains_key(name) {
                 changes.extend(self.changes_of_disabled_route(old, name));
             } else {

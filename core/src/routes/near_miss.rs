@@ -51,6 +51,8 @@ impl RouteTable {
             return Some(NearMiss::Host(host));
         }
 
+        // `route` has `when` and is tried before `selected`, so only a condition can have excluded
+        // it.
         if route.is_conditional() && route.precedes(selected) {
             return Some(NearMiss::When);
         }
@@ -81,6 +83,7 @@ mod tests {
             headers: &HeaderMap::new(),
         };
 
+        // `admit` routes the request, here with an empty body.
         let selected = table.admit(&head, Some(b"")).route;
         let miss = table.near_miss(&table.routes[0], selected, &head, head.target);
         format!("{miss:?}")

@@ -364,6 +364,7 @@ pub(super) mod tests {
             prop_assume!(segments.iter().all(|segment| segment != "." && segment != ".."));
             let plain: String = segments.iter().map(|segment| format!("/{segment}")).collect();
 
+            // Each number in `decorations` selects one redundant way to write a segment.
             let mut decorated = String::new();
             for (segment, decoration) in segments.iter().zip(decorations) {
                 let encoded: String = segment.bytes().map(|byte| format!("%{byte:02x}")).collect();

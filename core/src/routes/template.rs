@@ -125,8 +125,13 @@ impl PathTemplate {
     /// It also returns `None` if the path matches only after canonicalization has changed its
     /// segments, as `/orders/1/../2` does. Upstreams could disagree about the value in such a path.
     pub fn parameter(&self, name: &str, path: &str) -> Option<String> {
+        // `decode` unescapes only letters, digits and `-._~`, so an encoded slash stays inside its
+        // segment. `normalize_segments` removes `;parameters`, empty segments and dot segments. If
+        // it changes nothing, the segments of `path` as sent line up with those of the template.
         let decoded = decode(path, EncodedSlash::Keep);
         let has_normal_segments = normalize_segments(&decoded) == decoded.trim_end_matches('/');
+
+        // A template does not know its route's `ignore_case`, so case is always ignored here.
         if !has_normal_segments || !self.matches(&fold_case(&decoded), Case::Ignored) {
             return None;
         }
@@ -220,7 +225,8 @@ fn split_segments(path: &str) -> impl Iterator<Item = &str> {
 enum Specificity {
     /// The template ends in `{*name}`.
     Rest,
-    /// The template ends.
+    /// The template ends without `{*name}`. It is therefore preferred where both match: the path
+    /// `/a` goes to `/a` instead of `/a/{*rest}`.
     End,
     /// A parameter is more specific if its prefix and suffix are longer.
     Parameter {
@@ -519,6 +525,8 @@ mod tests {
         assert!(matches_any_case("/café", "/CAF%C3%89"));
         assert!(matches_any_case("/CAFÉ", "/caf%c3%a9"));
         assert!(matches_any_case("/strasse/{id}", "/ſTRASSE/1"));
+
+        // `%E2%84%AA` is the Kelvin sign, whose lowercase form is `k`.
         assert!(matches_any_case("/kilo", "/%E2%84%AAilo"));
         assert!(!matches_any_case("/payments", "/payment"));
 
@@ -550,6 +558,7 @@ mod tests {
 
         for (index, one) in most_specific_first.iter().enumerate() {
             for (other_index, other) in most_specific_first.iter().enumerate() {
+                // A lower index is more specific, and so compares as greater.
                 let ordering = parse(one).compare_specificity(&parse(other));
                 assert_eq!(ordering, other_index.cmp(&index), "{one} and {other}");
             }

@@ -1,4 +1,8 @@
 //! Tests of route selection, and of its effect on the ID settings.
+//!
+//! `route(name, path, methods)` returns an enforcing route that does not require a key. `table`
+//! adds the route `_defaults`, which protects POST and PATCH and gets every request that no other
+//! route matches.
 
 use http::{HeaderMap, HeaderValue};
 
@@ -20,6 +24,7 @@ impl Route {
         self
     }
 
+    /// Sets `key.required`, so that the route rejects a request without a key.
     fn required(mut self) -> Self {
         self.policy.key.required = true;
         self
@@ -119,6 +124,8 @@ fn equivalent_path_spellings_match_same_route() {
     }
 }
 
+/// An upstream may read `%2F` as a separator or as part of a segment. The first interpretation is
+/// the canonical path, and is used unless only the second leads to a route that requires a key.
 #[test]
 fn encoded_slash_cannot_bypass_required_key() {
     let mut off = route("off", "/off/{id}/x", POST).required();
@@ -166,6 +173,9 @@ fn encoded_slash_cannot_bypass_required_key() {
     assert!(!override_bypasses_key(&table, path, &Method::PUT));
 }
 
+/// With `%2F` as a separator, the path matches only `_defaults`, which protects a request with a
+/// key. That request must stay there even if `order` requires a key, because the route determines
+/// its record ID. Only the request without a key moves to `order`, and is rejected.
 #[test]
 fn key_required_does_not_change_route_of_keyed_request() {
     let mut key_header = HeaderMap::new();
@@ -203,6 +213,8 @@ fn encoded_slash_cannot_bypass_defaults_requiring_key() {
 
     assert_eq!(post_route(&table, "/hooks/1"), "hooks");
     assert_eq!(post_route(&table, "/hooks/1%2f2"), "hooks");
+
+    // As one segment, `hooks%2f1` matches only the defaults, which win because they require a key.
     assert_eq!(post_route(&table, "/hooks%2f1"), "_defaults");
 }
 
@@ -231,6 +243,7 @@ fn host_must_match() {
     );
     assert_eq!(route_name(&table, &Method::POST, "", "/pay"), "_defaults");
 
+    // A request without a host is routed by the sample table's authority, `own.example:9000`.
     let own = self::table(vec![route("own", "/pay", POST).host("own.example")]);
     assert_eq!(
         route_name(&own, &Method::POST, "", "/pay"),
@@ -247,7 +260,8 @@ fn asterisk_form_uses_defaults() {
     assert_eq!(route_name(&table, &Method::OPTIONS, "a", "/"), "all");
 }
 
-/// Checks a `GET` request whose method is overridden to `overridden`.
+/// Returns whether a `GET` request with a header such as `X-HTTP-Method-Override: POST` could reach
+/// an operation that requires a key, without having one. `overridden` is that header's method.
 fn override_bypasses_key(table: &RouteTable, path: &str, overridden: &Method) -> bool {
     table.override_bypasses_key(&Method::GET, "a", path, overridden)
 }
@@ -323,12 +337,15 @@ fn partners(path: &str, methods: &[Method]) -> Route {
     route
 }
 
-/// Returns the ID settings of a table with `routes`, without the names of the routes that derive
-/// IDs like the defaults.
+/// Returns the ID settings of a table with `routes`. If they differ between two tables, a request
+/// may have different record IDs under the two. `enforced` drops the names of the routes that
+/// derive IDs like the defaults, so that such a name alone is not a difference.
 fn id_settings(routes: Vec<Route>) -> IdSettings {
     IdSettings::new(&table(routes), "ns", &HashKey::PLAIN).enforced()
 }
 
+/// Each `orders` route derives IDs like the defaults. It changes IDs only if it takes requests from
+/// `custom`, for which it must share a method and a path with `custom`, and be tried first.
 #[test]
 fn default_like_route_affects_id_settings_only_when_overlapping() {
     let custom = partners("/partners/{*rest}", POST);

@@ -48,7 +48,8 @@ pub(super) fn select<'t>(
 ) -> Routed<'t> {
     let evaluator = Evaluator::new(&candidates.conditional, head, body);
 
-    // `possible` has the routes without a false condition, up to the first that certainly matches.
+    // `possible` collects the routes that could be the request's: each undecided route, and then
+    // the first whose conditions all hold. A failure has an `error` only if it is undecided.
     let mut possible = Vec::new();
     let mut failed = Vec::new();
     for route in candidates.iter() {
@@ -73,6 +74,8 @@ pub(super) fn select<'t>(
         };
     }
 
+    // Several routes are possible. If a condition is undecided because `Connection` lists a header
+    // that it needs, the client gets the more specific error for that.
     let is_hop_by_hop = failed
         .iter()
         .any(|failure| failure.error == Some(ExtractError::HopByHop));
@@ -114,12 +117,16 @@ fn admit_selected(route: &Route, head: &RequestHead<'_>, body: Option<&[u8]>) ->
 }
 
 /// Admits a request that could belong to any of the `possible` routes, of which there are several.
-/// The route in the result is only the one on which the request is counted.
+/// The request is never protected. It gets `rejection` if one of them might protect or reject it,
+/// and is otherwise forwarded. The route in the result is only the one on which the request is
+/// counted.
 fn admit_undecided<'t>(
     possible: &[&'t Arc<Route>],
     head: &RequestHead<'_>,
     rejection: Rejection,
 ) -> Routed<'t> {
+    // Each route is asked what it would do, judging by the head alone. A route that would need the
+    // body to find a key (`NeedsBody`) counts as protecting.
     let mut protecting = Vec::new();
     let mut first_without_key = None;
     for &route in possible {
@@ -149,6 +156,8 @@ fn admit_undecided<'t>(
         return Routed::new(route, admission);
     }
 
+    // No route would protect the request, and this one forwards it because it has no key. The
+    // reason `Undecided` lets the metrics and the report count such requests.
     if let Some(route) = first_without_key {
         return Routed::new(route, Admission::Passthrough(PassthroughReason::Undecided));
     }
@@ -234,6 +243,8 @@ impl<'t, 'r> Evaluator<'t, 'r> {
             return Err(ExtractError::TooLarge);
         }
 
+        // `is_member_of_array` means that the pointer needs an object where the body has an array,
+        // which may be a batch of operations.
         let reading = self.fields.get(field);
         if reading.is_member_of_array && is_bypassed_by_batch(route) {
             return Err(ExtractError::MemberOfArray);
@@ -265,6 +276,8 @@ fn check_headers(field: &FieldSource, head: &RequestHead<'_>) -> Result<(), Extr
 
     // The headers that `Connection` lists are not forwarded.
     let is_needed = |listed: &str| needed.iter().any(|name| is_same_name(name, listed));
+
+    // `connection_may_list` is also true if `Connection` is too long to be searched.
     if connection_may_list(head.headers, is_needed) {
         return Err(ExtractError::HopByHop);
     }
