@@ -216,7 +216,8 @@ impl ConfigSnapshot {
         &self.evidence[route.index]
     }
 
-    /// Takes over the evidence that still holds from the snapshot that this one replaces.
+    /// Keeps the evidence of the `previous` snapshot for each route that is unchanged in its name,
+    /// its mode, the requests that it gets, and how it finds their keys and callers.
     fn keep_evidence(&mut self, previous: &Self) {
         for route in self.routes.all() {
             if let Some(same) = previous.routes.same_route(route, &self.routes) {
@@ -239,16 +240,22 @@ pub struct Proxy {
     unrouted_metrics: Arc<RouteMetrics>,
     /// The executions of this instance, on which duplicates can wait.
     in_flight: Arc<protect::inflight::InFlightTable>,
+    /// The running probes, so that each record has only one at a time.
     probes: protect::probe::ProbeTable,
+    /// Whether each route's probe finds operations that have just succeeded.
     probe_checks: protect::probe::check::ProbeChecks,
+    /// Whether a probe has found an operation whose response released its key.
     release_checks: protect::probe::release_check::ReleaseChecks,
+    /// Notices a retry that executed again because its credential had changed.
     recent_executions: suspected_duplicates::RecentExecutions,
     /// Counts each route's running executions, for `max_executions`.
     executions: Arc<limits::ExecutionLimiter>,
     /// Counts each route's waiting duplicates, in the same way as `executions` counts its running
     /// executions.
     waiting: Arc<limits::ExecutionLimiter>,
+    /// Counts the responses that are still read after their client has disconnected.
     abandoned: limits::AbandonedLimiter,
+    /// Enforces `limits.new_keys_per_caller`.
     new_keys: limits::NewKeyLimiter,
     /// The budget for buffered bodies (`limits.body_memory`).
     pub(crate) memory: MemoryBudget,

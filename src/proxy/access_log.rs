@@ -153,6 +153,8 @@ impl AccessLog {
             return;
         }
 
+        // If the keys are not known, either ID could reveal one, so neither is logged. That also
+        // clears the IDs of an earlier call, which was made before the body was read.
         if let Some(keys) = sent_keys(&route.policy.key, &inbound.parts, admission) {
             self.request_id = loggable_request_id(headers, &keys);
             self.trace = loggable_trace(headers, &keys);

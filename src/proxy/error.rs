@@ -27,7 +27,8 @@ use crate::telemetry::metrics::RequestOutcome;
 /// Why a routed request gets a problem document instead of an upstream or stored response.
 #[derive(Debug, derive_more::From)]
 pub(super) enum ProxyError {
-    /// The idempotency rules or a limit reject the request.
+    /// The idempotency rules or a limit reject the request. The 410 of a successful cancellation is
+    /// also a rejection.
     #[from]
     Rejected(Rejection),
     /// The request head cannot be rewritten for the upstream.
@@ -45,7 +46,8 @@ pub(super) enum ProxyError {
     StillRunning,
     /// The request may have been sent, and no response arrived.
     NoResponse(UnknownReason),
-    /// The upstream responded with this status, but its body was truncated.
+    /// The upstream responded with this status, but its body was truncated. The second field says
+    /// how the claim ended, for the `Idempotency-Status` header.
     ResponseTruncated(StatusCode, IdempotencyStatus),
     /// The `replay.authorize` request failed or got an unusable response.
     AuthorizationFailed,

@@ -113,6 +113,8 @@ pub(super) async fn forward(
     };
 
     access.outcome = RequestOutcome::Passthrough;
+
+    // The call is boxed, so that its state does not enlarge the future of every request.
     let calling = call_upstream(context, head, body, OnDisconnect::Cancel, access);
     let (mut response, outcome) = Box::pin(calling).await;
 
@@ -305,7 +307,8 @@ impl Sender<'_> {
             Ok(connection) => self.attach_permit(connection),
             Err(error) => {
                 // Drain the body so that the client connection stays usable, unless that would
-                // trigger `100 Continue`.
+                // trigger `100 Continue`. The client gets the same error whether or not draining
+                // reaches the end. The future is boxed because this path is rare.
                 if !body::expects_continue(request.headers()) {
                     Box::pin(body::drain(request.into_body())).await;
                 }

@@ -43,7 +43,15 @@ use super::{
 use crate::{telemetry::metrics::RequestOutcome, upstream::headers::RequestKind};
 
 /// Executes the request at most once, cancels it, or replays the response of an earlier execution.
-/// `buffered` is the body, if it was already read from `upload` to find the key.
+/// `upload` is the client's request body. `buffered` is its content, if that was already read to
+/// find the route or the key. `access` collects the fields of the request's log line.
+///
+/// A future is as large as the largest one that it awaits. The rare paths (`deny`, `bypass` and
+/// `cancel`) are therefore boxed, so that other requests do not reserve memory for them.
+///
+/// # Errors
+/// An error is an answer that the caller sends as a problem document. That includes the 410 of a
+/// successful cancellation.
 pub(super) async fn protect(
     context: &RequestContext,
     route: &Arc<Route>,
@@ -52,6 +60,9 @@ pub(super) async fn protect(
     buffered: Option<Bytes>,
     access: &mut AccessLog,
 ) -> Result<Reply, ProxyError> {
+    // `context.cancel` is the request's `Idempotency-Cancel` header. If the request has that header
+    // and names no caller, `on_unidentified` changes the error to say that only a verified caller
+    // can cancel. It leaves every other error unchanged.
     let identified = identify(context, route, access).await;
     let caller = match identified.map_err(|cause| context.cancel.on_unidentified(cause))? {
         Identified::Caller(caller) => caller,
@@ -67,8 +78,11 @@ pub(super) async fn protect(
     loop {
         match acquirer.acquire(access).await? {
             Acquired::Stored(response) => return replay(&operation, response, access).await,
+            // The store is unreachable, and the route allows forwarding without it.
             Acquired::Bypass => return Box::pin(bypass(&operation, access)).await,
             Acquired::Claim(guard) if operation.intent == Intent::Cancel => {
+                // The answer is a 410 if the store has acknowledged the cancellation, and a 503
+                // otherwise. Both are problem documents, so even the success is an `Err`.
                 let answer = Box::pin(cancel(guard, access)).await;
                 return Err(answer.into());
             }
@@ -82,10 +96,12 @@ pub(super) async fn protect(
     }
 }
 
-/// Passes on the upstream's refusal to identify the caller.
+/// Passes on the 401 or 403 with which the upstream has answered the `forward-auth` request.
 async fn deny(context: &RequestContext, response: AuthResponse, upload: &mut impl Upload) -> Reply {
     let mut reply = response.into_denial(context);
 
+    // The request's body may be unread. `discard_upload` reads and drops it, so that the connection
+    // can be reused. If it cannot, it adds `Connection: close` to the reply.
     let request = &context.inbound.parts;
     let reply_headers = reply.response.headers_mut();
     discard_upload(request, upload, UnreadBody::Drain, reply_headers).await;
@@ -97,13 +113,20 @@ async fn deny(context: &RequestContext, response: AuthResponse, upload: &mut imp
 /// `store_down = "bypass"`.
 async fn bypass(operation: &Operation<'_>, access: &mut AccessLog) -> Result<Reply, ProxyError> {
     let context = operation.context;
+
+    // The request counts towards the route's `max_executions` until this function returns.
     let _permit = context.route_permit(operation.route)?;
 
     let head = context.outbound_head(RequestKind::Protected)?;
     let body = body::full(operation.body.clone());
-    let (mut response, _) =
+
+    // If the call fails, `response` is already a problem document. `_forward_outcome` says whether
+    // the request was sent, which is not needed because there is no record to update. As with a
+    // protected request, the call continues if an HTTP/1 client disconnects.
+    let (mut response, _forward_outcome) =
         passthrough::call_upstream(context, head, body, OnDisconnect::KeepWaiting, access).await;
 
+    // The client would mistake an `Idempotency-Status` from the upstream for the proxy's own.
     reply::strip_idempotency_headers(response.headers_mut());
     Ok(Reply {
         response,

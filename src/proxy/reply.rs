@@ -53,7 +53,8 @@ pub enum IdempotencyStatus {
     Unrecorded,
     /// The store was unavailable and the request was forwarded without a claim.
     Unprotected,
-    /// The upstream's status is in `outcome.release`, so the key can be used again.
+    /// The upstream's response has released the claim, for example because its status is in
+    /// `outcome.release`. The key can be used again.
     Released,
     /// This request was not forwarded. An earlier one with the same key may have been.
     NotExecuted,

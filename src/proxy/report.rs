@@ -56,6 +56,8 @@ impl Proxy {
         let mut routes = Vec::new();
         for route in config.routes.routes.iter().chain([&config.routes.defaults]) {
             let mut report = self.route_report(&config, route);
+
+            // This adds the findings about ignored keys, and derives the route's `protection`.
             config.evidence(route).conclude(route, &mut report);
             routes.push(report);
         }
@@ -226,6 +228,7 @@ fn add_undecided_requests(report: &mut RouteReport, count: u64) {
 /// Adds a problem for each of the route's `reference` and `stamp` fields that no request has had.
 fn add_missing_fields(report: &mut RouteReport, route: &Route, metrics: &RouteMetrics) {
     for field in &route.own_fields.references {
+        // `never_present_in` is the number of requests so far, or 0 if any has had the field.
         let count = metrics.tally.references.never_present_in(field);
         add_missing_field(report, "reference", field, count);
     }

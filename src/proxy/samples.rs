@@ -96,6 +96,8 @@ async fn proxy_for(target: Target) -> Arc<Proxy> {
 
     let store = store::open(&store::tests::settings()).await.unwrap();
     let shutdown = Shutdown::default();
+
+    // `Proxy::new` resizes the budget to `body_memory`.
     let memory = MemoryBudget::new(0);
     Proxy::new(config, store, HashKey::PLAIN, shutdown, metrics, memory)
 }

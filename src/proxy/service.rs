@@ -117,6 +117,7 @@ pub(crate) async fn respond(
         return finish_unrouted(reply, &context.config, &context.inbound.parts, access);
     }
 
+    // During shutdown, every request that has no other rejection gets a 503.
     let is_draining = context.proxy.shutdown.phase() >= Phase::Draining;
     let Admitted {
         route,
@@ -126,11 +127,14 @@ pub(crate) async fn respond(
     context.set_route(&route);
 
     count_unmatched_path(&context, &route);
+
+    // `count_request` updates the report's counts. It returns a header name if the request will be
+    // forwarded unprotected although that header seems to have a key.
     let unread_key_header = report::count_request(&context, &route, &admission);
 
-    // The response gets an `Idempotency-Status` if the request is enforced, and after every
-    // rejection. The two differ, because a method override header or a cancellation can be rejected
-    // on a route that does not enforce.
+    // The response gets an `Idempotency-Status` if the request is enforced or rejected. The second
+    // test is needed because a route that does not enforce can still reject a method override
+    // header or a cancellation.
     let reports_status =
         is_enforced(&route, &admission) || matches!(admission, Admission::Reject(_));
 
@@ -148,6 +152,7 @@ pub(crate) async fn respond(
             let protecting = protect(&context, &route, &key, &mut upload, buffered, access);
             Box::pin(protecting).await
         }
+        // `Resumed` yields the bytes that `admit` has read, and then the rest of the upload.
         Admission::Shadow(key) => {
             let upload = Resumed::new(buffered, upload);
             let forwarding =
@@ -169,7 +174,10 @@ pub(crate) async fn respond(
         }
         Admission::Passthrough(_) => {
             let upload = Resumed::new(buffered, upload).boxed_unsync();
-            let (response, _) = passthrough::forward(&mut context, upload, upgrade, access).await;
+
+            // Only shadow mode needs to know whether the request was sent.
+            let (response, _forward_outcome) =
+                passthrough::forward(&mut context, upload, upgrade, access).await;
             return match unread_key_header {
                 Some(header) => observe_unread_key(response, header, &context.config, route),
                 None => response,

@@ -162,7 +162,7 @@ struct Forwarded {
 
 impl Forwarded {
     /// The result that is assumed if [`forward`] is dropped before it has one.
-    const CANCELLED: Self = Self {
+    const ABANDONED: Self = Self {
         status: None,
         disposition: Disposition::Unknown {
             reason: UnknownReason::ResponseLost,
@@ -283,6 +283,7 @@ impl PendingCaller {
             Self::ForwardAuth(context, credentials) => (context, credentials),
         };
 
+        // The future is boxed, so that observers on other routes do not reserve memory for it.
         match Box::pin(with_forward_auth(&context, route, credentials)).await? {
             Identified::Caller(caller) => Ok(caller),
             Identified::Denied(_) => Err(Rejection::CallerUnknown),
@@ -361,7 +362,7 @@ impl Observer {
             status,
             disposition,
             is_delivered,
-        } = forwarded.await.unwrap_or(Forwarded::CANCELLED);
+        } = forwarded.await.unwrap_or(Forwarded::ABANDONED);
 
         if let Some(followed) = followed {
             if owns_claim {
@@ -498,6 +499,7 @@ impl Observer {
         };
         let followed = FollowedRequest::begin(&self.config, &self.route, caller, key, &request);
 
+        // A shadow claim is never renewed, so `claim_request` extends its lease to `max_execution`.
         let max_execution = self.config.upstream.settings().max_execution;
         let shadow_request = shadow::claim_request(request, policy, max_execution);
         let taken_over_record = None;
@@ -641,7 +643,7 @@ impl Observer {
         rejection: &Rejection,
         forwarded: oneshot::Receiver<Forwarded>,
     ) {
-        let status = forwarded.await.unwrap_or(Forwarded::CANCELLED).status;
+        let status = forwarded.await.unwrap_or(Forwarded::ABANDONED).status;
 
         if *rejection == Rejection::KeyMissing {
             self.record_missing_key(status);
@@ -662,10 +664,11 @@ impl Observer {
 
     /// Reports a request whose body turned out to have no key, on a route that requires none.
     async fn report_without_key(&self, forwarded: oneshot::Receiver<Forwarded>) {
-        // Waiting holds a permit, and the status matters only if a header seems to have the key.
+        // The status matters only if a header seems to have the key. Otherwise the observer does
+        // not wait for it, so that it frees its place among the `MAX_OBSERVED_REQUESTS` sooner.
         let has_key_header = find_key_header(&self.inbound.parts.headers).is_some();
         let status = if has_key_header {
-            forwarded.await.unwrap_or(Forwarded::CANCELLED).status
+            forwarded.await.unwrap_or(Forwarded::ABANDONED).status
         } else {
             None
         };

@@ -16,6 +16,7 @@ use super::{MemoryBudget, Upload};
 use crate::BoxError;
 
 /// How long an unfinished upload may keep its memory while more than half of the budget is in use.
+/// That state is called memory *pressure*.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// The result of [`peek`].
@@ -73,6 +74,8 @@ pub(in crate::proxy) async fn peek(
         };
 
         let frame = frame.map_err(|_| Rejection::RequestInvalid(InvalidRequest::BodyBroken))?;
+
+        // A frame of trailers counts as empty.
         let data = frame.into_data().unwrap_or_default();
         bytes.extend_from_slice(&data);
 

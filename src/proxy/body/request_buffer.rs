@@ -77,7 +77,8 @@ pub(in crate::proxy) async fn buffer_request(
             ready
         } else {
             deadline.extend(buffer.length());
-            // The future is boxed because it is rarely needed: most bodies arrive with their head.
+            // Most bodies arrive with their head. Boxing keeps them from reserving memory for this
+            // future.
             Box::pin(wait_for_frame(body, &mut buffer, deadline.at)).await?
         };
         let frame = match next {
@@ -85,6 +86,8 @@ pub(in crate::proxy) async fn buffer_request(
             Some(Err(_)) => return Err(Rejection::RequestInvalid(InvalidRequest::BodyBroken)),
             None => break,
         };
+
+        // A frame without data holds the trailers, which are discarded.
         let Ok(data) = frame.into_data() else {
             continue;
         };
@@ -247,17 +250,23 @@ impl<'a> RequestBuffer<'a> {
         // its memory.
         let join = move || self.reservation.attach_to(self.blocks.concat().into());
         let joined = Box::pin(blocking::run_for_body(self.length, join)).await;
+
+        // Joining on another thread fails only if that task panics or the runtime shuts down.
         joined.map_err(|_| NO_MEMORY)
     }
 
     /// Reserves memory for the data so far, and for the connection that is still receiving it.
     fn reserve_for_upload(&mut self) -> Result<(), Rejection> {
         let received_bytes = self.length + self.chunk_count * FRAMING_BYTES;
+
+        // The read buffer is estimated at twice the input so far, up to its maximum size.
         let read_buffer = (2 * received_bytes).min(MAX_READ_BUFFER);
         self.reserve_with_overhead(FIXED_OVERHEAD + self.head_memory + read_buffer)
     }
 
     fn reserve_with_overhead(&mut self, overhead: usize) -> Result<(), Rejection> {
+        // `cap_overhead` limits the overhead to 1/32 of the budget, so that a very small budget
+        // remains usable. The budgets of a few bytes in the tests below have no overhead.
         let total_bytes = self.length + self.memory.cap_overhead(overhead);
 
         // The body's length selects the share of the budget that the request may use.

@@ -128,6 +128,8 @@ impl<B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin> ResponseBuffer<
     /// size now makes the budget reject new requests in time.
     pub(crate) fn reserve_for_slow_body(&mut self) {
         let bytes = usize::try_from(self.limit.min(SMALL_RESPONSE_BYTES)).unwrap_or_default();
+
+        // The result is ignored, because a reservation of this size always succeeds.
         self.reservation.ensure_for_response(bytes);
     }
 

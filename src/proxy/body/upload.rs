@@ -84,7 +84,8 @@ impl<B: Body> CheckedBody<B> {
     }
 
     /// Ends the body and returns the withheld chunk, if any. Returns an error instead if the stream
-    /// was reset.
+    /// was reset. After a reset, the inner body has no more frames but `is_end_stream` is false,
+    /// which is what `check_http2_end` tests.
     fn end_without_trailers(&mut self) -> Option<Result<Frame<Bytes>, BoxError>> {
         if self.is_http2
             && let Err(error) = upstream::check_http2_end(&self.body)

@@ -316,7 +316,8 @@ impl<'a> RecordIo<'a> {
         let RequestContext { proxy, config, .. } = self.operation.context;
 
         if let Some(holder) = proxy.in_flight.holder(self.id()) {
-            // The holder may have to finish another renewal first.
+            // The holder may have to finish another renewal first, so the wait covers two store
+            // commands.
             let max_wait = config.settings.store_timeout * 2;
             holder.renew_now(max_wait).await;
         }

@@ -205,7 +205,8 @@ async fn discard_body(context: &RequestContext, response: Response<UpstreamBody>
     let (head, body) = response.into_parts();
     let memory = &context.proxy.memory;
 
-    // A failure costs only the connection.
+    // The result is ignored. If the body is too long, too slow or truncated, the only effect is
+    // that the connection cannot be reused.
     let mut buffer = ResponseBuffer::new(body, MAX_DRAIN_BYTES, memory);
     let _ = timeout(DRAIN_TIMEOUT, buffer.read_to_end(DRAIN_TIMEOUT)).await;
     drop(buffer);

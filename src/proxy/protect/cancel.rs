@@ -6,13 +6,17 @@ use tokio::time::Instant;
 use super::claim::ClaimGuard;
 use crate::proxy::{access_log::AccessLog, reply::IdempotencyStatus};
 
-/// Completes the claim as cancelled, and returns the answer for the client.
+/// Completes the claim as cancelled, and returns the answer for the client. Both answers are
+/// problem documents, and so a `Rejection`: `Cancelled` (410) is the success, and
+/// `StoreUnavailable` (503) is the failure.
 ///
-/// The claim is never dispatched, so dropping this future releases it. The key is then untouched,
-/// or cancelled if the store applies the write first.
+/// The request is never sent, so dropping this future releases the claim. The key is then as it was
+/// before, unless the store has already applied the cancellation.
 pub(super) async fn cancel(guard: Box<ClaimGuard>, access: &mut AccessLog) -> Rejection {
     let started = Instant::now();
     let disposition = Disposition::Complete(StoredResponse::cancellation());
+
+    // The stored 410 is not a buffered response, so it has no share of the memory budget.
     let response_reservation = None;
     let status = guard.finish(disposition, response_reservation).await;
     access.timings.store += started.elapsed();

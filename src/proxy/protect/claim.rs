@@ -1,7 +1,7 @@
 //! [`ClaimGuard`], the owner of a claim from before it is written until its outcome is stored.
 //!
-//! A claim is the exclusive right to execute one operation. However its request ends, including by
-//! cancellation or panic, dropping the guard leaves the record in a safe state.
+//! A claim is the exclusive right to execute one operation. However its request ends, even if its
+//! future is dropped or panics, dropping the guard leaves the record in a safe state.
 //!
 //! A *delayed write* is a store write that was never acknowledged. It may still be applied, even
 //! after the claim was released, and would then recreate the claim. For example, a claim times out,
@@ -97,7 +97,7 @@ impl ClaimGuard {
     /// Writes the claim, resending the same token after transient errors. Returns [`Event::Done`]
     /// if it is now held.
     pub(super) async fn write(&mut self, expect: Expect) -> Event {
-        // If the request is cancelled during the swap, the claim may still be written.
+        // If this future is dropped during the swap, the claim may still be written.
         self.needs_cleanup = true;
 
         match self.swap(expect, &self.claim.acquire()).await {
@@ -224,8 +224,8 @@ impl ClaimGuard {
             self.route_metrics.unknown.inc(reason);
         }
 
-        // Duplicates in this process must be told before the write, because a release may delete
-        // the record.
+        // The in-flight entry is marked before the write, because a release may delete the record.
+        // A duplicate in this process could otherwise conclude that the store has lost it.
         if let Some(in_flight) = &self.in_flight {
             in_flight.state().mark_persisting();
         }
@@ -440,6 +440,7 @@ pub(super) mod tests {
                 assert!(guard.dispatch());
             }
 
+            // A new thread has no tokio runtime, so the guard cannot start its cleanup task.
             std::thread::spawn(|| drop(guard)).join().unwrap();
 
             assert!(fixture.context.proxy.outcome_tasks.is_empty());

@@ -121,6 +121,7 @@ pub(super) async fn execute(
     let request = match context.outbound_head(RequestKind::Protected) {
         Ok(head) => BufferedRequest::new(head, &context.inbound, &operation.body, stamp),
         Err(error) => {
+            // The future is boxed, so that other requests do not reserve memory for this rare path.
             Box::pin(guard.release()).await;
             return Err(error.into());
         }
@@ -134,6 +135,7 @@ pub(super) async fn execute(
     let task = Box::pin(execution.run(guard, request, release_check, sender));
     context.proxy.outcome_tasks.spawn(task);
 
+    // Besides waiting for the answer, this finds out whether the client has disconnected meanwhile.
     let awaited = client::await_response(&*context.client, receiver).await;
     // The channel closes if the task panics. The guard then cleans up the record.
     let Ok(Answer { result, timings }) = awaited.response else {
@@ -147,6 +149,9 @@ pub(super) async fn execute(
         Executed::StaleLease => return Ok(Executed::StaleLease),
     };
 
+    // The next steps only collect facts for the report and the log: that the client got its result,
+    // whether the request had the route's `reference` and `stamp` fields, and whether the response
+    // came through a proxy that resends requests.
     if !awaited.has_client_left
         && let Some(followed) = &operation.followed
     {
@@ -157,7 +162,9 @@ pub(super) async fn execute(
     }
     key_forwarding::warn_about_resending_proxy(operation.route, reply.response.headers());
 
-    // A body of unknown length may still be streaming, and may never be stored for replay.
+    // A body of unknown length may still be streaming, so it is aborted if the client disconnects.
+    // It may never be stored for replay, so a client that has closed only its sending side gets the
+    // long grace period, `response_timeout`.
     let body = reply.response.body_mut();
     if body.size_hint().exact().is_none() {
         let stream = std::mem::take(body);
@@ -336,6 +343,7 @@ impl Execution {
                 let recording =
                     recording::record(self, head, buffer, deadline, recipient, upstream_time);
                 FinishedCall {
+                    // Boxing keeps this rare path out of the future of every execution.
                     result: Box::pin(recording).await,
                     upstream_time,
                     upstream_permit: None,
@@ -401,6 +409,8 @@ impl Execution {
                 let has_happened = head.status.is_success() && head.status != StatusCode::ACCEPTED;
                 if has_happened && let Some(check) = probe_check {
                     let sample = Sample::new(head.status, &head.headers, result.content());
+
+                    // Sending fails only if the check's task has already ended.
                     let _ = check.send(sample);
                 }
             }
@@ -600,7 +610,8 @@ impl Execution {
                 buffer,
                 reason,
             } => {
-                // This extension tells `server` how much memory the stream holds.
+                // This extension tells `server` how much memory the stream holds. The buffered
+                // bytes are not included, because they carry their own reservation.
                 let reserved_bytes = 0;
                 head.extensions
                     .insert(StreamingBody::memory(reserved_bytes));

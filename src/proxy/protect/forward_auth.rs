@@ -75,6 +75,7 @@ pub(super) async fn look_up(
     let identity = read_identity(&response, settings).map_err(unavailable)?;
 
     // An ID that was obtained without credentials, such as "guest", does not distinguish callers.
+    // It is therefore neither used nor cached.
     if caller::credential_headers(&route.policy, &context.inbound.parts.headers).is_empty() {
         return Ok(Lookup::Accepted(None));
     }

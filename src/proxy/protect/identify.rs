@@ -43,6 +43,8 @@ pub(crate) async fn identify(
 
     if policy.scope.forward_auth.is_some() {
         let started = Instant::now();
+
+        // The future is boxed, so that requests on other routes do not reserve memory for it.
         let result = Box::pin(with_forward_auth(context, route, verified)).await;
         access.timings.upstream += started.elapsed();
         return result;
@@ -63,8 +65,9 @@ pub(crate) async fn with_forward_auth(
     let policy = &route.policy;
 
     if let Some(settings) = &policy.scope.forward_auth {
-        // This call rejects a repeated `Authorization` header, because the lookup and the operation
-        // might use different values.
+        // The token is not needed here. `bearer_token` is called because it fails on a repeated
+        // `Authorization` header, of which the upstream might use one value for the lookup and
+        // another for the operation.
         bearer_token(&context.inbound.parts.headers)?;
 
         match forward_auth::look_up(context, route, settings).await? {

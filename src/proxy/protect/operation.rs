@@ -50,7 +50,8 @@ pub(super) struct Operation<'a> {
     /// Set if the fingerprint ignores the body. It is stored with the response, to count replays to
     /// a different body.
     pub(super) body_hash: Option<HeaderValue>,
-    /// The request's value of the field in `replay.echo`, if it has one that can be echoed.
+    /// The request's value of the field in `replay.echo`, such as a JSON-RPC `id`, if it has a
+    /// usable one. A replay puts this value into the stored response.
     pub(super) echo: Option<Box<Echo>>,
     /// How to add the stamp, if the route has one and this request can carry it.
     pub(super) insertion: Option<Insertion>,
@@ -65,6 +66,9 @@ impl<'a> Operation<'a> {
     /// Buffers the body, and derives from the request everything that its claim and its execution
     /// need. Does not access the store.
     ///
+    /// The steps that only some routes need are boxed, so that their state does not enlarge the
+    /// future of every request.
+    ///
     /// `buffered` is the body, if it was already read to find the key.
     pub(super) async fn read(
         context: &'a RequestContext,
@@ -78,6 +82,7 @@ impl<'a> Operation<'a> {
         let policy = &route.policy;
         let proxy = &context.proxy;
 
+        // This fails if the request has an `Idempotency-Cancel` header that cannot be honoured.
         let intent = context.cancel.intent(policy, key, caller)?;
 
         // `keyed` replaces a hash with its HMAC if `store.hash_key` is set.
@@ -202,7 +207,7 @@ pub(crate) async fn read_body(
 }
 
 /// Returns what is stored so that operators can identify the request: its method, correlation IDs
-/// and references.
+/// and references. References that cannot be read because the runtime is shutting down are omitted.
 async fn collect_details(
     context: &RequestContext,
     route: &Arc<Route>,

@@ -72,6 +72,9 @@ pub(super) async fn probe<'a>(
         }
         Err(other_probe) => {
             let is_record_unchanged = other_probe.ends_inconclusive().await;
+
+            // `Conflict` tells the state machine that the record may have changed since it was
+            // read.
             let event = if is_record_unchanged {
                 Event::Probed(ProbeOutcome::Inconclusive)
             } else {

@@ -34,6 +34,9 @@ use crate::{
 };
 
 /// Returns the stored response, or the authorization endpoint's response if that denies access.
+///
+/// The steps that most replays skip are boxed, so that their state does not enlarge the future of
+/// every request.
 pub(super) async fn replay(
     operation: &Operation<'_>,
     mut stored: StoredResponse,
@@ -55,12 +58,15 @@ pub(super) async fn replay(
         }
     }
 
+    // The replay's span links to the trace of the request that was executed.
     if let Some(trace) = reply::original_trace(&stored) {
         access.span.link_to(&trace);
     }
 
     let proxy = &context.proxy;
     if let Some(echo) = &operation.echo {
+        // The client expects the response to repeat a value of its request, such as a JSON-RPC `id`
+        // (`replay.echo`). `apply` writes this retry's value into the stored body.
         let hash = echo.hash(&proxy.hash_key);
         Box::pin(reply::echo::apply(&mut stored, echo, &hash, &proxy.memory)).await?;
     }
@@ -74,6 +80,8 @@ pub(super) async fn replay(
         None => None,
     };
 
+    // `reply::replay` returns `None` if the record lacks the status or the body. Such a record is
+    // normally rejected before this point.
     let wants_trailers = operation.wants_trailers();
     let Some(mut response) = reply::replay(stored, &route.policy.replay, wants_trailers) else {
         let rejection = Rejection::ResponseNotStored {
@@ -87,6 +95,7 @@ pub(super) async fn replay(
 
     count_status(operation, response.status());
 
+    // The metrics count a replay separately if it first had to wait for another request.
     let outcome = if access.timings.waited.is_zero() {
         RequestOutcome::Replayed
     } else {
@@ -125,6 +134,8 @@ fn count_status(operation: &Operation<'_>, status: StatusCode) {
 
     if is_success(status) {
         report::count_success(&operation.context.config, operation.route);
+
+        // This counts whether the request had the route's `reference` and `stamp` fields.
         operation.count_fields();
     }
 }

@@ -58,8 +58,9 @@ pub(super) const ENCODED_ONLY: [&str; 6] = [
     "repr-digest",
 ];
 
-/// Marks the `headers` of a new response if its own `request` does not accept its coding. The
-/// client receives it encoded nevertheless, so an identical retry must too.
+/// Adds an internal marker to the `headers` to be stored, if the upstream has used a coding that
+/// the first `request` did not accept. That client receives the body encoded nevertheless, so an
+/// identical retry must too. [`to_remove`] therefore returns `None` for a marked response.
 pub(crate) fn mark_unrequested(headers: &mut HeaderList, request: &HeaderMap) {
     if to_remove(headers, request).is_some() {
         let name = HeaderName::from_static(UNREQUESTED_CODING_HEADER);

@@ -1,9 +1,10 @@
 //! Lets scripts on the origins in `[cors]` send an idempotency key and read the proxy's own
 //! responses (Fetch §3.2).
 //!
-//! The upstream remains responsible for the CORS headers of its responses, and for approving
-//! preflights. The proxy hides the key headers from a preflight, and adds them to the allowed
-//! headers if the upstream approves it.
+//! A *preflight* is the OPTIONS request with which a browser asks whether it may send the real
+//! request. The upstream remains responsible for the CORS headers of its responses, and for
+//! approving preflights. The proxy hides the key headers from a preflight, and adds them to the
+//! allowed headers if the upstream approves it.
 
 use bytes::Bytes;
 use http::{
@@ -123,7 +124,8 @@ impl CorsRequest {
             return;
         };
 
-        // `insert` would panic if the upstream's headers had filled the map.
+        // The upstream's headers may have filled the map, and `insert` would then panic. Here and
+        // below, a header that does not fit is omitted instead.
         let replaced = headers.try_insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
         let was_already_allowed = matches!(&replaced, Ok(Some(previous)) if previous == origin);
 

@@ -84,7 +84,8 @@ async fn rewrite(
     Ok(())
 }
 
-/// Parses `content`, on another thread if it is large.
+/// Finds the bytes of `content` that must be replaced with the value of `echo`, if any. A large
+/// body is parsed on another thread, which fails if the runtime is shutting down.
 async fn plan(echo: Echo, content: Bytes) -> Result<Rewrite, Rejection> {
     let length = content.len();
     let planned = blocking::run_for_body(length, move || echo.rewrite(&content)).await;
@@ -152,7 +153,8 @@ mod tests {
         Echo::find(&JsonPointer::parse("/id").unwrap(), &request).unwrap()
     }
 
-    /// Returns a response of about 100 kB that the upstream sent to a request with the value 1.
+    /// Returns a response of about 100 kB that the upstream sent to a request with the value 1. Its
+    /// `id` is `null`, so a replay tries to rewrite it for every value, including 1.
     fn large_response() -> StoredResponse {
         let name = HeaderName::from_static(ECHO_HASH_HEADER);
         let body = format!(r#"{{"id":null,"result":"{}"}}"#, "x".repeat(100_000));
@@ -181,10 +183,12 @@ mod tests {
 
         let rewritten = replay(2, &budget).await.unwrap();
         // The body is the 100,000 bytes of the result, and 20 bytes of JSON around them.
-        assert_eq!(budget.usage().0, 100_020);
+        let (used_bytes, _limit) = budget.usage();
+        assert_eq!(used_bytes, 100_020);
 
         drop(rewritten);
-        assert_eq!(budget.usage().0, 0);
+        let (used_bytes, _limit) = budget.usage();
+        assert_eq!(used_bytes, 0);
     }
 
     #[tokio::test]

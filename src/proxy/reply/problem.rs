@@ -27,20 +27,26 @@ use crate::{
 };
 
 /// An error response, before serialization.
+///
+/// [`Self::into_response`] ignores `idempotency_status` and `close`, because their effect depends
+/// on the request. Its caller must read them first.
 #[derive(Clone, Debug)]
 pub(crate) struct Problem {
     status: StatusCode,
     pub(crate) kind: ProblemType,
     title: &'static str,
     detail: Cow<'static, str>,
-    /// The value of the `Idempotency-Status` header, which is sent only if the request is
-    /// protected.
+    /// The value of the `Idempotency-Status` header. `error::problem_reply` copies it into the
+    /// reply. `service` then adds the header, unless the request is passed through or seems to be
+    /// unprotected.
     pub(crate) idempotency_status: IdempotencyStatus,
     /// Headers that only some problems have, such as `Retry-After`.
     headers: HeaderList,
     /// The extension members of the document (RFC 9457 §3.2), such as `record_id`.
     members: Map<String, Value>,
-    /// Whether the connection must be closed after this response.
+    /// Whether to close the connection, instead of reading the rest of the request's body.
+    /// `error::problem_reply` and `passthrough::problem_response` apply this: on HTTP/1 they add
+    /// `Connection: close`. The former omits that header if the body has been read to its end.
     pub(crate) close: bool,
 }
 
@@ -59,6 +65,7 @@ struct Document<'a> {
 }
 
 /// A response extension that distinguishes the proxy's problem documents from the upstream's.
+/// `cors` reads it, because the proxy's own responses have no CORS headers from the upstream.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct IsProblem;
 
@@ -197,6 +204,8 @@ impl Problem {
                 .with_status(policy.mismatch_status)
                 .idempotency_status(IdempotencyStatus::Mismatch),
             Rejection::InProgress { started_at } => {
+                // The client is asked to wait as long as the first request has run, from 1 to 30
+                // seconds.
                 let running_time = timestamp::now().since(*started_at);
                 Self::new(ProblemType::InProgress, detail::IN_PROGRESS)
                     .idempotency_status(IdempotencyStatus::InProgress)
@@ -278,7 +287,8 @@ impl Problem {
             .with_header(header::WWW_AUTHENTICATE, challenge)
     }
 
-    /// Serializes the problem. `base` is the prefix of its `type` URI.
+    /// Serializes the problem. `base` is the prefix of its `type` URI. The caller must apply
+    /// `idempotency_status` and `close`.
     pub(crate) fn into_response(self, base: &str) -> Response<Body> {
         let json = self.to_json(base);
         let mut response = Response::new(body::full(json));
@@ -324,7 +334,8 @@ mod tests {
 
     use super::*;
 
-    /// Shadow mode reports the label of a rejection, and enforce mode the type of its problem.
+    /// For the same rejection, shadow mode reports `Rejection::label`, and an enforcing route sends
+    /// the problem type. The two names must agree.
     #[test]
     fn label_of_each_rejection_is_its_problem_type() {
         let policy = samples::policy();

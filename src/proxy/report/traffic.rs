@@ -45,7 +45,8 @@ pub(in crate::proxy) fn count_request(
         Admission::Protect(_) | Admission::Reject(Rejection::KeyInvalid(_)) => {
             tally.with_key.inc();
         }
-        // Shadow mode counts the requests that it observes itself.
+        // These add to neither count. Shadow mode keeps its own counts of the requests that it
+        // observes.
         Admission::Reject(_) | Admission::Shadow(_) | Admission::NeedsBody => {}
     }
 
@@ -112,8 +113,8 @@ fn count_unprotected(
     let parts = &context.inbound.parts;
     let evidence = config.evidence(route);
 
-    // Most of these requests have nothing like a key, and then this is the only look at the
-    // headers.
+    // Most of these requests have nothing like a key. For them, this one pass over the header names
+    // replaces the searches below.
     let is_key_header = |name| suggests_key(name) || config.settings.key_headers.contains(name);
     let has_key_header = parts.headers.keys().any(is_key_header);
     if has_key_header {

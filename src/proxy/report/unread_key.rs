@@ -36,7 +36,9 @@ pub(in crate::proxy) struct UnreadKey {
 }
 
 impl UnreadKey {
-    /// Counts the request unless `response` refuses it. The client receives the same response.
+    /// Counts the request unless `response` refuses it. The client receives the same response. To
+    /// *count* it is to tell the route's evidence that a key was ignored, which considers only a
+    /// 2xx.
     pub(in crate::proxy) fn observe(self, response: Response<Body>) -> Response<Body> {
         let status = response.status();
 
@@ -58,6 +60,8 @@ impl UnreadKey {
     /// `content` is the whole decoded body, or `None` if that is not available.
     fn count_unless_refused(self, status: StatusCode, headers: &HeaderMap, content: Option<&[u8]>) {
         let fields = ResponseFields { headers, content };
+
+        // `class_by_conditions` is `Some` if `outcome.release_if` or `outcome.unknown_if` matches.
         let is_refused = self.route.policy.class_by_conditions(fields).is_some();
 
         if !is_refused {

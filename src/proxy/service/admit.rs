@@ -45,7 +45,6 @@ impl Admitted {
 
     /// Returns the result for a request that is forwarded before its `when` has been evaluated.
     ///
-    ///
     /// Admission by the head alone treats a `when` on the body as unreadable (`Undecided`). This
     /// body was not read to its end and may be valid, so the request is counted only as one without
     /// a key. A request for a shadow route is counted as not observed.
@@ -106,10 +105,14 @@ pub(super) async fn admit(
     if is_enforced(&admitted.route, &admitted.admission) {
         access.start_span(&admitted.route, context);
     }
+
+    // This rejects a request whose method override header would bypass `key.required`.
     admitted.admission = config
         .routes
         .check_method_override(&head, admitted.admission);
 
+    // A request with `Idempotency-Cancel` must never be forwarded. `cancel.admit` therefore rejects
+    // it if it would be passed through or shadowed.
     access.is_cancellation = context.cancel != CancelHeader::Absent;
     admitted.admission = context
         .cancel
@@ -164,6 +167,7 @@ async fn read_and_admit(
     match peeked.end {
         PeekEnd::Whole => admit_with_body(context, by_head, peeked.bytes, access).await,
         PeekEnd::Interrupted => by_head.without_evaluation(Some(peeked.bytes)),
+        // As above, `by_head` is already the result for a body that is too large.
         PeekEnd::TooLarge => Admitted {
             buffered: Some(peeked.bytes),
             ..by_head

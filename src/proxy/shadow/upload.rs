@@ -159,6 +159,7 @@ impl<U: Upload> http_body::Body for ObservedUpload<U> {
                     this.finish();
                 }
             }
+            // Dropping the sender tells the observer task that the body has failed.
             Some(Err(_)) => this.observation = None,
             None => this.finish(),
         }

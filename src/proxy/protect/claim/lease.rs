@@ -93,7 +93,8 @@ impl Renewer<'_> {
                 () = self.in_flight.state().renewal_requested() => {}
             }
 
-            // The future is boxed because most calls finish before the first renewal.
+            // Most calls finish before the first renewal. Boxing keeps them from reserving memory
+            // for it.
             let mut renewing = Box::pin(self.renew());
             let renewal = tokio::select! {
                 renewal = &mut renewing => renewal,

@@ -348,10 +348,13 @@ mod tests {
                 .unwrap();
 
             let mut claim = samples::claim(1, policy);
+
+            // With `previous`, the claim is a takeover whose release has restored that record.
             if is_restored {
                 claim.previous = Some(Box::new(other_record.clone()));
             }
 
+            // Both writes conflict with the stored record. The empty tuple stands for no guards.
             for write in [claim.finish(unknown()), Write::Delete] {
                 retry_in_background(proxy, claim.clone(), write, ());
             }

@@ -110,7 +110,8 @@ pub(super) async fn record(
     UpstreamResult::new(head, buffer, end)
 }
 
-/// Returns how large the recording can grow: the body's length if it is known, or else `limit`.
+/// Returns how large the recording can grow: the body's length if it is known, or else `limit`. The
+/// result is only an estimate for the memory accounting.
 fn max_recording_bytes(buffer: &ResponseBuffer<UpstreamBody>, limit: u64) -> usize {
     let max_bytes = match buffer.body.size_hint().exact() {
         Some(unread_bytes) => unread_bytes + buffer.before_end().len() as u64,

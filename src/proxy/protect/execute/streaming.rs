@@ -46,8 +46,8 @@ pub(super) struct StreamingBody {
     rest: Option<UpstreamBody>,
     /// Why the body is not stored. Large and slow bodies have separate limits for draining.
     reason: NotStored,
-    /// Released when the body ends or the client disconnects, so that an abandoned endless stream
-    /// does not hold a permit.
+    /// Counts the execution towards `max_executions`. It is dropped when the body ends or the
+    /// client disconnects, so that draining an endless stream does not count.
     running: Option<RunningGuard>,
     record_id: RecordId,
     route: RouteName,
@@ -94,7 +94,8 @@ impl StreamingBody {
     }
 
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        // Even an empty prefix is taken, because it holds a reservation.
+        // Even an empty prefix is taken, because dropping it returns the buffer's share of the
+        // memory budget.
         let prefix = std::mem::take(&mut self.prefix);
         if !prefix.is_empty() {
             return Poll::Ready(Some(Ok(Frame::data(prefix))));
@@ -161,6 +162,8 @@ impl Drop for StreamingBody {
         let Some(rest) = self.rest.take() else {
             return;
         };
+
+        // Without a runtime, nothing can read the rest, so it is dropped.
         let Ok(runtime) = Handle::try_current() else {
             return;
         };

@@ -410,7 +410,8 @@ impl UpstreamCall<'_> {
             return waited;
         };
 
-        // If no byte was written before the connection closed, the claim can still be released.
+        // If no byte was written before the connection closed, the claim can still be released. The
+        // future is boxed, so that other calls do not reserve memory for this rare path.
         let is_unwritten = match progress {
             Some(progress) => Box::pin(progress.is_unwritten()).await,
             // HTTP/2 requests share a socket, so it is not known whether this one was written.

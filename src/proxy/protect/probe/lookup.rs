@@ -416,6 +416,7 @@ impl Lookup<'_> {
         if plan.status == Some(StatusCode::CREATED)
             && let Ok(location) = HeaderValue::from_str(location_to_store(path, &target))
         {
+            // If the header map is full, the replay has no `Location`.
             let _ = fetched.headers.try_insert(header::LOCATION, location);
         }
 

@@ -154,7 +154,8 @@ impl ReleaseCheck {
             return;
         };
 
-        // Absence is the expected result, and refused credentials make the probe inconclusive.
+        // Only a find is reported. "Not executed" is the expected result, and a failed probe is
+        // ignored because the API may simply have refused the credentials again.
         let Ok(Proof::Executed(_)) = context.probe(subject).await.outcome else {
             return;
         };

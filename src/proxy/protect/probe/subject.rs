@@ -55,6 +55,7 @@ impl Subject {
                 Placeholder::RecordId => Some(record_id.to_string()),
                 Placeholder::Stamp => stamp_value(&route.policy, attempt.stamp),
                 Placeholder::Since => {
+                    // `{since}` is a few seconds before the start of the first attempt.
                     let since = verdict::since(attempt.started_at);
                     Some(timestamp::rfc3339_seconds(since))
                 }

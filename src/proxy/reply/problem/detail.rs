@@ -98,7 +98,8 @@ pub(crate) fn retry_behavior(policy: &Policy) -> &'static str {
     }
 }
 
-/// `since` is `None` if the record is unreadable, in which case no probe can resolve it.
+/// `since` is the time that the problem reports for the unknown outcome. It is `None` if the record
+/// is unreadable, in which case no probe can resolve it.
 pub(super) fn outcome_unknown(policy: &Policy, since: Option<WallMillis>) -> &'static str {
     match (&policy.unknown, since) {
         (OnUnknown::Probe(_), Some(_)) => {
@@ -106,7 +107,8 @@ pub(super) fn outcome_unknown(policy: &Policy, since: Option<WallMillis>) -> &'s
              the upstream server could not confirm the result yet. It will be executed again only \
              if the server confirms that it did not run. Retry later with the same key."
         }
-        // On such a route, only a cancellation is rejected.
+        // With `unknown = "retry"`, an ordinary retry executes again. Only a cancellation gets this
+        // problem.
         (OnUnknown::Retry, Some(_)) => {
             "An earlier request with this idempotency key may or may not have been executed, so it \
              cannot be cancelled. A retry without Idempotency-Cancel will execute it again."
