@@ -10,6 +10,10 @@
 //! A connection is *verified* once the monitor has polled the server on it for signs of data loss.
 //! A running proxy sends claims only on verified connections.
 //!
+//! A *route* here is a way to a Redis node, with a deadline, and not a rule of the configuration.
+//! Futures on rare paths are boxed with `Box::pin`, so that they do not enlarge the future of every
+//! request.
+//!
 //! - `partition`: the names of all keys. Records are spread over 64 partitions, each with its own
 //!   epoch and index.
 //! - `record`, `scan`, `scripts`: the commands for one record and for listings.
@@ -94,8 +98,8 @@ impl RedisBackend {
         })
     }
 
-    /// Writes a claim or a takeover, but only on a connection on which the monitor has ruled out
-    /// data loss. It has the monitor check the connection if necessary.
+    /// Writes a claim or a takeover, but only on a verified connection. If the connection is not
+    /// verified yet, this function asks the monitor to poll it, and then tries again.
     async fn start_execution(
         &self,
         key: &RecordKey<'_>,
@@ -155,9 +159,9 @@ impl RedisBackend {
         let written_on = self.claim(key, route, row, preconditions).await?;
         let written = replicate(key, written_on, change, route.deadline).await?;
 
-        // The monitor takes a tracked claim that disappears for data loss, so tracking starts only
-        // after replication. Before that, a failover may lose the claim harmlessly, because its
-        // request has not been sent.
+        // The monitor remembers a *tracked* claim, and reports data loss if that claim disappears.
+        // Tracking therefore starts only after replication. Before that, a failover may lose the
+        // claim harmlessly, because its request has not been sent.
         if let Some(connection) = route.connection
             && is_row_stored(&key.id, &written, row)
         {
@@ -171,8 +175,9 @@ impl RedisBackend {
     /// round trip. The pipeline also updates the index, on which no decision depends, and ends with
     /// a read of the partition's epoch.
     ///
-    /// `preconditions` is `None` if the monitor has not started, as in a command-line tool. The
-    /// epoch is then neither read nor checked.
+    /// `preconditions` holds what the monitor's last poll found: the verified connection, the
+    /// epoch, and whether the partition's slot is migrating. It is `None` if the monitor has not
+    /// started, as in a command-line tool. The epoch is then neither read nor checked.
     async fn claim(
         &self,
         key: &RecordKey<'_>,
@@ -203,6 +208,9 @@ impl RedisBackend {
             }
             Err(error) => return Err(error),
         };
+        // The first three replies are those to `claim_commands`: the `SET NX`, and the first bytes
+        // and TTL of the record that then exists. They are followed by the replies to the index
+        // commands, if any, and last by the epoch, if it was read.
         let [set, head, pttl, index_and_epoch @ ..] = &mut values[..] else {
             return Err(errors::unexpected_reply());
         };
@@ -218,6 +226,8 @@ impl RedisBackend {
             self.index.confirm_addition(key, addition).await;
         }
         if let Some(preconditions) = preconditions {
+            // `confirm_claim` fails unless this is the epoch that the poll found. A different or
+            // missing epoch also quarantines the partition.
             let epoch = index_and_epoch.last();
             self.monitor
                 .confirm_claim(partition, preconditions, epoch)?;
@@ -243,10 +253,10 @@ impl RedisBackend {
         let is_resolved = record.is_none_or(is_completed);
         let is_purge = change.kind == WriteKind::Purge;
 
-        // A monitor could take a record that was deleted, or that expired early after its
-        // completion, for a lost one. The write may be applied even if no reply arrives, so it is
-        // announced first: in memory to this instance's monitor, and for a purge also in Redis to
-        // those of other instances.
+        // A monitor could mistake a record for a lost one if it was deleted, or if it expired early
+        // after its completion. The write may be applied even if no reply arrives, so it is
+        // announced first. This instance's monitor is told in memory. A purge also leaves a marker
+        // in Redis, for the monitors of other instances.
         match record {
             None => self.monitor.expect_deletion(&key.id),
             Some(record) if is_completed(record) => {
@@ -271,6 +281,7 @@ impl RedisBackend {
                     self.index.queue_removal(key.partition, member);
                 }
             }
+            // The record was missing, and its holder's write has recreated it.
             Written::Created => {
                 if let Some(record) = record {
                     Box::pin(self.check_recreated(key, record)).await;
@@ -286,7 +297,7 @@ impl RedisBackend {
         replicate(key, written_on, change, route.deadline).await
     }
 
-    /// Reports data loss after a holder found its record missing, unless that was deleted
+    /// Reports data loss after a holder found its record missing, unless the record was deleted
     /// deliberately or has expired.
     async fn check_recreated(&self, key: &RecordKey<'_>, record: &Record) {
         if self.monitor.may_have_expired(&key.id) {
@@ -296,8 +307,10 @@ impl RedisBackend {
         // A failed read yields no evidence of a deletion.
         let deletion = key.read_deletion(key.route()).await.unwrap_or_default();
 
-        // This write may repeat a completion that was applied and then purged. That completion
-        // cannot be older than the start of the execution.
+        // `deletion` explains the missing record if it shows a tombstone, or a purge that came
+        // after the record was completed. The latter is possible if this write repeats a completion
+        // that was applied and then purged. `completed_for` is the longest that the record can have
+        // been completed, which is since the start of the execution.
         let completed_for = if is_completed(record) {
             Some(timestamp::now().since(record.started_at))
         } else {
@@ -394,7 +407,8 @@ impl Backend for RedisBackend {
         match which {
             Selection::All => scan::page(&self.router, from, limit).await,
             Selection::Unresolved => {
-                // A `SCAN` cursor is no position in the index.
+                // The index is listed in ID order, so it cannot continue from a `SCAN` cursor. The
+                // result `None` tells the caller that the cursor is invalid.
                 let Some(after) = from.in_id_order() else {
                     return Ok(None);
                 };

@@ -89,7 +89,7 @@ pub(super) struct NodeConnections {
     per_worker: Vec<Option<SharedConnection>>,
     /// `None` unless `store.wait_replicas` is set.
     replicas: Option<ReplicaWaitQueue>,
-    /// See [`write_error`](Self::write_error).
+    /// Why Redis accepts only reads, if the last check of the server found that it does.
     write_error: Mutex<Option<String>>,
 }
 
@@ -147,6 +147,7 @@ impl NodeConnections {
             Size::Large => &self.large,
         };
         shared.is_used.store(true, Ordering::Relaxed);
+        // While several operations hold this guard, the driver combines their socket writes.
         let _in_flight = shared.batcher.enter();
 
         let skipped_replies = 0;
@@ -286,7 +287,7 @@ impl WorkerConnection {
         options: &ConnectOptions,
         run_id: &str,
     ) -> Option<Self> {
-        // An empty task shows whether the worker is responsive.
+        // A worker that cannot run even an empty task in time is blocked, and is skipped.
         let empty_task = worker.spawn(async {});
         let Ok(Ok(())) = timeout(options.timeout / 2, empty_task).await else {
             return None;
@@ -297,7 +298,8 @@ impl WorkerConnection {
         let task = Self::open(endpoint.clone(), options.clone(), run_id.to_owned());
         opening.spawn_on(task, worker);
 
-        // Each step of connecting has its own timeout, so the limit allows for all of them.
+        // Each step of connecting has its own timeout, and a TLS handshake alone may take four
+        // times `options.timeout`. This outer limit leaves room for several slow steps.
         let limit = options.timeout * 8;
         let Ok(Some(Ok(opened))) = timeout(limit, opening.join_next()).await else {
             return None;

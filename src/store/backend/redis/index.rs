@@ -103,7 +103,8 @@ impl Index {
         }
     }
 
-    /// Checks the reply to the `ZADD` of a claim that succeeded. It is the number of new members.
+    /// Checks the reply to the `ZADD` of a claim that succeeded. The reply is the number of new
+    /// members, which is normally 1. An error reply means that the claim is not indexed.
     pub(super) async fn confirm_addition(&self, key: &RecordKey<'_>, reply: &Value) {
         if *reply == Value::Int(0) {
             // The member was in the set already, for example from an earlier attempt with the same
@@ -160,9 +161,12 @@ impl Index {
             command.arg(&partition.index_key);
         }
 
+        // One server has all partitions here, so the route to any of them will do.
         self.route(&partitions[0]).command(command).await.ok()
     }
 
+    /// Returns a route to the node that has `partition`. With `Purpose::Listing`, a command that
+    /// Redis rejects does not delay claims.
     fn route<'a>(&'a self, partition: &'a Partition) -> Route<'a> {
         Route {
             purpose: Purpose::Listing,

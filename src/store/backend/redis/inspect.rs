@@ -42,6 +42,7 @@ pub(in crate::store) async fn inspect(settings: &Settings) -> Vec<Finding> {
     }
     for (host, port) in replicas {
         let endpoint = RedisEndpoint::Tcp(host, port);
+        // `inspect` returns the node's own replicas, which are not inspected in turn.
         let inspector = NodeInspector::new(endpoint, Role::Replica, &options);
         inspector.inspect(&mut findings).await;
     }
@@ -141,6 +142,7 @@ async fn inspect_sentinels(address: &SentinelAddress, options: ConnectOptions) -
     let message = format!(
         "{name} is at {primary}; {replied} of {total} Sentinels replied; quorum is {quorum}"
     );
+    // A healthy primary has only the flag `master`. Others, such as `s_down`, show a problem.
     let finding = if !unreachable.is_empty() {
         let remedy = format!(
             "restore the unreachable Sentinels, or failover may not work: {}",

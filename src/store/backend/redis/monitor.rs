@@ -125,12 +125,15 @@ impl Monitor {
             grace_period: starts_at.saturating_duration_since(Instant::now()),
             space: fullest(capacities.filter_map(|capacity| capacity.space)),
             data_losses: self.count_losses(),
+            // A report here would suspend claims in the whole store. A full primary instead
+            // suspends only its own partitions, through their `is_full`.
             low_capacity: None,
         })
     }
 
-    /// Returns the conditions for a claim, or `None` if the monitor has not started, as in a
-    /// command-line tool.
+    /// Returns what a claim in `partition` must satisfy: the connection that it must use, and the
+    /// epoch that it must read. Returns `None` if the monitor has not started, as in a command-line
+    /// tool.
     ///
     /// # Errors
     /// Returns the reason for which the partition accepts no claim.
@@ -204,6 +207,8 @@ impl Monitor {
 
         let mut losses = self.losses.lock();
         if let Some(latest) = latest {
+            // One loss can be detected many times, so `observe` counts this quarantine only if it
+            // ends sufficiently long after the one that was counted last.
             losses.observe(latest, self.router.settings.quarantine);
         }
         losses.count()

@@ -8,6 +8,9 @@
 //! lists the tokens of claims that someone other than their holder ended. A partition's *purge
 //! marker* shows when a record in it was last purged. [`oncegate_core::data_loss::deletion`]
 //! explains both.
+//!
+//! Futures on rare paths are boxed with `Box::pin`, so that they do not enlarge the future of every
+//! request.
 
 use std::{
     sync::{Arc, LazyLock},
@@ -37,8 +40,8 @@ use crate::store::{
 
 /// The `PTTL` of a key that does not exist.
 pub(super) const PTTL_MISSING: i64 = -2;
-/// Bytes per read of a large record. Each read must finish within `store.timeout`. On a 1 MB/s
-/// link, all concurrent readers receive a chunk within about 250 ms.
+/// Bytes per read of a large record. Each read must finish within `store.timeout`, so it is small:
+/// a chunk takes about 65 ms on a 1 MB/s link, which concurrent readers share.
 const CHUNK_SIZE: isize = 64 << 10;
 /// The most commands in a claim's pipeline, including those for the index and the epoch.
 const MAX_CLAIM_COMMANDS: usize = 6;
@@ -229,6 +232,8 @@ impl<'a> RecordKey<'a> {
 
         existing
             .map(Written::Conflict)
+            // A record exists, so an error must not let the request bypass the store. This turns
+            // errors such as `Unreachable` into `Indeterminate`.
             .map_err(StoreError::for_existing_record)
     }
 
@@ -251,7 +256,9 @@ impl<'a> RecordKey<'a> {
         };
         let route = Route { size, ..route };
 
-        // Most writes replace the writer's own claim, so the cheaper script for that goes first.
+        // Most writes replace the writer's own claim, so the cheaper script for that goes first. It
+        // compares the stored state and token with these bytes. If they differ, it writes nothing,
+        // and the general script decides.
         if let Some(token) = replaceable_claim(when, change) {
             let mut state_and_token = [codec::STATE_CLAIMED; STATE_AND_TOKEN_LEN];
             state_and_token[1..].copy_from_slice(&token.0);
@@ -279,6 +286,7 @@ impl<'a> RecordKey<'a> {
         let mut replies = Box::pin(WRITE.run(route, &self.name, &arguments)).await?;
         let written = parse_written(&self.id, replies.take_last()?)?;
 
+        // `write.lua` normally writes the tombstone itself, but cannot during a slot migration.
         if leaves_tombstone && written == Written::Changed {
             Box::pin(self.ensure_tombstone(token_bytes(when))).await;
         }
@@ -288,7 +296,9 @@ impl<'a> RecordKey<'a> {
         })
     }
 
-    /// Returns the first four arguments of `write.lua`, which documents them.
+    /// Returns the first four arguments of `write.lua`: the allowed phases, the required token, the
+    /// part of the ID that the record's header must contain, and the least time in milliseconds for
+    /// which the outcome must have been unknown.
     fn predicate_arguments(&self, when: &Predicate) -> impl ToRedisArgs {
         let phase_names: Vec<&str> = when.phases.iter().map(<&str>::from).collect();
 
@@ -418,7 +428,8 @@ fn idle_time(id: &RecordId, head: &[u8], pttl: i64) -> Result<Duration, DecodeEr
     }
 }
 
-/// Parses the reply of `write.lua` or `delete_unreadable.lua`.
+/// Parses the reply of `write.lua` or `delete_unreadable.lua`. It is a status word or, after a
+/// conflict with a record, that record's head, TTL and length.
 fn parse_written(id: &RecordId, reply: Value) -> Result<Written, StoreError> {
     if let Value::BulkString(status) = &reply {
         return match status.as_slice() {

@@ -7,6 +7,9 @@
 //! In this file, "key" means a Redis key, and a [`Route`] is a way to a Redis node, not a rule of
 //! the configuration. A *rejection* is an error reply that proves that a command was not applied.
 //!
+//! Futures on rare paths are boxed with `Box::pin`, so that they do not enlarge the future of every
+//! request.
+//!
 //! - [`supervisor`] keeps one primary connected.
 //! - [`sentinel`] and [`cluster`] find the primaries, and query their servers with [`discovery`].
 //! - [`slots`] hashes keys to cluster slots, and parses slot maps and redirects.
@@ -329,13 +332,14 @@ impl Route<'_> {
     /// # Errors
     /// Fails if the first command does. An error reply to a later command is one of the values.
     pub(super) async fn send(self, commands: &Pipeline) -> Result<Replies, StoreError> {
+        // Only a command that follows an `ASK` redirect goes to a node that is importing its slot.
         let importing = None;
         let mut replies = self.exchange(commands, importing).await?;
 
         if let Destination::Key(_) = self.destination
             && let Some(first_redirected) = replies.first_redirected()
         {
-            // Rare paths are boxed to keep this future small.
+            // A slot is moving, or its primary has changed.
             Box::pin(self.resend(commands, first_redirected, &mut replies)).await?;
         }
 
@@ -397,6 +401,7 @@ impl Route<'_> {
             };
             let result = on_any_connection.follow_redirects(command).await;
             // The first command has run, so a failure no longer proves that nothing was written.
+            // Errors such as `Refused` therefore become `Indeterminate`.
             let reply = result.map_err(StoreError::for_existing_record)?;
             replies.values.extend(reply.values);
         }
@@ -481,6 +486,8 @@ impl Route<'_> {
         importing: Option<&RedisEndpoint>,
     ) -> Result<Replies, StoreError> {
         let node = self.select_node(importing)?;
+        // `try_get` succeeds if the node is up. Otherwise `get` waits for a reconnect that is in
+        // progress, and `get_verified` also for a check of the node's role and permissions.
         let connected = match node.try_get() {
             Some(conns) => Ok(conns),
             None => match self.purpose {
@@ -495,6 +502,7 @@ impl Route<'_> {
         if is_other_connection && importing.is_none() {
             return Err(StoreError::Suspended(SuspendReason::DataUnverified));
         }
+        // If the last wait for replicas failed, a claim could not be confirmed, so it is not sent.
         if self.purpose == Purpose::Claim
             && let Some(text) = conns.replica_error()
         {
@@ -534,8 +542,9 @@ impl Route<'_> {
         }
     }
 
-    /// Classifies an error reply, and reports it to the node's supervisor if it is a rejection that
-    /// may affect claims. An unknown script does not, because `Script::run` then sends its text.
+    /// Classifies an error reply. If it is a rejection that may affect claims, the node's
+    /// supervisor is told to check the node. A script that is not cached is no such rejection,
+    /// because `Script::run` then sends its text.
     fn report_failure(self, node: &SupervisedNode, error: &ServerError) -> StoreError {
         let failure = to_store_error(error.clone().into());
 

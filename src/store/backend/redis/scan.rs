@@ -52,6 +52,8 @@ pub(super) async fn page(
             break;
         }
 
+        // The result is the keys of one `SCAN` call and the position after it, or `None` if
+        // `position` names a primary that this store does not have.
         let step = router.scan(position, limit - ids.len()).await;
         let Some((keys, following)) = step.map_err(explain_missing_permission)? else {
             return Ok(None);
@@ -64,9 +66,9 @@ pub(super) async fn page(
     ids.sort_unstable();
     ids.dedup();
 
-    // It can also return more keys than it was asked for, and cannot be resumed in the middle of a
-    // reply. The cursor therefore carries the surplus to the next page. Whatever does not fit in
-    // the cursor stays on this page, which then exceeds `limit`.
+    // `SCAN` can also return more keys than it was asked for, and cannot be resumed in the middle
+    // of a reply. The cursor therefore carries the surplus to the next page. It has room for
+    // `MAX_PENDING_IDS`. Any more stay on this page, which then exceeds `limit`.
     let surplus = ids.len().saturating_sub(limit).min(MAX_PENDING_IDS);
     let pending = ids.split_off(ids.len() - surplus);
     let next_cursor = if next.is_none() && pending.is_empty() {

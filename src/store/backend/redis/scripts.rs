@@ -52,6 +52,7 @@ impl Script {
             replies => return replies,
         }
 
+        // This path is rare, so its future is boxed to keep that of the caller small.
         Box::pin(route.send(&call("EVAL", self.text, key, arguments))).await
     }
 }

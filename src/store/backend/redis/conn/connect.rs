@@ -139,6 +139,8 @@ async fn log_in(
     options: &ConnectOptions,
     drivers: &mut Drivers,
 ) -> Result<MultiplexedConnection, RedisError> {
+    // The candidates are the known credentials, in the order in which to try them. There is always
+    // at least one.
     let source = &options.credential_source;
     let candidates = source
         .candidates(&options.credentials, options.timeout)
@@ -224,6 +226,7 @@ async fn dial(
     };
 
     let handshake = async {
+        // The empty list offers no application protocol (ALPN).
         let mut encrypted = tls.connect(host, stream, &[]).await?;
         confirm_tls_accepted(&mut encrypted).await?;
         io::Result::Ok(encrypted)

@@ -148,6 +148,7 @@ struct Waiter {
     /// Whether the key selected by `key_index` is known to be in one of this node's slots.
     key_is_local: bool,
     last_error: Arc<Mutex<Option<String>>>,
+    /// Allows one line about a failure every 60 seconds.
     error_log: LogLimiter<60>,
 }
 
@@ -211,7 +212,7 @@ impl Waiter {
     }
 
     /// Writes the watermark and waits for it to replicate. In a cluster, tries key names until one
-    /// belongs to this node.
+    /// belongs to this node, but starts no attempt after twice `store.timeout`.
     async fn confirm(&mut self) -> Confirmation {
         let deadline = Instant::now() + self.options.timeout * 2;
         loop {
@@ -334,6 +335,7 @@ impl Waiter {
     }
 
     fn log_recovery(&self) {
+        // `reset` returns `Some` only if a failure has been logged since the last recovery.
         let logged_failure = self.error_log.reset();
         if logged_failure.is_some() {
             tracing::info!("replicas confirm writes again: new keys are accepted");

@@ -42,6 +42,7 @@ impl Index {
     /// Returns up to `limit` unresolved records that follow `after`, in ID order. A partition that
     /// fails only makes the page incomplete, so that the records in the others are still counted.
     pub(crate) async fn page(&self, after: Option<RecordId>, limit: usize) -> RowPage {
+        // This is set if this instance has failed to index one of its claims.
         let has_missed_write = self.missed_write.load(Relaxed);
         let found = self.find_members(after, limit).await;
         let mut is_complete = found.is_complete && !has_missed_write;
@@ -80,6 +81,8 @@ impl Index {
     /// Returns the members that follow `after`. It finds more than `limit` of them if there are
     /// more, which shows that there is a next page.
     async fn find_members(&self, after: Option<RecordId>, limit: usize) -> Found {
+        // `is_small` means that the previous listing was complete and fit on one page. All sets can
+        // then be read with one command, whose reply has no limit.
         let may_read_all = after.is_none() && self.is_small.load(Relaxed);
         if may_read_all && let Some(members) = self.read_all_members().await {
             return Found {
@@ -102,7 +105,8 @@ impl Index {
                         members.extend(found.members);
                         is_complete &= found.is_complete;
                     }
-                    // `maintain` reads the same keys, and reports the error.
+                    // The error is dropped here. The periodic check for a rebuild,
+                    // `Index::maintain`, reads the same keys and reports it.
                     Err(_) => is_complete = false,
                 }
             }
@@ -140,7 +144,7 @@ impl Index {
     }
 
     /// Returns up to `limit` of the partition's members that follow the record `after`. It first
-    /// applies the queued removals.
+    /// removes the members that writes have queued for removal.
     async fn read_members(
         &self,
         partition: &Partition,
@@ -163,8 +167,8 @@ impl Index {
         commands.add_command(read_marker(partition));
         commands.add_command(zrange(partition, "BYLEX", &from, "(~", limit));
         commands.add_command(read_marker(partition));
-        // `BYLEX` can omit members unless all scores are equal, so these look for a score other
-        // than 0.
+        // oncegate gives every member the score 0, and `BYLEX` can omit members unless all scores
+        // are equal. These commands look for one member with a lower or a higher score.
         commands.add_command(zrange(partition, "BYSCORE", "-inf", "(0", 1));
         commands.add_command(zrange(partition, "BYSCORE", "(0", "+inf", 1));
 

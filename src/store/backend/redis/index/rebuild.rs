@@ -49,6 +49,9 @@ const RECORDS_PER_STEP: usize = 500;
 
 impl Index {
     /// Runs one step of a rebuild, or starts one if the index is incomplete.
+    ///
+    /// The result `Rebuilding` asks the caller to run the next step soon. `Idle` asks it to pause,
+    /// even if the index is still incomplete.
     pub(crate) async fn maintain(&self) -> Result<IndexProgress, StoreError> {
         // A claim of this instance may be missing from a set that is marked complete.
         if self.missed_write.load(Relaxed) {
@@ -75,6 +78,8 @@ impl Index {
             }
         };
 
+        // The swap replaces the progress only if it is still the one that was read above, and
+        // replies with the value that is stored afterwards.
         let progress = format_progress(next.as_ref(), &layout).into_bytes();
         let route = self.route(first_partition);
         let no_ttl = None;
@@ -185,6 +190,7 @@ fn format_progress(next: Option<&Cursor>, layout: &str) -> String {
         return String::new();
     };
 
+    // If this fails, two instances may both believe that they won a swap, and scan the same page.
     let nonce = getrandom::u32().unwrap_or_default();
     format!("{layout}{cursor} {nonce}")
 }

@@ -228,6 +228,7 @@ impl<'a> NodeInspector<'a> {
         let check = self.check_name("memory");
 
         let evicted = info_number(info, "evicted_keys").unwrap_or_default();
+        // If the operator allows eviction and the server's policy evicts, a full node is normal.
         if makes_room(info, self.options.allow_eviction) {
             let message =
                 format!("{evicted} keys were evicted, which store.allow_eviction accepts");
@@ -470,6 +471,7 @@ mod tests {
             let finding = inspector.memory(&info);
             assert_eq!(finding.severity, severity, "{finding:?}");
 
+            // The monitor must find the node full in exactly the cases that are an error above.
             let allow_eviction = false;
             let was_full = false;
             let space = capacity::measure(&info, allow_eviction);

@@ -89,7 +89,7 @@ impl Monitor {
         self.recent_claims.lock().may_have_expired(id, self.now())
     }
 
-    /// Starts a quarantine after a claim was lost during its execution.
+    /// Starts a quarantine, because the holder of a claim has found its record missing.
     pub(crate) async fn report_missing_record(&self, partition: &Partition) {
         // With `store.allow_eviction`, the claim may have been evicted, which the operator accepts.
         // If the cause was a flush instead, the epoch is gone too, and a poll finds that.
@@ -107,6 +107,8 @@ impl Monitor {
         self.record_loss(&suspects, LossCause::RecordMissing);
     }
 
+    /// Returns whether the partition is quarantined already, or Redis no longer has the epoch that
+    /// this instance knows. A read that fails counts as no evidence of a loss.
     async fn is_partition_lost(&self, partition: &Partition) -> bool {
         let route = self.router.route(&partition.prefix);
         let reply = route.command::<Value>(Cmd::get(&partition.epoch_key)).await;
@@ -117,6 +119,9 @@ impl Monitor {
 
     /// Returns whether Redis has lost the latest claim that was written to `partitions` through an
     /// earlier connection. Claims that were deleted deliberately are skipped.
+    ///
+    /// With `store.allow_eviction`, the result is always `false`, because a missing claim may have
+    /// been evicted.
     pub(super) async fn has_lost_claim(
         &self,
         partitions: &[&Partition],
@@ -142,6 +147,9 @@ impl Monitor {
                 return Ok(false);
             }
 
+            // The record is missing. That is a loss unless `deletion`, the evidence in Redis of a
+            // deliberate deletion, explains it, or it has been released or may have expired. A
+            // claim that is not lost is no longer tracked, and the next older one is checked.
             let deletion = key.read_deletion(route()).await?;
             let mut claims = self.recent_claims.lock();
             if claims.is_lost(id, connection, deletion, self.now()) {

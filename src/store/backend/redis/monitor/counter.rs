@@ -27,6 +27,7 @@ impl Monitor {
         partition: &Partition,
         reading: CounterReading,
     ) -> Result<(), StoreError> {
+        // This is one more than the value that was read. A missing counter counts as 0.
         let count = reading.next_count();
         let old_text = reading.count.map(|old| old.to_string());
         let new_text = count.to_string();
@@ -43,8 +44,10 @@ impl Monitor {
         )
         .await?;
 
+        // The swap replies with the value that is stored afterwards.
         let stored: Option<u64> = replies.take_last()?;
-        // The counter has changed since the reading. The next poll reads it again.
+        // Any other value means that the counter has changed since the reading, so the swap did not
+        // apply. The next poll reads it again.
         if stored != Some(count) {
             return Ok(());
         }
@@ -74,6 +77,8 @@ impl Monitor {
             return false;
         }
 
+        // The wait gives up before `store.timeout`, for which `WAIT` would block if a replica is
+        // missing. Giving up only means that this value of the counter is not remembered.
         let deadline = Instant::now() + self.router.settings.timeout * 3 / 4;
         let waited = timeout_at(deadline, conns.wait_for_replicas()).await;
         matches!(waited, Ok(Ok(())))

@@ -34,7 +34,8 @@ use crate::{
     },
 };
 
-/// How often one check may read the keys, which other instances may be writing at the same time.
+/// The most times that one check reads the keys, which other instances may be writing at the same
+/// time.
 const MAX_READS: usize = 4;
 
 /// What a poll found in a partition, after any loss of its keys had been reported.
@@ -76,6 +77,9 @@ impl Monitor {
             let reply = self.read_keys(partition, connection).await?;
             let stored = reply.keys.epochs.as_ref();
 
+            // A loss needs a report if these keys reveal one that nobody has reported, or if this
+            // instance has detected one earlier. Otherwise the stored epoch is adopted. A new store
+            // has none yet.
             match known.next_step(&reply.keys) {
                 NextStep::Adopt(epoch) => return Ok(self.adopt(partition, epoch, &known, &reply)),
                 NextStep::StartFirstEpoch => {
@@ -83,6 +87,9 @@ impl Monitor {
                         .await?;
                 }
                 NextStep::ReportLoss(cause) => {
+                    // The loss is recorded in memory first, which refuses claims even if the writes
+                    // below fail. `confirm_report` then marks it as reported, if the stored list
+                    // has the epoch that was lost.
                     self.record_loss(&[partition], cause);
                     self.store_quarantine(partition, connection, cause).await?;
                     let epochs = self
@@ -94,6 +101,7 @@ impl Monitor {
             }
         }
 
+        // No read found an epoch to adopt, so a later poll must check the partition again.
         Err(StoreError::Suspended(SuspendReason::DataUnverified))
     }
 
@@ -143,6 +151,9 @@ impl Monitor {
             epoch,
             count: reply.count,
         };
+        // `known.counter` is the value that this instance wrote last. A lower reading proves
+        // nothing if the epoch has changed, or if the key may have expired or been evicted. That is
+        // why the check needs the time and the eviction setting.
         let is_rolled_back = known
             .counter
             .is_some_and(|written| written.is_rolled_back(counter, since_boot(), self.eviction()));
@@ -178,6 +189,8 @@ impl Monitor {
         stored: Option<&EpochList>,
         known: Option<Epoch>,
     ) -> Result<EpochList, StoreError> {
+        // `with_new_epoch` also lists `known` if `stored` lacks it. That tells the other instances
+        // that the loss of that epoch has been reported.
         let previous = stored.cloned().unwrap_or_default();
         let new = previous.with_new_epoch(random_epoch()?, known);
 

@@ -28,7 +28,8 @@ const MAX_ROUNDS: usize = 3;
 
 /// The state of the search for split slots.
 pub(super) struct Migrations {
-    /// Separate connections to all primaries. The router ignores those that own no slot yet.
+    /// Separate connections to all primaries. The router's connections do not suffice, because it
+    /// ignores a primary that owns no slot yet.
     discovery: Discovery,
     /// The primaries that have not failed.
     primaries: HashMap<NodeId, RedisEndpoint>,
@@ -64,6 +65,7 @@ impl Monitor {
         for partition in &self.router.partitions {
             let slot = slot_of(partition);
             let mut state = self.state(partition);
+            // `is_split` refuses claims. `is_migrating` makes each claim repeat this check.
             state.is_migrating = migrations.watched.contains(&slot);
             state.is_split = split.contains(&slot);
         }
@@ -108,6 +110,8 @@ impl Migrations {
             self.update_peers(router);
             let Round { cluster, primaries } = self.query_nodes().await;
 
+            // Only the slots whose keys this round has counted can be judged. The next round counts
+            // the partitions' slots that are moving now, and those that are still split.
             split = self.watched.clone();
             split.retain(|slot| cluster.is_split(*slot));
             let watched = cluster.slots_to_watch(router.partitions.iter().map(slot_of), &split);

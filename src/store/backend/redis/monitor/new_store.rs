@@ -2,8 +2,9 @@
 //! claims must then wait.
 //!
 //! An empty store may be new, or may have lost all its data. Only an instance that used it earlier
-//! can tell. If the number of clients or a late first contact suggests that there is one, claims
-//! wait so that it has time to report the loss.
+//! can tell. Such an instance may exist if Redis has other clients. It may also exist if Redis was
+//! reached only some time after startup. In both cases claims wait, so that it has time to report
+//! the loss.
 
 use std::time::Duration;
 

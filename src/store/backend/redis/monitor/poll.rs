@@ -46,7 +46,8 @@ use crate::{
 /// The monitor's state for one primary.
 #[derive(Debug, Default)]
 pub(super) struct Server {
-    /// It is locked for the whole of a poll, so that waiting claims share one.
+    /// This is locked for the whole of a poll. Claims that wait for the lock then find the
+    /// connection verified, and need no poll of their own.
     history: tokio::sync::Mutex<History>,
     /// Logs the suspensions of its partitions. It only logs; claims are refused because of each
     /// partition's own state.
@@ -56,7 +57,8 @@ pub(super) struct Server {
 /// What a poll needs to know from the previous one.
 #[derive(Debug, Default)]
 struct History {
-    server: ServerHistory,
+    /// The earlier values of the server's clock and of its count of evicted keys.
+    earlier_info: ServerHistory,
     capacity: Capacity,
 }
 
@@ -100,7 +102,8 @@ impl Monitor {
         match self.poll(primary, &mut history).await {
             Ok(_) => Ok(()),
             // A partition moved during the poll, or a key of the monitor holds the wrong type. The
-            // partition stays unverified.
+            // partition stays unverified. `Ok` does not admit the claim, because the caller checks
+            // the partition's state again.
             Err(StoreError::Suspended(_) | StoreError::Corrupt(_)) => Ok(()),
             Err(error) => Err(error),
         }
@@ -134,7 +137,7 @@ impl Monitor {
 
         // Step 2.
         let info = replies::parse_server_info(&reply.info);
-        let loss = history.server.observe(info, sent_at, self.eviction());
+        let loss = history.earlier_info.observe(info, sent_at, self.eviction());
         if let Some(cause) = loss {
             self.record_loss(partitions, cause);
         }
@@ -157,18 +160,19 @@ impl Monitor {
             .check_changed_partitions(partitions, &reply, connection)
             .await?;
 
-        // Step 5. If a claim is missing because its partition lost all its keys, step 4 has
-        // reported that and stopped tracking the claim. It is thus not taken here for a rollback of
-        // the whole primary.
+        // Step 5. A rollback shows in a lower counter, or in the absence of a recent claim that
+        // this instance remembers. If a partition has lost all its keys, step 4 has reported that
+        // and forgotten its claims, so they are not mistaken for a rollback of the whole primary.
         let is_counter_lower = readings.iter().any(|reading| reading.is_rolled_back);
         if is_counter_lower || self.has_lost_claim(partitions, connection).await? {
             self.record_loss(partitions, LossCause::RolledBack);
+            // Checking the partitions again stores the loss that was just recorded.
             readings = self.check_partitions(partitions, connection).await?;
         }
 
-        // Step 6. A new connection may lead to a promoted replica. That may not know that its
-        // primary was exporting a slot, and would then report the records that have moved as
-        // absent.
+        // Step 6. A new connection may lead to a promoted replica. The replica may not know that
+        // its former primary was exporting a slot, and would then say that the records that have
+        // moved are absent.
         let is_new_connection = partitions
             .iter()
             .any(|partition| !self.is_verified_on(partition, connection));
@@ -208,6 +212,10 @@ impl Monitor {
 
     /// Quarantines the partitions that the primary may have lost while it was exporting them.
     /// `epochs` has the reply for each of `partitions`.
+    ///
+    /// The epoch of such a partition may already be safe on the other node, and so reveal nothing.
+    /// If any known epoch of the primary is missing, all partitions that it is exporting therefore
+    /// count as lost.
     fn record_losses_during_export(&self, partitions: &[&Partition], epochs: &[EpochReply]) {
         let polled: Vec<_> = iter::zip(partitions, epochs)
             .map(|(partition, reply)| PolledEpoch {
@@ -242,6 +250,9 @@ impl Monitor {
             let state = self.state(partition);
             let holds_counter = partitions.first() == Some(&partition);
 
+            // A partition is unchanged if it has the known epoch, is verified on this connection,
+            // and has no loss to report. The one with the counter must also still have the value
+            // that this instance wrote last.
             if !state.is_unchanged(connection, stored_epoch) {
                 changed.push(partition);
             } else if holds_counter {

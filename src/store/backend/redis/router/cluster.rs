@@ -399,6 +399,7 @@ async fn poll_slot_map(
         } else {
             DEGRADED_POLL_INTERVAL
         };
+        // The next poll starts after `delay`, or earlier if a refresh is requested.
         sleep(MIN_POLL_INTERVAL).await;
         let _ = timeout(delay, refresh.notified()).await;
     }
@@ -419,6 +420,7 @@ fn log_failure(error_log: &LogLimiter<60, NodeError>, error: &NodeError) {
 }
 
 fn log_recovery(error_log: &LogLimiter<60, NodeError>) {
+    // `reset` returns `Some` only if a failure has been logged since the last recovery.
     let logged_failure = error_log.reset();
     if logged_failure.is_some() {
         tracing::info!("the cluster is reachable again");
@@ -447,6 +449,7 @@ fn best_view(
         }
     }
 
+    // `better` prefers the higher cluster epoch, then a healthy state, then more served slots.
     if let Some(best) = views.into_iter().reduce(ClusterView::better) {
         return Ok(best);
     }

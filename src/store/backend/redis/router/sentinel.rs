@@ -67,13 +67,15 @@ impl Sentinels {
         &self,
         store_timeout: Duration,
     ) -> Result<RedisEndpoint, NodeError> {
+        // `changed` below must wait for a result that is newer than this call.
         let mut latest = self.latest.clone();
         latest.mark_unchanged();
         self.refresh.notify_one();
 
-        // A poll can take several timeouts: connecting, TLS, authentication and the query each have
-        // their own.
-        let Ok(Ok(())) = timeout(store_timeout * 8, latest.changed()).await else {
+        // Each step of a poll has its own limit. Reading the credentials, connecting,
+        // authenticating and the query may take one `store_timeout` each, and a TLS handshake four.
+        let max_poll_time = store_timeout * 8;
+        let Ok(Ok(())) = timeout(max_poll_time, latest.changed()).await else {
             let text = "no Sentinel replied within store.timeout";
             return Err(NodeError::Unreachable(text.to_owned()));
         };
@@ -107,8 +109,10 @@ async fn poll_sentinels(
     loop {
         let replies = discovery.query_all(&query).await;
         let primary = select_primary(&master, replies);
+        // Sending fails only if the handle has been dropped, which also stops this task.
         let _ = latest.send(primary);
 
+        // The next poll starts after the interval, or earlier if a refresh is requested.
         let _ = timeout(POLL_INTERVAL, refresh.notified()).await;
     }
 }
@@ -225,24 +229,25 @@ pub(crate) fn detail<'a>(details: &'a [String], name: &str) -> Option<&'a str> {
     details.get(name_index + 1).map(String::as_str)
 }
 
-/// Classifies a Sentinel error and adds a remedy.
+/// Classifies a Sentinel error and adds a remedy. The result is `Unusable` if an operator must
+/// change the configuration, and `Unreachable` otherwise.
 fn classify_error(error: &RedisError) -> NodeError {
     if let Some(text) = tls::explain_error(error, "store.tls") {
         return NodeError::Unusable(text);
     }
 
-    let detail = error.detail().unwrap_or_default();
+    let error_text = error.detail().unwrap_or_default();
     let remedy = match error.code() {
         Some("NOAUTH") => "a password is required: set store.sentinel_auth = \"USER:PASSWORD\"",
         Some("NOPERM") => {
             "the user in store.sentinel_auth needs these permissions: \
              +sentinel|get-master-addr-by-name +sentinel|master"
         }
-        Some("ERR") if detail.starts_with("unknown command") => {
+        Some("ERR") if error_text.starts_with("unknown command") => {
             "the server is not a Sentinel: check that store.url uses the Sentinel port, not the \
              Redis port"
         }
-        Some("ERR") if detail.contains("No such master") => {
+        Some("ERR") if error_text.contains("No such master") => {
             return NodeError::Unreachable("the Sentinel does not monitor this primary".to_owned());
         }
         Some(_) | None if errors::is_misconfiguration(error) => {

@@ -292,6 +292,8 @@ impl Supervisor {
 
             let failure = self.wait_for_failure(&conns, &mut drivers).await;
             self.log_failure(&failure);
+            // In both states the loop reconnects. Operations wait for that attempt in
+            // `Reconnecting`, but fail at once in `Down`.
             let next_state = match failure {
                 NodeError::Unreachable(_) | NodeError::NotReady(_) => ConnectionState::Reconnecting,
                 NodeError::Unusable(_) => ConnectionState::Down(failure),
@@ -382,7 +384,8 @@ impl Supervisor {
             Err(_) => return Err(timed_out()),
         };
 
-        // This check gets extra time, because it includes a replica wait that may time out.
+        // This check gets extra time, because it includes a wait for replicas. That wait alone may
+        // take twice `store.timeout` or more, and missing replicas must not fail the check.
         let check_commands = preflight::check_commands(conns, &self.options);
         let write_error = match timeout(self.options.timeout * 5, check_commands).await {
             Ok(checked) => checked?,
@@ -428,7 +431,8 @@ impl Supervisor {
                     return NodeError::Unreachable("the connection was closed".to_owned());
                 }
                 _ = changes.changed() => {
-                    // Only a rejection needs a check. This task made any other change itself.
+                    // Only a rejection needs a check. Every other change of state came from this
+                    // task.
                     let rejection_count = changes.borrow_and_update().rejection_count();
                     if rejection_count == 0 {
                         continue;
@@ -530,6 +534,7 @@ impl Supervisor {
     }
 
     fn log_recovery(&self) {
+        // `reset` returns `Some` only if a failure has been logged since the last recovery.
         let logged_failure = self.error_log.reset();
         if logged_failure.is_some() {
             tracing::info!(redis = %self.describe(), "the store is available again");
