@@ -120,6 +120,8 @@ impl PostgresBackend {
         let server = Server::decode(&reply)?;
         drop(session);
 
+        // A *refusal* is a reason not to use the server at all, such as `fsync = off`. An
+        // *obstacle*, such as a missing standby, only prevents writes for now.
         let assume_durable = self.pool.connector().assume_durable;
         let refusal = server
             .refusal(assume_durable)
@@ -149,6 +151,7 @@ impl Backend for PostgresBackend {
     ) -> Result<Written, StoreError> {
         let is_claim = change.kind.starts_execution();
         if is_claim {
+            // This fails from a write that found the disk full until a test write succeeds.
             self.capacity.check_disk()?;
         }
 
@@ -156,6 +159,7 @@ impl Backend for PostgresBackend {
 
         if let Err(StoreError::Suspended(SuspendReason::Full)) = written {
             let size = change.row.as_ref().map_or(0, |row| row.bytes.len());
+            // The test write that ends the suspension will be at least this large.
             self.capacity.record_disk_full(size);
 
             // `Suspended` means that new claims are refused, so another write needs another error.
@@ -195,6 +199,7 @@ impl Backend for PostgresBackend {
         from: &Cursor,
         limit: usize,
     ) -> Result<Option<RowPage>, StoreError> {
+        // A cursor from another kind of backend is invalid, which the result `None` reports.
         let Some(after) = from.in_id_order() else {
             return Ok(None);
         };

@@ -96,6 +96,8 @@ impl Batcher {
                 Err(_) => {
                     let was_queued = shared.queue.lock().writes.remove(&ticket).is_some();
                     if was_queued {
+                        // The write was never sent. The error is `Busy`, or the reason why the pool
+                        // cannot connect.
                         return Err(shared.pool.unavailable());
                     }
                     // The write has been sent, and its batch has a timeout of its own.
@@ -186,6 +188,7 @@ impl Shared {
                 Ok(rows) => self.decode_result(rows.get(index)),
                 Err(error) => Err(copy_error(error)),
             };
+            // This fails only if the caller has been cancelled.
             let _ = caller.send(written);
         }
     }
@@ -239,6 +242,7 @@ impl Shared {
             "created" => Ok(Written::Created),
             "changed" => Ok(Written::Changed),
             "conflict" => Ok(Written::Conflict(decode_row(row)?)),
+            // Any other result is the SQLSTATE code of an error that undid only this write.
             sql_state => {
                 let message = column(row, "message")?;
                 Err(self.pool.rolled_back(sql_state, message))
@@ -469,6 +473,7 @@ mod tests {
             row: Some(row),
         };
 
+        // The queue ignores the precondition, so any will do.
         let write = Write::new(&RecordId([id; 32]), When::HasHead(&[]), &change);
         let (reply_to, caller) = oneshot::channel();
         queue.push(write, reply_to);

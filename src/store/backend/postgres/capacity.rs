@@ -140,6 +140,7 @@ impl Capacity {
             .await?;
 
         let used: i64 = column(first_row(&rows)?, "used")?;
+        // SQL has no unsigned type, and the estimate is never negative.
         Ok(used.unsigned_abs())
     }
 

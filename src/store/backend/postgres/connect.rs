@@ -168,6 +168,8 @@ impl Connector {
 
     /// Connects to the first host that passes the checks.
     pub(super) async fn connect(&self) -> Result<Connection, ConnectError> {
+        // During a password rotation, there can be several credentials. The preferred ones are
+        // first.
         let candidates = self
             .credentials
             .candidates(&self.address.credentials, self.timeout)
@@ -339,6 +341,8 @@ impl Connector {
     /// checks that too.
     async fn check(&self, client: &Client) -> Result<Server, ConnectError> {
         let mut server = describe_server(client).await?;
+        // A refusal is a reason not to use the server at all: it is too old, is a standby, or does
+        // not sync its commits.
         if let Some(refusal) = server.refusal(self.assume_durable) {
             return Err(ConnectError::Unusable(refusal));
         }
@@ -399,6 +403,11 @@ async fn create_schema(client: &Client, before: &Server) -> Result<Server, Conne
 }
 
 /// Whether the first attempt to log in uses TLS, and what a second attempt would use.
+///
+/// `SslMode` is the `sslmode` in `store.url`. `Negotiation` is what the client library does in one
+/// attempt: `Disable` uses no TLS, `Prefer` uses TLS if the server offers it, and `Require` fails
+/// without it. Certificates are verified by [`Tls`], so the verifying modes need no negotiation of
+/// their own.
 struct Transports {
     first: Negotiation,
     fallback: Option<Negotiation>,
@@ -501,7 +510,8 @@ pub(super) struct Tls {
 }
 
 impl Tls {
-    /// Uses the store's TLS client if one is configured, and otherwise accepts any certificate.
+    /// Uses the store's TLS client if one is configured. Otherwise it accepts any certificate, as
+    /// libpq does unless it is asked to verify them.
     fn new(settings: &Settings) -> Result<Self, ConnectError> {
         let client = match &settings.tls {
             Some(client) => client.clone(),

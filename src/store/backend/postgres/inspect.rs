@@ -120,6 +120,7 @@ fn check_replication(server: &Server, address: &PostgresAddress) -> Finding {
 fn check_tls(settings: &Settings, address: &PostgresAddress) -> Option<Finding> {
     let (remote_host, _port) = address.hosts.iter().find(|(host, _port)| !is_local(host))?;
 
+    // The modes are ordered by strictness, and those from `Require` on never use plain text.
     let requires_tls = address
         .ssl_mode
         .is_some_and(|mode| mode >= SslMode::Require);

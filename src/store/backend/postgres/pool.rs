@@ -44,7 +44,8 @@ const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
 /// transfers. From this size on, its connection is also closed afterwards.
 const LARGE_TRANSFER: usize = 2 << 20;
 
-/// The `size` to pass to [`Pool::query`] for a statement that transfers no whole record.
+/// The `size` to pass to [`Pool::query`] for a statement that transfers no whole record. Any size
+/// below [`LARGE_TRANSFER`] has the same effect.
 pub(super) const SMALL_TRANSFER: usize = 0;
 
 /// The parameters of a statement. Giving their types saves the round trip that would prepare it.
@@ -80,6 +81,7 @@ impl Pool {
 
     /// Opens the first connection.
     pub(super) async fn connect(&self) -> Result<(), ConnectError> {
+        // Only an error from connecting matters. On success, the connection stays in the pool.
         let connection = self.connections.get().await;
         if let Err(PoolError::Backend(error)) = connection {
             return Err(error);
@@ -119,6 +121,8 @@ impl Pool {
     /// Waits up to `store.timeout` for a connection.
     pub(super) async fn get(&self) -> Result<Session, StoreError> {
         let connections = self.connections.clone();
+        // The error is dropped here, because `Manager::create` has saved any failure to connect,
+        // and `unavailable` reports it.
         let mut checkout = Box::pin(async move { connections.get().await.ok() });
 
         // An idle connection is ready at the first poll, which saves spawning a task.
@@ -153,8 +157,8 @@ impl Pool {
             return StoreError::Busy;
         };
 
-        // While other connections are open, the failure to open one more counts as overload.
-        // `Unreachable` could let a request bypass the store.
+        // While other connections are open, the failure to open one more counts as overload. It
+        // must not be reported as `Unreachable`, which could let a request bypass the store.
         let has_open_connections = self.connections.status().size > 0;
         if has_open_connections {
             StoreError::Busy
@@ -377,6 +381,7 @@ async fn end_abandoned_statement(pool: Pool, pooled: Object<Manager>) {
     // If the host is gone, each idle connection would otherwise cost another timeout.
     pool.close_connections();
 
+    // The results are ignored, because the connection is closed whether or not this works.
     let cancel_token = client.cancel_token();
     let tls = pool.connector().tls.clone();
     let cancel = async {
