@@ -151,8 +151,10 @@ impl RouteReport {
 
     /// Adds the results of shadow mode, and the problems that they show.
     pub(crate) fn add_shadow(&mut self, stats: ShadowStats) {
-        // Shadow mode counts a request that lacks a required key among the observed ones, as a
-        // rejection. It had no key, so it is moved from `with_key` to `without_key` here.
+        // `observed` counts the requests that shadow mode evaluated, and `not_observed` those that
+        // it skipped, for example because the store was slow. Their sum would be `with_key`, except
+        // that a request which lacks a required key is evaluated too, as a rejection. Such requests
+        // are therefore moved from `with_key` to `without_key` here.
         let key_missing = Rejection::KeyMissing.label();
         let rejected_without_key = stats.would_reject.get(key_missing).copied().unwrap_or(0);
         self.requests = Some(Requests {
@@ -160,6 +162,7 @@ impl RouteReport {
             without_key: Some(stats.without_key + rejected_without_key),
         });
 
+        // These are the repeated requests that reached the upstream, and that it did not refuse.
         if stats.accepted_duplicates > 0 {
             let message = format!(
                 "{} repeated an earlier one and reached the API",

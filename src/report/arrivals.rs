@@ -13,6 +13,7 @@ use oncegate_core::{
 
 use super::{Examples, Finding, requests};
 
+/// The remedy, or its last part, for several causes.
 const EXPLAIN: &str = "try a real request with `oncegate explain`";
 
 /// The requests of one route, and those for its path that another route got.
@@ -57,6 +58,8 @@ impl Arrivals {
         causes.extend(rejections(&self.rejected, route.policy.mode));
         causes.extend(self.failures());
 
+        // Requests arrived that the route might have protected, but none of the causes above
+        // applies.
         if causes.is_empty() && self.candidates > 0 {
             let message = format!("{} had no stored result", requests(self.candidates));
             let remedy = "they are still running, their clients left, or shadow mode could not \
