@@ -199,6 +199,8 @@ impl MemoryBudget {
     /// signal comes while half of the budget is still free.
     pub(crate) async fn pressure(&self) {
         loop {
+            // This is created before the check, so that a notification just after the check is not
+            // missed.
             let notified = self.counters.pressure.notified();
             if self.counters.is_under_pressure() {
                 return;
@@ -312,6 +314,8 @@ impl Reservation {
     #[must_use]
     pub fn grow(&mut self, additional: usize) -> bool {
         let limit = self.counters.limit();
+        // While all uploads together stay within this allowance, `shed_oldest` sheds only a stalled
+        // one.
         let upload_allowance = limit / SMALL_SHARE_DIVISOR;
         loop {
             if self.grow_within(additional, limit) {
@@ -330,8 +334,9 @@ impl Reservation {
     }
 
     /// Grows the reservation to at least `bytes`, for a request body of `length` bytes, and returns
-    /// whether it could. A small body may exceed the limit slightly, so that large ones cannot
-    /// block it.
+    /// whether it could. `bytes` includes the request's overhead, whereas `length` decides whether
+    /// the body is small or large. A small body may exceed the limit slightly, so that large ones
+    /// cannot block it.
     pub(crate) fn ensure_for_request(&mut self, bytes: usize, length: usize) -> bool {
         if length <= SMALL_REQUEST_BYTES {
             let excess = self.counters.limit() / SMALL_SHARE_DIVISOR;
@@ -348,7 +353,8 @@ impl Reservation {
     }
 
     /// Grows the reservation to at least `bytes`, to replay a body of `length` bytes, and returns
-    /// whether it could. A small body may exceed the limit slightly.
+    /// whether it could. `bytes` is the memory that is needed, such as for decompression, whereas
+    /// `length` decides whether the body is small. A small body may exceed the limit slightly.
     pub(crate) fn ensure_for_replay(&mut self, bytes: usize, length: u64) -> bool {
         if length > SMALL_RESPONSE_BYTES {
             return self.ensure(bytes);
@@ -626,6 +632,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn very_small_budget_sheds_only_stalled_responses() {
+        // The responses hold more than 3/4 of this limit. But up to 12 MiB (`MIN_ALLOWANCE`), only
+        // stalled responses are shed.
         let budget = MemoryBudget::new(1000);
         let responses = three_responses(&budget, 300);
         assert_eq!(are_shed(&responses), [false; 3]);

@@ -114,6 +114,7 @@ impl Workers {
             .all
             .iter()
             .min_by_key(|worker| Arc::strong_count(worker));
+        // `all` is never empty, so the fallback is never used.
         Arc::clone(least_loaded.unwrap_or(&self.all[0]))
     }
 
