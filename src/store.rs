@@ -159,12 +159,16 @@ impl Store {
 
         let result = match written {
             Ok(swapped) => {
-                // A claim may be used only if a recent read found that the store was not moved.
+                // A claim may be used only if a recent read found that the store was not moved. If
+                // there is no such read, `confirm_unmarked` makes one, and fails with `UnsafeClaim`
+                // unless it shows that.
                 if !self.identity.is_recently_unmarked() && is_claim_stored(*token, &swapped) {
                     Box::pin(self.confirm_unmarked()).await?;
                 }
                 return self.verify_claim(*token, swapped);
             }
+            // The store refuses writes, but is expected to answer reads: it is suspended or
+            // read-only, or has replied with an error.
             Err(refusal) if expect == Expect::Absent && refusal.allows_read_instead() => {
                 Box::pin(self.read_instead_of_claim(id, *token, refusal)).await
             }
@@ -236,6 +240,7 @@ impl Store {
         }
 
         let current = match written? {
+            // This gives `Applied` if no record was expected, and otherwise `Recreated`.
             Written::Created => return Ok(SwapResult::created(expect)),
             Written::Changed => return Ok(SwapResult::Applied),
             Written::Conflict(None) => None,
@@ -246,6 +251,7 @@ impl Store {
                     .await?
             }
         };
+        // This gives a `Conflict`, except that a holder's repeated completion counts as `Applied`.
         Ok(SwapResult::refused(expect, write, current))
     }
 
@@ -258,7 +264,8 @@ impl Store {
         let Some(reason) = self.suspensions.reason() else {
             return Ok(swapped);
         };
-        // A lack of space does not affect a claim that is stored.
+        // Only the suspensions for a lack of space hide no records, and they do not affect a claim
+        // that is stored.
         if !reason.may_hide_records() {
             return Ok(swapped);
         }
@@ -269,6 +276,8 @@ impl Store {
             return Err(StoreError::UnsafeClaim(reason));
         }
 
+        // The claim found another record. That may be used unless the store was moved or its ID
+        // settings are unverified.
         if reason.allows_replay() {
             Ok(swapped)
         } else {
@@ -293,8 +302,9 @@ impl Store {
 
         match self.read(id).await {
             // An earlier attempt wrote this claim. A read does not check it for data loss or wait
-            // for its replication, as a successful write does, so it must not be used. Both errors
-            // tell the caller that the claim may be in the store.
+            // for its replication, as a successful write does, so it must not be used. The error
+            // is `UnsafeClaim` or, through `for_existing_record`, `Indeterminate`. Both tell the
+            // caller that the claim may be in the store.
             Ok(Some(found)) if found.record.token == token => match suspension {
                 Some(reason) => Err(StoreError::UnsafeClaim(reason)),
                 None => Err(refusal.for_existing_record()),
@@ -399,7 +409,9 @@ impl Store {
                 return Ok(Some(stored));
             }
 
-            // The record changed or expired while the rest of it was being read.
+            // The record changed or expired while the rest of it was being read. Because a record
+            // was seen, `for_existing_record` turns an error such as `Unreachable`, which could
+            // allow a bypass, into `Indeterminate`.
             head = backend
                 .read(id, Part::Head)
                 .await
@@ -425,8 +437,8 @@ impl Store {
         result
     }
 
-    /// Like [`list`](Self::list), for background work, which must not appear in the latency and
-    /// error metrics.
+    /// Does the work of [`list`](Self::list). Background tasks call this directly, because they
+    /// must not appear in the latency and error metrics.
     async fn list_unmetered(
         &self,
         which: Selection,

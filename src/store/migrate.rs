@@ -122,6 +122,8 @@ impl<'a> Migration<'a> {
         checked.source = self.mark_source(checked.source).await?;
         let result = self.transfer(&mut checked).await;
 
+        // If this run has set a mark that is still in place but not final, the source's instances
+        // stay stopped, so the operator is warned. After `MarkLost`, the error has its own advice.
         let is_finished = result.as_ref().is_ok_and(|tally| tally.conflicts == 0);
         let has_lost_mark = matches!(result, Err(MigrateError::MarkLost(_)));
         if checked.source.has_own_mark && !is_finished && !has_lost_mark {
@@ -236,6 +238,8 @@ impl<'a> Migration<'a> {
 
         let mut source = match source.reopen_for_writing(&self.from).await {
             Ok(source) => source,
+            // Only the reopening of a file can fail, as it does on a read-only volume. That attempt
+            // has closed the file, so it is opened for reading again, and copied without a mark.
             Err(error) => {
                 let source = Side::open(Role::Source, &self.from, Access::Read).await?;
                 self.warn_unmarked(&error);
@@ -243,6 +247,8 @@ impl<'a> Migration<'a> {
             }
         };
 
+        // A source without ID settings needs some to hold the mark, so `encode_first` encodes `own`
+        // for that case.
         match mark::set(&mut source, &encode_first(self.own)).await {
             Ok(()) => {}
             Err(error @ MigrateError::ReadOnly(..)) => self.warn_unmarked(&error),
@@ -274,8 +280,10 @@ impl<'a> Migration<'a> {
         let (tally, copied) = self.copier(checked).copy().await?;
         checked.destination.check_health().await?;
 
-        // The survey is dropped before the next listing, so that at most two are in memory.
+        // The survey is dropped before the next listing, so that at most two inventories are in
+        // memory.
         let completed_before = std::mem::take(&mut checked.survey.completed);
+        // These records are missing from `copied`, although they cannot have expired.
         let gone_before_copy = completed_before.gone_from(&copied);
         drop(completed_before);
         self.verify(checked, &copied, gone_before_copy).await?;
@@ -311,6 +319,7 @@ impl<'a> Migration<'a> {
         let source = &checked.source;
         (self.messages.progress)("listing the source again");
         let current = source.inventory().await?;
+        // This fails if the source's ID settings, including the mark, have changed during the copy.
         mark::check(source).await?;
 
         // A record that is in neither store is lost. One that was copied and then deleted from the
@@ -347,6 +356,8 @@ impl<'a> Migration<'a> {
             (None, None) => encode_first(self.own),
         };
 
+        // `apply_to` replaces the store ID and the mark in `settings`, so the source's are not
+        // copied.
         let is_stored = destination
             .replace_settings(identity.apply_to(&settings))
             .await?;

@@ -208,6 +208,8 @@ impl RowCodec {
                 id: *id,
                 token: stored.record.token,
             };
+            // One reader runs `read`, and the others wait for its record. If it fails, the next
+            // reader runs its own.
             let shared = self.shared_reads.join(key);
             shared.record().get_or_try_init(read).await.cloned()
         } else {
@@ -221,10 +223,12 @@ impl RowCodec {
                     idle: stored.idle,
                 }));
             }
+            // A record was seen, so an error such as `Unreachable` becomes `Indeterminate`.
             Err(ReadError::Store(error)) => return Err(error.for_existing_record()),
             // A completed record is never overwritten, so any change means that it was deleted
             // first.
             Err(ReadError::Changed) => is_completed,
+            // This is false for a claim, even an expired one, whose holder may delete it.
             Err(ReadError::Gone) => stored.record.has_recorded_outcome(),
         };
 
@@ -319,6 +323,7 @@ fn attach_reservation(record: &mut Record, mut reservation: Reservation) -> Resu
 /// Grows `reservation` to hold a body of `length` bytes. A small body may exceed the budget
 /// slightly.
 fn reserve_for_body(reservation: &mut Reservation, length: usize) -> Result<(), StoreError> {
+    // The arguments are the bytes to reserve, and the body length that decides whether it is small.
     let is_reserved = reservation.ensure_for_replay(length, length as u64);
     if !is_reserved {
         return Err(LoadError::MemoryLimit.into());

@@ -497,6 +497,7 @@ async fn store_completed_record(store: &Store) -> Row {
             trailers: Vec::new(),
         },
     }));
+    // No claim is needed first, because a holder's completion recreates a missing record.
     let holder = Expect::HeldBy(running.token);
     store.swap(&running.id, holder, &completion).await.unwrap();
 

@@ -112,6 +112,7 @@ impl EmbeddedBackend {
             .name("oncegate-store".to_owned())
             .spawn(move || {
                 writer.run(&commands);
+                // This disconnects `closed`, for which the backend's `drop` waits.
                 drop(running);
             })?;
 
@@ -130,6 +131,7 @@ impl EmbeddedBackend {
         let (reply_to, reply) = oneshot::channel();
         let run_and_reply = move |writer: &mut Writer| {
             let result = operation(writer);
+            // Sending fails only if the caller has timed out or was cancelled.
             let _ = reply_to.send(result);
         };
 

@@ -50,6 +50,7 @@ impl Backend for Failpoints {
         when: When<'_>,
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
+        // The other kind of precondition only deletes an unreadable row, and has no failpoints.
         let When::Matches(predicate) = when else {
             return self.inner.write(id, when, change).await;
         };
@@ -62,6 +63,8 @@ impl Backend for Failpoints {
             change.kind
         };
 
+        // A crash at `Sent` comes after the write, whatever its result, and before the caller sees
+        // that. A crash at `After` happens only if the write was applied.
         failpoint::hit(Point::Store(kind, Stage::Before));
         let result = self.write_with_defects(id, *predicate, change).await;
         failpoint::hit(Point::Store(kind, Stage::Sent));
@@ -189,6 +192,7 @@ impl Failpoints {
                     bytes,
                 }),
             };
+            // The caller was already told that the write succeeded, so the result is discarded.
             let _ = inner.write(&id, When::Matches(&predicate), &change).await;
         });
     }

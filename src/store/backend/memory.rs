@@ -168,6 +168,8 @@ impl Shard {
 
         let old_entry = self.entries.get(id);
         let current = old_entry.and_then(|entry| entry.row(HEAD_LEN, now));
+        // This evaluates `when` against `current`. The tombstones, which are the tokens of claims
+        // that someone other than their holder ended, matter only if there is no row.
         let written = self.tombstones.evaluate(id, when, current);
         match written {
             Written::Created | Written::Changed => {}

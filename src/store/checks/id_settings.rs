@@ -9,9 +9,11 @@
 //! compares again only when it reloads its own file, so a deploy of other instances cannot disturb
 //! it.
 //!
-//! The stored settings also cover routes that do not enforce keys now, so that such a route is
-//! checked when it does. They hold the store's [`Identity`] too, and no route starts to enforce on
-//! a store that is marked as moved.
+//! The stored settings also list the routes that do not enforce keys now. If such a route has
+//! enforced before, they keep its earlier settings, which are compared when it enforces again.
+//!
+//! The stored value holds the store's [`Identity`] too: its random ID, and the mark of a moved
+//! store, if any. No route starts to enforce on a store that has a mark.
 //!
 //! [`IdCheck`] reads the stored value, [`compare`] gives a [`Verdict`] on it, and [`decide`] says
 //! whether the instance may go on.
@@ -41,30 +43,41 @@ const MAX_ATTEMPTS: usize = 8;
 /// The version of [`Stored`] that this release reads and writes.
 const FORMAT_VERSION: u32 = 1;
 
+/// The last sentence of the message of [`Mismatch::Changed`].
 const CONSEQUENCE: &str = "A retry of an earlier request whose record ID changes can execute again";
+
+/// The warning about an `--accept-config-change` that had no effect.
 const NEEDLESS_FLAG: &str =
     "the store already has these settings; omit --accept-config-change on the next deploy";
+
+/// The warning about a store that has no settings yet. [`diagnose`] reports this text and the
+/// remedy separately. [`decide`] joins them into one log line, which reads "initialising a new
+/// namespace: the store is new, …; unless this is a first deployment, …".
 const NEW_STORE: &str =
     "new namespace: the store is new, so retries of requests that used another one execute again";
 const NEW_STORE_REMEDY: &str = "unless this is a first deployment, check `store.url` and \
      `store.namespace`, or copy the old store's records with `oncegate migrate --from URL`";
 
-/// Whether an instance may use settings that differ from the accepted ones. [`decide`] has all
-/// cases.
+/// The permission that a check has to let an instance use settings that differ from the accepted
+/// ones. It does not say whether they do differ, which is the [`Verdict`]. [`decide`] combines the
+/// two.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ConfigChange {
-    /// It may not use them.
+    /// No difference is permitted. This applies to a reload that protects more requests.
     Refused,
-    /// It may use them only if they are the previous settings.
+    /// Only the previous settings are permitted. This applies to any other reload, and to a normal
+    /// start.
     RollbackOnly,
-    /// It may use them, and they become the accepted settings (`--accept-config-change`).
+    /// Any settings are permitted, because the operator has passed `--accept-config-change`. The
+    /// variant is named after that flag, and not after the store's accepted settings.
     Accepted,
 }
 
 /// Why this instance's settings cannot be used with those in the store.
 #[derive(Debug, thiserror::Error)]
 pub enum Mismatch {
-    /// They differ as the text describes.
+    /// The settings derive different record IDs, or the stored ones are damaged. The text lists the
+    /// differences, or reports the damage.
     #[error("the configuration changes record IDs: {0}. {CONSEQUENCE}")]
     Changed(String),
     /// Only a release that supports this format version can use the stored settings.
@@ -155,17 +168,19 @@ enum Verdict {
     New,
     /// They derive the same record IDs as the accepted settings.
     Same,
-    /// They are the previous settings.
+    /// They differ from the accepted settings, but derive the same record IDs as the previous ones.
     Rollback(Mismatch),
-    /// They are neither of the two, or the stored value cannot be used.
-    Changed(Mismatch),
+    /// They match neither the accepted nor the previous settings, or the stored value cannot be
+    /// used. The [`Mismatch`] says which.
+    Incompatible(Mismatch),
 }
 
-/// Returns whether an instance may use its settings, with the warning to log if it does.
-fn decide(verdict: Verdict, change: ConfigChange) -> Result<Option<String>, Mismatch> {
+/// Decides whether an instance may use its settings. `Ok` means that it may, and holds the warning
+/// to log, if there is one.
+fn decide(verdict: Verdict, permission: ConfigChange) -> Result<Option<String>, Mismatch> {
     use ConfigChange::{Accepted, Refused, RollbackOnly};
 
-    let warning = match (verdict, change) {
+    let warning = match (verdict, permission) {
         (Verdict::New, Refused | RollbackOnly | Accepted) => {
             format!("initialising a {NEW_STORE}; {NEW_STORE_REMEDY}")
         }
@@ -178,9 +193,11 @@ fn decide(verdict: Verdict, change: ConfigChange) -> Result<Option<String>, Mism
             format!("returning to the previous settings: {mismatch}")
         }
 
-        (Verdict::Changed(mismatch), Refused | RollbackOnly) => return Err(mismatch),
-        (Verdict::Changed(mismatch @ Mismatch::NewerRelease(_)), Accepted) => return Err(mismatch),
-        (Verdict::Changed(mismatch), Accepted) => {
+        (Verdict::Incompatible(mismatch), Refused | RollbackOnly) => return Err(mismatch),
+        (Verdict::Incompatible(mismatch @ Mismatch::NewerRelease(_)), Accepted) => {
+            return Err(mismatch);
+        }
+        (Verdict::Incompatible(mismatch), Accepted) => {
             format!("accepted by --accept-config-change: {mismatch}")
         }
     };
@@ -221,6 +238,7 @@ impl Stored {
     }
 
     fn verdict(&self, own: &IdSettings) -> Verdict {
+        // `changes_from` describes each difference that can change a record ID, and ignores others.
         let changes = own.changes_from(&self.accepted);
         if changes.is_empty() {
             return Verdict::Same;
@@ -237,7 +255,7 @@ impl Stored {
         if is_previous && !own.drops_hash_key(&self.accepted) {
             Verdict::Rollback(mismatch)
         } else {
-            Verdict::Changed(mismatch)
+            Verdict::Incompatible(mismatch)
         }
     }
 
@@ -246,11 +264,16 @@ impl Stored {
     /// A rollback exchanges the accepted and previous settings. Old and new instances can therefore
     /// both restart during a deploy, and every start that switches between the two logs a warning.
     fn accept(self, own: &IdSettings) -> Self {
-        // This keeps the accepted settings of routes that `own` no longer enforces, whose records
-        // still exist.
+        // `replacing` returns a copy of `own`, with one exception. A route that used to enforce,
+        // and is now off or in shadow mode, keeps its entry from the old accepted settings, because
+        // its records still exist. One with its own rules does so only if it matches the same
+        // requests as before.
         let accepted = own.replacing(&self.accepted);
 
-        // The target of a rollback stays the same unless the settings of enforced routes change.
+        // `enforced` removes the entries of two kinds of routes: those listed as not enforcing, and
+        // those that derive IDs like `[defaults]`. Neither kind has rules of its own in the stored
+        // settings. If only such entries differ, for example because a shadow route was added, the
+        // previous settings stay, so that a rollback to them remains possible.
         let enforced_before = self.accepted.enforced();
         let previous = if accepted.enforced() == enforced_before {
             self.previous
@@ -287,8 +310,9 @@ fn compare(own: &IdSettings, stored: Option<&[u8]>) -> Comparison {
             verdict: decoded.verdict(own),
             next: decoded.accept(own),
         },
+        // `next` is used only if the value is damaged and `--accept-config-change` replaces it.
         Err(mismatch) => Comparison {
-            verdict: Verdict::Changed(mismatch),
+            verdict: Verdict::Incompatible(mismatch),
             next: Stored::first(own),
         },
     }
@@ -302,11 +326,13 @@ pub(in crate::store) fn encode_first(own: &IdSettings) -> Bytes {
 /// Reports what a start with `own` would do, and the store's ID if it has one, given the result of
 /// reading the `stored` value.
 pub(crate) fn diagnose(own: &IdSettings, stored: Result<Option<Bytes>, BoxError>) -> Vec<Finding> {
+    // If the read failed, or the value is missing or damaged, the identity is empty: it has no ID
+    // and no mark. The verdict reports each of those cases.
     let value = stored.as_ref().ok().and_then(Option::as_deref);
     let identity = Identity::of(value).unwrap_or_default();
 
     let verdict = match &identity.moved {
-        Some(mark) => Ok(Verdict::Changed(Mismatch::of_mark(mark))),
+        Some(mark) => Ok(Verdict::Incompatible(Mismatch::of_mark(mark))),
         None => stored.map(|stored| compare(own, stored.as_deref()).verdict),
     };
     let mut findings = vec![describe_verdict(own, verdict)];
@@ -332,7 +358,7 @@ fn describe_verdict(own: &IdSettings, verdict: Result<Verdict, BoxError>) -> Fin
                 "none is needed for a rollback: the previous settings start without a flag";
             Finding::warning(check, mismatch.to_string(), remedy)
         }
-        Ok(Verdict::Changed(mismatch)) => {
+        Ok(Verdict::Incompatible(mismatch)) => {
             Finding::error(check, mismatch.to_string(), mismatch.remedy())
         }
         Err(error) => {
@@ -361,12 +387,12 @@ pub(in crate::store) fn check_migration(
     check_same_ids(copied, destination, "the destination and the source")
 }
 
-/// Fails if `settings` derive other record IDs than the `stored` value. The message calls the two
-/// by their `names`.
+/// Fails if `settings` derive other record IDs than the `stored` value. `names` says what the two
+/// are, and completes the message "the ID settings of … differ".
 fn check_same_ids(settings: &IdSettings, stored: Option<&[u8]>, names: &str) -> Result<(), String> {
     match compare(settings, stored).verdict {
         Verdict::New | Verdict::Same => Ok(()),
-        Verdict::Rollback(mismatch) | Verdict::Changed(mismatch) => Err(format!(
+        Verdict::Rollback(mismatch) | Verdict::Incompatible(mismatch) => Err(format!(
             "the ID settings of {names} differ: {mismatch}. Move with the source's settings into \
              an unused namespace or one that has them, and change them afterwards"
         )),
@@ -383,8 +409,9 @@ enum CheckError {
 /// One instance's check. The owner must keep polling [`watch`](Self::watch).
 pub(crate) struct IdCheck {
     store: Arc<Store>,
+    /// The settings with which this instance is running.
     own: IdSettings,
-    /// The changes that the check at startup allows, or `None` once it has passed.
+    /// The permission for the check at startup, or `None` once that check has passed.
     pending: Option<ConfigChange>,
 }
 
@@ -393,17 +420,18 @@ impl IdCheck {
     /// unavailable, claims stay suspended until [`watch`](Self::watch) completes the check.
     ///
     /// # Errors
-    /// Fails if `own` differs from the accepted and the previous settings, unless `change` accepts
-    /// that, if the stored settings need a newer release, or if the store is marked as moved.
+    /// Fails if `own` differs from the accepted and the previous settings, unless `permission`
+    /// allows that. Also fails if the stored settings need a newer release, or if the store is
+    /// marked as moved.
     pub(crate) async fn start(
         store: Arc<Store>,
         own: IdSettings,
-        change: ConfigChange,
+        permission: ConfigChange,
     ) -> Result<Self, Mismatch> {
         let mut check = Self {
             store,
             own,
-            pending: Some(change),
+            pending: Some(permission),
         };
         check.check_pending().await?;
 
@@ -424,52 +452,63 @@ impl IdCheck {
     }
 
     /// Adopts the settings of a reloaded file. A route that starts to enforce is checked against
-    /// the store first. `after_restart` is `new` plus the changes in the file that only a restart
-    /// applies.
+    /// the store first.
+    ///
+    /// A reload does not apply `store.namespace` or `store.hash_key`, so the file yields two sets
+    /// of settings. `after_reload` applies at once, and has the running values of those two.
+    /// `after_restart` is what the next start with this file would compare with the store.
     ///
     /// # Errors
-    /// Returns the reason if either changes record IDs, or if that cannot be ruled out.
+    /// Returns the reason if either set changes record IDs, or if that cannot be ruled out.
     pub(crate) async fn reload(
         &mut self,
-        new: IdSettings,
+        after_reload: IdSettings,
         after_restart: &IdSettings,
     ) -> Result<(), String> {
-        let mut changes = new.changes_from(&self.own);
-        changes.extend(after_restart.changes_from(&new));
+        // The reload itself must not change any record ID of the running instance.
+        let mut changes = after_reload.changes_from(&self.own);
+        // The next restart must not change any either. Otherwise the reload would accept a file
+        // with which oncegate may then refuse to start.
+        changes.extend(after_restart.changes_from(&after_reload));
         if !changes.is_empty() {
             return Err(Mismatch::of_changes(&changes).reload_error());
         }
 
-        // Even a change that affects no record ID, such as a new shadow route, is saved. That route
-        // can then start to enforce later without --accept-config-change.
-        if new != self.own {
-            self.check_reloaded(&new).await?;
+        // The settings may still differ in ways that change no record ID, such as a new shadow
+        // route. They are saved too, provided that at least one route enforces. Once the store
+        // lists the shadow route, it can start to enforce without --accept-config-change.
+        if after_reload != self.own {
+            self.check_reloaded(&after_reload).await?;
         }
-        self.own = new;
+        self.own = after_reload;
         Ok(())
     }
 
-    /// Compares the settings of a reloaded file with the store, and saves them there if they pass.
-    async fn check_reloaded(&self, new: &IdSettings) -> Result<(), String> {
-        // This instance may still run with the previous settings, because other instances were
-        // deployed since it started. A reload may keep those. But if it makes another route
-        // enforce, the settings must equal the accepted ones. Otherwise a route could return to the
-        // previous settings without a restart, by switching to shadow mode and back.
-        let enforces_more = new.enforces_more_than(&self.own);
-        let change = if enforces_more {
+    /// Runs [`check`](Self::check) on the settings of a reloaded file, with the permission that a
+    /// reload has.
+    async fn check_reloaded(&self, after_reload: &IdSettings) -> Result<(), String> {
+        // This is true if a route starts to enforce, or one that did not enforce is removed.
+        let enforces_more = after_reload.enforces_more_than(&self.own);
+        let permission = if enforces_more {
+            // A rollback is refused here, because it could change record IDs without a restart. An
+            // operator could reload a route into shadow mode, where its rules are not compared, and
+            // then reload it to enforce with its previous rules.
             ConfigChange::Refused
         } else {
+            // Other instances may have been deployed with new settings since this one started. Its
+            // own settings are then the store's previous ones, and a reload may keep them.
             ConfigChange::RollbackOnly
         };
 
-        match self.check(new, change).await {
+        match self.check(after_reload, permission).await {
             Ok(()) => Ok(()),
             Err(CheckError::Mismatch(mismatch)) => Err(mismatch.reload_error()),
             Err(CheckError::Store(error)) if enforces_more => Err(format!(
                 "cannot compare the settings for record IDs with the store's: {}",
                 with_sources(&error)
             )),
-            // Protection can be reduced while the store is down.
+            // A reload that protects no additional requests is applied even while the store is
+            // down. Its settings are then not saved.
             Err(CheckError::Store(_)) => Ok(()),
         }
     }
@@ -477,12 +516,12 @@ impl IdCheck {
     /// Makes one attempt at the check at startup, unless it has passed. A store error suspends
     /// claims, and leaves the check pending.
     async fn check_pending(&mut self) -> Result<(), Mismatch> {
-        let Some(change) = self.pending else {
+        let Some(permission) = self.pending else {
             return Ok(());
         };
 
         let suspensions = self.store.suspensions();
-        match self.check(&self.own, change).await {
+        match self.check(&self.own, permission).await {
             Ok(()) => {
                 self.pending = None;
                 suspensions.resume(SuspendReason::ConfigUnverified);
@@ -501,27 +540,37 @@ impl IdCheck {
 
     /// Compares `own` with the store, and saves it there if it passes. Does nothing if no route
     /// enforces, because there are then no record IDs to compare.
-    async fn check(&self, own: &IdSettings, change: ConfigChange) -> Result<(), CheckError> {
+    async fn check(&self, own: &IdSettings, permission: ConfigChange) -> Result<(), CheckError> {
         if !own.is_enforcing() {
             return Ok(());
         }
 
+        // `Store` keeps in memory the last readable value that this instance has seen. Both
+        // `read_or_restore_settings` and `swap_and_observe_settings` update that copy, and `mark`
+        // and `id` read from it. If the store has lost its value, `read_or_restore_settings` writes
+        // the copy back, so that the store is not mistaken for a new one.
         let store = &self.store;
         let mut stored = store.read_or_restore_settings().await?;
         for _ in 0..MAX_ATTEMPTS {
             // A marked store is refused before anything is written, so neither
             // --accept-config-change nor a reload can change settings that have a mark.
+            //
+            // A missing or damaged value gives an empty identity, without a mark. The mark in the
+            // remembered copy then still applies, and `compare` reports any damage.
             let identity = Identity::of(stored.as_deref()).unwrap_or_default();
             if let Some(mark) = identity.moved.or_else(|| store.mark()) {
                 return Err(Mismatch::of_mark(&mark).into());
             }
 
             let Comparison { verdict, mut next } = compare(own, stored.as_deref());
-            let warning = decide(verdict, change)?;
+            let warning = decide(verdict, permission)?;
+
+            // A new or damaged value has no store ID. It gets the remembered one, if there is one.
             if next.identity.store_id.is_none() {
                 next.identity.store_id = Some(store.id().unwrap_or_else(random_id));
             }
 
+            // The compare-and-swap returns the value that the store holds afterwards.
             let encoded = next.encode();
             if stored.as_ref() != Some(&encoded) {
                 stored = store

@@ -128,10 +128,12 @@ pub(in crate::store) fn random_id() -> String {
 
 /// What an instance has learned from its reads of the stored settings.
 pub(in crate::store) struct IdentityWatch {
+    /// The copy from which lost settings are restored. [`Store::observe`] updates it.
     latest: Mutex<Observation>,
     /// When the latest read that found no mark stops being valid, in milliseconds since boot. It is
     /// [`ALWAYS_VALID`] until [`Store::watch_identity`] sets it to [`NO_VALID_READ`].
     valid_until: AtomicU64,
+    /// Allows one warning about a failed read every 90 seconds.
     failure_log: LogLimiter<90>,
 }
 
@@ -272,8 +274,8 @@ impl Store {
         Ok(stored)
     }
 
-    /// Adopts the `settings` that a read returned, which was sent at `sent_at`. If the store is
-    /// marked, suspends claims. Otherwise extends `valid_until`, and lifts that suspension.
+    /// Remembers the `settings` that a read returned. The read was sent at `sent_at`. If the store
+    /// is marked, suspends claims. Otherwise extends `valid_until`, and lifts that suspension.
     fn observe(&self, settings: Option<Bytes>, sent_at: BootTime) {
         let mut latest = self.identity.latest.lock();
 

@@ -145,6 +145,8 @@ impl Suspensions {
     /// Clears the suspension for `reason`. Claims resume if no other reason is active.
     pub fn resume(&self, reason: SuspendReason) {
         let mut reasons = self.reasons.lock();
+        // `reset` returns `Some` if the limiter has allowed a line. The end of a suspension is
+        // logged only if its start was.
         let was_logged = match reasons.remove(&reason) {
             Some(log_limiter) => log_limiter.reset().is_some(),
             None => false,

@@ -46,8 +46,8 @@ const MAX_INTERVAL: Duration = Duration::from_secs(15);
 /// limits the load on the store.
 const REBUILD_SLOWDOWN: u32 = 4;
 
-/// How long instances need to write what they could not during an outage. They retry at least every
-/// 5 seconds.
+/// How long instances need after an outage to store the outcomes whose writes failed during it.
+/// They retry those writes at least every 5 seconds.
 const RECOVERY_TIME: Duration = Duration::from_secs(7);
 
 /// The most log events of one count. More could overflow the log queue.
@@ -200,7 +200,8 @@ impl Snapshot {
     }
 }
 
-/// Returns the totals over all routes, and whether they include every unknown record.
+/// Makes one count, independently of the background task. Returns the totals over all routes, and
+/// whether they include every unknown record.
 pub async fn count(store: &Store) -> (UnknownTotals, bool) {
     let snapshot = Snapshot::read(store).await;
     let now = timestamp::now();
@@ -219,6 +220,7 @@ struct Watcher {
     gauges: Arc<ArcSwap<Gauges>>,
     /// The result of the last count, so that only changes are logged.
     previous: Snapshot,
+    /// Allows one warning about a failed rebuild every 600 seconds.
     error_log: LogLimiter<600>,
 }
 
@@ -238,8 +240,8 @@ pub(crate) fn spawn_watcher(store: Arc<Store>, metrics: &Arc<Metrics>, shutdown:
         store,
         metrics: Arc::clone(metrics),
         gauges,
-        // `count` takes an incomplete previous snapshot as a sign of an outage, and may then wait.
-        // The first count follows no outage, so this one is marked as complete.
+        // `Watcher::count` takes an incomplete previous snapshot as a sign of an outage, and may
+        // then wait. The first count follows no outage, so this snapshot is marked as complete.
         previous: Snapshot {
             records: BTreeMap::new(),
             is_complete: true,
@@ -282,6 +284,7 @@ impl Watcher {
     async fn rebuild_until(&mut self, deadline: Instant) -> IndexProgress {
         while Instant::now() < deadline {
             let started = Instant::now();
+            // This continues any rebuild that is needed, instead of forcing a new one.
             let restart = false;
             match self.store.rebuild_index(restart).await {
                 Ok(IndexProgress::Rebuilding) => {

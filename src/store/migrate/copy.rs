@@ -173,6 +173,8 @@ impl<'a> Copier<'a> {
                 }
             }
 
+            // The copy stops if the source's ID settings, including its mark, have changed, or if
+            // the destination is full or has lost data.
             mark::check(self.source).await?;
             self.destination.check_health().await?;
 

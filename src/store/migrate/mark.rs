@@ -4,6 +4,10 @@
 //! is one execution of `oncegate migrate`. It sets the mark, waits for the instances to notice,
 //! copies the records, and makes the mark final.
 //!
+//! `source.settings` holds the encoded ID settings as this run first read or last wrote them. Their
+//! [`Identity`] is the store's ID and the mark, and `apply_to` replaces those two members.
+//! `replace_settings` writes only if the source still has `source.settings`.
+//!
 //! Each run puts its own random ID into the mark, and every change is a compare-and-swap of the ID
 //! settings. If anyone removes or replaces the mark in between, the run's last swap therefore
 //! fails.
@@ -73,6 +77,7 @@ pub(super) async fn check(source: &Side) -> Result<(), MigrateError> {
         return Err(source.changed("its ID settings are different"));
     }
 
+    // Damaged settings give an empty identity, so they are reported like a removed mark.
     let identity = Identity::of(current.as_deref()).unwrap_or_default();
     let text = match identity.moved {
         Some(Mark::RecordsLost) => {

@@ -102,7 +102,7 @@ impl Side {
         })
     }
 
-    /// Returns the ID and the mark in [`Self::settings`].
+    /// Returns the ID and the mark in [`Self::settings`]. Missing or damaged settings have neither.
     pub(super) fn identity(&self) -> Identity {
         Identity::of(self.settings.as_deref()).unwrap_or_default()
     }
@@ -122,10 +122,12 @@ impl Side {
         let expected = self.settings.as_deref();
         let stored = match self.backend.swap_settings(expected, Some(&new)).await {
             Ok(stored) => stored,
+            // This has its own error, because a read-only source is copied without a mark.
             Err(StoreError::ReadOnly(cause)) => {
                 return Err(MigrateError::ReadOnly(self.role, cause));
             }
-            // Any other refusal may end by itself, as when a replica returns, so it is a failure.
+            // Any other refusal may end by itself, as when a replica returns. Instances could then
+            // write again, so the migration fails instead of going on without a mark.
             Err(error) => return Err(self.failed(error)),
         };
 
@@ -270,6 +272,7 @@ impl Listing<'_> {
         let requested_at = BootTime::now();
         let scan = side.backend.scan(Selection::All, cursor, MAX_PAGE_SIZE);
         let Some(page) = scan.await.map_err(|error| side.failed(error))? else {
+            // The backend no longer recognizes the cursor that it returned for the previous page.
             let text = "its nodes have changed".to_owned();
             return Err(MigrateError::Unavailable(side.role, text));
         };
@@ -291,6 +294,7 @@ pub(super) fn decode_claim(id: &RecordId, bytes: &Bytes) -> Option<Record> {
 }
 
 fn open_error(role: Role, error: OpenError) -> MigrateError {
+    // The error refers to `store.url`, but the source's URL comes from the option `--from`.
     let text = match role {
         Role::Source => error.to_string().replace("store.url", "--from"),
         Role::Destination => error.to_string(),

@@ -293,6 +293,7 @@ mod tests {
         #[test]
         fn arbitrary_bytes_never_panic(bytes in vec(any::<u8>(), 0..400), offset in 130usize..300) {
             let mut compressed = encode(&completed(payments(20)));
+            // `offset` is beyond the 123 bytes of the header, so the header stays valid.
             compressed.truncate(offset);
             compressed.extend_from_slice(&bytes);
 

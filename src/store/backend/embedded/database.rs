@@ -2,7 +2,9 @@
 //!
 //! A commit appends the changed pages to the write-ahead log (WAL), as one *frame* each. A
 //! *checkpoint* copies them into the database file, after which the WAL starts again. Each new WAL
-//! gets a [`Generation`], with which [`integrity`] checks that the two files belong together.
+//! gets a [`Generation`], with which [`integrity`] checks that the two files belong together. A
+//! generation is a count of checkpoints plus a flag that says whether the database file needs its
+//! WAL. It is stored as SQLite's `user_version`.
 
 use std::{io, path::Path};
 
@@ -253,6 +255,8 @@ impl Database {
 fn create(files: &Files) -> Result<(), FileError> {
     let application_id = i32::from_be_bytes(APPLICATION_ID);
     let random = getrandom::u32().map_err(io::Error::other)?;
+    // The count of checkpoints starts at a random number, so that the WAL of another store does not
+    // match this one.
     let Generation(generation) = Generation(random.cast_signed()).with_needs_wal(false);
 
     let connection = connect(files)?;
@@ -291,6 +295,9 @@ fn connect(files: &Files) -> Result<Connection, FileError> {
 /// Opens the database file for reading. SQLite takes no lock and does not open the WAL.
 pub(super) fn connect_immutable(path: &Path) -> Result<Connection, FileError> {
     let path = path.canonicalize()?;
+
+    // The option `immutable` needs a URI. Every byte of the path is percent-encoded, so that none
+    // has a special meaning there.
     let escaped: Vec<_> = path
         .as_os_str()
         .as_encoded_bytes()

@@ -189,6 +189,7 @@ impl Drop for Files {
     /// Unlocks the file explicitly. Closing it would not release the lock while a newly forked
     /// child process shares the descriptor.
     fn drop(&mut self) {
+        // `drop` cannot report an error, and the file is closed right afterwards.
         let _ = self.database.unlock();
     }
 }

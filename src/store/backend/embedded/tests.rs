@@ -400,6 +400,7 @@ async fn full_queue_is_busy_until_it_drains() {
     ));
     assert!(futures_util::poll!(&mut retrying).is_pending());
 
+    // This thread drains the full queue into the writer's real one, so the retry can succeed.
     thread::spawn(move || {
         for command in commands {
             writer_queue.send(command).unwrap();
@@ -407,6 +408,7 @@ async fn full_queue_is_busy_until_it_drains() {
     });
     let retried = retrying.await.unwrap();
     assert_eq!(retried.swapped, SwapResult::Applied);
+    // `Busy` means that nothing was written, so no earlier attempt can still be applied.
     assert!(!retried.delayed_write);
 }
 

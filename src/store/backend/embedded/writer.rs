@@ -12,7 +12,7 @@
 //! *freezes*: it still reads, but writes nothing until the process restarts. A writer for a store
 //! that is opened only for reading is frozen from the start.
 //!
-//! A write that fails gets one of two errors because of this:
+//! A write that fails because of such an I/O error gets one of two errors:
 //!
 //! - [`StoreError::Frozen`] if it never reached the file, so it certainly was not applied.
 //! - [`StoreError::Indeterminate`] if its own commit failed, so it may be in the file.
@@ -54,6 +54,8 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// under load.
 const SWEPT_PER_BATCH: usize = 64;
 
+/// The channel for one reply. Sending fails only if the caller has timed out or was cancelled, so
+/// the writer ignores that error.
 type ReplySender<T> = oneshot::Sender<Result<T, StoreError>>;
 pub(super) type ReplyReceiver<T> = oneshot::Receiver<Result<T, StoreError>>;
 
@@ -326,6 +328,8 @@ impl Writer {
             }
         };
 
+        // This evaluates the whole precondition against `current`. The tombstones matter only if
+        // there is no row.
         let written = self
             .tombstones
             .evaluate(&request.id, request.when(), current);

@@ -21,7 +21,8 @@ async fn in_child_process(test: impl Future<Output = ()>) {
     const IS_CHILD: &str = "ONCEGATE_TEST_CHILD";
 
     if env::var_os(IS_CHILD).is_some() {
-        // With a handler, exceeding the limit fails the write instead of ending the process.
+        // With a handler, exceeding the limit fails the write instead of ending the process. tokio
+        // keeps the handler installed after its listener is dropped.
         let file_too_large = SignalKind::from_raw(Signal::XFSZ.as_raw());
         drop(signal(file_too_large).unwrap());
         test.await;
@@ -171,10 +172,9 @@ async fn checkpoint_failure_stops_writes_without_data_loss() {
         let dir = tempdir().unwrap();
         let store = start(populated(&dir));
 
-        // Each response triggers a checkpoint. The second fits in the WAL, but not in the database
-        // file.
-        // A checkpoint is due at about 8 MiB. The limit of 12 MiB has room for one body, but not
-        // two.
+        // A checkpoint copies the write-ahead log (WAL) into the database file. It is due at about
+        // 8 MiB, so each of these 9 MiB bodies triggers one. Each file has room for only one body.
+        // The second body fits in the reused WAL and is acknowledged, but its checkpoint fails.
         let body = vec![7; 9 << 20];
         let limit = FileSizeLimit::set(12 << 20);
         for number in [10, 11] {
@@ -207,6 +207,7 @@ fn count_failures_to_open(dir: &TempDir) -> u64 {
 async fn failed_creation_or_recovery_is_repeated_at_the_next_start() {
     in_child_process(async {
         let crashed = tempdir().unwrap();
+        // Dropping a database without closing it simulates a crash.
         drop(populated(&crashed));
 
         for (files, expected_state) in [
