@@ -17,7 +17,7 @@ use super::{
 use crate::admin;
 
 impl ConfigSource {
-    /// Loads only `keys` of `[admin]`.
+    /// Loads only `keys` of `[admin]`, such as `listen` and `token`.
     ///
     /// Also returns the errors for those keys, which then have their defaults, and a warning if the
     /// file is not valid TOML.
@@ -32,6 +32,8 @@ impl ConfigSource {
             text = admin_lines(&text).into();
         }
 
+        // `parse_tree` also merges in the flags and variables. Syntax errors are ignored, because
+        // one warning below stands for them.
         let ParsedTree {
             mut root,
             mut report,

@@ -125,6 +125,8 @@ fn file_source(path: PathBuf) -> Result<jwt::JwksSource, String> {
 
     let content =
         std::fs::read(&path).map_err(|error| unusable(format!("cannot read the file: {error}")))?;
+    // The keys are parsed only to report an error early. The settings keep the path, because the
+    // file is reread while oncegate runs.
     KeySet::parse(&content).map_err(|error| unusable(error.to_string()))?;
 
     Ok(jwt::JwksSource::File(path))

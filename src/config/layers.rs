@@ -4,6 +4,9 @@
 //! The layers are merged into the file's TOML tree, so that later steps treat all values alike.
 //! Diagnostics need source text, so each flag and variable is also appended to the file's text as
 //! one line.
+//!
+//! A *key* is the name of a setting, such as `store.url`. A *span* is the byte range at which a
+//! value is written in that text. A default is written nowhere, so it has `NO_SPAN`.
 
 mod required_routes;
 mod unknown_variables;
@@ -258,7 +261,8 @@ impl ConfigSource {
     /// Merges the other layers into the file's tree, whose references must not have been expanded
     /// yet.
     pub(super) fn merge(&self, root: &mut DeTable<'_>, report: &mut Report) {
-        // Diagnostics quote the variables before the flags, so all variables are read first.
+        // The text that diagnostics quote has all variables in one part, followed by all flags.
+        // Everything that appends a variable to it therefore comes before the flags.
         self.merge_variables(root, report);
         self.check_defaults_variable(report);
 

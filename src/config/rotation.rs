@@ -62,6 +62,7 @@ impl CredentialTemplates {
                 template: self.sentinel_auth,
                 loaded: store.sentinel_auth.value.clone(),
             };
+            // An empty setting is `None`, which becomes credentials without a user or password.
             let reader = move || sentinel_auth.current().map(Option::unwrap_or_default);
             rotation.sentinel = CredentialSource::new(Arc::new(reader));
         }

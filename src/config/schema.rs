@@ -187,6 +187,7 @@ pub(super) fn all_keys() -> Vec<DeclaredKey> {
 
 /// Returns whether `name` is a key in some section, and its value is not a secret.
 pub(super) fn is_public_setting(name: &str) -> bool {
+    // `key` covers `encryption_key`, `hash_key` and the private key of a TLS table.
     const SECRET_SUFFIXES: [&str; 4] = ["token", "key", "password", "sentinel_auth"];
     static NAMES: LazyLock<Vec<&str>> =
         LazyLock::new(|| all_keys().into_iter().map(|key| key.name).collect());

@@ -490,6 +490,7 @@ fn debug_output_redacts_secrets() {
     assert!(!output.contains("hunter"), "{output}");
     assert_eq!(loaded.settings.admin.token.as_deref(), Some("hunter2"));
 
+    // Diagnostics hold the text of the file, so they must hide the secrets too.
     let with_syntax_error = text + "x";
     let diagnostics = load_text(&with_syntax_error).unwrap_err();
     let output = format!(

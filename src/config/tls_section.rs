@@ -2,6 +2,9 @@
 //!
 //! Certificates and keys are loaded during validation so that errors point at the configuration
 //! key. Handshakes are implemented in [`crate::tls`].
+//!
+//! The doc comments of the sections' fields are also user documentation. Each setting is a
+//! `Located`: a value and its *span*, which is where it is written. A built-in default has no span.
 
 use std::path::{Path, PathBuf};
 
@@ -371,6 +374,7 @@ impl<'a> PemSetting<'a> {
         let Some(span) = &self.pem.span else {
             return Ok(());
         };
+        // `report.expanded` has the span of every string that contained a `${…}` reference.
         let is_from_reference = report.expanded.contains_key(span);
         if self.name != "key" || is_from_reference {
             return Ok(());

@@ -3,6 +3,9 @@
 //!
 //! Each type implements [`FromText`], which parses it and describes it for the JSON Schema. In a
 //! schema, `x-type` is the name of the type in the configuration reference.
+//!
+//! `EXPECTED` completes the error message "expected …", and any `CHOICES` are appended to it.
+//! `PATTERN` is a regular expression for the schema.
 
 mod address;
 pub(super) mod encryption_key;
@@ -506,6 +509,7 @@ mod tests {
     fn every_choice_parses() {
         /// Asserts that each choice parses, and that a redacted error still lists it.
         fn check_choices<T: FromText>() {
+            // `redacted` is the message that is shown if the value may be a secret.
             let error = parse_value::<T>("?", None).err().unwrap();
             let redacted = error.redacted.unwrap();
 

@@ -5,6 +5,9 @@
 //!
 //! A value that failed to parse has been replaced by its default. A check therefore asks
 //! `Report::is_invalid` before it reports a problem that such a default could have caused.
+//!
+//! Numbers, durations and sizes are wrapped in types that enforce their range, so `.value.0` is the
+//! plain value. The helpers at the end of this file are shared with the submodules.
 
 mod conditions;
 mod echo;
@@ -74,6 +77,7 @@ fn build_settings(
     let defaults = routes::resolve_defaults(file, report);
     let routes = routes::resolve(file, report);
     if let Some(routes) = &routes {
+        // A retry may change the field in `replay.echo`, so no route may be selected by that field.
         echo::check_when(file, routes, &defaults, report);
     }
 
@@ -120,6 +124,15 @@ fn build_settings(
 }
 
 /// Builds the proxy's settings. `routes` includes the route for `[defaults]`.
+///
+/// The settings have these lists of request headers, each collected from all routes:
+///
+/// - `key_headers` lets the proxy notice and report an unprotected request that has an idempotency
+///   key.
+/// - The list in `cors` is what browser scripts on the allowed origins may send.
+/// - `key_and_scope_headers` are removed from a request's trailers. The proxy does not check
+///   trailers, but an upstream may merge them into the headers.
+/// - `trusted_headers` are removed from a request unless its peer is a trusted proxy.
 fn resolve_proxy(
     file: &ConfigFile,
     listen: ListenAddress,
@@ -164,8 +177,7 @@ fn resolve_proxy(
     }
 }
 
-/// Returns the `trusted-header` names of all routes. They are stripped from untrusted requests on
-/// every route.
+/// Returns each header that some route's `scope` lists as `trusted-header:NAME`.
 fn trusted_headers(routes: &[&Route]) -> Vec<HeaderName> {
     let mut names = Vec::new();
     for source in routes.iter().flat_map(|route| &route.policy.scope.sources) {
@@ -186,7 +198,7 @@ fn key_and_scope_headers(routes: &[&Route]) -> Vec<HeaderName> {
     distinct(names)
 }
 
-/// Adds `Idempotency-Cancel` to a list of request headers that are meant for the proxy.
+/// Adds `Idempotency-Cancel`, with which a retry cancels its operation, to `names`.
 fn with_cancel_header(mut names: Vec<HeaderName>) -> Vec<HeaderName> {
     names.push(HeaderName::from_static(CANCEL_HEADER));
     names
@@ -222,6 +234,7 @@ fn resolve_upstream(
     if uses_tls {
         tls = Some(section.tls.build_client(base_dir, report)?);
     } else if let Some(span) = section.tls.first_set_span() {
+        // `[upstream.tls]` sets a key at `span`, although no URL uses TLS.
         let message = "`upstream.tls` requires an `https://` upstream";
         let hint = "remove it, or set `url = \"https://HOST:PORT\"`";
         report.error(span, message).hint(hint);
@@ -241,6 +254,7 @@ fn resolve_upstream(
     })
 }
 
+/// Resolves the path of a Unix socket against `base_dir`, the configuration file's directory.
 fn resolve_socket_path(target: &Target, base_dir: &Path) -> Target {
     match target {
         Target::Unix(path) => Target::Unix(base_dir.join(path)),
@@ -331,9 +345,9 @@ fn resolve_telemetry(section: &file::Telemetry, report: &mut Report) -> otlp::Se
 
 /// Builds the settings of `[admin]`, which depend on no other section.
 pub(super) fn resolve_admin(section: &file::Admin, base_dir: &Path) -> admin::Settings {
-    // A token file at the default path is read only if it passes the checks of
-    // `TokenFile::open_if_trusted`. The path also counts as the default if the file spells it out,
-    // as the example configuration does.
+    // A token file at a default path is read only if its owner and permissions show that no
+    // untrusted user has chosen the token. `is_default` enables that check. The path also counts as
+    // the default if the configuration spells it out, as the example configuration does.
     let default_paths = ["oncegate.token", SYSTEM_TOKEN_FILE].map(Path::new);
     let token_file = section.token_file.value.as_deref().map(|path| TokenFile {
         path: base_dir.join(path),
@@ -347,6 +361,9 @@ pub(super) fn resolve_admin(section: &file::Admin, base_dir: &Path) -> admin::Se
     }
 }
 
+// The remaining functions are shared helpers. Only the submodules call `reads_field` and
+// `is_within`.
+
 /// Returns the header that the `scope` entry `source` names, if it names one.
 fn header_of(source: &ScopeSource) -> Option<&HeaderName> {
     let (ScopeSource::Header(name) | ScopeSource::TrustedHeader(name)) = source else {
@@ -355,7 +372,8 @@ fn header_of(source: &ScopeSource) -> Option<&HeaderName> {
     Some(name)
 }
 
-/// Returns whether the `scope` entry `source` reads `field`.
+/// Returns whether the `scope` entry `source` reads `field`. Such a field is a credential, so it
+/// can be neither an idempotency key nor a reference.
 fn reads_field(source: &ScopeSource, field: &FieldSource) -> bool {
     match field {
         FieldSource::Header(name) => header_of(source) == Some(name),
@@ -366,7 +384,9 @@ fn reads_field(source: &ScopeSource, field: &FieldSource) -> bool {
     }
 }
 
-/// Returns whether the JSON Pointer or XML path `path` is `ancestor` or lies below it.
+/// Returns whether the JSON Pointer or XML path `path` is `ancestor` or lies below it. For example,
+/// `/a/b` is within `/a`, and `/ab` is not. An entry of `fingerprint.ignore` covers every path
+/// within it.
 fn is_within(path: &str, ancestor: &str) -> bool {
     match path.strip_prefix(ancestor) {
         Some(rest) => rest.is_empty() || rest.starts_with('/'),

@@ -23,7 +23,8 @@ pub(super) type Span = Range<usize>;
 /// defaults have it. [`Located::new`] turns it into `None`.
 pub(super) const NO_SPAN: Span = usize::MAX..usize::MAX;
 
-/// Returns the later span. A conflict between two keys is reported at the one written last.
+/// Returns the span that starts later, or the only one that is known. A conflict between two keys
+/// is reported at the one written last.
 pub(super) fn later_span(one: Option<&Span>, other: Option<&Span>) -> Option<Span> {
     let known_spans = [one, other].into_iter().flatten();
     known_spans.max_by_key(|span| span.start).cloned()

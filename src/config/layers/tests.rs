@@ -157,6 +157,8 @@ fn every_variable_sets_its_key_and_is_never_quoted() {
 
         // The warning's hint says "do not set", which is not an error about `${UNSET}`.
         let without_hint = output.replace("do not set", "");
+        // These would show a quoted secret, an unknown variable or key, and a use of the file's
+        // value.
         for unexpected in ["S3", "unknown", "not set"] {
             assert!(!without_hint.contains(unexpected), "{output}");
         }
@@ -230,6 +232,8 @@ fn unknown_set_of_defaults_is_an_error() {
 
 #[test]
 fn store_and_token_of_a_system_file_are_in_the_state_directory() {
+    // Only a file in `/etc/oncegate` is a system file. Any other has the store and the token beside
+    // it.
     for (file, expected_dir) in [
         ("/etc/oncegate/oncegate.toml", "/var/lib/oncegate"),
         ("/etc//oncegate/./other.toml", "/var/lib/oncegate"),
@@ -391,6 +395,7 @@ fn require_flag_adds_route() {
     assert_eq!(put.matcher.path.as_str(), "/b");
     assert_eq!(put.policy.methods, [Method::PUT]);
 
+    // The candidates are the routes that match the method, the host `x` and the path.
     let candidates = table.candidates(&Method::POST, "x", "/payments/1");
     assert!(candidates[0].policy.key.required);
     assert!(!table.defaults.policy.key.required);

@@ -87,6 +87,8 @@ impl<'de> Visitor<'de> for EncryptionKeysVisitor {
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<EncryptionKeys, E> {
+        // A visitor does not know where the text is written, so it passes no span. toml adds the
+        // span to the error.
         parse_value(text, None)
             .map(EncryptionKeys::One)
             .map_err(ValueError::into_serde)
@@ -171,6 +173,7 @@ mod tests {
     fn invalid_key_is_reported_without_its_value() {
         let short = BASE64_STANDARD.encode([0xFB; 31]);
         let output = rendered_error(&format!("\"{short}\""), &|_| None);
+        // `a:4:18` is the file name, line and column of the value.
         assert!(output.contains("a:4:18"), "{output}");
         assert!(
             output.contains("the key must be 32 bytes, found 31"),

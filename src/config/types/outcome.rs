@@ -112,6 +112,8 @@ impl<'de> Visitor<'de> for OutcomeVisitor {
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<OutcomeSetting, E> {
+        // A visitor does not know where the text is written, so it passes no span. toml adds the
+        // span to the error.
         parse_value(text, None)
             .map(OutcomeSetting::Preset)
             .map_err(ValueError::into_serde)
@@ -135,6 +137,7 @@ impl<'de> Visitor<'de> for OutcomeVisitor {
             ));
         }
 
+        // toml adds the span. The message quotes no value, so it needs no redacted form.
         let error = ValueError {
             span: None,
             error: ParseError::new("expected a preset and a table of conditions")

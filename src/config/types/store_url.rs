@@ -449,6 +449,7 @@ mod tests {
 
     #[test]
     fn hints_never_drop_tls() {
+        // Each URL is invalid and asks for TLS. The second column is a part of its hint.
         for (text, expected) in [
             ("rediss+clustr://a", "`rediss+cluster:`"),
             ("REDISS+CLUSTER://a", "`rediss+cluster:`"),

@@ -62,6 +62,7 @@ impl FromText for OtlpEndpoint {
             let hint = "pass credentials in the OTEL_EXPORTER_OTLP_HEADERS environment variable";
             return Err(ParseError::new("the URL must not contain a user or password").hint(hint));
         }
+        // This only checks the host and port. The URL is kept as it is written.
         parse_host_port(authority, Some(OTLP_HTTP_PORT))?;
 
         Ok(Self(text.to_owned()))

@@ -2,6 +2,9 @@
 //!
 //! A condition is `FIELD`, which holds if the field is present, or `FIELD=VALUE`. `when` tests the
 //! request. `release_if` and `unknown_if` test the upstream's response.
+//!
+//! Each condition is a `Located`: its `value` is the parsed condition, and its `span` is its place
+//! in the file.
 
 use oncegate_core::idempotency::FieldSource;
 
@@ -72,6 +75,7 @@ pub(super) fn check_outcome(conditions: &OutcomeConditions<'_>, report: &mut Rep
     // A match releases the key, so a retry executes again. The mere presence of a field such as
     // `json:/errors` does not show that nothing was executed.
     for condition in conditions.release_if {
+        // The second `value` is the `VALUE` in `FIELD=VALUE`.
         let tests_only_presence = condition.value.value.is_none();
         if tests_only_presence {
             let message = "a condition in `release_if` requires a value";

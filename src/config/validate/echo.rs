@@ -62,6 +62,7 @@ pub(super) fn check_when(
     for (route, section) in routes.iter().zip(&file.routes) {
         let mut affected = vec![route];
         for other in routes.iter().chain([defaults]) {
+            // This holds if some request matches both routes, and `route` is tried first.
             if route.takes_requests_from(other) {
                 affected.push(other);
             }
@@ -114,6 +115,8 @@ fn may_read(field: &FieldSource, echo: &JsonPointer) -> bool {
 /// Returns the fields of the request that the placeholders of `plan` read.
 fn request_fields(plan: &ProbePlan) -> Vec<&FieldSource> {
     let mut placeholders: Vec<&Placeholder> = plan.placeholders().collect();
+    // `plan.placeholders()` omits those of `probe.fetch`, the path of a second request that fetches
+    // the response to replay.
     if let Some(fetch) = plan.fetch() {
         placeholders.extend(fetch.0.placeholders());
     }

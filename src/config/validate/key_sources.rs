@@ -3,6 +3,9 @@
 //!
 //! A *key source* says where the idempotency key of a request is: in one field, in a combination of
 //! fields, or, with `request-hash`, nowhere, so that a hash of the request serves as the key.
+//!
+//! Each setting is a `Located`: a value and its *span*, which is where it is written. A conflict
+//! between two settings is reported at the one written last (`later_span`).
 
 use http::Method;
 use oncegate_core::idempotency::{
@@ -65,6 +68,8 @@ pub(super) fn effective(rules: &Rules, file: &ConfigFile) -> List<KeySource> {
 
 /// Reports each conflict that involves the key sources of `rules`.
 pub(super) fn check(rules: &Rules, file: &ConfigFile, report: &mut Report) {
+    // A setting that failed to parse has been reported and replaced by its default, so a conflict
+    // with it would be misleading.
     if report.is_invalid(&rules.key.sources) || report.is_invalid(&rules.key.header) {
         return;
     }
@@ -245,7 +250,8 @@ fn check_request_hash(hash_span: Option<&Span>, rules: &Rules, report: &mut Repo
     }
 }
 
-/// Warns about a changed `key.window` if no route that has or inherits it lists `request-hash`.
+/// Warns about a changed `key.window` if no route that has or inherits it lists `request-hash`. The
+/// window is how long an identical request counts as a duplicate, so only that source uses it.
 fn check_window_is_used(rules: &Rules, file: &ConfigFile, report: &mut Report) {
     let window = &rules.key.window;
     if window.value.0 == KeyRules::default().window {

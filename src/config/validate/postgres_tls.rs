@@ -4,6 +4,12 @@
 //! variables `PGSSLMODE` and `PGSSLROOTCERT`. In addition, setting any key of `[store.tls]` makes
 //! TLS mandatory.
 //!
+//! `SslMode` is ordered from the least to the most strict: `disable`, `allow`, `prefer`, `require`,
+//! `verify-ca` and `verify-full`. From `require` on, a connection always uses TLS.
+//!
+//! The caller, `store_section`, calls `resolve` only if `may_use_tls` holds. Otherwise the URL
+//! rules out TLS, and the caller itself reports any key in `[store.tls]` as an error.
+//!
 //! A *private CA* is one that the configuration names, as opposed to the system's public CAs.
 
 use std::{
@@ -49,8 +55,9 @@ pub(super) fn may_use_tls(address: &PostgresAddress) -> bool {
     has_tcp_host && address.ssl_mode != Some(SslMode::Disable)
 }
 
-/// Sets `address.ssl_mode` to the mode that applies. Returns the CA and the verification, to which
-/// the caller adds `[store.tls]`, or `None` if TLS is disabled.
+/// Sets `address.ssl_mode` to the mode that applies, and returns client settings with the CA and
+/// the verification. The caller adds the keys of `[store.tls]` to them. Returns `None` if
+/// `PGSSLMODE` disables TLS.
 pub(super) fn resolve(
     store: &file::Store,
     address: &mut PostgresAddress,
@@ -118,10 +125,13 @@ fn choose_mode(
     root_cert: Option<&RootCert>,
     env: Env<'_>,
 ) -> Result<SslMode, ParseError> {
+    // `first_set_span` finds the first key that `[store.tls]` sets.
     let has_tls_section = store.tls.first_set_span().is_some();
 
     if let Some(url_mode) = address.ssl_mode {
         if has_tls_section {
+            // This raises `allow` and `prefer`, and keeps the stricter modes. A URL with `disable`
+            // never gets here.
             return Ok(url_mode.max(SslMode::Require));
         }
         return Ok(url_mode);
@@ -190,6 +200,7 @@ fn choose_verification(
         store.tls.ca.value.is_some() || matches!(root_cert, Some(RootCert::File { .. }));
     let checks_name = mode == SslMode::VerifyFull || store.tls.server_name.value.is_some();
 
+    // `Standard` checks the name and uses the public CAs. `None` accepts any certificate.
     match (has_private_ca, checks_name) {
         (true, true) => Ok(Verification::IssuerAndName),
         (true, false) => Ok(Verification::Issuer),
@@ -365,6 +376,8 @@ mod tests {
                 Inputs::query("sslmode=require&sslrootcert=system"),
                 "need a private CA",
             ),
+            // This error comes from `store_section`, which refuses `[store.tls]` if the URL rules
+            // out TLS.
             (
                 Inputs::query("sslmode=disable").line(TLS_CA),
                 "does not apply",

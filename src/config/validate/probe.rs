@@ -9,6 +9,13 @@
 //! `probe.match` is the field `conditions` here. A *lookup service* is a separate server, named by
 //! `probe.upstream`, that answers probes instead of the API. `probe.settle` is how long an outcome
 //! must have been unknown before "not executed" lets a retry execute.
+//!
+//! In a search, `probe.results` selects the array of results, `probe.total` their number on all
+//! pages, and `probe.timestamp` the time of a result. `probe.fetch` is a second path, whose
+//! response is replayed instead of the result that was found.
+//!
+//! A setting that failed to parse has been reported and replaced by its default.
+//! `Report::is_invalid` detects that, so that the setting is not also reported as missing.
 
 use std::{collections::BTreeMap, ops::RangeInclusive, path::Path};
 
@@ -49,6 +56,8 @@ impl FromText for ProbePath {
     fn parse(text: &str) -> Result<Self, ParseError> {
         let hint =
             "for example `/payments/{key}`, or `/payments?reference={stamp}` with `probe.match`";
+        // Here and below, `Self::parse` is the type's own parser in `oncegate_core`, not this
+        // method.
         Self::parse(text).map_err(|message| ParseError::new(message).hint(hint))
     }
 }
@@ -487,7 +496,10 @@ impl PlaceholderChecker<'_> {
             });
         }
 
+        // `Parameter` is a parameter of the route's path, such as `{id}`. `Since` is a time shortly
+        // before the first attempt. `Result` is a value in the result that a search found.
         let is_route_parameter = self.route_path.is_some_and(|path| path.has_parameter(name));
+        // The span identifies the setting, because each is written in its own place.
         let is_in_fetch = *span == self.rules.probe.fetch.span;
         let has_only_request_hash = only_source(self.key_sources) == Some(&KeySource::RequestHash);
         let lacks_stamp = self.rules.stamp.value.is_none() && !report.is_invalid(&self.rules.stamp);
@@ -587,6 +599,8 @@ pub(super) fn is_fingerprinted(field: &FieldSource, rules: &Rules) -> bool {
         // The query is part of every fingerprint.
         (Query(_), _) => true,
         (Header(name), _) => {
+            // A header that selects the operation, such as `SOAPAction` or a method override, is
+            // part of every fingerprint.
             selects_operation(name.as_str()) || headers.iter().any(|header| header.value == name)
         }
         (Json(_) | Xml(_) | Form(_) | Body, BodyFormat::None) => false,
@@ -598,9 +612,9 @@ pub(super) fn is_fingerprinted(field: &FieldSource, rules: &Rules) -> bool {
         // in the other format, and no body is both JSON and XML. Nothing of it is therefore
         // ignored.
         (Json(_), BodyFormat::Xml) | (Xml(_), BodyFormat::Json) => true,
-        // The remaining formats either allow no `ignore`, or pair a form with JSON or XML. The same
-        // bytes can be read both as a form and as JSON or XML, so any ignored part might contain
-        // the field.
+        // Two cases remain. A format such as `raw` allows no `ignore`, so the list is empty. Or one
+        // of the field and the format is a form, and the other is JSON or XML. The same bytes can
+        // be read in both ways, so any ignored part might contain the field.
         (Json(_) | Xml(_) | Form(_) | Body, _) => ignored.is_empty(),
     }
 }

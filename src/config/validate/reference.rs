@@ -167,6 +167,7 @@ fn is_listed_as_credential(header: &HeaderName, file: &ConfigFile) -> bool {
         .flat_map(|rules| &rules.forward_auth.headers.value)
         .map(|entry| &entry.value);
 
+    // `is_same_name` treats `_` as `-`, as some upstreams do.
     in_scope
         .chain(in_forward_auth)
         .any(|credential| is_same_name(credential.as_str(), header.as_str()))

@@ -1,5 +1,9 @@
 //! Checks the rules of one route, or of `[defaults]`, for conflicts with each other and with the
 //! global sections, and resolves the keys that determine a request's caller.
+//!
+//! Each setting is a `Located`: a value and its *span*, which is where it is written. A setting
+//! that failed to parse has been reported and replaced by its default. `Report::is_invalid` detects
+//! that, so that the setting is not also reported as missing.
 
 use std::time::Duration;
 
@@ -48,6 +52,9 @@ pub(super) fn check(rules: &Rules, file: &ConfigFile, report: &mut Report) {
 
 /// Returns the shortest `lease` that leaves time to renew it when each store command can take
 /// `timeout`.
+///
+/// A lease is renewed three times per period. With the factor four, the time between two renewals
+/// is longer than one store command can take.
 pub(crate) fn min_lease(timeout: Duration) -> Duration {
     timeout.saturating_mul(4)
 }
@@ -277,7 +284,8 @@ pub(super) fn resolve_scope(rules: &Rules, key: &KeyRules, report: &mut Report) 
     }
 }
 
-/// Returns `None` if `scope` does not list `forward-auth`, or if its settings are incomplete.
+/// Builds the settings of the scope `forward-auth`, with which oncegate asks the upstream who the
+/// caller is. Returns `None` if `scope` does not list it, or if its settings are incomplete.
 fn resolve_forward_auth(rules: &Rules, report: &mut Report) -> Option<ForwardAuth> {
     let scope_entry = find_in_scope(rules, |source| *source == ScopeSource::ForwardAuth)?;
 

@@ -57,6 +57,8 @@ pub(super) fn resolve(file: &ConfigFile, report: &mut Report) -> Option<Vec<Rout
     for section in &file.routes {
         let selector = &section.selector;
         let path = selector.path.as_ref().map(|path| &path.value);
+        // This checks `when`, and adds the headers that it reads to the route's fingerprint, so
+        // that a retry cannot change them unnoticed.
         let rules = conditions::apply_when(section, report);
         let policy = resolve_policy(&rules, path, file, report);
 
@@ -124,6 +126,8 @@ fn resolve_policy(
     key_sources::check(rules, file, report);
     route_rules::check(rules, file, report);
 
+    // The classes say whether a status stores the response, releases the key or leaves the outcome
+    // unknown.
     let outcome = rules.outcome.classes(report);
     let outcome_conditions = rules.outcome.conditions();
     conditions::check_outcome(&outcome_conditions, report);
@@ -212,8 +216,9 @@ fn fingerprint_rules(rules: &Rules, key: &KeyRules) -> FingerprintRules {
         body: rules.fingerprint.body.value,
         ignore: distinct_values(&rules.fingerprint.ignore),
         headers: distinct_values(&rules.fingerprint.headers),
-        // With `request-hash`, the fingerprint is the key. `auto` normalizes JSON only up to a size
-        // limit, so a reformatted retry that crosses the limit would get another key.
+        // `fingerprint.body = "auto"` normally detects JSON and normalizes it, but only up to a
+        // size limit. With `request-hash`, the fingerprint is the key, so a reformatted retry that
+        // crosses that limit would get another key. The detection is therefore off.
         detects_json: !key.sources.contains(&KeySource::RequestHash),
         echo: rules.replay.echo.value.clone().map(|field| field.0),
     }

@@ -1,4 +1,7 @@
 //! Validates the `[store]` section and builds the store's settings.
+//!
+//! A setting that failed to parse has been reported and replaced by its default.
+//! `Report::is_invalid` detects that, and the checks that depend on the setting are then skipped.
 
 use std::path::Path;
 
@@ -176,6 +179,7 @@ fn resolve_tls(
         };
     }
 
+    // This is where `[store.tls]` sets its first key, or `None` if it sets none.
     let tls_span = store.tls.first_set_span();
     let has_tls_section = tls_span.is_some();
     // For Sentinel and Cluster, `[store.tls]` enables TLS by itself. A single Redis needs
@@ -211,6 +215,7 @@ fn resolve_hash_key(store: &file::Store, report: &mut Report) -> HashKey {
         return secret.hash_key();
     }
 
+    // The primary key is the one that encrypts new responses.
     let is_encrypted = store.encryption_key.keyring().primary().is_some();
     if is_encrypted && !report.is_invalid(&store.hash_key) {
         let message = "`store.encryption_key` requires `store.hash_key`";

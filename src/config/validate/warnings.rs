@@ -150,6 +150,7 @@ fn check_store(file: &ConfigFile, settings: &Settings, env: Env<'_>, report: &mu
         Location::Postgres(_) | Location::Redis(_) => {}
     }
 
+    // The primary key is the one that encrypts new responses.
     let is_encrypted = settings.store.keys.primary().is_some();
     if is_remote(location) && !is_encrypted {
         let message = "responses are stored unencrypted in a remote store";
@@ -286,6 +287,8 @@ fn check_unreachable_routes(file: &ConfigFile, settings: &Settings, report: &mut
     // The two lists have the same routes in the same order, because `settings` is built only if no
     // route was skipped.
     for (route, section) in settings.routes.routes.iter().zip(&file.routes) {
+        // The covering routes are tried before `route`, and together match all of its requests.
+        // `None` means that `route` can be selected. The list is empty if `route` has no methods.
         let Some(covering) = settings.routes.covering_routes(route) else {
             continue;
         };
@@ -324,6 +327,8 @@ fn check_when(file: &ConfigFile, settings: &Settings, report: &mut Report) {
                 continue;
             }
 
+            // `takes_requests_from` holds if a request matches both routes, and `route` is tried
+            // first.
             let ignoring_route = settings
                 .routes
                 .enforcing()

@@ -38,8 +38,8 @@ pub(super) fn check(rules: &Rules, base: &Rules, settings: &Settings, report: &m
     check_body_limits(rules, settings, report);
 }
 
-/// Warns at the first key that the section overrides, if there is one. `overrides` holds the result
-/// of `span_if_overridden` for each key that the warning concerns.
+/// Warns at the first key that the section overrides, if there is one. `overrides` has an entry for
+/// each key that the warning concerns: where the section sets it, or `None` if it is inherited.
 fn warn_unless_inherited(
     overrides: &[Option<Span>],
     message: &str,

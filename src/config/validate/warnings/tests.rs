@@ -191,6 +191,7 @@ fn warns_once_at_each_setting_that_gives_up_a_part_of_the_guarantee() {
         let inherited = format!("[defaults]\n{setting}\n{ROUTE}");
         let own = format!("{ROUTE}{setting}");
 
+        // The second column is the line of the setting, with which the warning starts.
         for (file, line) in [(inherited, "6:"), (own, "8:")] {
             let warning = only_warning(&file);
             assert!(warning.starts_with(line), "{file}: {warning}");
@@ -238,6 +239,7 @@ fn wildcards_of_other_routers_are_refused_with_the_right_spelling() {
         assert_no_warnings(&route(spelling));
     }
 
+    // A colon inside a segment and an encoded `*` are ordinary characters.
     for path in ["/", "/v1/{name}:cancel", "/things:batch", "/payments/%2A"] {
         assert_no_warnings(&route(path));
     }
