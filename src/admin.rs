@@ -191,7 +191,8 @@ impl Admin {
             .fallback_service(token_routes)
             .layer(require_token);
 
-        // These routes need no token. Every other path does, even one that does not exist.
+        // These routes need no token. Every other path does, even one that does not exist. The
+        // console redirects `GET /`, and passes other methods on `/` to `authenticated`.
         Router::new()
             .merge(console::router(authenticated.clone()))
             .route("/livez", get(async || "ok\n"))

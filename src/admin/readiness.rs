@@ -135,6 +135,7 @@ impl ReadinessCheck {
     /// Returns the reasons why the instance is not ready, or none if it is.
     pub(super) async fn reasons(&self, store_check: StoreCheck) -> Vec<NotReady> {
         let mut reasons = Vec::new();
+        // Every later phase is part of the shutdown.
         if self.shutdown.phase() > Phase::Running {
             reasons.push(NotReady::Draining);
         }

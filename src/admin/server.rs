@@ -83,6 +83,7 @@ pub(super) async fn serve(
     }
 
     tracker.close();
+    // A timeout is no error: shutdown just stops waiting for the remaining connections.
     let _ = timeout(SHUTDOWN_GRACE, tracker.wait()).await;
 }
 
@@ -112,6 +113,7 @@ async fn accept(listener: TcpListener, router: Router, auth: Arc<Auth>, tracker:
         if permits.available_permits() == 0 {
             evict_oldest_incomplete(&open);
         }
+        // This fails only if the semaphore is closed, which never happens.
         let Ok(permit) = Arc::clone(&permits).acquire_owned().await else {
             return;
         };
@@ -232,6 +234,7 @@ async fn read_body(body: Incoming, limit: usize) -> Result<Vec<u8>, BoxError> {
     let mut length = 0;
 
     while let Some(frame) = body.frame().await {
+        // A frame of trailers has no data, and counts as empty.
         let data = frame?.into_data().unwrap_or_default();
         length += data.len();
         if length <= limit {

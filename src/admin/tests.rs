@@ -41,6 +41,7 @@ impl Fixture {
     fn new(token: Option<&str>) -> Self {
         let (store, faults) = stub();
         let shutdown = Shutdown::default();
+        // Without a receiver, the admin API refuses every reload.
         let (reloads, _) = mpsc::channel(1);
 
         let admin = Admin::new(
@@ -260,6 +261,7 @@ async fn authorization_requires_single_exact_bearer_token() {
     assert_eq!(drain.status, StatusCode::ACCEPTED);
     assert_eq!(drain.body, "{\"draining\":true}\n");
     assert_eq!(fixture.shutdown.phase(), Phase::NotReady);
+    // This would wait forever if the handler had not announced the drain.
     fixture.admin.drain.notified().await;
 }
 
@@ -281,6 +283,7 @@ async fn reload_replaces_token() {
 #[tokio::test]
 async fn wrong_method_returns_allow_header() {
     let fixture = Fixture::new(Some("t"));
+    // Each row has an unsupported method, a path and the expected `Allow` header.
     let cases = [
         (Method::POST, "/livez", "GET,HEAD"),
         (Method::PUT, "/readyz", "GET,HEAD"),
@@ -364,6 +367,7 @@ async fn incomplete_requests_do_not_block_health_probe() {
 
     let fixture = Fixture::new(None);
     let address = fixture.listen().await;
+    // These clients stall in the headers, in the body, and before the first byte.
     let partial_requests = [
         "GET /livez HTTP/1.1\r\nHost:",
         "POST /drain HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n{",
@@ -384,7 +388,8 @@ async fn incomplete_requests_do_not_block_health_probe() {
             .expect("read response");
         assert!(response.starts_with("HTTP/1.1 200 OK\r\n"), "{response}");
 
-        // The oldest connection was closed without a response.
+        // The oldest connection was closed without a response. The result of the read is ignored,
+        // because the close may arrive as a reset.
         let oldest = &mut slow_clients[0];
         let mut received = Vec::new();
         oldest.read_to_end(&mut received).await.ok();

@@ -121,6 +121,7 @@ impl TokenFile {
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
         let file = match rustix::fs::open(&self.path, flags, Mode::empty()) {
             Ok(descriptor) => File::from(descriptor),
+            // With `NOFOLLOW`, this error means that the path is a symbolic link.
             Err(Errno::LOOP) => return Err(TokenFileError::Untrusted(Distrust::NotRegular)),
             Err(errno) => return Err(io::Error::from(errno).into()),
         };

@@ -86,8 +86,9 @@ async fn read_page(
         Some(RecordState::Unknown | RecordState::Claimed) => true,
         Some(RecordState::Completed | RecordState::Unreadable) | None => false,
     };
-    // A cursor into the index is either the start or a record ID. Any other cursor is a position in
-    // a Redis `SCAN`. It means that an earlier page has fallen back to a scan, which must continue.
+    // A cursor into the index is either the start or a record ID. For any other cursor,
+    // `in_id_order` returns `None`. Such a cursor is a position in a Redis `SCAN`: an earlier page
+    // has fallen back to a scan, which must continue.
     let continues_scan = cursor.in_id_order().is_none();
     if !is_indexed || continues_scan {
         return store.list(Selection::All, cursor, limit).await;
@@ -190,9 +191,9 @@ fn searchable_values(details: &RequestDetails) -> Vec<String> {
     values
 }
 
-/// Prepares `text` for a comparison that ignores case. It gets the same replacements as the values
-/// that the API shows. Upper case is used, because the lower case of a Greek sigma depends on its
-/// position in the word.
+/// Prepares `text` for a comparison that ignores case. Control and invisible characters are
+/// replaced as in the values that the API shows, so that a shown value can be searched for. Upper
+/// case is used, because the lower case of a Greek sigma depends on its position in the word.
 fn fold_case(text: &str) -> String {
     view::printable(text).to_uppercase()
 }

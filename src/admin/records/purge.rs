@@ -108,6 +108,7 @@ async fn scan(
 ) -> Result<Option<Cursor>, ApiError> {
     let started = Instant::now();
     while started.elapsed() < TIME_BUDGET {
+        // The store returns `None` for a cursor that is not valid for it.
         let Some(page) = store.list(Selection::All, &cursor, PAGE_SIZE).await? else {
             return Err(invalid_cursor());
         };
@@ -213,8 +214,8 @@ fn matches_status(request: &PurgeRequest, response: &StoredResponse) -> bool {
     }
 
     // A cancellation is stored as a 410, but a status filter is meant for responses of the
-    // upstream. The cancellation must stay: without it, a delayed copy of the request could still
-    // execute after its client was told that it never will.
+    // upstream, so it never selects one. Deleting a cancellation would let a delayed copy of the
+    // request execute after its client was told that it never will.
     if response.is_cancellation() {
         return false;
     }
@@ -254,8 +255,9 @@ fn matches_summary(request: &PurgeRequest, summary: &RecordSummary) -> bool {
         return false;
     }
 
-    // `oncegate migrate` writes each record again, which resets `idle`. An old record must not then
-    // match `newer_than_seconds`, so the time since its request arrived counts too.
+    // For `newer_than_seconds`, the age is the longer of two times. `oncegate migrate` writes each
+    // record again, which resets `idle`. The time since the request arrived keeps such an old
+    // record from counting as new.
     let since_arrival = timestamp::now().since(summary.started_at);
     let age = since_completion.max(since_arrival);
     request

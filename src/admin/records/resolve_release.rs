@@ -79,12 +79,13 @@ impl Change {
 
         // A record that is resolved as executed gets this new token, which identifies the write.
         let token = random_operator_token()?;
+        // If the record's state allows the action, `decide` returns the write and the condition
+        // (`expect`) under which the store may apply it.
         let (expect, write) = operator::decide(&self.action, current, token)
             .inspect_err(|error| audit.failed(describe_refusal(*error)))?;
 
-        // This compares the attempt of the record that was read. A later attempt would have another
-        // token, and the write expects the token that was read. The write therefore fails if the
-        // attempt changes after this check.
+        // This check uses the record that was read, which may be out of date by now. That is safe:
+        // a later attempt has another token, and the write expects the token that was read.
         self.check_attempt(current, &audit)?;
 
         let result = apply_write(store, &record_id, expect, &write)

@@ -27,6 +27,7 @@ const SHOWN_CALLER_BYTES: usize = 16;
 /// Returns the response to `GET /records/{id}` for a readable record.
 pub(super) fn details(id: &RecordId, stored: &StoredRecord, now: WallMillis) -> RecordDetails {
     let record = &stored.record;
+    // A record's token shows whether an operator or a probe has resolved it.
     let resolver = record.token.resolver();
 
     RecordDetails {
@@ -148,6 +149,7 @@ fn response_info(response: &StoredResponse) -> ResponseInfo {
     let (bytes, reason) = match &response.body {
         StoredBody::Full { bytes, .. } => (Some(bytes.len()), None),
         StoredBody::NotStored(reason) => (None, Some(reason.label().to_owned())),
+        // The body is in the store, but was not read.
         StoredBody::NotLoaded => (None, None),
     };
 
