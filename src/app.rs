@@ -145,6 +145,7 @@ impl App {
         let shutdown = Shutdown::default();
         let upstream = Arc::new(Upstream::new(settings.upstream.clone()));
         let verifier = settings.jwt.clone().map(Verifier::new);
+        // After a reload, a new tracer takes over the counters of the previous one.
         let no_previous_tracer = Tracer::default();
         let tracer = Tracer::start(&settings.telemetry, &no_previous_tracer);
         let snapshot = ConfigSnapshot::new(
@@ -177,6 +178,7 @@ impl App {
         admin.set_token(&settings.admin);
         admin.configure(&settings.store, &settings.routes, verifier.clone());
         scrape_metrics::register_server(&metrics, &server);
+        // This task polls the claimed and unknown records for metrics and warnings.
         unresolved::spawn_watcher(Arc::clone(&store), &metrics, shutdown.clone());
 
         // Start serving.
@@ -314,8 +316,8 @@ impl App {
                 Ok(())
             }
             () = overdue => {
-                // The proxy logs failed outcome writes itself. This branch covers a proxy task that
-                // hangs.
+                // The proxy task hangs, so it cannot log the outcomes that it has failed to store.
+                // The shutdown continues without it.
                 tracing::error!(
                     "proxy did not stop in time; unsaved outcomes become unknown when their leases \
                      expire"
@@ -345,6 +347,7 @@ impl App {
         self.stop_admin.cancel();
 
         if let Some(task) = self.admin_task.take() {
+            // The result only says whether the task panicked, which does not affect the shutdown.
             let _ = task.await;
         }
     }
@@ -431,6 +434,7 @@ async fn log_when_ready(
             }
         }
 
+        // This sleeps until the next poll, and wakes early if shutdown starts.
         let shutdown_started = shutdown.reached(Phase::NotReady);
         let _ = tokio::time::timeout(READY_POLL_INTERVAL, shutdown_started).await;
     }

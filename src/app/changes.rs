@@ -37,6 +37,9 @@ fn needs_restart(key: &Key) -> bool {
 
 /// Adds the settings that can change although the configuration file has not. For example,
 /// `server.tls` names a certificate file, whose content can be replaced.
+///
+/// `old.store` and `new.store` can differ only in their credentials, because a reload applies
+/// nothing else in `[store]`.
 fn add_indirect_changes(old: &Settings, new: &Settings, keys: &mut BTreeSet<Key>) {
     let comparisons = [
         ("store credentials", old.store != new.store),

@@ -91,6 +91,7 @@ fn log_starting(source: &ConfigSource, loaded: &LoadedConfig) {
         pid = std::process::id(),
         "oncegate starting"
     );
+    // In a test build with crash injection, this logs a warning. Otherwise it does nothing.
     failpoint::announce();
     log_diagnostics(&loaded.warnings);
 
@@ -104,8 +105,8 @@ fn log_starting(source: &ConfigSource, loaded: &LoadedConfig) {
 
 /// A started [`App`] and the sources of the events that control it.
 ///
-/// Fields are dropped in the order of their declaration. Those from `certificates` on are declared
-/// in the reverse order of their creation, so they are dropped like local variables.
+/// Rust drops fields in the order of their declaration. The event sources, from `certificates` on,
+/// are declared in the reverse order of their creation, so the newest is dropped first.
 struct ControlLoop {
     app: App,
     /// The drain, once it has started.
@@ -178,6 +179,8 @@ impl ControlLoop {
         tokio::select! {
             signal = self.signals.next() => Event::Signal(signal),
             new = self.certificates.changed(current_tls) => Event::CertificateChanged(new),
+            // `watch` completes only if a comparison that was postponed at startup finds a
+            // mismatch.
             mismatch = self.id_check.watch(), if self.mismatch.is_none() => {
                 Event::IdSettingsDiffer(mismatch)
             }
@@ -188,7 +191,8 @@ impl ControlLoop {
     }
 
     /// Reloads the configuration, unless the process is draining or a signal interrupts the reload.
-    /// `request` is the `POST /reload` that waits for the result, or `None` for SIGHUP.
+    /// `request` is the `POST /reload` that waits for the result, or `None` for SIGHUP. In both
+    /// exceptions it is dropped unanswered, which the admin API reports as a 409.
     async fn reload(&mut self, request: Option<ReloadRequest>) {
         if self.drain.is_some() {
             tracing::warn!("not reloaded: shutdown is in progress");

@@ -38,6 +38,7 @@ pub(crate) async fn run_checks(settings: &Settings) -> (Vec<Finding>, bool) {
     findings.extend(store_findings);
 
     if is_store_reachable && settings.store.location != Location::Memory {
+        // `diagnose` reports what a start with these ID settings would do, given the stored ones.
         let own = settings.id_settings();
         let stored = open::read_settings(&settings.store).await;
         findings.extend(id_settings::diagnose(&own, stored));

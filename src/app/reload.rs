@@ -42,6 +42,7 @@ impl App {
 
         if let Some(request) = request {
             let reply = result.map_err(|error| error.with_diagnostics());
+            // The send fails only if nothing waits for the reply any more.
             let _ = request.send(reply);
         }
     }
@@ -130,6 +131,7 @@ impl App {
     /// Logs in to the store if `new` changes its credentials. Open connections stay authenticated,
     /// so a wrong password would otherwise go unnoticed until a reconnect.
     async fn check_store_credentials(&self, new: &Settings) -> Result<(), ReloadError> {
+        // `changed` is the store settings in use, with the new credentials.
         let Some(changed) = self.settings.store.with_credentials_of(&new.store) else {
             return Ok(());
         };
@@ -143,7 +145,8 @@ impl App {
         Ok(())
     }
 
-    /// Passes the ID settings of `new` to `id_check`, which compares them with the store's.
+    /// Makes `id_check` use the ID settings of `new`. Fails if they would change record IDs, or if
+    /// that cannot be ruled out.
     async fn adopt_id_settings(
         &self,
         new: &Settings,
@@ -196,6 +199,8 @@ impl App {
     /// Applies `new`, except for settings that require a restart. Returns the names of the changed
     /// settings that were not applied.
     pub(super) fn apply_settings(&mut self, mut new: Settings) -> Vec<&'static str> {
+        // New connections to the store use the new credentials. They are applied first, so that
+        // they do not count as a change to `[store]` that needs a restart.
         self.settings.store.reload_credentials(&new.store);
         let needs_restart = self.settings.needs_restart(&new);
         keep_restart_only_settings(&self.settings, &mut new);

@@ -72,6 +72,8 @@ impl TrialProbe<'_> {
         // The probe goes to the lookup service if the route names one, and otherwise to the API.
         let destination = lookup_service.unwrap_or(api);
         let authority = self.head.authority;
+        // `run_for_operator` sends the probe as if a local client had sent the sample request, and
+        // describes each step in `steps`.
         let outcome =
             run_for_operator(api, destination, route, &parts, authority, subject, steps).await;
         redact(steps, &credentials);
@@ -116,7 +118,8 @@ impl TrialProbe<'_> {
             attempt,
         );
 
-        // The operator's stamp is used as it was typed, without being parsed.
+        // The stamp was left out of `attempt`, so that the operator's text is used as it was typed,
+        // without being parsed.
         if let Some(stamp) = self.stamp {
             subject.values.insert(Placeholder::Stamp, stamp.to_owned());
         }
