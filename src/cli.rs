@@ -137,11 +137,14 @@ impl Cli {
     pub fn run() -> Exit {
         match Self::try_parse() {
             Ok(cli) => cli.execute().unwrap_or_else(CliError::report),
-            // clap also reports `--help` and `--version` as errors, but prints those to stdout.
+            // The arguments are invalid. If the message cannot be written to standard error, there
+            // is nowhere to report that.
             Err(error) if error.use_stderr() => {
                 let _ = error.print();
                 Exit::Usage
             }
+            // clap also returns `--help` and `--version` as errors, but prints those to standard
+            // output. They succeed unless that write fails.
             Err(error) => output::exit_for_write(error.print()),
         }
     }

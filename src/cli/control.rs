@@ -11,6 +11,8 @@ use super::{
 use crate::admin::api_types::Reloaded;
 
 pub(super) fn drain(connection: &AdminArgs) -> Result<Exit, CliError> {
+    // If the configuration file is invalid, this tries the default address and token, unless
+    // `--config` names the file. A bad edit must not prevent a graceful shutdown.
     let client = connection.client_or(OnError::UseDefault)?;
     client.post::<IgnoredAny>("/drain", None)?;
 

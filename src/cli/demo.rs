@@ -138,7 +138,7 @@ fn demo_failed(error: impl std::fmt::Display) -> CliError {
 #[derive(Debug)]
 struct Printer {
     all_passed: bool,
-    /// The result of the last write to standard output.
+    /// `Exit::Ok` until a write to standard output fails.
     printed: Exit,
 }
 

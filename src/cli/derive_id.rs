@@ -60,6 +60,7 @@ pub(super) fn caller_and_id(
     key: &IdempotencyKey,
 ) -> Result<(Caller, RecordId), CallerError> {
     let caller = Caller::identify(&policy.scope, headers, query, credentials)?;
+    // `keyed` replaces the ID with its HMAC if `store.hash_key` is set.
     let record_id =
         RecordId::derive(&settings.proxy.namespace, &caller, key).keyed(&settings.store.hash_key);
     Ok((caller, record_id))

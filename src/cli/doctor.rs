@@ -62,6 +62,8 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         Format::Json => output::print_json(&to_json(&findings)),
     };
 
+    // `CheckStatus` is ordered from `Ok` to `Unreachable`. If no check has failed, the exit code is
+    // `printed`, which says whether the output could be written.
     let worst_status = findings.iter().map(|finding| finding.severity).max();
     match worst_status {
         Some(CheckStatus::Unreachable) => Ok(Exit::Unavailable),
@@ -115,7 +117,8 @@ async fn check_unknown_records(settings: &Settings) -> Option<Finding> {
     };
 
     let metrics = Metrics { text };
-    // The counts come from the index of unresolved records. This gauge is 0 until that is complete.
+    // The counts come from the index of unresolved records. The gauge below is 1 if that index is
+    // complete, and otherwise 0.
     let covers_whole_store = metrics.sum("oncegate_unknown_index_complete") > 0.0;
     let totals = metrics.unknown_totals();
     Some(doctor::describe_unknown_totals(totals, covers_whole_store))

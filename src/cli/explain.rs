@@ -74,6 +74,7 @@ pub(super) struct Args {
 fn parse_time(text: &str) -> Result<WallMillis, &'static str> {
     const EXPECTED: &str = "expected a time such as 2026-12-01T04:18:48Z";
 
+    // This parser, which probes use too, returns Unix seconds. A time before 1970 is rejected.
     let signed_seconds = verdict::parse_time(text).ok_or(EXPECTED)?;
     let seconds = u64::try_from(signed_seconds).map_err(|_| EXPECTED)?;
     let millis = seconds.checked_mul(1000).ok_or(EXPECTED)?;
@@ -96,6 +97,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         ));
     };
     let probed = send_probe(args, &loaded.settings, &request, &protected)?;
+    // Both values are exit codes of a write to standard output. `or` keeps the first failure.
     Ok(printed.or(probed))
 }
 

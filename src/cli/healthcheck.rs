@@ -46,6 +46,7 @@ pub(super) struct Args {
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
+    // `connect_address` replaces a wildcard IP, such as `0.0.0.0`, with the loopback address.
     let address = match &args.admin {
         Some(address) => admin_client::connect_address(address),
         None => {
@@ -61,6 +62,8 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         "/readyz"
     };
 
+    // The first `?` fails if the runtime cannot start, and the second if the instance is unhealthy
+    // or unreachable.
     let health = block_on(probe(&address, path))?;
     let body = health?;
 

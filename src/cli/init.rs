@@ -49,6 +49,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 fn write_new(path: &Path, text: &str) -> io::Result<()> {
     let written = File::create_new(path)?.write_all(text.as_bytes());
     if written.is_err() {
+        // A failure to remove the file is ignored, so that the error of the write is reported.
         let _ = fs::remove_file(path);
     }
     written

@@ -1,4 +1,7 @@
 //! `oncegate migrate`: moves the records of another store into the configured one.
+//!
+//! A move first *marks* the old store, which stops all instances from using it. A *conflict* is an
+//! ID under which the two stores have different records.
 
 use std::{
     io::{self, IsTerminal},
@@ -62,6 +65,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     };
     let migration = Migration::new(from, settings.store, &id_settings, messages);
 
+    // The futures are boxed because they are large, which Clippy's `large_futures` lint reports.
     if args.abort {
         let was_marked = wait_for(Box::pin(migration.abort()))?;
         return Ok(print_abort(&source, was_marked));

@@ -61,6 +61,8 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         Format::Json => output::print_json(&json!(report)),
     };
 
+    // The default route may be unverified, unless `--route` names it. `check` therefore needs the
+    // names.
     let failures = report.check(&args.route);
     if args.check && !failures.is_empty() {
         let reasons = failures.join("; ");

@@ -74,6 +74,8 @@ pub(super) fn execute(args: Args) -> Result<Exit, CliError> {
     let workers = Workers::start(workers::default_count()).map_err(thread_error)?;
     let workers = Arc::new(workers);
 
+    // With `RollbackOnly`, the ID settings must be those that the store accepted last, or those
+    // that it accepted before them.
     let change = if args.accept_config_change {
         ConfigChange::Accepted
     } else {
@@ -82,6 +84,8 @@ pub(super) fn execute(args: Args) -> Result<Exit, CliError> {
     let result = runtime.block_on(app::run(source, loaded, change, &workers, log));
     close(runtime, workers);
 
+    // The failure goes to the log. Returning it as `Err` would print it a second time, so this
+    // returns `Ok` with its exit code.
     if let Err(failure) = &result {
         tracing::error!(error = log::with_sources(failure), "fatal error, exiting");
         return Ok(Exit::from(failure));

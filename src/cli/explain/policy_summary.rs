@@ -79,6 +79,8 @@ fn probe_request_line(plan: &ProbePlan) -> String {
 /// been unknown before that conclusion lets a retry execute. Without it, the probe can only confirm
 /// an execution.
 fn probe_verdict_line(plan: &ProbePlan) -> String {
+    // A probe with a `search` looks in the response for an item that meets all conditions. Any
+    // other probe decides by the response's status.
     let rule = match &plan.search {
         Some(search) => {
             let conditions: Vec<String> = search
@@ -130,6 +132,7 @@ fn optional_feature_lines(policy: &Policy) -> Vec<String> {
     if policy.max_executions > 0 {
         lines.push(format!("max_executions {}", policy.max_executions));
     }
+    // `check_route` succeeds if the route honours at least some cancellations.
     if cancel::check_route(policy).is_ok() {
         lines.push("a verified caller can send Idempotency-Cancel".to_owned());
     }

@@ -93,6 +93,7 @@ pub(super) fn describe_passthrough(reason: PassthroughReason, policy: &Policy) -
         PassthroughReason::NotObserved => "shadow mode did not wait for the body".to_owned(),
         PassthroughReason::NoKey | PassthroughReason::Undecided => {
             let sources = key_sources(policy);
+            // The message says "header" only if all of the key's sources are headers.
             let has_only_headers = policy.key.headers().count() == policy.key.sources.len();
             let noun = if has_only_headers { "header" } else { "value" };
             format!("the request has no {sources} {noun}, and the key is optional")

@@ -3,7 +3,8 @@
 //!
 //! Each line of the output has a label and a text. An *admission* is a route's decision about a
 //! request: to protect, reject or pass it through, or to observe it in shadow mode. `when` is the
-//! setting with which a route matches on the content of a request.
+//! setting with which a route matches on the content of a request. An *echo* is a JSON value, such
+//! as a JSON-RPC ID, that may differ in a retry and that the replay then takes from that retry.
 
 use oncegate_core::{
     idempotency::{
@@ -80,7 +81,8 @@ fn route_request<'s>(settings: &'s Settings, request: &ExplainRequest) -> Routed
     let unread_body = None;
     let without_body = settings.routes.admit(&request.head(), unread_body);
 
-    // The result has a `body_limit` if `when` needs the body, and is `NeedsBody` if the key does.
+    // `admit` asks for the body in two ways. It sets `body_limit`, the most bytes to read, if a
+    // `when` condition needs the body. It returns the admission `NeedsBody` if the key does.
     let body_limit = if let Some(limit) = without_body.body_limit {
         limit
     } else if without_body.admission == Admission::NeedsBody {
@@ -157,11 +159,13 @@ impl Report<'_, '_> {
         let policy = &self.route.policy;
         let head = self.request.head();
 
-        // A method override header or `Idempotency-Cancel` can change the route's decision.
+        // Two headers can turn the route's decision into a rejection. A method override header is
+        // rejected if it would bypass `key.required`. `Idempotency-Cancel` is rejected unless the
+        // request is protected, because a cancellation must never be forwarded.
         let admission = self.settings.routes.check_method_override(&head, admission);
         let admission = self.request.cancel.admit(policy, admission);
 
-        let verdict = match admission {
+        let result = match admission {
             Admission::Protect(key) => self.add_protection(key),
             Admission::Reject(rejection) => Err(rejection),
             Admission::Passthrough(reason) => {
@@ -173,7 +177,8 @@ impl Report<'_, '_> {
                 self.line("shadow", SHADOW_NOTE);
                 parsed_key.and_then(|key| self.add_protection(key))
             }
-            // The body was too large to be searched for a key.
+            // `route_request` leaves this admission only if the body is too large to be searched
+            // for a key.
             Admission::NeedsBody => {
                 if !self.route.is_enforcing() {
                     self.line("shadow", SHADOW_NOTE);
@@ -183,7 +188,7 @@ impl Report<'_, '_> {
             }
         };
 
-        if let Err(rejection) = verdict {
+        if let Err(rejection) = result {
             let reason = describe_rejection(&rejection);
             self.line("protected", format!("rejected: {reason}"));
         }
@@ -211,6 +216,8 @@ impl Report<'_, '_> {
         }
 
         let head = request.head();
+        // If the request is a cancellation, `on_unidentified` replaces the rejection for a caller
+        // without credentials with a refusal to cancel. It keeps any other rejection.
         let (caller, record_id) = derive_id::caller_and_id(
             self.settings,
             policy,
@@ -225,6 +232,8 @@ impl Report<'_, '_> {
         if request.body.len() as u64 > limit {
             return Err(Rejection::RequestTooLarge { limit });
         }
+        // The intent is to execute the operation or, with `Idempotency-Cancel`, to cancel it. This
+        // fails if the route, the key or the caller does not allow a cancellation.
         let intent = request.cancel.intent(policy, &key, &caller)?;
 
         self.add_key();
@@ -261,6 +270,7 @@ impl Report<'_, '_> {
         }
 
         if let Some(field) = &policy.stamp {
+            // `Insertion::find` looks for the place in the request where the stamp would go.
             let text = match Insertion::find(field, &request.head(), &request.body) {
                 Ok(_) => format!("in enforce mode, a random UUID is added as {field}"),
                 Err(error) => format!("{field} is not added: {error}"),
@@ -297,6 +307,7 @@ impl Report<'_, '_> {
     fn add_caller(&mut self, description: &str) {
         self.line("caller", description);
 
+        // These are the request's tenant and credential headers that `scope` does not list.
         let compared = compared_headers(&self.route.policy.scope, &self.request.headers);
         if !compared.is_empty() {
             let names = list(&compared);
@@ -310,6 +321,7 @@ impl Report<'_, '_> {
         let request = self.request;
         let policy = &self.route.policy;
 
+        // `keyed` replaces the hash with its HMAC if `store.hash_key` is set.
         let fingerprint = Fingerprint::compute(&policy.fingerprint, &request.head(), &request.body)
             .keyed(&self.settings.store.hash_key);
         self.line("fingerprint", hex::encode(fingerprint.0));
@@ -343,6 +355,7 @@ fn printable_target(request: &ExplainRequest, policy: &Policy) -> String {
 }
 
 fn describe_route(route: &Route) -> String {
+    // Only the default route has no path template.
     if route.template().is_none() {
         return "no [[route]] matches, using [defaults]".to_owned();
     }
@@ -370,6 +383,7 @@ fn describe_key(policy: &Policy, request: &ExplainRequest) -> String {
         return format!("{} carries a key of {length}", key_source(source));
     }
 
+    // No field of the request holds the key, so the key is a hash of the request itself.
     format!(
         "by request-hash; an identical request is a duplicate until {} after this one ends",
         format_duration(policy.key.window)
@@ -490,6 +504,8 @@ fn fingerprint_inputs(policy: &Policy, request: &ExplainRequest) -> String {
     let rules = &policy.fingerprint;
     let mut parts = vec!["method, host, path and query, Content-Type, Content-Encoding".to_owned()];
 
+    // Besides the configured headers, a fingerprint always covers those that select an operation,
+    // such as `SOAPAction` or a method override.
     let mut headers = rules.headers.clone();
     for name in request.headers.keys() {
         if selects_operation(name.as_str()) && !headers.contains(name) {
@@ -506,6 +522,7 @@ fn fingerprint_inputs(policy: &Policy, request: &ExplainRequest) -> String {
     } else {
         format!(" without {}", list(&rules.ignore))
     };
+    // This is the configured format, except that `Auto` becomes `Json` if it detects JSON.
     let format = format_of(rules, &request.headers, &request.body);
     let body = match format {
         BodyFormat::Auto => format!("body ({bytes}, raw unless multipart)"),
@@ -675,7 +692,9 @@ probe = { path = "/ask/{key}", executed = [200, "3xx"], settle = "2m" }
     #[test]
     fn rejections_and_passthroughs_include_reason() {
         let key = "Idempotency-Key: k";
-        // Each case has the method, the headers, the body and the expected `protected` line.
+        // Each case has the method, the headers, the body and the expected `protected` line. The
+        // last two cases get the default route, because `pay` matches neither GET nor a request
+        // without its host.
         let cases: [(&str, &[&str], Option<&str>, &str); 7] = [
             (
                 "POST",

@@ -33,7 +33,7 @@ pub(super) struct Options<'a> {
     pub(super) force: bool,
 }
 
-/// Validates the whole file, then prints the result of each row as it is applied.
+/// Validates the whole file, then applies the rows in order and prints a line for each.
 pub(super) fn execute(
     file: &Path,
     options: &Options<'_>,
@@ -61,81 +61,94 @@ pub(super) fn execute(
 struct Batch {
     client: AdminClient,
     dry_run: bool,
-    /// The records to which no response may be attached. See [`shared_reference`].
+    /// The records that must not get the response in their row, because a record of another caller
+    /// has the same reference. The response may belong to that other caller.
     ids_with_shared_reference: HashSet<RecordId>,
 }
 
+/// How a row's verdict relates to the current state of its record.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum RowResult {
-    /// The verdict was applied, or can be applied.
-    Resolved,
+enum RowCategory {
+    /// The record still has the unknown outcome that the verdict is about. Unless this is a dry
+    /// run, [`Batch::apply`] resolves the record before it returns this category.
+    Applicable,
+    /// The record already agrees with the verdict, so there is nothing to do.
     AlreadyApplied,
+    /// The row has no verdict.
     Skipped,
+    /// The verdict cannot be applied. The batch continues, but the command exits with a failure.
     Failed,
 }
 
-/// The result of a row, and its explanation for the operator.
+/// The category of a row, and its explanation for the operator.
 #[must_use]
-struct RowOutcome {
-    result: RowResult,
+struct RowReport {
+    category: RowCategory,
     note: &'static str,
 }
 
-impl RowResult {
+impl RowCategory {
     const ALL: [Self; 4] = [
-        Self::Resolved,
+        Self::Applicable,
         Self::AlreadyApplied,
         Self::Skipped,
         Self::Failed,
     ];
 
-    fn because(self, note: &'static str) -> RowOutcome {
-        RowOutcome { result: self, note }
+    fn because(self, note: &'static str) -> RowReport {
+        RowReport {
+            category: self,
+            note,
+        }
     }
 }
 
 impl Batch {
     fn run(&self, rows: &[Row]) -> Result<Exit, CliError> {
-        let mut results = Vec::new();
-        let mut exit = Exit::Ok;
+        let mut categories = Vec::new();
+
+        // This tracks only the writes to standard output. `output::print` returns `Exit::Failed` if
+        // it cannot write, and `Exit::or` keeps the first failure. Such a failure therefore sets
+        // the exit code, but does not stop the batch.
+        let mut output_exit = Exit::Ok;
         for row in rows {
-            let RowOutcome { result, note } = self
+            let RowReport { category, note } = self
                 .apply(row)
                 .map_err(|error| stopped_at(row.line, error))?;
-            results.push(result);
+            categories.push(category);
 
-            let progress = format!("[{}/{}]", results.len(), rows.len());
-            let label = self.label(result);
+            let progress = format!("[{}/{}]", categories.len(), rows.len());
+            let label = self.label(category);
             let text = format!(
                 "{progress} line {}  {}  {label}: {note}\n",
                 row.line, row.id
             );
             let printed = output::print(&text);
-            exit = exit.or(printed);
+            output_exit = output_exit.or(printed);
         }
 
-        let printed = output::print(&self.summary(&results));
-        if results.contains(&RowResult::Failed) {
+        let printed = output::print(&self.summary(&categories));
+        if categories.contains(&RowCategory::Failed) {
             return Ok(Exit::Failed);
         }
-        Ok(exit.or(printed))
+        Ok(output_exit.or(printed))
     }
 
     /// Applies the verdict of one row. Fails if the admin API or the store is unavailable.
-    fn apply(&self, row: &Row) -> Result<RowOutcome, CliError> {
+    fn apply(&self, row: &Row) -> Result<RowReport, CliError> {
         let Some(verdict) = &row.verdict else {
-            return Ok(RowResult::Skipped.because("no verdict"));
+            return Ok(RowCategory::Skipped.because("no verdict"));
         };
 
-        let outcome = self.check(row.id, verdict)?;
-        if outcome.result != RowResult::Resolved {
-            return Ok(outcome);
+        let report = self.check(row.id, verdict)?;
+        if report.category != RowCategory::Applicable {
+            return Ok(report);
         }
         if self.ids_with_shared_reference.contains(&row.id) {
-            return Ok(RowResult::Failed.because(shared_reference::REFUSAL));
+            return Ok(RowCategory::Failed.because(shared_reference::REFUSAL));
         }
         if self.dry_run {
-            return Ok(outcome);
+            return Ok(report);
         }
 
         let path = format!("/records/{}/resolve", row.id);
@@ -143,36 +156,38 @@ impl Batch {
             .client
             .post::<StateChange>(&path, Some(&json!(verdict.request)));
         let Err(error) = reply else {
-            return Ok(outcome);
+            return Ok(report);
         };
 
         // The request has failed. Another operator or a late response may have changed the record
-        // since it was read, so it is compared again. If the verdict no longer applies, that is the
-        // row's result. Otherwise the failure has another cause, and stops the batch.
+        // since it was read, so the verdict is checked again. If it is no longer applicable, the
+        // row reports that. Otherwise the failure has another cause, and stops the batch.
         match self.check(row.id, verdict) {
-            Ok(changed) if changed.result != RowResult::Resolved => Ok(changed),
+            Ok(recheck) if recheck.category != RowCategory::Applicable => Ok(recheck),
             Ok(_) | Err(_) => Err(error),
         }
     }
 
-    /// Reads the record, and compares `verdict` with it. Changes nothing: `Resolved` only means
-    /// that the verdict can be applied.
-    fn check(&self, id: RecordId, verdict: &Verdict) -> Result<RowOutcome, CliError> {
+    /// Reads the record, and compares `verdict` with it. Changes nothing.
+    fn check(&self, id: RecordId, verdict: &Verdict) -> Result<RowReport, CliError> {
         let record = self.client.find_record::<RecordDetails>(id)?;
 
-        let outcome = if verdict.request.executed {
+        let report = if verdict.request.executed {
             compare_executed(verdict, record.as_ref())
         } else {
             compare_not_executed(verdict, record.as_ref())
         };
-        Ok(outcome)
+        Ok(report)
     }
 
-    /// Returns the last line of the output, which counts each kind of result.
-    fn summary(&self, results: &[RowResult]) -> String {
+    /// Returns the last line of the output, which counts the rows in each category.
+    fn summary(&self, categories: &[RowCategory]) -> String {
         let mut counts = Vec::new();
-        for kind in RowResult::ALL {
-            let count = results.iter().filter(|result| **result == kind).count();
+        for kind in RowCategory::ALL {
+            let count = categories
+                .iter()
+                .filter(|category| **category == kind)
+                .count();
             counts.push(format!("{count} {}", self.label(kind)));
         }
 
@@ -183,13 +198,13 @@ impl Batch {
         text + "\n"
     }
 
-    fn label(&self, result: RowResult) -> &'static str {
-        match result {
-            RowResult::Resolved if self.dry_run => "to resolve",
-            RowResult::Resolved => "resolved",
-            RowResult::AlreadyApplied => "already applied",
-            RowResult::Skipped => "skipped",
-            RowResult::Failed => "failed",
+    fn label(&self, category: RowCategory) -> &'static str {
+        match category {
+            RowCategory::Applicable if self.dry_run => "to resolve",
+            RowCategory::Applicable => "resolved",
+            RowCategory::AlreadyApplied => "already applied",
+            RowCategory::Skipped => "skipped",
+            RowCategory::Failed => "failed",
         }
     }
 }
@@ -205,9 +220,9 @@ const LATER_ATTEMPT: &str =
 const IN_PROGRESS: &str = "the request is still in progress";
 
 /// Compares the verdict "executed" with the record as it is now.
-fn compare_executed(verdict: &Verdict, record: Option<&RecordDetails>) -> RowOutcome {
+fn compare_executed(verdict: &Verdict, record: Option<&RecordDetails>) -> RowReport {
     use RecordState::{Claimed, Completed, Unknown, Unreadable};
-    use RowResult::{AlreadyApplied, Failed, Resolved};
+    use RowCategory::{AlreadyApplied, Applicable, Failed};
 
     let Some(record) = record else {
         return Failed.because("the record was released or has expired, so a retry will execute");
@@ -216,7 +231,7 @@ fn compare_executed(verdict: &Verdict, record: Option<&RecordDetails>) -> RowOut
 
     match record.info.state {
         Unreadable => Failed.because(UNREADABLE),
-        Unknown if is_same_attempt => Resolved.because("executed"),
+        Unknown if is_same_attempt => Applicable.because("executed"),
         Unknown => Failed.because(LATER_ATTEMPT),
         Claimed if is_same_attempt => Failed.because(IN_PROGRESS),
         Completed if record.cancelled => {
@@ -233,9 +248,13 @@ fn compare_executed(verdict: &Verdict, record: Option<&RecordDetails>) -> RowOut
 }
 
 /// Compares the verdict "not executed" with the record as it is now.
-fn compare_not_executed(verdict: &Verdict, record: Option<&RecordDetails>) -> RowOutcome {
+///
+/// Applying this verdict deletes the record, which lets the client use the key again. A missing
+/// record, a cancellation, and a later attempt that is running or completed therefore all count as
+/// `AlreadyApplied`.
+fn compare_not_executed(verdict: &Verdict, record: Option<&RecordDetails>) -> RowReport {
     use RecordState::{Claimed, Completed, Unknown, Unreadable};
-    use RowResult::{AlreadyApplied, Failed, Resolved};
+    use RowCategory::{AlreadyApplied, Applicable, Failed};
 
     let Some(record) = record else {
         return AlreadyApplied.because("there is no record, so the key is free");
@@ -244,7 +263,7 @@ fn compare_not_executed(verdict: &Verdict, record: Option<&RecordDetails>) -> Ro
 
     match record.info.state {
         Unreadable => Failed.because(UNREADABLE),
-        Unknown if is_same_attempt => Resolved.because("not executed"),
+        Unknown if is_same_attempt => Applicable.because("not executed"),
         Unknown => Failed.because(LATER_ATTEMPT),
         Claimed if is_same_attempt => Failed.because(IN_PROGRESS),
         Completed if record.cancelled => {
@@ -267,8 +286,8 @@ fn holds_attempt(record: &RecordDetails, attempt: Attempt) -> bool {
     };
 
     // An attempt consists of the start time of the request and a hash of the record's token.
-    // Resolving a record as executed replaces its token, but keeps the start time. A resolved
-    // record therefore still describes `attempt` if the start times are equal.
+    // Resolving a record as executed replaces its token, but keeps the start time. For a resolved
+    // record, `is_same_request` therefore compares only the start times.
     let is_resolved = record.resolved_by_operator || record.resolved_by_probe;
     current == attempt || (is_resolved && current.is_same_request(attempt))
 }

@@ -66,6 +66,8 @@ pub(super) fn to_csv(records: &[RecordInfo]) -> Result<String, csv::Error> {
     writer.write_record(header.into_iter().map(escape_formula))?;
 
     for record in records {
+        // Cells are looked up by column name in the JSON form of the record. A missing member, such
+        // as `verdict`, gives an empty cell.
         let object = json!(record);
         let member = |name: &str| object[name].as_str().unwrap_or_default();
         let reference = |source: &str| object["references"][source].as_str().unwrap_or_default();

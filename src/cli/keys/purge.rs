@@ -183,8 +183,9 @@ fn table_row([id, status, completed, route, references]: [&str; 5]) -> String {
     format!("{}\n", row.trim_end())
 }
 
-/// Returns a hint if the instance does not know `route`. That is no error, because records outlive
-/// a removed route.
+/// Returns a hint if `route` has not enforced idempotency on this instance since its startup. That
+/// is no error, because records outlive a removed route. Returns `None` if the routes cannot be
+/// fetched, because the purge itself has succeeded.
 fn route_hint(client: &AdminClient, route: &str) -> Option<String> {
     let overview: serde_json::Value = client.get("/overview").ok()?;
     let routes = overview["routes"].as_object()?;

@@ -1,4 +1,7 @@
 //! The commands that operate on one record: `oncegate keys show`, `resolve` and `release`.
+//!
+//! `RecordSelector::resolve` does not resolve an unknown outcome. It only turns the arguments into
+//! an admin client and a record ID.
 
 use std::path::PathBuf;
 
@@ -128,8 +131,10 @@ impl Resolve {
         };
         let (client, record_id) = self.selector.resolve(&self.connection)?;
 
-        // Clients choose references. If another caller's record has the same one, the response may
-        // be that caller's.
+        // With `--status`, the operator attaches a response, which this record's caller will
+        // receive. Operators find that response by a reference, such as an order ID, which clients
+        // choose. If a record of another caller has the same reference, the response may belong to
+        // that other caller. `find` returns `record_id` in that case.
         let attaches_response = self.status.is_some();
         if attaches_response && !self.force {
             let shared = shared_reference::find(&client, [record_id])?;

@@ -68,7 +68,7 @@ pub(super) struct RecordSelector {
 }
 
 impl RecordSelector {
-    /// Returns an admin client and the ID of the selected record.
+    /// Returns an admin client and the ID of the selected record. Changes no record.
     pub(super) fn resolve(
         &self,
         connection: &AdminArgs,
@@ -104,6 +104,7 @@ impl RecordSelector {
         }
 
         let client = connection.client()?;
+        // Only a full ID parses, so anything else is a prefix.
         let record_id = match digits.parse() {
             Ok(full_id) => full_id,
             Err(_) => find_unresolved(&client, digits)?,
@@ -144,7 +145,8 @@ impl RecordSelector {
     /// Derives the ID for each route that the request could have used, ignoring routes that the
     /// arguments do not fit. Fails unless that gives exactly one ID.
     fn derive_id(&self, settings: &Settings) -> Result<RecordId, CliError> {
-        // An error reads "--caller number 2 is not of the form …".
+        // The second argument starts the error message, as in "--caller number 2 is not of the form
+        // …".
         let headers = derive_id::parse_headers(&self.caller, "--caller number")?;
         let credentials = VerifiedIdentity {
             token: decode_token(&headers),

@@ -108,10 +108,12 @@ pub(super) fn read(file: &Path, default_reason: Option<&str>) -> Result<Vec<Row>
 
 /// Returns all rows, or an error for each invalid one.
 fn parse_verdicts(bytes: &[u8], default_reason: Option<&str>) -> Result<Vec<Row>, Vec<LineError>> {
+    // An error here concerns the file as a whole, so no row is validated.
     let raw_rows = read_raw_rows(bytes).map_err(|error| vec![error])?;
 
     let mut rows = Vec::new();
     let mut errors = Vec::new();
+    // This maps each record ID to the last line that has a verdict for it.
     let mut verdict_lines = HashMap::new();
     for RawRow { line, fields } in raw_rows {
         let row = match fields.and_then(|fields| fields.into_row(line, default_reason)) {
@@ -288,6 +290,8 @@ fn json_message(error: &serde_json::Error) -> String {
 
 /// Reads a header and the rows below it, and skips blank rows.
 fn read_csv(bytes: &[u8]) -> Result<Vec<RawRow>, LineError> {
+    // The loop below reads the header itself. `flexible` lets rows differ in length, so that
+    // `read_cells` can report each such row.
     let mut reader = csv::ReaderBuilder::new()
         .delimiter(detect_delimiter(bytes))
         .has_headers(false)

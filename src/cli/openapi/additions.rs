@@ -88,8 +88,9 @@ pub(super) fn cancel_parameter() -> Value {
     })
 }
 
-/// Returns the value of `x-idempotency-key` if parameters alone do not describe the key. Body
-/// schemas are not edited, because other operations may share them.
+/// Returns the value of the extension `x-idempotency-key`, or `None` if the key's only source is
+/// described by parameters. A key in the body is described here and not in the body's schema,
+/// because other operations may share that schema.
 pub(super) fn key_extension(policy: &Policy) -> Option<Value> {
     let rules = &policy.key;
     if rules.sources.len() == 1 && !rules.has_body_field() && !rules.has_request_hash() {
@@ -131,6 +132,8 @@ pub(super) fn error_descriptions(policy: &Policy) -> BTreeMap<u16, String> {
         (504, TIMEOUT.to_owned()),
     ]);
 
+    // `mismatch_status` is the status for a reused key. If it is 409 too, one description covers
+    // both errors.
     let conflict = describe_conflict(policy);
     let reused = "key was used for a different request (key-reused)";
     if policy.mismatch_status == StatusCode::CONFLICT {
@@ -140,6 +143,7 @@ pub(super) fn error_descriptions(policy: &Policy) -> BTreeMap<u16, String> {
         descriptions.insert(policy.mismatch_status.as_u16(), format!("The {reused}."));
     }
 
+    // `check_route` succeeds if the route honours at least some cancellations.
     if cancel::check_route(policy).is_ok() {
         let refused = " Or Idempotency-Cancel cannot be honoured (cancel-unsupported).";
         descriptions.entry(400).or_default().push_str(refused);
@@ -155,6 +159,8 @@ fn describe_bad_request(policy: &Policy) -> String {
 
     // Without key fields, the request's hash is the only key, so it cannot be missing.
     let has_only_hash = policy.key.fields().next().is_none();
+    // If the route names a body format, such as JSON, the hash needs a body that parses in that
+    // format. Any other body makes the key invalid.
     if has_only_hash && policy.fingerprint.body.names_a_format() {
         return format!(
             "The body is compressed, malformed or too large (key-invalid), or {unidentified}."

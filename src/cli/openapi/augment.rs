@@ -172,6 +172,8 @@ impl<'a> OperationEditor<'a> {
         // The template, such as `/payments/{id}`, is matched as if it were a request path. That
         // works because the segment `{id}` never equals a literal segment of a route.
         let path = format!("{}{}", server.base, self.operation.path);
+        // The candidates are the routes that such a request may get, in the order in which they are
+        // tried. All but the last have `when`.
         let candidates = routes.candidates(method, &server.authority, &path);
 
         let protects =
@@ -200,6 +202,7 @@ impl<'a> OperationEditor<'a> {
                 add_parameter(copy, parameter)?;
             }
         }
+        // `check_route` succeeds if the route honours at least some cancellations.
         if cancel::check_route(policy).is_ok() && !self.declares_cancel_header() {
             add_parameter(copy, additions::cancel_parameter())?;
         }
@@ -230,6 +233,7 @@ impl<'a> OperationEditor<'a> {
                 continue;
             }
 
+            // `resolve` follows any `$ref`, and fails if that is external, dangling or circular.
             let Some(resolved) = self.document.resolve(response) else {
                 let pointer = format!("{}/responses/{status}", self.operation.pointer);
                 let hint = "bundle the document into one file";
@@ -296,9 +300,10 @@ impl<'a> OperationEditor<'a> {
             return Some(parameter);
         }
 
-        // The parameter may be a `$ref` to another file, which is not loaded. Its name is then
-        // guessed from the reference, and may be spelled differently: `IdempotencyKey` for
-        // `Idempotency-Key`. A similar name counts only for such a parameter, which is the one case
+        // No parameter has exactly this name. But a parameter may be a `$ref` to another file,
+        // which is not loaded. Its name is then guessed from the reference, and may be spelled
+        // differently: `IdempotencyKey` for `Idempotency-Key`. `names_match` therefore ignores case
+        // and punctuation. Such a match counts only for an unresolved `$ref`, which is the one case
         // in which `required` is `None`.
         let is_similar = |found: &str| names_match(found, name);
         let parameter = self
@@ -362,6 +367,8 @@ fn allow_problem_body(response: &mut Value) -> Result<(), WrongStructure> {
     let path = ["content", "application/problem+json", "schema"];
     let schema = get_or_insert(response, &path, problem.clone())?;
 
+    // If the API declares its own schema, both become alternatives, unless an earlier run has
+    // already done that.
     let is_an_alternative = schema["anyOf"]
         .as_array()
         .is_some_and(|alternatives| alternatives.contains(&problem));

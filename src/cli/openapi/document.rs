@@ -1,4 +1,4 @@
-//! Reads the version, servers, operations and header parameters of an OpenAPI 3.0 to 3.2 document.
+//! Reads the version, servers, operations and parameters of an OpenAPI 3.0 to 3.2 document.
 //!
 //! The module `yaml` keeps numbers and booleans as strings with a marker in front. Every scalar is
 //! therefore read with `yaml::text`, which removes the marker.

@@ -161,6 +161,8 @@ fn scalar(text: &str, is_bare: bool) -> Result<Value, &'static str> {
         return Err("a string must not start with U+FFFF");
     }
 
+    // A marked scalar is written back on one line, so text with a line break stays an ordinary
+    // string.
     if is_bare && is_ambiguous(text) && !text.contains('\n') {
         Ok(Value::String(format!("{VERBATIM}{text}")))
     } else {
@@ -221,8 +223,9 @@ fn merge(map: &mut Map<String, Value>, source: &Value) -> Vec<String> {
 /// Formats a document that was read from JSON, turning [`VERBATIM`] strings back into numbers,
 /// booleans and `null`.
 pub(super) fn to_json(root: &Value) -> String {
-    // The pattern matches a quoted `VERBATIM` string that starts a line (an array item) or follows
-    // `: ` (an object value).
+    // serde_json writes each marked scalar as a string. The pattern matches such a string if it
+    // starts a line (an array item) or follows `: ` (an object value). The replacement keeps that
+    // prefix (`$1`) and the text (`$2`), and drops the quotes and the marker.
     static QUOTED: LazyLock<Regex> = LazyLock::new(|| {
         Regex::new(r#"(?m)(^ *|: )"\u{FFFF}([\w.+-]+)""#).expect("the pattern is valid")
     });

@@ -5,7 +5,9 @@
 //! route.
 //!
 //! A *suspected duplicate* is a request that seems to be a retry, but executed again because its
-//! credential had changed. The `target` of a line tells which of the first three kinds it is.
+//! credential had changed. The `target` of a line tells which of the first three kinds it is. A
+//! *stored success* is a request with a key whose 2xx or 3xx response was stored. A route without
+//! one is *unverified*, unless it has a problem.
 
 use std::{
     borrow::Cow,
@@ -18,7 +20,7 @@ use std::{
 use oncegate_core::idempotency::{
     RouteName,
     policy::Mode,
-    shadow::{LOG_TARGET, ShadowStats, UnmatchedPaths},
+    shadow::{LOG_TARGET as SHADOW_LOG_TARGET, ShadowStats, UnmatchedPaths},
 };
 use serde::Deserialize;
 
@@ -149,7 +151,7 @@ impl LogTotals {
     }
 
     fn add_line(&mut self, line: &Line<'_>) {
-        if line.target == LOG_TARGET {
+        if line.target == SHADOW_LOG_TARGET {
             let route = self.route_for(line, Mode::Shadow.as_str());
             route.has_success |= line.stored_success;
 
@@ -157,7 +159,8 @@ impl LogTotals {
             // Unrecognized verdicts, which other oncegate versions may write, are ignored.
             stats.add(line.verdict, &line.reason, line.first, line.status);
         } else if line.target == SUSPECTED_LOG_TARGET {
-            // A redirect may be a refusal, so it is not evidence of a problem.
+            // An API may refuse a request with a redirect, for example to a login page. A
+            // redirected request may thus not have executed, and is not counted.
             if !line.redirected {
                 let route = self.route_for(line, line.mode);
                 route.suspected_duplicates += 1;
@@ -216,7 +219,7 @@ impl LogTotals {
 fn may_be_counted(json: &[u8]) -> bool {
     // Requests that matched no route are logged with the route name `RouteName::DEFAULTS`.
     let markers = [
-        LOG_TARGET,
+        SHADOW_LOG_TARGET,
         SUSPECTED_LOG_TARGET,
         KEY_IGNORED_LOG_TARGET,
         RouteName::DEFAULTS,
@@ -234,14 +237,16 @@ struct RouteLog {
     has_success: bool,
     /// The number of warnings about suspected duplicates.
     suspected_duplicates: u64,
-    /// The headers that the warnings about ignored keys have named.
+    /// The number of warnings about ignored keys, and the headers that they have named.
     ignored_keys: Examples,
 }
 
 impl RouteLog {
     fn into_report(self, name: String, mode_name: String) -> RouteReport {
-        // `conclude` needs a mode. Without predictions, the route is in the log only because of a
-        // warning. It then has a problem, and `conclude` gives the same result for both modes.
+        // `conclude`, at the end, rates the route as protected, observed, unverified or a problem,
+        // and needs a mode for that. A route with predictions is in shadow mode. Any other route is
+        // in the log only because of a warning. It is then rated as a problem in both modes, so
+        // `Enforce` is an arbitrary choice.
         let mode = match self.shadow {
             Some(_) => Mode::Shadow,
             None => Mode::Enforce,
@@ -281,6 +286,7 @@ impl RouteLog {
             return Shown::NoSuccess(Vec::new());
         };
 
+        // Each problem type with which requests would have been rejected becomes one cause.
         let mut causes = rejections(&stats.would_reject, Mode::Shadow);
         if causes.is_empty() {
             let message = "the logs have no request with a key that got a stored 2xx or 3xx";
@@ -376,6 +382,7 @@ other problems, and routes that are not listed may be unverified
 
     #[test]
     fn missing_required_key_does_not_count_as_a_key() {
+        // One of the four predictions becomes a rejection of a request that has no key.
         let text = render(&from_log(&LOG.replace("key-reused", "key-missing")));
 
         assert!(
@@ -386,6 +393,7 @@ other problems, and routes that are not listed may be unverified
 
     #[test]
     fn retry_with_a_changed_credential_is_a_duplicate_that_reached_the_api() {
+        // The log already has one duplicate, the replay. This turns the rejection into a second.
         let report = from_log(&LOG.replace("key-reused", "caller-changed"));
 
         let message = &report.routes[0].problems[0].message;
@@ -405,6 +413,7 @@ other problems, and routes that are not listed may be unverified
         assert!(render(&report).contains("[observed] pay (shadow)"));
         assert!(report.check(&[]).is_empty());
 
+        // Each row has a log without a stored success, and a part of the cause that is reported.
         for (log, cause) in [
             (
                 stored.replace("true", "false"),

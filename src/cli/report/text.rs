@@ -91,6 +91,7 @@ fn finding_text(indent: &str, label: &str, finding: &Finding) -> String {
 
 /// Returns a row for each thing that enforce mode would have done, with its count and share.
 fn predictions_text(stats: &ShadowStats) -> String {
+    // The total is the number of requests that have a prediction.
     let total = stats.observed();
     let mut text = String::new();
     let mut add_row = |count: u64, prediction: &str| {
