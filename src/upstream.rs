@@ -374,6 +374,8 @@ impl Upstream {
             Freshness::New => None,
         };
 
+        // `next` rotates through the addresses, and skips those that are down unless their retry is
+        // due. It returns `None` if none qualifies, or none has been resolved yet.
         let first = self.endpoints.next(started);
         if let Some(endpoint) = &first
             && let Some(max_idle) = max_idle
@@ -448,6 +450,8 @@ impl Upstream {
     ) -> Result<Connection, ConnectError> {
         let started = tokio::time::Instant::from_std(requirements.started);
         let deadline = started + self.settings.connect_timeout;
+        // `candidates` lists all addresses: `first`, then the others from the healthiest down. It
+        // may have to wait for the first DNS lookup.
         let candidates = timeout_at(deadline, self.endpoints.candidates(first.as_ref()))
             .await
             .map_err(|_elapsed| ConnectError::ConnectTimeout)??;

@@ -87,6 +87,7 @@ impl Body for TrackedBody {
                 self.mark_ended();
                 Frame::trailers(trailers::filter_request(trailers, &self.nominated))
             }
+            // This is no failure: `into_trailers` returns a data frame unchanged as `Err`.
             Err(data) => data,
         };
         Poll::Ready(Some(Ok(filtered)))
@@ -172,7 +173,8 @@ impl UpstreamBody {
 
     /// Gives up the connection after the body has been read to its end.
     fn finish(&mut self) {
-        // An HTTP/2 connection stays in its pool while it has streams.
+        // `finish` returns an HTTP/1.1 connection to its pool if it can be reused. An HTTP/2
+        // connection never left its pool, so dropping the stream is enough.
         if let Some(ConnectionKind::Http1(checkout)) = self.connection.take() {
             checkout.finish();
         }
@@ -198,6 +200,7 @@ impl Body for UpstreamBody {
                     Ok(trailers) => {
                         Frame::trailers(trailers::filter_response(trailers, &self.nominated))
                     }
+                    // This is no failure: `into_trailers` returns a data frame unchanged as `Err`.
                     Err(data) => data,
                 };
                 Poll::Ready(Some(Ok(filtered)))

@@ -159,7 +159,8 @@ impl Endpoint {
         self.failures.fetch_add(1, Relaxed).saturating_add(1)
     }
 
-    /// Starts to skip the address, and returns whether it was up until now.
+    /// Starts to skip the address, and returns whether it was up until now. An address that is
+    /// already down keeps the `health` with which its outage began.
     pub(super) fn begin_outage(&self, health: Health, now: Instant) -> bool {
         let mut outage = self.outage.lock();
         if outage.is_some() {
@@ -244,6 +245,7 @@ impl Endpoint {
     fn share_http2(&self, requirements: Requirements) -> Option<Http2Stream> {
         let pool = self.http2_pool(requirements.purpose);
         let now = Instant::now();
+        // The last argument of `take` is the time after which the connection must have been opened.
         match requirements.max_idle {
             Some(max_idle) => pool.take(now, max_idle, None),
             None => pool.take(now, http1::IDLE_TIMEOUT, Some(requirements.started)),
@@ -267,6 +269,8 @@ impl Endpoint {
             self.prefers_http1.store(false, Relaxed);
             let scheme = if self.is_encrypted() { "https" } else { "http" };
             let connection = Http2Connection::handshake(dialed.socket, scheme).await?;
+            // `put` adds the connection to the pool, and reserves its first stream for this
+            // request.
             let stream = self.http2_pool(purpose).put(connection);
             return Ok(ConnectionKind::Http2(stream));
         }

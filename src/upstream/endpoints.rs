@@ -176,6 +176,7 @@ impl Endpoints {
         let count = |health| all.iter().filter(|other| other.health() == health).count();
         let failing = count(Health::Failing);
         let reachable = failing + count(Health::Up);
+        // Skipping one more address would leave fewer than half of the reachable ones in use.
         if failing >= reachable / 2 {
             return;
         }
@@ -247,6 +248,8 @@ impl Table {
             endpoint.target == *target && !is_listed
         };
 
+        // `rcu` replaces the list with the closure's result. It runs the closure again if another
+        // lookup task has replaced the list meanwhile.
         self.endpoints.rcu(|current| {
             let mut endpoints = Vec::clone(current);
             endpoints.retain(|endpoint| !is_obsolete(endpoint));

@@ -193,7 +193,9 @@ impl Http1Checkout {
         };
         let request_info = RequestInfo::new(&request);
 
-        // The block keeps the request out of this future's state, so the future stays small.
+        // A future is as large as the values that it holds across an `await`, and every request
+        // pays for that. The block keeps the request out of this future. For the same reason, the
+        // rare error paths here and in `handle_response` are boxed.
         let sending = {
             let request = self.start_tracking(*request);
             self.connection.sender.try_send_request(request)
@@ -225,7 +227,8 @@ impl Http1Checkout {
         let unsent_request = failure.take_message();
         let error = failure.into_error();
 
-        // A failed upload or a malformed response is not a close by the upstream.
+        // hyper calls a failure of the request body a *user* error, and a malformed response a
+        // *parse* error. Any other error is taken for a close by the upstream.
         if !error.is_user() && !error.is_parse() {
             self.record_close(self.connection.tracker.send_state());
         }
@@ -555,6 +558,8 @@ impl Http1Connection {
                 });
             }
             AfterResponse::FinishUpload => {
+                // The response has ended, so the rest of the upload does not count against
+                // `upstream.max_connections`. Shutdown waits for it as long as `token` exists.
                 self.tracker.release_permit();
                 let token = self.uploads.pending.token();
                 tokio::spawn(self.finish_upload(token));
@@ -663,7 +668,8 @@ mod tests {
                 .await
                 .unwrap();
 
-            // The connection sends a whole request.
+            // The connection sends a whole request. Its empty body has no tracker to report to, so
+            // the test marks the end of the body itself.
             connection.tracker.mark_body_ended();
             let body = TrackedBody::new(RequestBody::default(), None, NominatedHeaders::default());
             let _response = connection.sender.try_send_request(Request::new(body));
@@ -674,6 +680,8 @@ mod tests {
             })
             .await;
 
+            // The upload is complete, so after one poll the future is pending only if the
+            // connection lingers.
             let mut finishing = Box::pin(connection.finish_upload(uploads.pending.token()));
             let is_running = finishing.as_mut().now_or_never().is_none();
             assert_eq!(is_running, lingers);

@@ -148,6 +148,7 @@ impl Http2Connection {
     ) -> Result<Self, ConnectError> {
         let read_times = Arc::new(AtomicInstant::default());
         let (mut observer, preface_receiver) = ReadObserver::new(Arc::clone(&read_times));
+        // `InspectReader` shows the bytes of each read to the closure, and passes writes through.
         let observed_socket =
             InspectReader::new(socket, move |bytes: &[u8]| observer.record_read(bytes));
 
@@ -394,6 +395,7 @@ impl ReadObserver {
         if bytes.is_empty() {
             return;
         }
+        // `touch` stores the current time as that of the last read.
         self.read_times.touch();
 
         let Some(mut pending) = self.pending_preface.take() else {

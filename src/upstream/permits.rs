@@ -64,6 +64,8 @@ impl Permits {
             && self.reserve_size > 0
         {
             let reserve = self.reserve_of(route);
+            // Take whichever is available first. If both are, `biased` chooses the reserve, which
+            // leaves the common part to other routes.
             share = tokio::select! {
                 biased;
                 permit = reserve.acquire_owned() => permit.ok(),

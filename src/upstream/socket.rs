@@ -66,6 +66,7 @@ impl Socket for TlsStream<TcpStream> {
                 return false;
             }
 
+            // The second value that `recv` returns is the number of bytes received.
             let length = match recv(&*tcp, &mut buffer, RecvFlags::DONTWAIT) {
                 Err(Errno::AGAIN) => return true,
                 // The socket has failed, or the peer has closed it.

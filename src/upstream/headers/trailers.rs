@@ -45,12 +45,17 @@ pub(crate) fn filter_request(trailers: HeaderMap, nominated: &NominatedHeaders) 
     let is_forbidden = |name: &HeaderName| {
         is_forbidden_in_any_message(name, nominated)
             || is_one_of(name, &FORBIDDEN_REQUEST_TRAILERS)
-            // These are the headers that the configuration uses for keys and in `scope`.
+            // Besides the nominated names, `nominated` carries the headers that the configuration
+            // uses for keys and in `scope`.
             || nominated.is_excluded_trailer(name)
             || forwarded::is_forwarding(name)
+            // Only the proxy may set `Idempotency-Record-Id`.
             || is_record_id(name)
+            // Method overrides and names such as `SOAPAction` choose the operation. As headers they
+            // are part of the fingerprint, which a trailer would bypass.
             || selects_operation(name.as_str())
     };
+    // `filter_headers` keeps the names for which the closure returns `true`.
     filter_headers(&trailers, |name| !is_forbidden(name))
 }
 

@@ -111,6 +111,7 @@ impl Pool {
         let index = select_connection(&state.idle, now)?;
         let connection = state.idle.remove(index)?.connection;
 
+        // The upstream has closed it early and without notice (rule 3).
         if connection.is_closed() {
             self.pause(&mut state, now);
             return None;
@@ -160,6 +161,7 @@ impl Pool {
 
         // The connection becomes the watched one, unless there already is one.
         if state.task.is_none() {
+            // A watched connection carries no request, so it must not occupy a permit.
             connection.tracker.release_permit();
             let task = tokio::spawn(maintain(Arc::downgrade(self), connection, lifetime));
             state.task = Some(AbortOnDropHandle::new(task));
@@ -303,7 +305,7 @@ mod tests {
             self.state.lock().idle.len()
         }
 
-        /// Skips the wait for evidence.
+        /// Enables reuse at once, as if a watched connection had stayed open for `idle_reuse`.
         pub(in crate::upstream) fn assume_evidence(&self) {
             self.state.lock().stays_open = Some(self.idle_reuse);
         }
@@ -343,6 +345,8 @@ mod tests {
         let _before_evidence = put(&pool, now).await;
         assert!(pool.take(now).is_none());
 
+        // Now there is evidence, but the pool is empty: the watched connection is closed when its
+        // watch ends, and the second one was closed at once.
         sleep(Duration::from_millis(20)).await;
         assert!(
             pool.take(now).is_none(),
@@ -386,6 +390,8 @@ mod tests {
             if is_closed_early {
                 server.shutdown().await.unwrap();
             }
+            // Wait until the proxy's end closes: in answer to the shutdown, or else because the
+            // sweep finds the connection too old.
             assert_eq!(server.read(&mut [0]).await.unwrap(), 0);
             sleep(IDLE_REUSE).await;
 

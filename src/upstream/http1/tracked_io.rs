@@ -204,6 +204,7 @@ impl WriteTracker {
         let written_before = self.written.fetch_add(written as u64, Ordering::AcqRel);
 
         if written_before == 0 {
+            // Crash tests can kill the process here. In normal builds, this does nothing.
             failpoint::hit(Point::Dispatched);
         } else {
             self.last_write.touch();
@@ -328,6 +329,8 @@ impl AsyncWrite for Http1Io {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        // After a failed write, data is discarded but reported as written, so that hyper goes on to
+        // read an early response. See `record_write`.
         if self.0.write_failed.load(Ordering::Acquire) {
             return Poll::Ready(Ok(total_len(bufs)));
         }

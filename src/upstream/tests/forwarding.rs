@@ -1,4 +1,8 @@
 //! Byte-level tests of requests and responses forwarded through a minimal proxy.
+//!
+//! `start_proxy` returns the client's end of a connection to the proxy, and a fixture whose
+//! `accept` returns the upstream's end. Each end is a `Peer`, which the test reads and writes
+//! itself.
 
 use std::{convert::Infallible, sync::Arc};
 
@@ -64,6 +68,7 @@ async fn start_proxy(kind: RequestKind) -> (Peer<DuplexStream>, Arc<TcpFixture>)
         let service = service_fn(|request| async move {
             Ok::<_, Infallible>(forward(request, upstream, kind).await)
         });
+        // The result is ignored, because a test may drop its client in the middle of a request.
         let _ = http1::Builder::new()
             .preserve_header_case(true)
             .serve_connection(TokioIo::new(server), service)
@@ -222,6 +227,8 @@ async fn forbidden_request_trailers_are_removed() {
     assert_eq!(body, "2\r\nhi\r\n0\r\nX-Sum: 7\r\n\r\n");
 }
 
+/// `X-Hop` is removed because `Connection` lists it. Unlike a header's name, a trailer's name does
+/// not keep its case, so the client gets `x-sum`.
 #[tokio::test]
 async fn response_trailers_reach_client_that_accepts_them() {
     let request = "GET / HTTP/1.1\r\nHost: a\r\nTE: trailers\r\nConnection: TE\r\n\r\n";
@@ -290,6 +297,7 @@ async fn response_header_order_case_and_reason_are_preserved() {
     assert_eq!(received, expected);
 }
 
+/// hyper decodes the chunks and encodes them again, which turns the chunk size `a` into `A`.
 #[tokio::test]
 async fn chunked_encoding_overrides_response_content_length() {
     let response = "\
@@ -361,6 +369,8 @@ async fn bodies_stream_in_full_duplex() {
 
     peer.write(LAST_CHUNK).await;
     assert!(response_body.frame().await.is_none());
+
+    // A connection whose response began before the end of the request is not reused.
     peer.wait_closed().await;
 }
 

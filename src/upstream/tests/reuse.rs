@@ -1,4 +1,11 @@
 //! Tests for HTTP/1.1 connection reuse.
+//!
+//! A fixture holds an upstream client and the listener that it connects to. Its `connect` returns
+//! the client's `Connection` and the server's end, a `Peer`, which the test reads and writes
+//! itself. `exchange` sends a request and makes the `Peer` write the given reply.
+//!
+//! A connection is *idle* while it waits in the pool. In the *connection task*, hyper reads and
+//! writes its socket. A *permit* is one of the `max_connections` places for concurrent requests.
 
 use std::{
     pin::Pin,
@@ -24,6 +31,7 @@ async fn is_reused_after(request: Request<RequestBody>, reply: &str) -> bool {
     let fixture = TcpFixture::new().await;
     let (connection, mut peer) = fixture.connect().await;
     let response = exchange(connection, request, &mut peer, reply).await;
+    // The result is ignored, because some replies have an invalid body on purpose.
     let _ = with_timeout(response.into_body().collect()).await;
 
     // The connection is either closed or pooled, so one branch always completes.
@@ -71,6 +79,8 @@ async fn connection_is_pooled_before_permit_is_released() {
         let connection = checkout_any(&fixture.upstream).await.unwrap();
         assert!(connection.is_reused(), "opened a second connection");
 
+        // The connection keeps a clone of the permit, so dropping `permit` below does not yet
+        // release it.
         let connection = connection.with_permit(&permit);
         let response = exchange(connection, get("/again"), &mut peer, reply).await;
         drop(permit);
@@ -236,11 +246,13 @@ async fn closed_pooled_connection_is_replaced() {
     let fixture = TcpFixture::new().await;
     let peer = fixture.add_pooled_connection().await;
     drop(peer);
+    // Let the connection task notice the close.
     poll_event_loop().await;
 
     let (connection, mut peer) = tokio::join!(checkout_any(&fixture.upstream), fixture.accept());
     let connection = connection.unwrap();
     assert!(!connection.is_reused());
+    // After a close that the server did not announce, the pool reuses no connection for a while.
     assert!(pool(&fixture.upstream).is_paused());
 
     let (response, ()) = tokio::join!(connection.send(post("/pay", "body")), async {
@@ -258,6 +270,7 @@ async fn unexpected_data_closes_idle_connection() {
 
     peer.write("HTTP/1.1 408 Request Timeout\r\nContent-Length: 0\r\n\r\n")
         .await;
+    // Let the connection task read the unexpected data.
     poll_event_loop().await;
 
     let connection = checkout_any(&fixture.upstream).await.unwrap();
@@ -344,6 +357,8 @@ async fn dropping_upstream_closes_connections() {
 async fn no_address_is_tried_after_the_connect_timeout() {
     let fixture = TcpFixture::new().await;
     let _peer = fixture.add_pooled_connection().await;
+    // This describes a checkout whose time is already used up. It must fail without even taking the
+    // pooled connection.
     let requirements = Requirements {
         purpose: Purpose::Streamed,
         started: Instant::now() - fixture.upstream.settings.connect_timeout,

@@ -1,4 +1,15 @@
 //! Tests for the [`SendState`] reported when a request fails.
+//!
+//! The state says how much of the request the server may have received: nothing (`NeverWritten`),
+//! part of the *head*, which is the request line with the headers (`HeadIncomplete`), or the whole
+//! head or more (`ResponseLost`). `Refused` occurs only on HTTP/2, which these tests do not use.
+//!
+//! A fixture holds an upstream client and the listener that it connects to. Its `connect` returns
+//! the client's `Connection` and the server's end, a `Peer`, which the test reads and writes
+//! itself. Dropping the `Peer` closes the connection.
+//!
+//! `Connection::send` does not write to the socket. Its first poll checks that the socket is open,
+//! and queues the request for the *connection task*, a background task in which hyper does all I/O.
 
 use futures_util::{FutureExt, future::try_join_all};
 use parking_lot::Mutex;
@@ -69,6 +80,7 @@ async fn reset_after_request_is_response_lost() {
 
     let error = expect_send_error(connection, post("/pay", "body"), peer, async |mut peer| {
         peer.read_until("body").await;
+        // With a linger time of zero, the close that follows is a TCP reset.
         peer.stream.set_zero_linger().unwrap();
     })
     .await;
@@ -120,6 +132,7 @@ async fn unsupported_transfer_coding_is_response_lost() {
 
 #[tokio::test]
 async fn unrequested_upgrade_is_response_lost_and_closes() {
+    // Each row has the protocol that the request offers, and the one that the 101 response names.
     for (offered, switched) in [
         (None, "websocket"),
         (Some("websocket"), "h2c"),
@@ -175,6 +188,8 @@ async fn pooled_connection_closed_after_checkout_is_never_written() {
         !request.headers().contains_key("content-length"),
         "the request should be unmodified"
     );
+    // The server closed a reused connection without announcing it, and may do so again. The pool
+    // therefore *pauses*: for a while, it reuses no connection.
     assert!(pool(&fixture.upstream).is_paused());
 }
 
@@ -244,7 +259,11 @@ async fn failed_request_body_sends_no_final_chunk() {
     })
     .await;
 
+    // Two states are acceptable: `NeverWritten` if hyper still buffered the head when the body
+    // failed, and `ResponseLost` if it had written the head. So short a head is never written in
+    // part.
     assert_ne!(error.state, SendState::HeadIncomplete);
+    // The final chunk would make the server take half of the body for all of it.
     assert!(!received.ends_with("0\r\n\r\n"), "{received:?}");
 }
 
@@ -317,6 +336,8 @@ type ReceivedPaths = Arc<Mutex<Vec<String>>>;
 async fn serve_then_close(stream: TcpStream, max_responses: usize, received: ReceivedPaths) {
     let mut peer = Peer::new(stream);
     for _ in 0..max_responses {
+        // Wait for a whole head. `read_head` would panic if the client closed the connection
+        // instead, which is normal here. After this loop, it only takes the head from the buffer.
         while !peer.received.ends_with(HEAD_END.as_bytes()) {
             match peer.stream.read_buf(&mut peer.received).await {
                 Ok(0) | Err(_) => return,
@@ -363,6 +384,8 @@ async fn attempt(upstream: &Upstream, path: String) -> Attempt {
 /// Sends requests from several clients on one new pool.
 async fn send_concurrently(settings: &Settings, round: usize) -> Vec<Attempt> {
     let upstream = Arc::new(Upstream::new(settings.clone()));
+    // A new pool reuses no connection until it has seen an idle one stay open for `idle_reuse`.
+    // This call skips that wait, so that the requests below reuse connections at once.
     pool(&upstream).assume_evidence();
 
     let mut clients = Vec::new();
@@ -405,8 +428,9 @@ async fn never_written_is_accurate_when_racing_with_close() {
         }
     });
 
-    // The first close that a pool notices pauses reuse and ends the race, so each round has its own
-    // pool.
+    // Once a pool notices an unannounced close, it stops reusing connections for a while, which
+    // ends the race. Each round therefore has its own pool. The rounds continue beyond the minimum
+    // until a request has failed, which shows that the race has occurred.
     let mut attempts = Vec::new();
     for round in 0.. {
         attempts.extend(send_concurrently(upstream.settings(), round).await);
@@ -434,13 +458,17 @@ async fn never_written_is_accurate_when_racing_with_close() {
     server.abort();
 }
 
-/// Forces both results of the race between a request and a close. If the connection task notices
-/// the close first, the request is never written. Otherwise its response is lost. The server closes
-/// after the request has been queued for the connection task, and goes on reading, so that it sees
-/// every byte that is written.
+/// Forces both results of the race between a request and a close. The server closes after the
+/// request has been queued, and before the connection task has run. If that task notices the close
+/// first, the request is never written. Otherwise it is written, and its response is lost.
+///
+/// The server closes only its write side. It goes on reading, so that it sees every byte of the
+/// request that is written.
 #[test]
 fn close_while_request_is_queued_is_never_written_only_if_no_byte_arrives() {
-    // This runtime polls for socket events after each task.
+    // A task learns of a close only after the runtime has asked the OS for socket events. With
+    // `event_interval(1)`, the runtime does so after every task that it runs. The test can thus
+    // control whether that happens before the connection task runs.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .event_interval(1)
@@ -454,11 +482,14 @@ fn close_while_request_is_queued_is_never_written_only_if_no_byte_arrives() {
         runtime.block_on(async {
             let fixture = UnixFixture::new();
             let (connection, mut peer) = fixture.connect().await;
+            // Let the connection task start and go to sleep, so that no task is waiting to run.
             poll_event_loop().await;
 
             if is_noticed_first {
-                // This task runs before the connection task, so the runtime polls in between. The
-                // connection task then finds the close before the request.
+                // This empty task only takes the first place in the run queue, ahead of the
+                // connection task. After running it, the runtime asks for socket events and learns
+                // of the close. Without it, the connection task runs first, and writes the request
+                // unaware of the close.
                 tokio::spawn(async {});
             }
             let mut sending = Box::pin(connection.send(post("/pay", "body")));
@@ -493,7 +524,7 @@ async fn failed_first_write_is_never_written() {
 
 #[tokio::test]
 async fn response_that_arrives_while_first_write_is_blocked_is_rejected() {
-    // The socket's buffer is full, so that the request cannot be written.
+    // Fill the socket's buffer, so that the request cannot be written.
     let (socket, server) = UnixStream::pair().unwrap();
     socket.writable().await.unwrap();
     let mut filled = 0;
@@ -501,6 +532,10 @@ async fn response_that_arrives_while_first_write_is_blocked_is_rejected() {
         filled += written;
     }
 
+    // A fixture opens its socket itself, and offers no way to fill it. The connection is therefore
+    // built here, by the two steps that a checkout takes: start the connection task, and wrap it in
+    // an `Http1Checkout`, which has `send`. The wrapper needs a pool to return the connection to,
+    // but a failed request never gets that far.
     let connection = http1::Http1Connection::handshake(Box::new(socket), &Arc::default())
         .await
         .unwrap();
@@ -511,6 +546,7 @@ async fn response_that_arrives_while_first_write_is_blocked_is_rejected() {
         (&mut sending).now_or_never().is_none(),
         "the request should be queued"
     );
+    // Let the connection task take the request and block on the write.
     poll_event_loop().await;
 
     let mut peer = Peer::new(server);
@@ -536,6 +572,7 @@ async fn request_without_room_for_a_framing_header_is_never_written() {
     let fixture = TcpFixture::new().await;
     let (connection, mut peer) = fixture.connect().await;
     let mut request = post("/pay", "body");
+    // Fill the header map to its limit, so that `send` cannot add `Content-Length`.
     for index in 0.. {
         let name = HeaderName::try_from(format!("x-{index}")).unwrap();
         let inserted = request.headers_mut().try_insert(name, HeaderValue::from(1));
