@@ -90,8 +90,9 @@ impl Server {
         accept_loop(&self, &listener, &workers).await;
         drop(listener);
 
-        // `TaskTracker::wait` completes only on a closed tracker. Closing does not prevent new
-        // tasks.
+        // `requests` tracks the running requests, and `outcome_tasks` the tasks that still have to
+        // store an outcome or release a claim. `TaskTracker::wait` completes only on a closed
+        // tracker. Closing does not prevent new tasks.
         self.proxy.requests.close();
         self.proxy.outcome_tasks.close();
         self.connections.close();

@@ -91,6 +91,7 @@ impl Backlogs {
             // tokio limits how much work a task does in one poll. If this task has reached that
             // limit, hyper may have stopped writing although the client is reading. A remaining
             // backlog then says nothing about the client, so wait for the next poll.
+            // Dropping the returned guard gives back the unit of work that this check took.
             drop(ready!(coop::poll_proceed(cx)));
 
             // If no socket write is waiting for the client to read, the HTTP/2 heads have been
@@ -235,6 +236,7 @@ impl BacklogTracker {
             backlogs.add_head(head_bytes);
         }
 
+        // A streaming response states its memory in an extension. Without one, it counts as zero.
         let streaming = response.extensions().get().copied().unwrap_or_default();
         Self {
             backlogs,
@@ -251,6 +253,8 @@ impl BacklogTracker {
             Some(backlog) => backlog,
             None => self.start_backlog(data.len()),
         };
+        // The result has the same bytes, and holds `backlog` until its last clone or slice is
+        // dropped.
         with_guard(data, backlog)
     }
 

@@ -340,6 +340,7 @@ impl SocketIo {
             match write(&self.0) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 result => {
+                    // Crash tests can kill the process here. In normal builds, this does nothing.
                     failpoint::hit(Point::ResponseSent);
                     return Poll::Ready(result);
                 }

@@ -5,6 +5,10 @@
 //!
 //! An idle HTTP/1.1 connection is *parked*: its hyper state and buffers are dropped, and recreated
 //! when more input arrives.
+//!
+//! Shutdown has three phases after `Running`. In `NotReady`, the readiness check fails but requests
+//! are still served. In `Draining`, the listener is closed. `GraceExpired` ends the wait for the
+//! running requests.
 
 use std::{convert::Infallible, sync::Arc};
 
@@ -79,7 +83,7 @@ enum CloseReason {
     /// The header, idle or write-stall timeout has expired.
     TimedOut,
     /// Shutdown has drained all requests, and no output is pending.
-    Idle,
+    Drained,
 }
 
 /// Serves HTTP/1.1 requests until the connection closes.
@@ -154,7 +158,7 @@ async fn close_http1(connection: &Connection<'_>, reason: &CloseReason) {
             }
         }
         CloseReason::TimedOut => tracing::debug!("closed a client connection after a timeout"),
-        CloseReason::Idle => {}
+        CloseReason::Drained => {}
     }
 }
 
@@ -214,6 +218,7 @@ async fn serve_until_idle(connection: &Connection<'_>, io: Io) -> ServeResult {
         .max_header_size(settings.max_header_bytes)
         .serve_connection(TokioIo::new(io), service)
         .with_upgrades();
+    // `timed` drives hyper until the connection closes, times out, or is idle long enough to park.
     let mut timed = TimedConnection::new(serving, Arc::clone(activity));
 
     let reason = tokio::select! {
@@ -225,7 +230,7 @@ async fn serve_until_idle(connection: &Connection<'_>, io: Io) -> ServeResult {
         // gets 503 `draining` instead of a closed connection.
         () = server.drained.cancelled() => {
             if !activity.is_blocked() {
-                return ServeResult::Closed(CloseReason::Idle);
+                return ServeResult::Closed(CloseReason::Drained);
             }
             timed.connection().graceful_shutdown();
             (&mut timed).await
@@ -241,9 +246,10 @@ async fn serve_until_idle(connection: &Connection<'_>, io: Io) -> ServeResult {
     // `into_parts` returns `None` only after an upgrade, and an upgraded connection is never
     // reported as idle.
     let Some(parts) = timed.into_inner().into_parts() else {
-        return ServeResult::Closed(CloseReason::Idle);
+        return ServeResult::Closed(CloseReason::Drained);
     };
     let mut io = parts.io.into_inner();
+    // hyper may have read bytes that it has not parsed. The next read from `io` returns them first.
     io.put_back(&parts.read_buf);
     ServeResult::Parked(io)
 }
@@ -307,6 +313,7 @@ pub(super) async fn serve_http2(connection: &Connection<'_>, io: Io) {
 
     // All requests have ended. Stay open only to flush output that the client has not read yet.
     if activity.is_blocked() {
+        // The connection is closed afterwards, whatever the result.
         let _ = timed.await;
     }
 }

@@ -213,6 +213,7 @@ async fn wait_for_capacity(server: &Server) {
     while server.connections.len() >= server.proxy.config.load().settings.max_connections {
         // Stalled uploads would otherwise keep their connections until `server.body_timeout`.
         server.proxy.memory.shed_stalled_uploads();
+        // The loop checks again after a notification and after the timeout alike.
         let _ = timeout(SHED_INTERVAL, server.capacity_changed.notified()).await;
     }
 }
@@ -230,6 +231,7 @@ fn is_connection_error(error: &io::Error) -> bool {
 fn spawn_connection(server: Arc<Server>, connection: NewConnection, workers: &Workers) {
     let NewConnection { socket, peer } = connection;
     let connection_token = server.connections.token();
+    // The connection counts towards the worker's load until `worker` is dropped.
     let worker = workers.assign();
     // A worker without a runtime of its own uses the main runtime, on which this code runs.
     let runtime = worker.runtime.clone().unwrap_or_else(Handle::current);
@@ -278,6 +280,7 @@ async fn serve_connection(server: &Server, socket: Socket, peer: Option<IpAddr>)
         // No request has started, so the connection can be closed immediately.
         () = server.proxy.shutdown.reached(Phase::Draining) => return,
     };
+    // If the negotiation has timed out or failed, returning closes the connection.
     let Ok(Some(Negotiated {
         sniffed,
         is_h2,

@@ -79,6 +79,8 @@ pub(super) fn handle(
     let body = KeepAliveBody::new(body, version, upload_guard);
     let keep_alive = body.keep_alive();
     let body = CheckedBody::for_request(body, &parts);
+    // `prepare` takes a snapshot of the configuration and validates the head. `cors` adds the CORS
+    // headers to the response, and is `None` if no origin is configured.
     let (prepared, cors) = service::prepare(proxy, client, Request::from_parts(parts, body));
 
     // This is an async block, because an `async fn` would store its arguments twice.

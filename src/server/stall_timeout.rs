@@ -81,12 +81,12 @@ impl StreamProgress {
     }
 
     /// Records that hyper has asked for the next chunk.
-    fn chunk_consumed(&self) {
+    fn record_chunk_requested(&self) {
         self.is_waiting.store(false, Relaxed);
     }
 
     /// Records that hyper has taken a chunk.
-    fn chunk_offered(&self) {
+    fn record_chunk_taken(&self) {
         self.last_chunk.touch();
         self.is_waiting.store(true, Relaxed);
     }
@@ -208,7 +208,7 @@ impl http_body::Body for ProgressBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        self.progress.chunk_consumed();
+        self.progress.record_chunk_requested();
 
         let is_new_frame = self.rest.is_empty();
         if is_new_frame {
@@ -216,6 +216,7 @@ impl http_body::Body for ProgressBody {
                 Some(Ok(frame)) => frame,
                 end_or_error => return Poll::Ready(end_or_error),
             };
+            // An `Err` is no failure here: it is how `into_data` returns a frame of trailers.
             match (frame.into_data(), self.trailers) {
                 (Ok(data), _) => self.rest = data,
                 (Err(trailers), Trailers::Keep) => return Poll::Ready(Some(Ok(trailers))),
@@ -238,7 +239,7 @@ impl http_body::Body for ProgressBody {
         };
 
         let chunk = self.rest.split_to(length);
-        self.progress.chunk_offered();
+        self.progress.record_chunk_taken();
         Poll::Ready(Some(Ok(Frame::data(chunk))))
     }
 
