@@ -223,6 +223,8 @@ impl Client {
 fn configure_verification(
     settings: &ClientSettings,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, SettingsError> {
+    // Choosing the versions fails only if the provider does not support them, and this provider
+    // does. No setting is at fault, so the `Setting` in that error is arbitrary.
     let builder = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(|error| SettingsError::new(Setting::Ca, error))?;

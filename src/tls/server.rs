@@ -152,6 +152,8 @@ impl Server {
         let validity = credentials.validity();
         let verifier = client_verifier(&settings)?;
 
+        // Choosing the versions fails only if the provider does not support them, and this provider
+        // does. No setting is at fault, so the `Setting` in that error is arbitrary.
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .map_err(|error| SettingsError::new(Setting::Cert, error))?

@@ -131,11 +131,13 @@ impl Verifier {
             return false;
         };
 
-        // A v1 certificate has no extensions, so there is nothing to check but its signature.
+        // A v1 certificate has no extensions, so there is nothing to check but its signature. Any
+        // other must pass the rules of the web, without intermediate certificates.
         if leaf.version() != X509Version::V1 && self.verify_chain(der, &[], now).is_err() {
             return false;
         }
 
+        // `verify_chain` accepts any trusted CA, so only this check shows that the signer is `ca`.
         let signed_part = leaf.tbs_certificate.as_ref();
         let signature = &leaf.signature_value.data;
         is_signed_by(&ca, self.algorithms.all, signed_part, signature)
@@ -151,6 +153,7 @@ impl ServerCertVerifier for Verifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        // `assertion()` creates the value with which a verifier tells rustls that it accepts.
         if self.verification == Verification::None {
             return Ok(ServerCertVerified::assertion());
         }
