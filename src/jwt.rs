@@ -187,6 +187,8 @@ impl Verifier {
 
     /// Waits for the first JWKS load, with a timeout, and returns whether keys are available.
     pub async fn wait_for_keys(&self) -> bool {
+        // The extra second lets the download reach its own timeout first. However the wait ends,
+        // the cache has the answer.
         let timeout = FETCH_TIMEOUT + Duration::from_secs(1);
         let _ = tokio::time::timeout(timeout, self.cache.wait_for_first_load()).await;
         self.cache.cached().is_some()

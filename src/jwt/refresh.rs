@@ -4,6 +4,14 @@
 //! Only one load runs at a time. If a refresh fails, the cached keys stay in use for up to
 //! [`MAX_KEY_AGE`]. A well-formed JWKS without usable keys is the exception: the issuer has revoked
 //! its keys, so the cache is cleared.
+//!
+//! A *load*, or refresh, reads the file or downloads the URL once. It starts in one of two ways:
+//!
+//! - The *periodic* task loads on a timer. [`KeyCache::refresh_now`] makes it load early, after the
+//!   configuration has been reloaded.
+//! - A token with an unknown signing key causes a load *on demand*, in a task of its own
+//!   ([`KeyCache::refresh_on_demand`]). Any client can send such a token, so these loads are
+//!   rate-limited.
 
 use std::{
     path::Path,
@@ -69,7 +77,7 @@ pub(super) struct CachedKeys {
     loaded_at: Instant,
 }
 
-/// The cached JWKS and its refresh task. Dropping the cache stops the task.
+/// The cached JWKS and its periodic task. Dropping the cache stops the task.
 #[derive(Debug)]
 pub(super) struct KeyCache {
     shared: Arc<Shared>,
@@ -84,6 +92,7 @@ struct Shared {
     /// Whether the last load failed. Unlike `state`, it can be read during a load.
     failing: AtomicBool,
     state: Mutex<RefreshState>,
+    /// Wakes the periodic task. See [`KeyCache::refresh_now`].
     refresh_requested: Notify,
     /// Number of finished loads, including failures.
     loads: watch::Sender<u64>,
@@ -98,8 +107,8 @@ struct RefreshState {
     failures: u32,
     /// Limits the log to one failure per hour.
     error_log: LogLimiter<3600>,
-    /// The last valid JWKS document, so that reloading an unchanged one is not logged.
-    document: Vec<u8>,
+    /// The text of the last valid JWKS, so that loading an unchanged one is not logged.
+    last_json: Vec<u8>,
 }
 
 /// A JWKS that has been read or downloaded, but not parsed.
@@ -132,7 +141,7 @@ enum LoadError {
 }
 
 impl KeyCache {
-    /// Creates an empty cache and spawns its refresh task.
+    /// Creates an empty cache and spawns its periodic task.
     pub(super) fn start(source: JwksSource) -> Arc<Self> {
         let shared = Arc::new(Shared {
             source,
@@ -163,7 +172,8 @@ impl KeyCache {
         self.shared.failing.load(Relaxed)
     }
 
-    /// Wakes the refresh task without waiting for the result.
+    /// Wakes the periodic task, so that it loads before its timer expires. Does not wait for the
+    /// result. Unlike [`Self::refresh_on_demand`], this has no rate limit.
     pub(super) fn refresh_now(&self) {
         self.shared.refresh_requested.notify_one();
     }
@@ -182,6 +192,7 @@ impl KeyCache {
     /// Waits until the first load has succeeded or failed.
     pub(super) async fn wait_for_first_load(&self) {
         let mut loads = self.shared.loads.subscribe();
+        // `self` holds the sender, so waiting cannot fail.
         let _ = loads.wait_for(|loads| *loads > 0).await;
     }
 }
@@ -218,6 +229,9 @@ impl Shared {
         }
 
         state.last_on_demand = Some(Instant::now());
+
+        // The returned delay is ignored, because only the periodic task schedules loads. Its timer
+        // keeps running, whatever the result of this load.
         self.load(&mut state).await;
     }
 
@@ -247,7 +261,7 @@ impl Shared {
         };
         let keys = KeySet::parse(&document.json)?;
 
-        if state.document != document.json || state.failures > 0 {
+        if state.last_json != document.json || state.failures > 0 {
             tracing::info!(
                 source = self.source.location(),
                 count = keys.count(),
@@ -255,7 +269,7 @@ impl Shared {
                 "JWKS loaded"
             );
         }
-        state.document = document.json;
+        state.last_json = document.json;
         state.failures = 0;
         state.error_log.reset();
 
@@ -271,7 +285,8 @@ impl Shared {
     fn record_failure(&self, state: &mut RefreshState, error: &LoadError) {
         if let LoadError::Parse(KeySetError::NoUsableKeys) = error {
             let had_keys = self.cached.swap(None).is_some();
-            // The revocation is logged even if another error was just logged.
+            // Resetting the limiter lets the revocation be logged even if another error was just
+            // logged.
             if had_keys {
                 state.error_log.reset();
             }
@@ -355,13 +370,13 @@ async fn read_file(path: &Path) -> Result<Vec<u8>, LoadError> {
 
     // One extra byte shows whether the file exceeds the limit.
     let mut limited = file.take(MAX_JWKS_BYTES as u64 + 1);
-    let mut document = Vec::new();
-    limited.read_to_end(&mut document).await?;
+    let mut json = Vec::new();
+    limited.read_to_end(&mut json).await?;
 
-    if document.len() > MAX_JWKS_BYTES {
+    if json.len() > MAX_JWKS_BYTES {
         return Err(LoadError::TooLarge);
     }
-    Ok(document)
+    Ok(json)
 }
 
 #[cfg(test)]

@@ -40,7 +40,8 @@ impl ClaimRules {
         validation.validate_exp = true;
         validation.validate_nbf = true;
         validation.leeway = LEEWAY_SECS;
-        // A token is invalid at `exp`, not only after it (RFC 7519 §4.1.4).
+        // A token is invalid at `exp`, not only after it (RFC 7519 §4.1.4). jsonwebtoken would
+        // still accept it during that second, so it must have one second left.
         validation.reject_tokens_expiring_in_less_than = 1;
 
         if let Some(issuer) = &self.issuer {
