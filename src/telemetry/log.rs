@@ -137,8 +137,8 @@ pub(crate) fn with_sources(error: &dyn Error) -> String {
 /// Returns the filter for `log.level`.
 fn targets(level: Level) -> Targets {
     let own_level = LevelFilter::from_level(level);
-    // A greater filter is a more verbose one. Dependencies thus log at most warnings, and audit
-    // events, which are `info`, are always written.
+    // A greater filter is a more verbose one. `min` thus lets dependencies log nothing more verbose
+    // than warnings. `max` ensures that audit events, which are `info`, are always written.
     let dependency_level = own_level.min(LevelFilter::WARN);
     let audit_level = own_level.max(LevelFilter::INFO);
 

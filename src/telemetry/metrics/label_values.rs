@@ -165,7 +165,8 @@ pub enum UpstreamPhase {
     Connect,
     /// Connected, but no bytes were written.
     Unsent,
-    /// The request head was partly written.
+    /// Only part of the request head was written. A request whose whole head was written fails in a
+    /// later phase.
     Sent,
     /// The request was sent, but no response headers arrived.
     Headers,

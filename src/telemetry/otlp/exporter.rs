@@ -121,6 +121,7 @@ impl SpanExporter for Exporter {
                 Err(_) => Err(OTelSdkError::Timeout(timeout)),
             }
         });
+        // Unless it panics, the task fails only because the runtime has shut down.
         let result = task.await.map_err(|_| OTelSdkError::AlreadyShutdown)?;
 
         match &result {

@@ -221,6 +221,8 @@ impl SpanParentInner {
             .with_start_time(at)
             .with_attributes(attributes);
 
+        // Despite its name, this call only sets the parent from its IDs. The parent is local, but
+        // its `Span` may already have ended.
         let context = Context::new().with_remote_span_context(self.span.clone());
         self.tracer.build_with_context(builder, &context)
     }
