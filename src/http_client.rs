@@ -226,6 +226,7 @@ mod tests {
             second.unwrap_err(),
             "connection closed before message completed"
         );
+        // The listener is non-blocking, so `accept` fails at once unless a connection is waiting.
         let next_connection = listener.into_std().unwrap().accept();
         assert!(
             next_connection.is_err(),
@@ -293,6 +294,8 @@ mod tests {
         let (listener, url) = listen().await;
         let stall_until_closed = async {
             let mut stream = respond(&listener, TRUNCATED_RESPONSE).await;
+            // With the clock paused, tokio skips ahead to the client's timeout. The read then fails
+            // because the client closes the connection.
             tokio::time::pause();
             assert!(stream.read_u8().await.is_err());
         };
