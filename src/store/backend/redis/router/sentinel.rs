@@ -211,9 +211,13 @@ fn parse_reply(reply: PeerReply) -> Result<Option<ReportedPrimary>, NodeError> {
         Err(_) => return Err(unexpected_reply()),
     };
 
-    // The details may be missing, because the primary can be removed between the two commands. The
-    // epoch 0 then ranks this reply lowest.
-    let epoch = details.ok().and_then(parse_epoch).unwrap_or(0);
+    let epoch = match details {
+        Ok(details) => parse_epoch(details).unwrap_or(0),
+        // Without epochs, a Sentinel that still names the old primary could be believed.
+        Err(error) if error.code() == Some("NOPERM") => return Err(classify(error)),
+        // The primary can be removed between the two commands. The epoch 0 ranks this reply lowest.
+        Err(_) => 0,
+    };
     Ok(Some(ReportedPrimary { endpoint, epoch }))
 }
 
@@ -363,6 +367,17 @@ mod tests {
 
         let malformed = Ok(vec![Ok(Value::Int(1)), Ok(Value::Nil)]);
         assert_unusable(vec![malformed], "unexpected reply to SENTINEL command");
+    }
+
+    #[test]
+    fn sentinel_that_may_not_report_its_epoch_is_not_believed() {
+        let hides_epoch = || {
+            let address = strings(&["10.0.0.1", "1"]);
+            Ok(vec![Ok(address), Err(error("-NOPERM no"))])
+        };
+
+        assert_unusable(vec![hides_epoch()], "+sentinel|master");
+        assert_eq!(selected_port(vec![hides_epoch(), reports(2, 0)]), Ok(2));
     }
 
     #[test]
