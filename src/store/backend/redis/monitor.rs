@@ -10,7 +10,7 @@
 //! - [`poll`] runs the checks on one primary. That happens once per second, and before the first
 //!   claim on a new connection.
 //! - [`epoch`], [`counter`] and [`capacity`] are steps of a poll, and [`replies`] parses what they
-//!   read.
+//!   read. [`primary_log`] logs what a poll has found.
 //! - [`claims`] checks and tracks the claims that this instance writes.
 //! - [`migration`] looks for interrupted slot migrations in a cluster.
 //! - [`new_store`] sets up an empty store, before the first poll.
@@ -23,6 +23,7 @@ mod epoch;
 mod migration;
 mod new_store;
 mod poll;
+mod primary_log;
 mod replies;
 
 use std::{
@@ -42,7 +43,10 @@ use oncegate_core::data_loss::{
 };
 use parking_lot::{Mutex, MutexGuard};
 
-use self::{migration::Migrations, poll::Server};
+use self::{
+    migration::Migrations,
+    poll::{Server, Verification},
+};
 use super::{
     conn::{errors, with_deadline},
     partition::{PARTITIONS, Partition},
@@ -168,7 +172,9 @@ impl Monitor {
 
         let poll = pin!(self.poll_unless_verified(&primary, partition));
         match with_deadline(deadline, poll).await {
-            Some(result) => result,
+            // An incomplete poll verifies nothing, which the caller's next attempt will find.
+            Some(Ok(Verification::Complete | Verification::Incomplete)) => Ok(()),
+            Some(Err(error)) => Err(error),
             None => Err(errors::timed_out()),
         }
     }
@@ -214,9 +220,8 @@ impl Monitor {
         losses.count()
     }
 
-    /// Quarantines `partitions` in this instance. The next poll stores the quarantine for the
-    /// others.
-    fn record_loss(&self, partitions: &[&Partition], cause: LossCause) {
+    /// Quarantines `partitions` in this instance. The next poll reports the loss to the others.
+    fn quarantine_locally(&self, partitions: &[&Partition], cause: LossCause) {
         let length = self.router.settings.quarantine;
         for partition in partitions {
             self.state(partition).record_loss(cause, length, self.now());

@@ -104,7 +104,7 @@ impl Monitor {
             Some(primary) if !is_partition_lost => primary.partitions,
             Some(_) | None => vec![partition],
         };
-        self.record_loss(&suspects, LossCause::RecordMissing);
+        self.quarantine_locally(&suspects, LossCause::RecordMissing);
     }
 
     /// Returns whether the partition is quarantined already, or Redis no longer has the epoch that

@@ -41,30 +41,32 @@ const MAX_READS: usize = 4;
 /// What a poll found in a partition, after any loss of its keys had been reported.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PartitionReading {
+    pub(super) partition_number: usize,
     pub(super) counter: CounterReading,
     /// Whether the counter is lower than this instance left it.
     pub(super) is_rolled_back: bool,
 }
 
 impl Monitor {
-    /// [Checks](Self::check_partition) all `partitions`, and returns their readings in that order.
-    pub(super) async fn check_partitions(
+    /// [Reconciles](Self::reconcile_partition) all `partitions`, and returns their readings.
+    pub(super) async fn reconcile_partitions(
         &self,
         partitions: &[&Partition],
         connection: ConnectionId,
     ) -> Result<Vec<PartitionReading>, StoreError> {
         let checks = partitions
             .iter()
-            .map(|partition| self.check_partition(partition, connection));
+            .map(|partition| self.reconcile_partition(partition, connection));
 
         // One partition that fails must not keep the loss of another from being reported, so every
         // check runs to its end.
         join_all(checks).await.into_iter().collect()
     }
 
-    /// Reads the partition's keys on `connection`. Stores a loss that they reveal or that this
-    /// instance has detected, and adopts one that another instance has stored.
-    async fn check_partition(
+    /// Reads the partition's keys on `connection`. Reports a loss that they reveal or that this
+    /// instance has detected, and adopts one that another instance has reported. If the epoch is
+    /// new, it also forgets the partition's recent claims.
+    async fn reconcile_partition(
         &self,
         partition: &Partition,
         connection: ConnectionId,
@@ -90,7 +92,7 @@ impl Monitor {
                     // The loss is recorded in memory first, which refuses claims even if the writes
                     // below fail. `confirm_report` then marks it as reported, if the stored list
                     // has the epoch that was lost.
-                    self.record_loss(&[partition], cause);
+                    self.quarantine_locally(&[partition], cause);
                     self.store_quarantine(partition, connection, cause).await?;
                     let epochs = self
                         .start_epoch(partition, connection, stored, known.epoch)
@@ -158,6 +160,7 @@ impl Monitor {
             .counter
             .is_some_and(|written| written.is_rolled_back(counter, since_boot(), self.eviction()));
         PartitionReading {
+            partition_number: partition.number,
             counter,
             is_rolled_back,
         }

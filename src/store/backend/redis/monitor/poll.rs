@@ -1,17 +1,21 @@
 //! A *poll*: one round of checks for data loss and low memory on one primary, for all the
-//! partitions that it serves. [`oncegate_core::data_loss`] explains each check. These terms are
-//! used here:
+//! partitions that it serves. [`oncegate_core::data_loss`] explains each check.
 //!
 //! - A connection is *verified* once a poll has completed on it. Only then does it carry claims.
+//! - A partition's *epoch* is a random ID in Redis that is replaced after each loss. The *known*
+//!   epoch is the one that this instance adopted last.
 //! - The *counter* is a number in Redis that this instance raises after each periodic poll. A lower
 //!   value later shows a *rollback*, which is a return to older data.
-//! - A primary *exports* a partition while it moves the partition's slot to another node.
-//! - To *report* a loss is to store it in Redis, and to *adopt* one is to accept such a report.
+//!
+//! A loss is handled in two stages:
+//!
+//! 1. [`Monitor::quarantine_locally`] makes this instance refuse claims. It changes only memory.
+//! 2. [`Monitor::reconcile_partitions`] *reports* the loss, by writing it to Redis for the other
+//!    instances. It also *adopts* the epochs and quarantines that they have written.
 //!
 //! A poll can end early: it stops at the first error, and a poll that a claim started is cancelled
 //! at that claim's deadline. This is safe for two reasons. A new connection becomes verified only
-//! in the last step. And each detected loss is recorded in memory before the next round trip, so a
-//! later poll reports it.
+//! in the last step. And stage 1 always precedes the next round trip, so a later poll does stage 2.
 
 use std::iter;
 
@@ -20,6 +24,7 @@ use oncegate_core::data_loss::{
     cause::LossCause,
     counter::CounterReading,
     epoch::{self, EpochReply, PolledEpoch},
+    quarantine::Quarantine,
     server::ServerHistory,
 };
 use redis::{Pipeline, cmd, pipe};
@@ -28,6 +33,7 @@ use super::{
     Monitor,
     capacity::{self, Capacity},
     epoch::PartitionReading,
+    primary_log::PrimaryLog,
     replies::{self, PollReply},
 };
 use crate::{
@@ -36,10 +42,9 @@ use crate::{
         StoreError,
         backend::redis::{
             conn::errors,
-            partition::{PARTITIONS, Partition},
+            partition::Partition,
             router::{Primary, Replies},
         },
-        checks::suspension::{SuspendReason, Suspensions},
     },
 };
 
@@ -49,9 +54,7 @@ pub(super) struct Server {
     /// This is locked for the whole of a poll. Claims that wait for the lock then find the
     /// connection verified, and need no poll of their own.
     history: tokio::sync::Mutex<History>,
-    /// Logs the suspensions of its partitions. It only logs; claims are refused because of each
-    /// partition's own state.
-    log: Suspensions,
+    log: PrimaryLog,
 }
 
 /// What a poll needs to know from the previous one.
@@ -60,6 +63,34 @@ struct History {
     /// The earlier values of the server's clock and of its count of evicted keys.
     earlier_info: ServerHistory,
     capacity: Capacity,
+}
+
+/// How an attempt to verify a connection ended. Neither value admits a claim: only
+/// [`Monitor::preconditions`] does.
+#[must_use]
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Verification {
+    /// A poll has completed on the connection. It may have found a loss.
+    Complete,
+    /// The poll stopped before it verified the connection, because a partition moved or a key of
+    /// the monitor holds the wrong type.
+    Incomplete,
+}
+
+/// How the first reply of a poll differs from what this instance knows.
+struct Changes<'a> {
+    /// The partitions that must be reconciled.
+    partitions: Vec<&'a Partition>,
+    counter: Counter,
+}
+
+/// Where a poll gets the reading of the primary's counter.
+#[derive(Clone, Copy)]
+enum Counter {
+    /// The counter and its partition are unchanged, so the first reply has given this reading.
+    Unchanged(CounterReading),
+    /// The counter's partition must be reconciled, which reads the counter again.
+    NeedsRereading,
 }
 
 impl Monitor {
@@ -75,8 +106,9 @@ impl Monitor {
         drop(history);
 
         // A poll that failed may still have found a loss.
-        self.log_quarantines(primary, &server.log);
-        log_capacity(primary, &capacity, &server.log);
+        let quarantines = self.active_quarantines(&primary.partitions);
+        server.log.log_quarantines(primary, &quarantines);
+        server.log.log_capacity(primary, &capacity);
 
         let counter = polled?;
         self.raise_counter(counter_partition(primary)?, counter)
@@ -90,35 +122,23 @@ impl Monitor {
         &self,
         primary: &Primary<'_>,
         partition: &Partition,
-    ) -> Result<(), StoreError> {
+    ) -> Result<Verification, StoreError> {
         let server = self.server(primary);
         let mut history = server.history.lock().await;
         if let Some(conns) = primary.node.try_get()
             && self.is_verified_on(partition, conns.id)
         {
-            return Ok(());
+            return Ok(Verification::Complete);
         }
 
         match self.poll(primary, &mut history).await {
-            Ok(_) => Ok(()),
-            // A partition moved during the poll, or a key of the monitor holds the wrong type. The
-            // partition stays unverified. `Ok` does not admit the claim, because the caller checks
-            // the partition's state again.
-            Err(StoreError::Suspended(_) | StoreError::Corrupt(_)) => Ok(()),
+            Ok(_) => Ok(Verification::Complete),
+            Err(StoreError::Suspended(_) | StoreError::Corrupt(_)) => Ok(Verification::Incomplete),
             Err(error) => Err(error),
         }
     }
 
     /// Runs every check once, and returns the reading of the primary's counter.
-    ///
-    /// 1. Read `INFO`, the counter and all epochs. On an idle primary, this is normally the only
-    ///    round trip.
-    /// 2. Look for an eviction or a clock jump, and for partitions that were lost in an export.
-    /// 3. Check the free memory.
-    /// 4. Check the keys of each partition that has changed, which reports or adopts its loss.
-    /// 5. Look for a rollback, and report it in all partitions.
-    /// 6. On a new connection, look for an interrupted migration.
-    /// 7. Mark the connection as verified, which admits claims on it.
     async fn poll(
         &self,
         primary: &Primary<'_>,
@@ -127,7 +147,8 @@ impl Monitor {
         let partitions = &primary.partitions[..];
         let counter_partition = counter_partition(primary)?;
 
-        // Step 1.
+        // 1. Read `INFO`, the counter and all epochs. On an idle primary, this is normally the only
+        //    round trip.
         let sent_at = since_boot();
         let commands = self.poll_commands(counter_partition, partitions);
         let Replies { values, conns, .. } =
@@ -135,15 +156,15 @@ impl Monitor {
         let connection = conns.id;
         let reply = PollReply::parse(values, partitions.len())?;
 
-        // Step 2.
+        // 2. Look for an eviction or a clock jump, and for partitions that were lost while moving.
         let info = replies::parse_server_info(&reply.info);
         let loss = history.earlier_info.observe(info, sent_at, self.eviction());
         if let Some(cause) = loss {
-            self.record_loss(partitions, cause);
+            self.quarantine_locally(partitions, cause);
         }
-        self.record_losses_during_export(partitions, &reply.epochs);
+        self.quarantine_lost_exports(partitions, &reply.epochs);
 
-        // Step 3.
+        // 3. Check the free memory.
         history.capacity = capacity::check(
             &self.router,
             counter_partition,
@@ -155,38 +176,43 @@ impl Monitor {
             self.state(partition).is_full = history.capacity.low.is_some();
         }
 
-        // Step 4.
-        let mut readings = self
-            .check_changed_partitions(partitions, &reply, connection)
+        // 4. Report or adopt the loss of each partition that has changed.
+        let changes = self.find_changes(partitions, counter_partition, &reply, connection);
+        let readings = self
+            .reconcile_partitions(&changes.partitions, connection)
             .await?;
+        let mut counter = match changes.counter {
+            Counter::Unchanged(reading) => reading,
+            Counter::NeedsRereading => counter_in(counter_partition, &readings)?,
+        };
 
-        // Step 5. A rollback shows in a lower counter, or in the absence of a recent claim that
-        // this instance remembers. If a partition has lost all its keys, step 4 has reported that
-        // and forgotten its claims, so they are not mistaken for a rollback of the whole primary.
+        // 5. Look for a rollback, and report it in all partitions.
         let is_counter_lower = readings.iter().any(|reading| reading.is_rolled_back);
+        // A rollback also shows in the absence of a recent claim. Step 4 has forgotten the claims
+        // of any partition with a new epoch, so its loss is not mistaken for a rollback.
         if is_counter_lower || self.has_lost_claim(partitions, connection).await? {
-            self.record_loss(partitions, LossCause::RolledBack);
-            // Checking the partitions again stores the loss that was just recorded.
-            readings = self.check_partitions(partitions, connection).await?;
+            self.quarantine_locally(partitions, LossCause::RolledBack);
+            let after_report = self.reconcile_partitions(partitions, connection).await?;
+            counter = counter_in(counter_partition, &after_report)?;
         }
 
-        // Step 6. A new connection may lead to a promoted replica. The replica may not know that
-        // its former primary was exporting a slot, and would then say that the records that have
-        // moved are absent.
+        // 6. Look for an interrupted migration, because a new connection may lead to a promoted
+        //    replica. It may not know that its former primary was moving a slot, and would then say
+        //    that the records that have moved are absent.
         let is_new_connection = partitions
             .iter()
             .any(|partition| !self.is_verified_on(partition, connection));
         if is_new_connection {
+            // This returns no error. While a primary does not reply, it refuses claims in every
+            // partition that is known to be moving.
             self.check_migrations().await;
         }
 
-        // Step 7.
+        // 7. Mark the connection as verified.
         for partition in partitions {
             self.state(partition).verified_on = Some(connection);
         }
-
-        let counter_reading = readings.first().ok_or_else(errors::unexpected_reply)?;
-        Ok(counter_reading.counter)
+        Ok(counter)
     }
 
     /// Returns the commands whose replies are a [`PollReply`].
@@ -210,13 +236,14 @@ impl Monitor {
         commands
     }
 
-    /// Quarantines the partitions that the primary may have lost while it was exporting them.
-    /// `epochs` has the reply for each of `partitions`.
+    /// Quarantines the partitions that the primary may have lost while it was *exporting* them:
+    /// moving their keys, a few at a time, to another node. `epochs` has the reply for each of
+    /// `partitions`.
     ///
-    /// The epoch of such a partition may already be safe on the other node, and so reveal nothing.
-    /// If any known epoch of the primary is missing, all partitions that it is exporting therefore
-    /// count as lost.
-    fn record_losses_during_export(&self, partitions: &[&Partition], epochs: &[EpochReply]) {
+    /// If the primary loses its data halfway, the exported partition's epoch may be safe on the
+    /// other node, while the records that had not moved yet are gone. Only the primary's other
+    /// partitions then show the loss, because their known epochs are missing.
+    fn quarantine_lost_exports(&self, partitions: &[&Partition], epochs: &[EpochReply]) {
         let polled: Vec<_> = iter::zip(partitions, epochs)
             .map(|(partition, reply)| PolledEpoch {
                 partition: partition.number,
@@ -227,72 +254,56 @@ impl Monitor {
 
         for number in epoch::lost_during_export(&polled) {
             let partition = &self.router.partitions[number];
-            self.record_loss(&[partition], LossCause::EpochMissing);
+            self.quarantine_locally(&[partition], LossCause::EpochMissing);
         }
     }
 
-    /// Checks the keys of each partition for which `reply` shows a change, and returns their
-    /// readings.
+    /// Compares `reply` with this instance's state of each of `partitions`.
     ///
-    /// The first reading is always that of the [`counter_partition`], which is the first of
-    /// `partitions`. If it is unchanged, its reading is made from `reply`. Otherwise it is the
-    /// first of the changed partitions.
-    async fn check_changed_partitions(
+    /// A partition is unchanged if it has the known epoch, is verified on this connection, and has
+    /// no loss to report. The counter's partition must also have the count that this instance wrote
+    /// last.
+    fn find_changes<'a>(
         &self,
-        partitions: &[&Partition],
+        partitions: &[&'a Partition],
+        counter_partition: &Partition,
         reply: &PollReply,
         connection: ConnectionId,
-    ) -> Result<Vec<PartitionReading>, StoreError> {
-        let mut readings = Vec::new();
+    ) -> Changes<'a> {
         let mut changed = Vec::new();
+        let mut counter = Counter::NeedsRereading;
 
         for (&partition, &stored_epoch) in iter::zip(partitions, &reply.epochs) {
             let state = self.state(partition);
-            let holds_counter = partitions.first() == Some(&partition);
-
-            // A partition is unchanged if it has the known epoch, is verified on this connection,
-            // and has no loss to report. The one with the counter must also still have the value
-            // that this instance wrote last.
-            if !state.is_unchanged(connection, stored_epoch) {
+            let has_changed = !state.is_unchanged(connection, stored_epoch);
+            if has_changed {
                 changed.push(partition);
-            } else if holds_counter {
+                continue;
+            }
+
+            if partition == counter_partition {
                 match state.unchanged_counter(reply.count) {
-                    Some(counter) => readings.push(PartitionReading {
-                        counter,
-                        is_rolled_back: false,
-                    }),
+                    Some(reading) => counter = Counter::Unchanged(reading),
                     None => changed.push(partition),
                 }
             }
         }
 
-        let changed_readings = self.check_partitions(&changed, connection).await?;
-        readings.extend(changed_readings);
-        Ok(readings)
+        Changes {
+            partitions: changed,
+            counter,
+        }
     }
 
     fn is_verified_on(&self, partition: &Partition, connection: ConnectionId) -> bool {
         self.state(partition).verified_on == Some(connection)
     }
 
-    fn log_quarantines(&self, primary: &Primary<'_>, log: &Suspensions) {
-        let quarantines: Vec<_> = primary
-            .partitions
+    fn active_quarantines(&self, partitions: &[&Partition]) -> Vec<Quarantine> {
+        partitions
             .iter()
             .filter_map(|partition| self.state(partition).active_quarantine(self.now()))
-            .collect();
-        let Some(first) = quarantines.first() else {
-            log.resume(SuspendReason::DataLoss);
-            return;
-        };
-
-        let message = format!(
-            "{} has {} of {PARTITIONS} partitions that lost data: {}",
-            primary.node.description,
-            quarantines.len(),
-            first.cause
-        );
-        log.suspend(SuspendReason::DataLoss, &message);
+            .collect()
     }
 }
 
@@ -303,12 +314,14 @@ fn counter_partition<'a>(primary: &Primary<'a>) -> Result<&'a Partition, StoreEr
     first.ok_or_else(errors::unexpected_reply)
 }
 
-fn log_capacity(primary: &Primary<'_>, capacity: &Capacity, log: &Suspensions) {
-    match &capacity.low {
-        Some(low) => {
-            let message = format!("{}: {}", primary.node.description, low.message);
-            log.suspend(SuspendReason::Full, &message);
-        }
-        None => log.resume(SuspendReason::Full),
-    }
+/// Returns the counter that was read in `partition`. Fails if `readings` has none for it.
+fn counter_in(
+    partition: &Partition,
+    readings: &[PartitionReading],
+) -> Result<CounterReading, StoreError> {
+    let reading = readings
+        .iter()
+        .find(|reading| reading.partition_number == partition.number)
+        .ok_or_else(errors::unexpected_reply)?;
+    Ok(reading.counter)
 }

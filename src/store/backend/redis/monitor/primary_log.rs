@@ -1,0 +1,47 @@
+//! Tells the operator when a primary's partitions stop accepting claims, and when they start again.
+
+use oncegate_core::data_loss::quarantine::Quarantine;
+
+use super::capacity::Capacity;
+use crate::store::{
+    backend::redis::{partition::PARTITIONS, router::Primary},
+    checks::suspension::{SuspendReason, Suspensions},
+};
+
+/// The log of one primary's suspensions. It has no effect on claims, which depend on the state of
+/// each partition.
+#[derive(Debug, Default)]
+pub(super) struct PrimaryLog {
+    /// The suspensions that have been logged. This limits how often each is repeated, and logs its
+    /// end.
+    logged: Suspensions,
+}
+
+impl PrimaryLog {
+    /// Logs the active `quarantines` of the primary's partitions, or that the last one has ended.
+    pub(super) fn log_quarantines(&self, primary: &Primary<'_>, quarantines: &[Quarantine]) {
+        let Some(first) = quarantines.first() else {
+            self.logged.resume(SuspendReason::DataLoss);
+            return;
+        };
+
+        let message = format!(
+            "{} has {} of {PARTITIONS} partitions that lost data: {}",
+            primary.node.description,
+            quarantines.len(),
+            first.cause
+        );
+        self.logged.suspend(SuspendReason::DataLoss, &message);
+    }
+
+    /// Logs that the primary is low on memory, or that it no longer is.
+    pub(super) fn log_capacity(&self, primary: &Primary<'_>, capacity: &Capacity) {
+        match &capacity.low {
+            Some(low) => {
+                let message = format!("{}: {}", primary.node.description, low.message);
+                self.logged.suspend(SuspendReason::Full, &message);
+            }
+            None => self.logged.resume(SuspendReason::Full),
+        }
+    }
+}
