@@ -117,9 +117,8 @@ impl Evidence {
         self.unprotected_methods.lock().add(method.as_str());
     }
 
-    /// Adds the findings about ignored keys and unprotected methods to `report`. Then lets `report`
-    /// derive the route's `protection` from its mode, its findings and this evidence.
-    pub(super) fn conclude(&self, route: &Route, report: &mut RouteReport) {
+    /// Adds the findings about ignored keys and unprotected methods to `report`.
+    pub(super) fn add_key_findings(&self, report: &mut RouteReport) {
         let ignored = self.ignored_keys.lock().clone();
         report.add_ignored_keys(ignored.count(), &ignored);
 
@@ -133,12 +132,10 @@ impl Evidence {
             let note = Finding::new("unprotected-method", message).remedy(remedy);
             report.notes.push(note);
         }
-
-        report.conclude(route.policy.mode, self.shown(route));
     }
 
     /// Returns what traffic has shown: a success, or the reasons why there has been none.
-    fn shown(&self, route: &Route) -> Shown {
+    pub(super) fn shown(&self, route: &Route) -> Shown {
         if self.has_success() {
             return Shown::Success;
         }

@@ -64,11 +64,12 @@ impl MissingFields {
         }
     }
 
-    /// Returns the number of requests so far if none of them had `field`, and otherwise 0.
-    pub(crate) fn never_present_in(&self, field: &str) -> u64 {
+    /// Returns the number of requests so far if none of them had `field`. Returns `None` if one had
+    /// it, or if there has been no request.
+    pub(crate) fn requests_if_never_present(&self, field: &str) -> Option<u64> {
         match self.0.lock().get(field) {
-            Some(Presence::MissingFrom(count)) => *count,
-            Some(Presence::Seen) | None => 0,
+            Some(Presence::MissingFrom(count)) => Some(*count),
+            Some(Presence::Seen) | None => None,
         }
     }
 }

@@ -76,17 +76,24 @@ pub(crate) struct History {
     last_failed_control: Option<BootTime>,
     /// The number of checks since the last conclusive one.
     pub(crate) inconclusive_in_a_row: u32,
-    /// Whether the probe can say "not executed" about an operation that does not exist. This comes
-    /// from the latest control that did not fail, and only the report reads it.
-    ///
-    /// - `Some(true)`: the control said "not executed".
-    /// - `Some(false)`: the control was inconclusive, as for a list without a total. Such a probe
-    ///   can only confirm executions.
-    /// - `None`: no control has run, or all have failed.
-    pub(crate) shows_absence: Option<bool>,
+    /// The result of the latest control that did not fail. Only the report reads it.
+    pub(crate) absence: Absence,
     /// How the *replay*, which is the response that the probe would store, differed from the real
     /// response at the latest comparison. `None` if it did not differ, or none was compared.
     pub(crate) replay_difference: Option<Difference>,
+}
+
+/// Whether a probe has shown that it can say "not executed" about an operation that does not exist.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) enum Absence {
+    /// No control has run, or all have failed.
+    #[default]
+    Untested,
+    /// The control said "not executed".
+    Shown,
+    /// The control was inconclusive, as for a list without a total. Such a probe can only confirm
+    /// executions.
+    NotShown,
 }
 
 impl History {
@@ -193,10 +200,10 @@ pub(super) fn record_control(
         .probe_checks
         .with_history(route, |history| match control {
             Control::Executed => history.last_failed_control = Some(BootTime::now()),
-            Control::NotExecuted => history.shows_absence = Some(true),
+            Control::NotExecuted => history.absence = Absence::Shown,
             // This is not a failure, because the control has only to rule out a probe that says
             // "executed" about anything.
-            Control::Inconclusive => history.shows_absence = Some(false),
+            Control::Inconclusive => history.absence = Absence::NotShown,
         });
 
     if control == Control::Executed {
