@@ -35,7 +35,7 @@ use crate::{
         Proxy,
         body::{Body, StreamingMemory, header_bytes},
     },
-    runtime::memory_budget::{UnreadResponse, WaitingResponse, with_guard},
+    runtime::memory_budget::{ResponseMemory, UnreadResponse, WaitingResponse, with_guard},
     telemetry::metrics::Limit,
 };
 
@@ -124,7 +124,11 @@ impl Backlogs {
         };
         let budget = &proxy.memory;
         backlog.waiting.get_or_init(|| {
-            budget.add_waiting_response(handle, backlog.reserved, backlog.overhead)
+            let memory = ResponseMemory {
+                reserved: backlog.reserved,
+                overhead: backlog.overhead,
+            };
+            budget.add_waiting_response(handle, memory)
         });
     }
 

@@ -37,7 +37,7 @@ use super::{
 };
 use crate::runtime::{
     blocking,
-    memory_budget::{MemoryBudget, Reservation, with_guard},
+    memory_budget::{MemoryBudget, Need, Reservation, with_guard},
 };
 
 /// The most concurrent reads of large rows. This many saturate a connection, while each round trip
@@ -323,8 +323,10 @@ fn attach_reservation(record: &mut Record, mut reservation: Reservation) -> Resu
 /// Grows `reservation` to hold a body of `length` bytes. A small body may exceed the budget
 /// slightly.
 fn reserve_for_body(reservation: &mut Reservation, length: usize) -> Result<(), StoreError> {
-    // The arguments are the bytes to reserve, and the body length that decides whether it is small.
-    let is_reserved = reservation.ensure_for_replay(length, length as u64);
+    let is_reserved = reservation.cover(Need::Replay {
+        body_length: length as u64,
+        total_bytes: length,
+    });
     if !is_reserved {
         return Err(LoadError::MemoryLimit.into());
     }

@@ -80,7 +80,7 @@ pub(in crate::proxy) async fn peek(
         bytes.extend_from_slice(&data);
 
         // The last chunk is in memory already, so stopping at it would save nothing.
-        let fits = reservation.grow(data.len());
+        let fits = reservation.grow_or_shed(data.len());
         if !fits && !upload.is_end_stream() {
             break PeekEnd::Interrupted;
         }

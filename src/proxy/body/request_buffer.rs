@@ -20,7 +20,7 @@ use crate::{
     BoxError,
     runtime::{
         blocking,
-        memory_budget::{MemoryBudget, Reservation},
+        memory_budget::{MemoryBudget, Need, PartialUpload, Reservation},
     },
 };
 
@@ -225,14 +225,18 @@ impl<'a> RequestBuffer<'a> {
 
         let blocks = mem::take(&mut self.blocks);
         let reservation = mem::replace(&mut self.reservation, self.memory.reserve());
-        let lent = (blocks, reservation);
+        let lent = PartialUpload {
+            blocks,
+            reservation,
+        };
         let (returned, output) = self
             .memory
             .wait_for_upload(lent, self.length, self.last_progress, input)
             .await
             .ok_or(NO_MEMORY)?;
 
-        (self.blocks, self.reservation) = returned;
+        self.blocks = returned.blocks;
+        self.reservation = returned.reservation;
         Ok(output)
     }
 
@@ -269,10 +273,10 @@ impl<'a> RequestBuffer<'a> {
         // remains usable. The budgets of a few bytes in the tests below have no overhead.
         let total_bytes = self.length + self.memory.cap_overhead(overhead);
 
-        // The body's length selects the share of the budget that the request may use.
-        let fits = self
-            .reservation
-            .ensure_for_request(total_bytes, self.length);
+        let fits = self.reservation.cover(Need::Request {
+            body_length: self.length,
+            total_bytes,
+        });
         if fits { Ok(()) } else { Err(NO_MEMORY) }
     }
 }
@@ -487,7 +491,7 @@ mod tests {
         assert_eq!(poll_immediate(&mut newer).await, None);
 
         // The uploads hold 8 of the 10 bytes, so 6 more fit only if one of them is shed.
-        assert!(memory.reserve().grow(6));
+        assert!(memory.reserve().grow_or_shed(6));
 
         assert_eq!(poll_immediate(&mut older).await, Some(Err(NO_MEMORY)));
         assert_eq!(poll_immediate(&mut newer).await, None);
@@ -515,7 +519,7 @@ mod tests {
     async fn small_requests_fit_beside_complete_bodies() {
         let memory = MemoryBudget::new(2 * MIB);
         let mut complete_bodies = memory.reserve();
-        assert!(complete_bodies.grow(2 << 20));
+        assert!(complete_bodies.grow_or_shed(2 << 20));
 
         let mut waiting = read_stalled(&["ab"], &memory);
         assert_eq!(poll_immediate(&mut waiting).await, None);

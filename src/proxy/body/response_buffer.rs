@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use crate::{
     BoxError,
-    runtime::memory_budget::{MemoryBudget, Reservation, SMALL_RESPONSE_BYTES},
+    runtime::memory_budget::{MemoryBudget, Need, Reservation, SMALL_RESPONSE_BYTES},
 };
 
 /// A response body that is being read. Its futures can be cancelled without losing data.
@@ -110,7 +110,9 @@ impl<B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin> ResponseBuffer<
         if total_bytes as u64 > self.limit {
             return false;
         }
-        self.reservation.ensure_for_response(total_bytes)
+        self.reservation.cover(Need::UpstreamResponse {
+            body_length: total_bytes,
+        })
     }
 
     fn append_trailers(&mut self, frame: &Frame<Bytes>) {
@@ -130,7 +132,8 @@ impl<B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin> ResponseBuffer<
         let bytes = usize::try_from(self.limit.min(SMALL_RESPONSE_BYTES)).unwrap_or_default();
 
         // The result is ignored, because a reservation of this size always succeeds.
-        self.reservation.ensure_for_response(bytes);
+        self.reservation
+            .cover(Need::UpstreamResponse { body_length: bytes });
     }
 
     /// Returns the bytes read so far, but withholds the last byte of a `Content-Length` body, which
@@ -212,12 +215,12 @@ mod tests {
     async fn only_small_responses_may_exceed_budget() {
         let memory = MemoryBudget::new(100);
         let mut upload = memory.reserve();
-        assert!(upload.grow(100));
+        assert!(upload.grow_or_shed(100));
 
         let mut small = ResponseBuffer::new(ScriptedBody::new(&["ab", "cd"]), MIB, &memory);
         assert_eq!(small.read_to_end(STALL_TIMEOUT).await, Ok(()));
         assert!(
-            !memory.reserve().grow(1),
+            !memory.reserve().grow_or_shed(1),
             "an exceeded budget must reject new bodies"
         );
 
@@ -228,7 +231,7 @@ mod tests {
 
         drop((small, large, upload));
         assert!(
-            memory.reserve().grow(100),
+            memory.reserve().grow_or_shed(100),
             "all reservations must be released"
         );
     }

@@ -284,7 +284,10 @@ impl ClaimGuard {
     fn persist_in_background(&mut self, write: Write, reservation: Option<Arc<Reservation>>) {
         let reserved_bytes = reservation.as_deref().map_or(0, Reservation::bytes);
         let unreserved_bytes = write.response_size().saturating_sub(reserved_bytes);
-        let retry_reservation = self.proxy.memory.reserve_for_retry(unreserved_bytes);
+        let retry_reservation = self
+            .proxy
+            .memory
+            .reserve_for_background_write(unreserved_bytes);
 
         let in_flight = self.in_flight.take();
         let guards = (reservation, retry_reservation, in_flight);

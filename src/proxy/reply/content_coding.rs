@@ -30,7 +30,7 @@ use crate::{
     proxy::body::{Body, SEND_BUFFER_BYTES, StreamingMemory},
     runtime::{
         blocking,
-        memory_budget::{MemoryBudget, Reservation},
+        memory_budget::{MemoryBudget, Need, Reservation},
     },
     telemetry::log::with_sources,
     upstream::headers::{list, list_members},
@@ -165,7 +165,10 @@ pub(super) async fn decode_stored(
     let capacity = usize::try_from(length).map_err(|_| Overload::BodyMemory)?;
     let needed_bytes = capacity + coding.memory_for(length);
     let mut reservation = budget.reserve();
-    let has_memory = reservation.ensure_for_replay(needed_bytes, length);
+    let has_memory = reservation.cover(Need::Replay {
+        body_length: length,
+        total_bytes: needed_bytes,
+    });
     if !has_memory {
         return Err(Overload::BodyMemory);
     }
@@ -252,7 +255,10 @@ impl DecodedBody {
 
         let decoder_bytes = coding.memory_for(length);
         let mut reservation = budget.reserve();
-        let has_memory = reservation.ensure_for_replay(decoder_bytes, length);
+        let has_memory = reservation.cover(Need::Replay {
+            body_length: length,
+            total_bytes: decoder_bytes,
+        });
         if !has_memory {
             return Err(Overload::BodyMemory);
         }

@@ -17,7 +17,10 @@ use oncegate_core::idempotency::{
 };
 
 use super::content_coding;
-use crate::runtime::{blocking, memory_budget::MemoryBudget};
+use crate::runtime::{
+    blocking,
+    memory_budget::{MemoryBudget, Need},
+};
 
 /// Adapts `stored` to a retry whose field has the value `echo`, with the [hash](Echo::hash)
 /// `echo_hash`.
@@ -113,7 +116,10 @@ async fn replace(
 ) -> Result<Bytes, Rejection> {
     let length = content.len() - range.len() + value.len();
     let mut reservation = budget.reserve();
-    let has_memory = reservation.ensure_for_replay(length, length as u64);
+    let has_memory = reservation.cover(Need::Replay {
+        body_length: length as u64,
+        total_bytes: length,
+    });
     if !has_memory {
         return Err(Rejection::Overloaded(Overload::BodyMemory));
     }

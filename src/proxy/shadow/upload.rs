@@ -116,7 +116,7 @@ impl<U: Upload> ObservedUpload<U> {
                 *state = ObservedBody::Hashed(hasher);
             }
             ObservedBody::Buffered(bytes, reservation) => {
-                let has_memory = reservation.grow(data.len());
+                let has_memory = reservation.grow_or_shed(data.len());
                 if has_memory {
                     bytes.extend_from_slice(data);
                 } else {

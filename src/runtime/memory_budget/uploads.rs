@@ -1,9 +1,9 @@
 //! Holds the buffers of uploads while they wait for their client, so that any thread can *shed* an
 //! upload: free its buffer immediately and make it fail.
 //!
-//! An *upload* is a request body that is being received. Its *buffer* is a [`PartialUpload`]: a
-//! pair of the blocks received so far and their reservation in the memory budget. Its *overhead* is
-//! the memory that it uses besides those blocks, such as its connection's buffers. An upload is
+//! An *upload* is a request body that is being received. Its *buffer* is a [`PartialUpload`]:
+//! the blocks received so far and their reservation in the memory budget. Its *overhead* is the
+//! memory that it uses besides those blocks, such as its connection's buffers. An upload is
 //! *large* if its body exceeds `LARGE_REQUEST_BYTES` (1 MiB).
 //!
 //! An upload's task puts the buffer into the queue whenever it waits for more data. The wait ends
@@ -138,8 +138,9 @@ impl WaitingUploads {
     /// Sheds the large upload with the oldest progress, even if it is not stalled. Returns whether
     /// there was one.
     pub(super) fn shed_oldest_large(&self) -> bool {
-        // Only the reservation of a large body has bytes in `large`.
-        self.shed_oldest_eligible(NO_ALLOWANCE, |(_blocks, reservation)| reservation.large > 0)
+        self.shed_oldest_eligible(NO_ALLOWANCE, |upload| {
+            upload.reservation.is_for_large_request()
+        })
     }
 
     /// Like [`Self::shed_oldest`], but skips the uploads that are not eligible.

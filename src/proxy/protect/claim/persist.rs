@@ -252,7 +252,7 @@ pub(super) fn release_in_background(proxy: &Arc<Proxy>, claim: Claim) {
         claim,
     };
     // A release has no response, so only the task's overhead is reserved.
-    let memory = proxy.memory.reserve_for_retry(0);
+    let memory = proxy.memory.reserve_for_background_write(0);
 
     let shutdown = proxy.shutdown.clone();
     let tracker = proxy.outcome_tasks.clone();
