@@ -169,7 +169,11 @@ impl Policy {
         // does not show a success either. Other statuses, such as 204, need no document: by listing
         // one in `probe.executed`, the operator relies on the status itself.
         let needs_document = status == StatusCode::OK && self.outcome_reads_body();
-        if needs_document && response.content.is_some_and(is_blank_or_html) {
+        if !needs_document {
+            return Ok(());
+        }
+
+        if response.content.is_some_and(is_blank_or_html) || response.is_html_fragment() {
             return Err(PossibleFailure::NoDocument);
         }
         Ok(())
@@ -177,6 +181,23 @@ impl Policy {
 }
 
 impl ResponseFields<'_> {
+    /// Returns whether the body starts with a tag and is labelled as HTML, like PHP's error output.
+    /// The label alone is not enough, because many applications give it to every response.
+    fn is_html_fragment(self) -> bool {
+        let content = self.content.unwrap_or_default();
+        let content = content.strip_prefix(BYTE_ORDER_MARK).unwrap_or(content);
+        let starts_with_tag = content.trim_ascii_start().starts_with(b"<");
+
+        let is_labelled_html = self.headers.get(header::CONTENT_TYPE).is_some_and(|value| {
+            value
+                .as_bytes()
+                .to_ascii_lowercase()
+                .starts_with(b"text/html")
+        });
+
+        starts_with_tag && is_labelled_html
+    }
+
     /// Returns the first of `conditions` that certainly holds.
     fn first_match(self, conditions: &[Condition]) -> Option<&Condition> {
         conditions
@@ -251,9 +272,7 @@ fn is_json_or_xml(message: &Message<'_>) -> bool {
     any_xml.extract(message).is_ok()
 }
 
-/// Returns whether `content` is empty, is only whitespace, or is an HTML page.
-///
-/// `Content-Type` is ignored, because many applications label every response as HTML.
+/// Returns whether `content` is empty, is only whitespace, or is a whole HTML page.
 fn is_blank_or_html(content: &[u8]) -> bool {
     let content = content.strip_prefix(BYTE_ORDER_MARK).unwrap_or(content);
     let content = content.trim_ascii_start();
@@ -414,6 +433,27 @@ mod tests {
     fn probe(unknown_if: &str, status: u16, content: &str) -> Result<(), PossibleFailure> {
         let status = StatusCode::from_u16(status).unwrap();
         policy(&[], &[unknown_if]).rule_out_probe_failure(status, response(Some(content)))
+    }
+
+    #[test]
+    fn markup_that_is_labelled_as_html_is_no_document() {
+        let judge = |content_type: &str, content: &str| {
+            let mut headers = HeaderMap::new();
+            headers.insert(header::CONTENT_TYPE, content_type.parse().unwrap());
+            let response = ResponseFields {
+                headers: &headers,
+                content: Some(content.as_bytes()),
+            };
+            policy(&["body=fail"], &[]).rule_out_probe_failure(StatusCode::OK, response)
+        };
+
+        let php_error = "\u{FEFF}\n<br /><b>Fatal error</b>";
+        assert_eq!(
+            judge("Text/HTML; charset=UTF-8", php_error),
+            Err(PossibleFailure::NoDocument)
+        );
+        assert_eq!(judge("text/html", r#"{"id": 1}"#), Ok(()));
+        assert_eq!(judge("text/xml", "<payment/>"), Ok(()));
     }
 
     #[test]

@@ -115,6 +115,15 @@ fn empty_200_or_html_page_is_not_a_success() {
         expect_held(&proxy);
     }
 
+    upstream.set_script(by_method(pay, |exchange| {
+        if exchange.request.target == "/payments/k" {
+            exchange.respond(200, &[("Content-Type", "text/html")], b"<h1>Back soon</h1>");
+        } else {
+            not_found(exchange);
+        }
+    }));
+    expect_held(&proxy);
+
     proxy.wait_log_text("probe.path: the body is empty or an HTML page");
     assert_eq!(upstream.executions("k"), 0);
 }
