@@ -7,7 +7,7 @@ use oncegate_core::{
     idempotency::{
         Caller, ClaimRequest, Disposition, IdempotencyKey,
         new_key_retries::{Conclusion, Ending, KeyedRequest, OutcomeCheck},
-        policy::{BodyFormat, Mode},
+        policy::BodyFormat,
     },
     routes::Route,
 };
@@ -23,7 +23,6 @@ use crate::telemetry::{metrics::RouteMetrics, timestamp};
 pub(super) struct FollowedRequest {
     metrics: Arc<RouteMetrics>,
     request: KeyedRequest,
-    outcome_check: OutcomeCheck,
     conclusion: Mutex<Conclusion>,
 }
 
@@ -53,16 +52,9 @@ impl FollowedRequest {
             return None;
         }
 
-        // Shadow mode does not read response bodies.
-        let outcome_check = if policy.mode == Mode::Shadow && policy.outcome_reads_body() {
-            OutcomeCheck::BodyNotRead
-        } else {
-            OutcomeCheck::Complete
-        };
         Some(Self {
             metrics: Arc::clone(metrics),
             request,
-            outcome_check,
             conclusion: Mutex::default(),
         })
     }
@@ -73,8 +65,8 @@ impl FollowedRequest {
     }
 
     /// Records how the request's execution has ended.
-    pub(super) fn record_execution(&self, disposition: &Disposition) {
-        self.conclusion.lock().ending = Ending::of(disposition, self.outcome_check);
+    pub(super) fn record_execution(&self, disposition: &Disposition, check: OutcomeCheck) {
+        self.conclusion.lock().ending = Ending::of(disposition, check);
     }
 
     /// Records that the API's response goes to a client that is still connected.

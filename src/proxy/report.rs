@@ -32,7 +32,7 @@ use crate::{
     },
     runtime::boot_time::BootTime,
     telemetry::{
-        metrics::{RouteEvent, RouteMetrics},
+        metrics::{Misses, RouteEvent, RouteMetrics},
         timestamp,
     },
 };
@@ -107,7 +107,7 @@ impl Proxy {
         }
 
         report.add_suspected_duplicates(tally.suspected_duplicates.get());
-        add_redirected_duplicates(&mut report, tally.redirected_duplicates.get());
+        add_doubtful_duplicates(&mut report, tally.doubtful_duplicates.get());
         let cases = tally.recent_keys.lock().cases();
         add_new_key_retries(&mut report, cases);
         add_undecided_requests(&mut report, metrics.count(RouteEvent::Undecided));
@@ -163,19 +163,16 @@ impl Proxy {
     }
 }
 
-/// Adds the requests that repeated a key under another credential and involved a redirect, if there
-/// are any.
-///
-/// They are only a note, because the API may have redirected an unauthenticated client to a login
-/// page, without executing anything.
-fn add_redirected_duplicates(report: &mut RouteReport, count: u64) {
+/// Adds the suspected duplicates in which the API may have refused an attempt, if there are any.
+/// They are only a note, because anyone can cause them with invented credentials.
+fn add_doubtful_duplicates(report: &mut RouteReport, count: u64) {
     if count == 0 {
         return;
     }
 
     let message = format!(
         "at least {} may have executed again with the same key, under another credential; the \
-         API answered with a redirect, which can be a success or a refusal",
+         API answered with a redirect or an unreadable body, which can be a success or a refusal",
         requests(count)
     );
     let note = Finding::new("suspected-duplicates", message).remedy(SUSPECTED_REMEDY);
@@ -226,21 +223,23 @@ fn add_undecided_requests(report: &mut RouteReport, count: u64) {
 /// Adds a problem for each of the route's `reference` and `stamp` fields that no request has had.
 fn add_missing_fields(report: &mut RouteReport, route: &Route, metrics: &RouteMetrics) {
     for field in &route.own_fields.references {
-        if let Some(count) = metrics.tally.references.requests_if_never_present(field) {
-            add_missing_field(report, "reference", field, count);
+        if let Some(misses) = metrics.tally.references.requests_if_never_present(field) {
+            add_missing_field(report, "reference", field, misses);
         }
     }
 
     if let Some(field) = &route.own_fields.stamp
-        && let Some(count) = metrics.tally.stamps.requests_if_never_present(field)
+        && let Some(misses) = metrics.tally.stamps.requests_if_never_present(field)
     {
-        add_missing_field(report, "stamp", field, count);
+        add_missing_field(report, "stamp", field, misses);
     }
 }
 
-/// Adds the problem that all `count` requests so far have lacked `field`, which `setting` names.
-/// Adds nothing if they are too few to show that the setting is wrong.
-fn add_missing_field(report: &mut RouteReport, setting: &str, field: &str, count: u64) {
+/// Adds the finding that all requests so far have lacked `field`, which `setting` names. Adds
+/// nothing if they are too few to show that the setting is wrong. It is a problem only if enough of
+/// them were certainly accepted.
+fn add_missing_field(report: &mut RouteReport, setting: &str, field: &str, misses: Misses) {
+    let count = misses.total;
     if count < MISSING_FIELD_REQUESTS {
         return;
     }
@@ -249,6 +248,11 @@ fn add_missing_field(report: &mut RouteReport, setting: &str, field: &str, count
     let message =
         format!("none of {count} successful requests could supply the {setting} `{field}`");
     let remedy = "correct the setting, and try it on a real request with `oncegate explain`";
-    let problem = Finding::new(&kind, message).remedy(remedy);
-    report.problems.push(problem);
+    let finding = Finding::new(&kind, message).remedy(remedy);
+
+    if misses.accepted >= MISSING_FIELD_REQUESTS {
+        report.problems.push(finding);
+    } else {
+        report.notes.push(finding);
+    }
 }

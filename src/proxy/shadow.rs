@@ -18,6 +18,7 @@ use oncegate_core::{
         Admission, Caller, Claim, ClaimRequest, Disposition, Expect, Fingerprint, IdempotencyKey,
         Outcome, Rejection, SwapResult,
         identity::caller::VerifiedIdentity,
+        new_key_retries::OutcomeCheck,
         protocol::{acquire::Event, decide},
         record::{UnknownReason, response::is_success},
         shadow::{self, ShadowDecision},
@@ -364,9 +365,16 @@ impl Observer {
             is_delivered,
         } = forwarded.await.unwrap_or(Forwarded::ABANDONED);
 
+        // Shadow mode does not read response bodies.
+        let check = if self.route.policy.outcome_reads_body() {
+            OutcomeCheck::BodyNotRead
+        } else {
+            OutcomeCheck::Complete
+        };
+
         if let Some(followed) = followed {
             if owns_claim {
-                followed.record_execution(&disposition);
+                followed.record_execution(&disposition, check);
             } else {
                 followed.record_repeated_key();
             }
@@ -380,7 +388,7 @@ impl Observer {
             && let Some(hash) = request_hash
         {
             let executions = &self.proxy.recent_executions;
-            executions.record(&self.config, &self.route, hash, &claim, &disposition);
+            executions.record(&self.config, &self.route, hash, &claim, &disposition, check);
         }
 
         let stored_success = if owns_claim {

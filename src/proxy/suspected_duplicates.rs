@@ -16,6 +16,7 @@ use http::HeaderMap;
 use oncegate_core::{
     idempotency::{
         Caller, Claim, Disposition, Fingerprint, IdempotencyKey, Policy, WallMillis,
+        new_key_retries::OutcomeCheck,
         policy::{Mode, StatusClass},
         record::response::is_success,
     },
@@ -47,8 +48,8 @@ struct Execution {
     record: [u8; 4],
     ended_at: WallMillis,
     ending: Ending,
-    /// Whether the response was a 3xx.
-    is_redirected: bool,
+    /// Whether the response was a 3xx, or a body that the route's conditions could not read.
+    may_be_refusal: bool,
 }
 
 impl Execution {
@@ -84,16 +85,16 @@ impl Execution {
 /// How strongly two executions suggest a duplicate, from weakest to strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Suspicion {
-    /// One of them got a 3xx. That can be a success, or a refusal that leads to a login page.
-    Redirected,
+    /// The API may have refused one of them, for example with a redirect to a login page.
+    Doubtful,
     /// Nothing suggests that the API refused either of them.
     Accepted,
 }
 
 impl Suspicion {
     fn of(first: &Execution, second: &Execution) -> Self {
-        if first.is_redirected || second.is_redirected {
-            Self::Redirected
+        if first.may_be_refusal || second.may_be_refusal {
+            Self::Doubtful
         } else {
             Self::Accepted
         }
@@ -196,17 +197,20 @@ impl RecentExecutions {
         request: RequestHash,
         claim: &Claim,
         disposition: &Disposition,
+        check: OutcomeCheck,
     ) {
         let Some(ending) = Ending::of(&route.policy, disposition) else {
             return;
         };
 
+        // In shadow mode no body is read, and the ending is `Unconfirmed` instead.
+        let is_unread_success = ending == Ending::Succeeded && check == OutcomeCheck::BodyNotRead;
         let execution = Execution {
             request,
             record: array::from_fn(|index| claim.id.0[index]),
             ended_at: timestamp::now(),
             ending,
-            is_redirected: is_redirected(disposition),
+            may_be_refusal: is_unread_success || is_redirected(disposition),
         };
 
         let suspicion = self.insert(execution, claim.started_at, claim.retention);
@@ -221,7 +225,7 @@ impl RecentExecutions {
         metrics.record(RouteEvent::SuspectedDuplicate);
 
         let tally = match suspicion {
-            Suspicion::Redirected => &metrics.tally.redirected_duplicates,
+            Suspicion::Doubtful => &metrics.tally.doubtful_duplicates,
             Suspicion::Accepted => &metrics.tally.suspected_duplicates,
         };
         let earlier_count = tally.inc();
@@ -232,7 +236,7 @@ impl RecentExecutions {
         if is_within_limit || earlier_count == 0 {
             tracing::warn!(
                 target: SUSPECTED_LOG_TARGET, record_id = %claim.id, route = %route.name,
-                mode = route.policy.mode.as_str(), redirected = suspicion == Suspicion::Redirected,
+                mode = route.policy.mode.as_str(), doubtful = suspicion == Suspicion::Doubtful,
                 "suspected duplicate: the same key and request executed again under another \
                  credential; {SUSPECTED_REMEDY}"
             );
@@ -297,7 +301,7 @@ mod tests {
             record: [record; 4],
             ended_at: WallMillis(time.end),
             ending,
-            is_redirected: false,
+            may_be_refusal: false,
         };
 
         let suspicion = table.insert(execution, WallMillis(time.start), RETENTION);

@@ -33,6 +33,7 @@ pub(crate) use self::{
     },
     route::{RouteEvent, RouteMetrics, RouteTotals},
     series::{GaugeGuard, Sample},
+    tally::Misses,
 };
 use self::{
     route::RouteFamilies,

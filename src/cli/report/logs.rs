@@ -71,8 +71,8 @@ struct Line<'a> {
     route: Cow<'a, str>,
     /// For a warning, the mode of its route.
     mode: &'a str,
-    /// For a suspected duplicate, whether the API answered with a redirect.
-    redirected: bool,
+    /// For a suspected duplicate, whether the API may have refused an attempt.
+    doubtful: bool,
     /// For an ignored key, the name of its header.
     header: &'a str,
     /// For a prediction, what enforce mode would have done, such as `would_replay`.
@@ -159,9 +159,9 @@ impl LogTotals {
             // Unrecognized verdicts, which other oncegate versions may write, are ignored.
             stats.add(line.verdict, &line.reason, line.first, line.status);
         } else if line.target == SUSPECTED_LOG_TARGET {
-            // An API may refuse a request with a redirect, for example to a login page. A
-            // redirected request may thus not have executed, and is not counted.
-            if !line.redirected {
+            // A doubtful one is not counted, because the API may have refused the request, for
+            // example with a redirect to a login page.
+            if !line.doubtful {
                 let route = self.route_for(line, line.mode);
                 route.suspected_duplicates += 1;
             }

@@ -28,6 +28,7 @@ use oncegate_core::{
     idempotency::{
         Claim, Disposition, HeaderList, NotStored, Outcome, Overload, RecordId, Rejection,
         StoredBody, StoredResponse, UnknownReason,
+        new_key_retries::OutcomeCheck,
         policy::response_conditions::ResponseFields,
         probe::shape::Sample,
         protocol::decide,
@@ -88,6 +89,8 @@ pub(super) enum Executed {
 /// What the execution task sends to the request that started it.
 struct Answer {
     result: Result<Executed, ProxyError>,
+    /// Whether the response was tested against every condition in `outcome`.
+    check: OutcomeCheck,
     /// How long the task has waited for the upstream and the store.
     timings: Timings,
 }
@@ -138,7 +141,12 @@ pub(super) async fn execute(
     // Besides waiting for the answer, this finds out whether the client has disconnected meanwhile.
     let awaited = client::await_response(&*context.client, receiver).await;
     // The channel closes if the task panics. The guard then cleans up the record.
-    let Ok(Answer { result, timings }) = awaited.response else {
+    let Ok(Answer {
+        result,
+        check,
+        timings,
+    }) = awaited.response
+    else {
         return Err(ProxyError::NoResponse(UnknownReason::InternalError));
     };
     access.timings.upstream += timings.upstream;
@@ -158,7 +166,9 @@ pub(super) async fn execute(
         followed.record_delivery();
     }
     if reply.status == IdempotencyStatus::Executed && is_success(reply.response.status()) {
-        operation.count_fields();
+        let may_be_refusal =
+            reply.response.status().is_redirection() || check == OutcomeCheck::BodyNotRead;
+        operation.count_fields(may_be_refusal);
     }
     key_forwarding::warn_about_resending_proxy(operation.route, reply.response.headers());
 
@@ -257,13 +267,17 @@ impl Execution {
         };
         failpoint::hit(Point::ResponseRead);
 
-        let mut disposition = self.disposition(&result);
+        let (mut disposition, check) = self.classify(&result);
         if let Some(followed) = self.followed.take() {
-            followed.record_execution(&disposition);
+            followed.record_execution(&disposition, check);
+        }
+        if check == OutcomeCheck::BodyNotRead {
+            // The response may be a refusal, which the probe would rightly not find.
+            self.probe_check = None;
         }
         self.start_checks(&result, &disposition, release_check);
         self.omit_response_if_short_of_space(&mut disposition);
-        self.record_for_duplicate_detection(guard.claim(), &disposition);
+        self.record_for_duplicate_detection(guard.claim(), &disposition, check);
 
         let stores_success = disposition.stores_success();
         let write_started = Instant::now();
@@ -283,7 +297,7 @@ impl Execution {
             store: write_started.elapsed(),
             ..Timings::default()
         };
-        self.respond(recipient, result, status, timings, running);
+        self.respond(recipient, result, status, check, timings, running);
     }
 
     fn metrics(&self) -> &RouteMetrics {
@@ -373,12 +387,23 @@ impl Execution {
         }
     }
 
-    /// Decides how the claim ends: completed, released or unknown.
-    fn disposition(&self, result: &UpstreamResult) -> Disposition {
+    /// Decides how the claim ends: completed, released or unknown. Also returns whether every
+    /// condition in `outcome` could be tested, which only the report uses.
+    fn classify(&self, result: &UpstreamResult) -> (Disposition, OutcomeCheck) {
+        let policy = &self.route.policy;
         let content = self.content_for_conditions(result);
-        let outcome = self.outcome(result, content.as_deref());
 
-        decide::on_outcome(&self.route.policy, &request_head(&self.inbound), outcome)
+        let outcome = self.outcome(result, content.as_deref());
+        let disposition = decide::on_outcome(policy, &request_head(&self.inbound), outcome);
+
+        let is_body_unread =
+            content.is_none() && result.head().is_some() && policy.outcome_reads_body();
+        let check = if is_body_unread {
+            OutcomeCheck::BodyNotRead
+        } else {
+            OutcomeCheck::Complete
+        };
+        (disposition, check)
     }
 
     /// Returns the decoded body, if it is available and a condition in `outcome` reads it.
@@ -442,10 +467,22 @@ impl Execution {
     }
 
     /// Remembers the execution, so that a repeat of it with other credentials is noticed.
-    fn record_for_duplicate_detection(&self, claim: &Claim, disposition: &Disposition) {
+    fn record_for_duplicate_detection(
+        &self,
+        claim: &Claim,
+        disposition: &Disposition,
+        check: OutcomeCheck,
+    ) {
         if let Some(request_hash) = self.request_hash {
             let executions = &self.proxy.recent_executions;
-            executions.record(&self.config, &self.route, request_hash, claim, disposition);
+            executions.record(
+                &self.config,
+                &self.route,
+                request_hash,
+                claim,
+                disposition,
+                check,
+            );
         }
     }
 
@@ -548,6 +585,7 @@ impl Execution {
         recipient: Recipient,
         result: UpstreamResult,
         status: IdempotencyStatus,
+        check: OutcomeCheck,
         timings: Timings,
         running: RunningGuard,
     ) {
@@ -557,7 +595,11 @@ impl Execution {
 
         // Both channels fail only if the client has disconnected.
         if let Some(sender) = recipient.answer_sender {
-            let _ = sender.send(Answer { result, timings });
+            let _ = sender.send(Answer {
+                result,
+                check,
+                timings,
+            });
         } else if let Some(tail_sender) = recipient.tail_sender {
             // The head already said `executed`, so the tail is sent only if the store acknowledged
             // the outcome. Otherwise, dropping the sender aborts the response. A body that is too

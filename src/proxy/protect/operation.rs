@@ -159,8 +159,9 @@ impl<'a> Operation<'a> {
 
     /// Counts whether this request had the reference and stamp fields that its route configures,
     /// for the report. Call this only after a success, because a request that the upstream refuses
-    /// may come from anyone and need not have them.
-    pub(super) fn count_fields(&self) {
+    /// may come from anyone and need not have them. `may_be_refusal` is true if the success is not
+    /// certain, as with a redirect.
+    pub(super) fn count_fields(&self, may_be_refusal: bool) {
         let tally = &self.metrics().tally;
         let own_fields = &self.route.own_fields;
 
@@ -168,12 +169,14 @@ impl<'a> Operation<'a> {
         if let Some(References::Plain(found)) = details.map(|details| &details.references) {
             for field in &own_fields.references {
                 let is_present = found.iter().any(|reference| reference.source == *field);
-                tally.references.record(field, is_present);
+                tally.references.record(field, is_present, may_be_refusal);
             }
         }
 
         if let Some(field) = &own_fields.stamp {
-            tally.stamps.record(field, self.insertion.is_some());
+            tally
+                .stamps
+                .record(field, self.insertion.is_some(), may_be_refusal);
         }
     }
 

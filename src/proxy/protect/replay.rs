@@ -135,8 +135,10 @@ fn count_status(operation: &Operation<'_>, status: StatusCode) {
     if is_success(status) {
         report::count_success(&operation.context.config, operation.route);
 
-        // This counts whether the request had the route's `reference` and `stamp` fields.
-        operation.count_fields();
+        // This counts whether the request had the route's `reference` and `stamp` fields. The
+        // record does not say whether the conditions on the body could be tested.
+        let may_be_refusal = status.is_redirection() || operation.route.policy.outcome_reads_body();
+        operation.count_fields(may_be_refusal);
     }
 }
 

@@ -15,8 +15,8 @@ use crate::report::{
     KEY_IGNORED_REMEDY, RouteReport, Shown, requests,
 };
 
-/// The evidence for one route. Its size is bounded. After the first success, only `ignored_keys`
-/// and `unprotected_methods` are still updated.
+/// The evidence for one route. Its size is bounded. After the first success, only `ignored_keys`,
+/// `doubtful_keys` and `unprotected_methods` are still updated.
 #[derive(Debug, Default)]
 pub(crate) struct Evidence {
     /// Whether a request with a key has got a stored or replayed 2xx or 3xx.
@@ -29,6 +29,8 @@ pub(crate) struct Evidence {
     /// The names of headers that seem to carry a key, but that the route does not read. Only
     /// requests that the API accepted are counted.
     ignored_keys: Mutex<Examples>,
+    /// The same for requests whose 2xx could not be read, and so may be a refusal.
+    doubtful_keys: Mutex<Examples>,
     /// The unsafe methods of requests that had a key header, but that no route protects.
     unprotected_methods: Mutex<Examples>,
 }
@@ -112,6 +114,11 @@ impl Evidence {
         }
     }
 
+    /// Like [`record_unread_key`](Self::record_unread_key), for a 2xx that may be a refusal.
+    pub(super) fn record_doubtful_key(&self, header: &HeaderName) {
+        self.doubtful_keys.lock().add(header.as_str());
+    }
+
     /// Records a request that has a key header, and an unsafe method that no route protects.
     pub(super) fn record_unprotected_method(&self, method: &Method) {
         self.unprotected_methods.lock().add(method.as_str());
@@ -121,6 +128,17 @@ impl Evidence {
     pub(super) fn add_key_findings(&self, report: &mut RouteReport) {
         let ignored = self.ignored_keys.lock().clone();
         report.add_ignored_keys(ignored.count(), &ignored);
+
+        let doubtful = self.doubtful_keys.lock().clone();
+        if doubtful.count() > 0 {
+            let message = format!(
+                "{} may have succeeded without a key, despite the header {doubtful}; the response \
+                 could not be tested against the route's conditions",
+                requests(doubtful.count())
+            );
+            let note = Finding::new("key-ignored", message).remedy(KEY_IGNORED_REMEDY);
+            report.notes.push(note);
+        }
 
         let methods = self.unprotected_methods.lock().clone();
         if methods.count() > 0 {

@@ -23,8 +23,8 @@ use crate::{
     proxy::{body::Body, reply::content_coding},
 };
 
-/// The longest body that is searched for a refusal. A longer one counts as an acceptance. The limit
-/// is low because the copy is outside the memory budget.
+/// The longest body that is searched for a refusal. A longer one leads only to a note. The limit is
+/// low because the copy is outside the memory budget.
 const MAX_REFUSAL_BYTES: usize = 16 << 10;
 
 /// A request that is forwarded unprotected, although it seems to have a key.
@@ -64,9 +64,15 @@ impl UnreadKey {
         // `class_by_conditions` is `Some` if `outcome.release_if` or `outcome.unknown_if` matches.
         let is_refused = self.route.policy.class_by_conditions(fields).is_some();
 
-        if !is_refused {
-            self.evidence
-                .record_unread_key(&self.route, &self.header, status);
+        if is_refused {
+            return;
+        }
+
+        match content {
+            Some(_) => self
+                .evidence
+                .record_unread_key(&self.route, &self.header, status),
+            None => self.evidence.record_doubtful_key(&self.header),
         }
     }
 }

@@ -22,7 +22,7 @@ pub(crate) struct RouteTally {
     pub(crate) suspected_duplicates: Counter,
     /// The suspected duplicates in which an attempt got a redirect. They are weaker evidence,
     /// because a redirect can be a refusal that leads to a login page.
-    pub(crate) redirected_duplicates: Counter,
+    pub(crate) doubtful_duplicates: Counter,
     /// The recent requests from which `proxy::new_key_retries` notices a retry with a new key.
     pub(crate) recent_keys: Mutex<RecentKeys>,
 }
@@ -37,38 +37,53 @@ pub(crate) struct MissingFields(Mutex<BTreeMap<String, Presence>>);
 enum Presence {
     /// At least one request had the field.
     Seen,
-    /// None of this many requests had it.
-    MissingFrom(u64),
+    /// No request had it.
+    Missing(Misses),
+}
+
+/// The successful requests that have lacked a field.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Misses {
+    pub(crate) total: u64,
+    /// How many of them the API certainly accepted. The others may be a stranger's.
+    pub(crate) accepted: u64,
 }
 
 impl Presence {
-    fn after_request(self, is_present: bool) -> Self {
+    fn after_request(self, is_present: bool, may_be_refusal: bool) -> Self {
         match self {
-            Self::MissingFrom(count) if !is_present => Self::MissingFrom(count + 1),
-            Self::MissingFrom(_) | Self::Seen => Self::Seen,
+            Self::Missing(mut misses) if !is_present => {
+                misses.total += 1;
+                if !may_be_refusal {
+                    misses.accepted += 1;
+                }
+                Self::Missing(misses)
+            }
+            Self::Missing(_) | Self::Seen => Self::Seen,
         }
     }
 }
 
 impl MissingFields {
     /// Counts one request.
-    pub(crate) fn record(&self, field: &str, is_present: bool) {
+    pub(crate) fn record(&self, field: &str, is_present: bool, may_be_refusal: bool) {
         let mut fields = self.0.lock();
 
         // `entry` would allocate the name for every request.
         if let Some(presence) = fields.get_mut(field) {
-            *presence = presence.after_request(is_present);
+            *presence = presence.after_request(is_present, may_be_refusal);
         } else {
-            let presence = Presence::MissingFrom(0).after_request(is_present);
+            let initial = Presence::Missing(Misses::default());
+            let presence = initial.after_request(is_present, may_be_refusal);
             fields.insert(field.to_owned(), presence);
         }
     }
 
-    /// Returns the number of requests so far if none of them had `field`. Returns `None` if one had
-    /// it, or if there has been no request.
-    pub(crate) fn requests_if_never_present(&self, field: &str) -> Option<u64> {
+    /// Returns the requests so far if none of them had `field`. Returns `None` if one had it, or if
+    /// there has been no request.
+    pub(crate) fn requests_if_never_present(&self, field: &str) -> Option<Misses> {
         match self.0.lock().get(field) {
-            Some(Presence::MissingFrom(count)) => Some(*count),
+            Some(Presence::Missing(misses)) => Some(*misses),
             Some(Presence::Seen) | None => None,
         }
     }

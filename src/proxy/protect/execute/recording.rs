@@ -12,7 +12,7 @@ use futures_util::{StreamExt, TryFutureExt, stream};
 use http::{Response, response::Parts};
 use http_body::{Body as _, Frame};
 use http_body_util::{BodyExt, BodyStream, StreamBody};
-use oncegate_core::idempotency::NotStored;
+use oncegate_core::idempotency::{NotStored, new_key_retries::OutcomeCheck};
 use tokio::{
     sync::{mpsc, oneshot},
     time::Instant,
@@ -68,7 +68,13 @@ impl Recipient {
             upstream: upstream_time,
             ..Timings::default()
         };
-        let _ = sender.send(Answer { result, timings });
+        // An early answer is a 504, or a response on a route without conditions on the body.
+        let check = OutcomeCheck::Complete;
+        let _ = sender.send(Answer {
+            result,
+            check,
+            timings,
+        });
     }
 }
 

@@ -377,6 +377,13 @@ impl Lookup<'_> {
                 .despite_failure()
                 .ok_or_else(|| format!("control: {failure}"))?;
         }
+
+        // An API that refuses the client's credentials inside a 200 does so for any operation.
+        // That is no fault of the probe, so it must not be reported as a failed control.
+        if control == Control::Executed && fetched.has_failure_header(&self.route.policy) {
+            let reason = "control: a header matches outcome.unknown_if or outcome.release_if";
+            return Err(Failure::inconclusive(reason));
+        }
         self.control = Some(control);
 
         match control {
@@ -625,6 +632,15 @@ impl Fetched {
             content: content.as_deref(),
         };
         policy.rule_out_probe_failure(self.status, fields)
+    }
+
+    /// Returns whether one of the route's `outcome` conditions on a header matches.
+    fn has_failure_header(&self, policy: &Policy) -> bool {
+        let only_headers = ResponseFields {
+            headers: &self.headers,
+            content: None,
+        };
+        policy.class_by_conditions(only_headers).is_some()
     }
 
     /// Returns the response in the form that a verdict needs.

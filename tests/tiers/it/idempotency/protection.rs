@@ -218,6 +218,12 @@ fn protection(proxy: &Proxy) -> Value {
     first_route(proxy)["protection"].take()
 }
 
+fn note_kinds(proxy: &Proxy) -> Vec<Value> {
+    let route = first_route(proxy);
+    let notes = route["notes"].as_array().unwrap();
+    notes.iter().map(|note| note["kind"].clone()).collect()
+}
+
 /// Starts an API that pays for the caller `a`, and answers any other with the status that is its
 /// token.
 fn api_that_refuses_strangers() -> Upstream {
@@ -407,17 +413,79 @@ fn ignored_key_counts_only_if_no_condition_reports_a_failure() {
             assert_eq!(proxy.send(&request).status, 200);
         };
 
-        for framing in ["length", "chunked"].repeat(3) {
+        for framing in ["length", "chunked", "long"].repeat(3) {
             send("stranger", framing);
         }
         send("a", "length");
         send("a", "chunked");
         assert_eq!(protection(&proxy), "protected", "{condition}");
+        assert_eq!(note_kinds(&proxy), ["key-ignored"], "the long responses");
 
-        send("a", "long");
+        send("a", "length");
         assert_eq!(first_route(&proxy)["problems"][0]["kind"], "key-ignored");
         assert_eq!(upstream.executions_total(), 4);
     }
+}
+
+#[test]
+fn refusals_that_are_too_large_to_read_cause_only_notes() {
+    let upstream = api_that_refuses_inside_a_200();
+    let lines = "outcome.unknown_if = ['json:/errors']\nmax_response_body = '64KiB'\n\
+                 reference = ['json:/absent']";
+    let proxy = pay_route(&upstream, lines).start();
+    proxy.send(&Req::pay("good")).expect(200, "", "executed");
+
+    for number in 0..10 {
+        let stranger = Req::post("/pay")
+            .auth(&format!("invented-{number}"))
+            .key("k");
+        assert_eq!(
+            proxy.send(&stranger.header("X-Framing", "long")).status,
+            200
+        );
+    }
+
+    assert_eq!(protection(&proxy), "protected", "{}", first_route(&proxy));
+    assert_eq!(
+        note_kinds(&proxy),
+        ["suspected-duplicates", "reference-missing"]
+    );
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn redirected_requests_without_a_reference_cause_only_a_note() {
+    let upstream = api_that_refuses_strangers();
+    let proxy = pay_route(&upstream, "reference = ['json:/absent']").start();
+    proxy.send(&Req::pay("good")).expect(201, "", "executed");
+
+    for number in 0..10 {
+        let stranger = Req::post("/pay").auth("302").key(&number.to_string());
+        proxy.send(&stranger).expect(302, "", "executed");
+    }
+
+    assert_eq!(protection(&proxy), "protected", "{}", first_route(&proxy));
+    assert_eq!(note_kinds(&proxy), ["reference-missing"]);
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn refusal_in_a_header_does_not_fail_the_control() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.respond(200, &[("X-Error", "denied")], b"{}");
+    }));
+    let lines = "outcome.unknown_if = ['header:X-Error']\nunknown = 'probe'\n\
+                 probe.path = '/pay/{key}'";
+    let proxy = pay_route(&upstream, lines).start();
+
+    let stranger = Req::post("/pay").auth("invented").key("k");
+    assert_eq!(proxy.send(&stranger).status, 200);
+    proxy
+        .send(&stranger)
+        .expect(409, "outcome-unknown", "unknown");
+
+    proxy.wait_log_text("control: a header matches");
+    assert_eq!(first_route(&proxy)["problems"], json!([]));
 }
 
 #[test]
