@@ -14,7 +14,7 @@ const METADATA_PREFIX: &str = "oncegate.";
 
 /// The header name under which a record stores the original request's `traceparent`, so that a
 /// replay's span can link to that trace. If present, it is the first stored header.
-pub(crate) const TRACE_LINK_HEADER: &str = "oncegate.trace";
+pub const TRACE_LINK_HEADER: &str = "oncegate.trace";
 
 /// The header name under which a record stores a short hash of the request body, on a route that
 /// does not compare bodies. It is used only to report replays to a request with a different body.
