@@ -227,9 +227,9 @@ fn parse_with_layers(
 
     de::check_required(root.get_ref(), &mut report);
     layers.add_required_routes(&mut file, &mut report);
-    let (mut settings, warnings) =
-        validate::validate(&file, context.base_dir, context.env, report)?;
-    settings.store.rotation = credentials.into_rotation(&file.store);
+    let rotation = credentials.into_rotation(&file.store);
+    let (settings, warnings) =
+        validate::validate(&file, rotation, context.base_dir, context.env, report)?;
 
     Ok(LoadedConfig {
         settings,

@@ -1,21 +1,15 @@
 //! Deserializes the TOML tree into a [`ConfigFile`], reporting every invalid value.
 //!
-//! Defaults and inheritance are applied to the tree: the file is merged over the built-in defaults,
-//! and each route over `[defaults]`. An inherited value therefore keeps the span where it was
-//! written.
+//! Defaults and inheritance are applied to the tree before serde sees it, so an inherited value
+//! keeps the *span* (byte range) at which it was written:
+//!
+//! 1. All sections but the routes are merged over the built-in defaults, and deserialized.
+//! 2. Each `[[route]]` is merged over the resulting `[defaults]`, and deserialized.
 //!
 //! serde stops at the first error. To find the others, the invalid value is *rejected*: its span is
 //! added to `Report::rejected`, and the table is merged and deserialized again without it.
-//!
-//! For example, `methods = ["post", "put"]` takes four attempts:
-//!
-//! 1. The first fails at `"post"`, which is reported and rejected.
-//! 2. The second sees only `"put"`, which is reported and rejected too.
-//! 3. The third succeeds with an empty list, which shows that there are no more errors.
-//! 4. The fourth uses the inherited list instead, so that validation does not complain about a list
-//!    that the user never wrote.
 
-use std::sync::LazyLock;
+use std::{collections::HashSet, sync::LazyLock};
 
 use serde::{Deserialize, de::IntoDeserializer};
 use toml::{
@@ -28,7 +22,7 @@ use super::{
     report::Report,
     route_section::{Route, RouteSelector, Rules},
     schema::{SCHEMA, defaults_toml, route_schema},
-    value::{NO_SPAN, ValueError},
+    value::{NO_SPAN, Span, ValueError},
 };
 
 /// The built-in defaults of every section.
@@ -48,18 +42,17 @@ pub(super) fn default_file() -> ConfigFile {
 pub(super) fn deserialize_file(root: &DeValue<'_>, report: &mut Report) -> Option<ConfigFile> {
     let mut sections = root.as_table()?.clone();
     sections.remove("route");
-    let Deserialized {
-        value: mut file,
-        merged,
-    } = deserialize_table(&sections, &FILE_DEFAULTS, report, deserialize_sections)?;
+    let sections = deserialize_table(&sections, &FILE_DEFAULTS, deserialize_sections, report)?;
+    let mut file = sections.value;
 
-    let defaults_section = merged.get("defaults")?.get_ref().as_table()?;
+    // A route inherits `[defaults]`, and the built-in defaults of the keys that only routes have.
+    let defaults_section = sections.merged.get("defaults")?.get_ref().as_table()?;
     let mut inherited: DeTable<'_> = ROUTE_DEFAULTS.clone();
     inherited.extend(defaults_section.clone());
 
     for table in routes(root).filter_map(|route| route.get_ref().as_table()) {
         reject_extension_of_preset(table, &inherited, report);
-        let route = deserialize_table(table, &inherited, report, deserialize_route)?;
+        let route = deserialize_table(table, &inherited, deserialize_route, report)?;
         file.routes.push(route.value);
     }
 
@@ -157,150 +150,162 @@ struct Deserialized<'i, T> {
     merged: DeTable<'i>,
 }
 
-/// Merges `table` over `base` and deserializes it, rejecting one invalid value per attempt.
-///
-/// Returns `None` if an error has no span, or persists after its value was rejected.
+/// Merges `table` over `base` and deserializes it. Invalid values are reported and replaced by
+/// those of `base`.
 fn deserialize_table<'i, T>(
     table: &DeTable<'i>,
     base: &DeTable<'i>,
-    report: &mut Report,
     deserialize: fn(&DeTable<'i>) -> Result<T, Error>,
+    report: &mut Report,
 ) -> Option<Deserialized<'i, T>> {
-    let mut invalid_lists = InvalidLists::KeepOtherElements;
+    // The first pass finds the errors, including each invalid element of a list.
+    let first_pass = reject_until_valid(table, base, PartialLists::Keep, deserialize, report)?;
+    if report.rejected.is_empty() {
+        return Some(first_pass);
+    }
+
+    // Its result may hold a list that the user never wrote: `methods = ["post", "put"]` has become
+    // `[]`. Validation would complain about that list, so a second pass inherits it instead.
+    reject_until_valid(table, base, PartialLists::Inherit, deserialize, report)
+}
+
+/// Merges `table` over `base` and deserializes it, until that succeeds. Each failed attempt reports
+/// and rejects one value.
+///
+/// Returns `None` if the next attempt would fail in the same way, because the error has no span or
+/// its value is already rejected.
+fn reject_until_valid<'i, T>(
+    table: &DeTable<'i>,
+    base: &DeTable<'i>,
+    partial_lists: PartialLists,
+    deserialize: fn(&DeTable<'i>) -> Result<T, Error>,
+    report: &mut Report,
+) -> Option<Deserialized<'i, T>> {
     loop {
-        let merged = merge(table, base, invalid_lists, report);
-        match deserialize(&merged) {
-            Ok(value) => {
-                let may_have_partial_lists =
-                    invalid_lists == InvalidLists::KeepOtherElements && !report.rejected.is_empty();
-                if !may_have_partial_lists {
-                    return Some(Deserialized { value, merged });
-                }
+        let merger = Merger {
+            rejected: &report.rejected,
+            partial_lists,
+        };
+        let merged = merger.merge(table, base);
+        let error = match deserialize(&merged) {
+            Ok(value) => return Some(Deserialized { value, merged }),
+            Err(error) => ValueError::from_serde(&error),
+        };
 
-                // All errors have been found. One more attempt replaces the partial lists.
-                invalid_lists = InvalidLists::Replace;
-            }
-            Err(error) => {
-                let error = ValueError::from_serde(&error);
-                let span = error.span.clone();
-                report.value_error(error);
+        let span = error.span.clone();
+        report.value_error(error);
 
-                // The next attempt can only get further if it leaves out one more value. That needs
-                // an error with a span, and a span that has not been rejected before.
-                let span = span?;
-                let is_newly_rejected = report.rejected.insert(span);
-                if !is_newly_rejected {
-                    return None;
-                }
-            }
+        let is_newly_rejected = report.rejected.insert(span?);
+        if !is_newly_rejected {
+            return None;
         }
     }
 }
 
-/// How [`merge`] treats a list with a rejected element.
-#[derive(Clone, Copy, PartialEq)]
-enum InvalidLists {
-    /// Omit only that element, so that errors in the others are found.
-    KeepOtherElements,
-    /// Treat the list as rejected. Validating a partial list could cause misleading errors.
-    Replace,
+/// The one list that an error in any part makes unusable. The elements of
+/// `outcome = ["webhook", { release_if = […] }]` together form a single value.
+const INDIVISIBLE_LIST: &str = "outcome";
+
+/// The one table that replaces the inherited table as a whole. The keys of `probe.match` are not
+/// settings, but JSON Pointers that the user chooses.
+const REPLACING_TABLE: &str = "match";
+
+/// What becomes of a list in which some elements are rejected.
+#[derive(Clone, Copy)]
+enum PartialLists {
+    /// The list is kept without those elements.
+    Keep,
+    /// The whole list counts as rejected, so the inherited list applies.
+    Inherit,
 }
 
-/// Returns `base` overridden by the values of `table` that are not rejected. Nested tables are
-/// merged key by key.
-fn merge<'i>(
-    table: &DeTable<'i>,
-    base: &DeTable<'i>,
-    invalid_lists: InvalidLists,
-    report: &Report,
-) -> DeTable<'i> {
-    let mut merged = base.clone();
-    for (key, written) in table {
-        let name: &str = key.get_ref();
-        let inherited = base.get(key).map(Spanned::get_ref);
+/// Merges tables, leaving out the rejected values.
+struct Merger<'r> {
+    /// The spans of the rejected values.
+    rejected: &'r HashSet<Span>,
+    partial_lists: PartialLists,
+}
 
-        let value = if is_usable(name, written, invalid_lists, report) {
-            merge_value(name, written.get_ref(), inherited, invalid_lists, report)
-        } else if let Some(inherited) = inherited {
-            inherited.clone()
-        } else {
-            continue;
+impl Merger<'_> {
+    /// Returns `base`, overridden by the usable values of `table`.
+    fn merge<'i>(&self, table: &DeTable<'i>, base: &DeTable<'i>) -> DeTable<'i> {
+        let mut merged = base.clone();
+        for (key, written) in table {
+            let name: &str = key.get_ref();
+            let inherited = base.get(key).map(Spanned::get_ref);
+
+            let value = if self.is_usable(name, written) {
+                self.merge_value(name, written.get_ref(), inherited)
+            } else if let Some(inherited) = inherited {
+                inherited.clone()
+            } else {
+                continue;
+            };
+
+            // A value that replaces a rejected one takes its span too. Validation then finds the
+            // error at that span (`Report::is_invalid`), and knows that the value is a substitute.
+            merged.insert(key.clone(), Spanned::new(written.span(), value));
+        }
+        merged
+    }
+
+    /// Returns whether the `written` value of the key `name` can be used, at least in part.
+    fn is_usable(&self, name: &str, written: &Spanned<DeValue<'_>>) -> bool {
+        if self.is_rejected(written) {
+            return false;
+        }
+        let Some(list) = written.get_ref().as_array() else {
+            return true;
         };
 
-        // Even if the inherited value has replaced an invalid one, the result has the span of the
-        // written value. `Report::is_invalid` looks for errors within that span.
-        merged.insert(key.clone(), Spanned::new(written.span(), value));
-    }
-    merged
-}
+        if name == INDIVISIBLE_LIST && self.contains_rejected(written) {
+            return false;
+        }
 
-/// Returns whether the `written` value of the key `name` can be used, at least in part.
-fn is_usable(
-    name: &str,
-    written: &Spanned<DeValue<'_>>,
-    invalid_lists: InvalidLists,
-    report: &Report,
-) -> bool {
-    if is_rejected(written, report) {
-        return false;
-    }
-    let Some(list) = written.get_ref().as_array() else {
-        return true;
-    };
-
-    // As a list, `outcome` is a preset followed by a table of conditions. The two are one value, so
-    // an error in either makes the whole list unusable.
-    if name == "outcome" && contains_rejected(written, report) {
-        return false;
+        match self.partial_lists {
+            PartialLists::Keep => true,
+            PartialLists::Inherit => !list.iter().any(|element| self.is_rejected(element)),
+        }
     }
 
-    match invalid_lists {
-        InvalidLists::KeepOtherElements => true,
-        InvalidLists::Replace => !list.iter().any(|element| is_rejected(element, report)),
-    }
-}
+    /// Returns the `written` value of the key `name` without its rejected parts. A table also gets
+    /// the keys of the `inherited` table that it does not set.
+    fn merge_value<'i>(
+        &self,
+        name: &str,
+        written: &DeValue<'i>,
+        inherited: Option<&DeValue<'i>>,
+    ) -> DeValue<'i> {
+        if let DeValue::Array(list) = written {
+            let valid_elements = list.iter().filter(|element| !self.is_rejected(element));
+            return DeValue::Array(valid_elements.cloned().collect());
+        }
 
-/// Returns the `written` value of the key `name` without its rejected parts. A table also gets the
-/// keys of the `inherited` table that it does not set.
-fn merge_value<'i>(
-    name: &str,
-    written: &DeValue<'i>,
-    inherited: Option<&DeValue<'i>>,
-    invalid_lists: InvalidLists,
-    report: &Report,
-) -> DeValue<'i> {
-    if let DeValue::Array(list) = written {
-        let valid_elements = list.iter().filter(|element| !is_rejected(element, report));
-        return DeValue::Array(valid_elements.cloned().collect());
-    }
+        if let DeValue::Table(table) = written
+            && let Some(DeValue::Table(inherited)) = inherited
+        {
+            let base = if name == REPLACING_TABLE {
+                &DeTable::new()
+            } else {
+                inherited
+            };
+            return DeValue::Table(self.merge(table, base));
+        }
 
-    if let DeValue::Table(table) = written
-        && let Some(DeValue::Table(inherited)) = inherited
-    {
-        // The keys of `probe.match` are JSON Pointers that the user chooses, not settings. A route
-        // therefore replaces that table as a whole, as it replaces a list.
-        let base = if name == "match" {
-            &DeTable::new()
-        } else {
-            inherited
-        };
-        return DeValue::Table(merge(table, base, invalid_lists, report));
+        written.clone()
     }
 
-    written.clone()
-}
+    fn is_rejected(&self, value: &Spanned<DeValue<'_>>) -> bool {
+        self.rejected.contains(&value.span())
+    }
 
-fn is_rejected(value: &Spanned<DeValue<'_>>, report: &Report) -> bool {
-    report.rejected.contains(&value.span())
-}
-
-/// Returns whether a value at any depth within `value` is rejected.
-fn contains_rejected(value: &Spanned<DeValue<'_>>, report: &Report) -> bool {
-    let span = value.span();
-    report
-        .rejected
-        .iter()
-        .any(|rejected| span.contains(&rejected.start))
+    /// Returns whether a value at any depth within `value` is rejected.
+    fn contains_rejected(&self, value: &Spanned<DeValue<'_>>) -> bool {
+        let span = value.span();
+        self.rejected
+            .iter()
+            .any(|rejected| span.contains(&rejected.start))
+    }
 }
 
 /// Returns the defaults of `schema`. It leaks their text, so it is only for a `static`.

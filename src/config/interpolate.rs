@@ -83,8 +83,7 @@ fn reject_string(span: Span, failure: FailedReference, report: &mut Report) {
         None => span.clone(),
     };
 
-    let diagnostic = report.error(Some(error_span), error.message);
-    diagnostic.hint = error.hint;
+    report.parse_error(Some(error_span), error);
     report.rejected.insert(span);
 }
 

@@ -266,12 +266,16 @@ impl ConfigSource {
         self.merge_variables(root, report);
         self.check_defaults_variable(report);
 
+        self.merge_flags(root, report);
+        self.merge_defaults(root);
+    }
+
+    /// Sets the key of each flag.
+    fn merge_flags(&self, root: &mut DeTable<'_>, report: &mut Report) {
         for flag in self.flags.given() {
             let span = append_flag(flag.name, flag.value, report);
             self.set(root, &flag, span, report);
         }
-
-        self.merge_defaults(root);
     }
 
     /// Sets the key of each variable, unless a flag sets it.

@@ -72,6 +72,12 @@ impl Report {
         self.error(Some(span), message)
     }
 
+    /// Adds an error at `span` with the message and hint of `error`, which must not quote a secret.
+    pub(super) fn parse_error(&mut self, span: Option<Span>, error: ParseError) {
+        let diagnostic = self.error(span, error.message);
+        diagnostic.hint = error.hint;
+    }
+
     /// Adds an error for a value that could not be parsed. Never quotes a value that came from
     /// `${…}`.
     pub(super) fn value_error(&mut self, value_error: ValueError) {
@@ -92,8 +98,7 @@ impl Report {
             error.message = format!("invalid value from `{reference}`: {}", error.message);
         }
 
-        let diagnostic = self.error(span, error.message);
-        diagnostic.hint = error.hint;
+        self.parse_error(span, error);
     }
 
     /// Returns whether an error has been reported for exactly this span.

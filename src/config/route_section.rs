@@ -24,8 +24,8 @@ use serde::Deserialize;
 
 use super::{
     types::{
-        Auto, BoundedDuration, BoundedInt, BoundedSize, MismatchStatus, WhenInFlight, WhenUnknown,
-        outcome::OutcomeSetting,
+        BoundedDuration, BoundedInt, BoundedSize, MismatchStatus, OrAuto, WhenInFlight,
+        WhenUnknown, outcome::OutcomeSetting,
     },
     value::{FromText, List, Located, ParseError},
 };
@@ -157,7 +157,7 @@ pub(super) struct Rules {
     /// means no limit. `"auto"` means 512 on a `[[route]]`. It means no limit for requests that
     /// match no route.
     #[schemars(extend("default" = "auto"))]
-    pub(super) max_executions: Located<Auto<BoundedInt<0, 1_000_000>>>,
+    pub(super) max_executions: Located<OrAuto<BoundedInt<0, 1_000_000>>>,
     /// This applies to a request that arrives while the store is unreachable. With `reject`, it
     /// gets 503. With `bypass`, oncegate forwards it unprotected.
     #[schemars(extend("default" = "reject"))]
@@ -202,7 +202,7 @@ pub(super) struct Key {
     /// paths. A path with a dot segment or `%2F` then gets 400. `"auto"` means `true` only with
     /// `outcome = "webhook"`.
     #[schemars(extend("default" = "auto"))]
-    pub(super) per_path: Located<Auto<bool>>,
+    pub(super) per_path: Located<OrAuto<bool>>,
 }
 
 /// A route's `fingerprint` table: the parts of a retry that must match the original request.
@@ -272,6 +272,13 @@ pub(super) struct Probe {
     /// it](probes.md#when-checks-let-a-retry-execute).
     #[schemars(extend("default" = true))]
     pub(super) verify: Located<bool>,
+}
+
+impl Probe {
+    /// Returns whether `match` is set, so that the answer is in the body and not in the status.
+    pub(super) fn is_search(&self) -> bool {
+        !self.conditions.is_empty()
+    }
 }
 
 /// A route's `replay` table: how stored responses are filtered, authorized and adapted.

@@ -115,13 +115,20 @@ impl UpstreamTls {
         }
     }
 
-    /// Like [`ClientTls::first_set_span`], but `verify = false` counts too.
-    pub(super) fn first_set_span(&self) -> Option<Option<Span>> {
-        if let Some(span) = self.common().first_set_span() {
-            return Some(span);
+    /// Returns whether any setting differs from its default.
+    pub(super) fn is_set(&self) -> bool {
+        self.common().is_set() || !self.verify.value
+    }
+
+    /// Returns where to report a problem with the whole table: at the first setting that differs
+    /// from its default.
+    pub(super) fn span(&self) -> Option<Span> {
+        let common = self.common();
+        if common.is_set() {
+            return common.span();
         }
         if !self.verify.value {
-            return Some(self.verify.span.clone());
+            return self.verify.span.clone();
         }
         None
     }
@@ -151,19 +158,24 @@ impl UpstreamTls {
 }
 
 impl ClientTls {
-    /// Tells whether the table is in use, and where to report a problem with it:
-    ///
-    /// - `None` means that every setting has its default.
-    /// - `Some(span)` has the span of the first setting that differs from its default. That span is
-    ///   itself an `Option`, as in [`Located`] and as [`Report::error`] takes it.
-    pub(super) fn first_set_span(&self) -> Option<Option<Span>> {
+    /// Returns whether any setting differs from its default.
+    pub(super) fn is_set(&self) -> bool {
+        self.ca.value.is_some()
+            || self.cert.value.is_some()
+            || self.key.value.is_some()
+            || self.server_name.value.is_some()
+    }
+
+    /// Returns where to report a problem with the whole table: at the first setting that differs
+    /// from its default.
+    pub(super) fn span(&self) -> Option<Span> {
         for pem in [&self.ca, &self.cert, &self.key] {
             if pem.value.is_some() {
-                return Some(pem.span.clone());
+                return pem.span.clone();
             }
         }
         if self.server_name.value.is_some() {
-            return Some(self.server_name.span.clone());
+            return self.server_name.span.clone();
         }
         None
     }
@@ -178,9 +190,9 @@ impl ClientTls {
         base_dir: &Path,
         report: &mut Report,
     ) -> Option<Client> {
-        let ca_setting = PemSetting::new(section, "ca", &self.ca, base_dir);
-        let cert_setting = PemSetting::new(section, "cert", &self.cert, base_dir);
-        let key_setting = PemSetting::new(section, "key", &self.key, base_dir);
+        let ca_setting = PemSetting::certificates(section, "ca", &self.ca, base_dir);
+        let cert_setting = PemSetting::certificates(section, "cert", &self.cert, base_dir);
+        let key_setting = PemSetting::private_key(section, &self.key, base_dir);
 
         // All three are loaded before any failure returns, so that each reports its own error.
         let ca = ca_setting.load(report);
@@ -203,9 +215,9 @@ impl ClientTls {
         };
 
         let (span, message) = match setting {
-            Setting::Ca => (&self.ca.span, ca_setting.unusable(&reason)),
-            Setting::Cert => (&self.cert.span, cert_setting.unusable(&reason)),
-            Setting::Key => (&self.key.span, key_setting.unusable(&reason)),
+            Setting::Ca => (&self.ca.span, ca_setting.unusable_message(&reason)),
+            Setting::Cert => (&self.cert.span, cert_setting.unusable_message(&reason)),
+            Setting::Key => (&self.key.span, key_setting.unusable_message(&reason)),
             Setting::ServerName => {
                 let message = format!("`{section}.server_name` cannot be used: {reason}");
                 (&self.server_name.span, message)
@@ -213,8 +225,7 @@ impl ClientTls {
         };
         // A missing `cert` or `key` has no span, so its error points to another setting in the same
         // table.
-        let fallback_span = self.first_set_span().flatten();
-        report.error(span.clone().or(fallback_span), message);
+        report.error(span.clone().or(self.span()), message);
         None
     }
 }
@@ -223,9 +234,9 @@ impl ServerTls {
     /// Builds the TLS server. Returns `None` if TLS is not configured, or after reporting an error.
     pub(super) fn build_server(&self, base_dir: &Path, report: &mut Report) -> Option<Server> {
         let section = "server.tls";
-        let cert_setting = PemSetting::new(section, "cert", &self.cert, base_dir);
-        let key_setting = PemSetting::new(section, "key", &self.key, base_dir);
-        let ca_setting = PemSetting::new(section, "client_ca", &self.client_ca, base_dir);
+        let cert_setting = PemSetting::certificates(section, "cert", &self.cert, base_dir);
+        let key_setting = PemSetting::private_key(section, &self.key, base_dir);
+        let ca_setting = PemSetting::certificates(section, "client_ca", &self.client_ca, base_dir);
 
         // All three are loaded before any failure returns, so that each reports its own error.
         let cert = cert_setting.load_for_server(report);
@@ -257,7 +268,7 @@ impl ServerTls {
             Setting::Key => key_setting,
             Setting::Cert | Setting::ServerName => cert_setting,
         };
-        report.error(invalid.pem.span.clone(), invalid.unusable(&reason));
+        report.error(invalid.pem.span.clone(), invalid.unusable_message(&reason));
         None
     }
 
@@ -319,16 +330,30 @@ struct PemSetting<'a> {
     /// The name of the setting within its table, such as `cert`.
     name: &'a str,
     pem: &'a Pem,
+    is_private_key: bool,
     /// The directory that a relative path is resolved against.
     base_dir: &'a Path,
 }
 
 impl<'a> PemSetting<'a> {
-    fn new(section: &'a str, name: &'a str, pem: &'a Pem, base_dir: &'a Path) -> Self {
+    /// Describes the setting `name` of `section`, which holds certificates.
+    fn certificates(section: &'a str, name: &'a str, pem: &'a Pem, base_dir: &'a Path) -> Self {
         Self {
             section,
             name,
             pem,
+            is_private_key: false,
+            base_dir,
+        }
+    }
+
+    /// Describes the setting `key` of `section`, which holds a private key.
+    fn private_key(section: &'a str, pem: &'a Pem, base_dir: &'a Path) -> Self {
+        Self {
+            section,
+            name: "key",
+            pem,
+            is_private_key: true,
             base_dir,
         }
     }
@@ -341,7 +366,9 @@ impl<'a> PemSetting<'a> {
             None => Ok(None),
             Some(PemSource::File(path)) => self.read_file(path, report).map(Some),
             Some(PemSource::Inline(text)) => {
-                self.refuse_literal_key(report)?;
+                if self.is_private_key {
+                    self.refuse_literal_key(report)?;
+                }
                 Ok(Some(text.clone().into_bytes()))
             }
         }
@@ -368,15 +395,15 @@ impl<'a> PemSetting<'a> {
         }
     }
 
-    /// Fails if this is the setting `key`, and its PEM text is written in the configuration file
-    /// itself. Text that comes from a `${…}` reference is allowed.
+    /// Fails if the PEM text of a private key is written in the configuration file itself. Text
+    /// that comes from a `${…}` reference is allowed.
     fn refuse_literal_key(&self, report: &mut Report) -> Result<(), Reported> {
         let Some(span) = &self.pem.span else {
             return Ok(());
         };
         // `report.expanded` has the span of every string that contained a `${…}` reference.
         let is_from_reference = report.expanded.contains_key(span);
-        if self.name != "key" || is_from_reference {
+        if is_from_reference {
             return Ok(());
         }
 
@@ -397,7 +424,7 @@ impl<'a> PemSetting<'a> {
     }
 
     /// Returns the error message for PEM data that is invalid for `reason`.
-    fn unusable(&self, reason: &str) -> String {
+    fn unusable_message(&self, reason: &str) -> String {
         let Self { section, name, .. } = self;
         match self.file() {
             Some(path) => {

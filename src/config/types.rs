@@ -116,20 +116,24 @@ impl FromText for ReplicaCount {
     }
 }
 
-/// A value, or `None` for `auto`: a default that depends on other settings.
+/// A setting that also accepts the string `"auto"`.
 #[derive(Clone, Copy)]
-pub(super) struct Auto<T>(pub(super) Option<T>);
+pub(super) enum OrAuto<T> {
+    /// A default that depends on other settings.
+    Auto,
+    Value(T),
+}
 
-impl<T: FromText> FromText for Auto<T> {
+impl<T: FromText> FromText for OrAuto<T> {
     const EXPECTED: &'static str = T::EXPECTED;
 
     fn parse(text: &str) -> Result<Self, ParseError> {
         if text == "auto" {
-            return Ok(Self(None));
+            return Ok(Self::Auto);
         }
 
         let value = T::parse(text).map_err(|error| error.hint("the default is \"auto\""))?;
-        Ok(Self(Some(value)))
+        Ok(Self::Value(value))
     }
 
     fn schema() -> Schema {
@@ -473,7 +477,7 @@ impl FromText for StatusPattern {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::value::parse_value;
+    use crate::config::value::{NO_SPAN, parse_value};
 
     fn parse<T: FromText>(text: &str) -> Result<T, ParseError> {
         T::parse(text)
@@ -510,7 +514,7 @@ mod tests {
         /// Asserts that each choice parses, and that a redacted error still lists it.
         fn check_choices<T: FromText>() {
             // `redacted` is the message that is shown if the value may be a secret.
-            let error = parse_value::<T>("?", None).err().unwrap();
+            let error = parse_value::<T>("?", NO_SPAN).err().unwrap();
             let redacted = error.redacted.unwrap();
 
             for choice in T::CHOICES {

@@ -42,19 +42,21 @@ use crate::{
     admin::{self, token_file::TokenFile},
     format_host_port, jwt,
     proxy::{self, ListenAddress},
+    store::Rotation,
     telemetry::{log, otlp},
     upstream::{self, Target},
 };
 
 /// Returns the settings and warnings of `file`. Fails if there is any error, including one that is
-/// already in `report`.
+/// already in `report`. `rotation` is how the store rereads its credentials from files.
 pub(super) fn validate(
     file: &ConfigFile,
+    rotation: Rotation,
     base_dir: &Path,
     env: Env<'_>,
     mut report: Report,
 ) -> Result<(Settings, Vec<Diagnostic>), Diagnostics> {
-    if let Some(settings) = build_settings(file, base_dir, env, &mut report) {
+    if let Some(settings) = build_settings(file, rotation, base_dir, env, &mut report) {
         warnings::report_warnings(file, &settings, env, &mut report);
         if !report.has_errors() {
             return Ok((settings, report.finish()));
@@ -68,6 +70,7 @@ pub(super) fn validate(
 /// invalid.
 fn build_settings(
     file: &ConfigFile,
+    rotation: Rotation,
     base_dir: &Path,
     env: Env<'_>,
     report: &mut Report,
@@ -90,7 +93,7 @@ fn build_settings(
         None => BTreeMap::new(),
     };
 
-    let store = store_section::resolve(&file.store, base_dir, env, report);
+    let store = store_section::resolve(&file.store, rotation, base_dir, env, report);
     let jwt = resolve_jwt(file, base_dir, report);
     let telemetry = resolve_telemetry(&file.telemetry, report);
 
@@ -233,11 +236,10 @@ fn resolve_upstream(
         .any(|target| matches!(target, Target::Tls { .. }));
     if uses_tls {
         tls = Some(section.tls.build_client(base_dir, report)?);
-    } else if let Some(span) = section.tls.first_set_span() {
-        // `[upstream.tls]` sets a key at `span`, although no URL uses TLS.
+    } else if section.tls.is_set() {
         let message = "`upstream.tls` requires an `https://` upstream";
         let hint = "remove it, or set `url = \"https://HOST:PORT\"`";
-        report.error(span, message).hint(hint);
+        report.error(section.tls.span(), message).hint(hint);
     }
 
     Some(upstream::Settings {

@@ -4,6 +4,12 @@
 //! Both implement `Deserialize` and `JsonSchema` for any [`FromText`] type, including types from
 //! other crates. Every value keeps its *span*, the byte range at which it was written, so that a
 //! diagnostic can point to it.
+//!
+//! A value is deserialized in these steps:
+//!
+//! 1. The TOML string, integer, boolean or nested list is converted to [`Text`].
+//! 2. [`FromText::parse`] parses that text, or returns a [`ParseError`].
+//! 3. Such an error gets its span, and passes through serde as a [`ValueError`].
 
 use std::{borrow::Cow, fmt, ops::Range};
 
@@ -172,22 +178,34 @@ impl ValueError {
     }
 }
 
-/// Parses `text`, which is written at `span`. A serde visitor does not know the span and passes
-/// `None`. toml then adds the span to the error, and [`ValueError::from_serde`] reads it from
-/// there.
-pub(super) fn parse_value<T: FromText>(text: &str, span: Option<Span>) -> Result<T, ValueError> {
-    T::parse(text).map_err(|error| {
-        let redacted = if T::ERRORS_OMIT_INPUT {
-            None
-        } else {
-            Some(format!("expected {}", expected::<T>()))
-        };
-        ValueError {
-            span,
-            error,
-            redacted,
-        }
+/// Parses `text`, which is written at `span`.
+pub(super) fn parse_value<T: FromText>(text: &str, span: Span) -> Result<T, ValueError> {
+    T::parse(text).map_err(|error| ValueError {
+        span: Some(span),
+        error,
+        redacted: redacted_message::<T>(),
     })
+}
+
+/// Parses `text` for a serde visitor, which does not know where the text is written. toml adds the
+/// span to the error, and [`ValueError::from_serde`] reads it from there.
+pub(super) fn parse_in_visitor<T: FromText, E: Error>(text: &str) -> Result<T, E> {
+    T::parse(text).map_err(|error| {
+        let error = ValueError {
+            span: None,
+            error,
+            redacted: redacted_message::<T>(),
+        };
+        error.into_serde()
+    })
+}
+
+/// Returns [`ValueError::redacted`] for an error in a `T`.
+fn redacted_message<T: FromText>() -> Option<String> {
+    if T::ERRORS_OMIT_INPUT {
+        return None;
+    }
+    Some(format!("expected {}", expected::<T>()))
 }
 
 impl<'de, T: FromText> Deserialize<'de> for Located<T> {
@@ -196,7 +214,7 @@ impl<'de, T: FromText> Deserialize<'de> for Located<T> {
         let span = spanned.span();
         let Text(text) = spanned.into_inner();
 
-        match parse_value(&text, Some(span.clone())) {
+        match parse_value(&text, span.clone()) {
             Ok(value) => Ok(Self::new(value, span)),
             Err(error) => Err(error.into_serde()),
         }

@@ -33,7 +33,7 @@ impl ConfigSource {
                 continue;
             }
 
-            let required = match parse_value::<RequiredRoute>(text, Some(span.clone())) {
+            let required = match parse_value::<RequiredRoute>(text, span.clone()) {
                 Ok(required) => required,
                 Err(error) => {
                     report.value_error(error);

@@ -11,7 +11,7 @@ use serde::{
     de::{Error, SeqAccess, Visitor, value::SeqAccessDeserializer},
 };
 
-use crate::config::value::{FromText, Located, ParseError, ValueError, parse_value};
+use crate::config::value::{FromText, Located, ParseError, parse_in_visitor};
 
 /// One key, or `None` for the empty string.
 #[derive(Clone, PartialEq)]
@@ -87,11 +87,7 @@ impl<'de> Visitor<'de> for EncryptionKeysVisitor {
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<EncryptionKeys, E> {
-        // A visitor does not know where the text is written, so it passes no span. toml adds the
-        // span to the error.
-        parse_value(text, None)
-            .map(EncryptionKeys::One)
-            .map_err(ValueError::into_serde)
+        parse_in_visitor(text).map(EncryptionKeys::One)
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<EncryptionKeys, A::Error> {

@@ -21,7 +21,7 @@ use serde::{
 use crate::config::{
     report::Report,
     suggest::quoted_list,
-    value::{FromText, List, Located, ParseError, Span, ValueError, parse_value},
+    value::{FromText, List, Located, ParseError, Span, ValueError, parse_in_visitor},
 };
 
 /// The table form of `outcome`.
@@ -112,11 +112,7 @@ impl<'de> Visitor<'de> for OutcomeVisitor {
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<OutcomeSetting, E> {
-        // A visitor does not know where the text is written, so it passes no span. toml adds the
-        // span to the error.
-        parse_value(text, None)
-            .map(OutcomeSetting::Preset)
-            .map_err(ValueError::into_serde)
+        parse_in_visitor(text).map(OutcomeSetting::Preset)
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<OutcomeSetting, A::Error> {
@@ -194,10 +190,10 @@ impl OutcomeSetting {
     }
 
     /// Builds the status classification, reporting every status that appears in two lists.
-    pub(in crate::config) fn classes(&self, report: &mut Report) -> StatusClasses {
+    pub(in crate::config) fn resolve_classes(&self, report: &mut Report) -> StatusClasses {
         match self {
             Self::Preset(preset) | Self::PresetWithConditions(preset, _) => (*preset).into(),
-            Self::Lists(lists) => lists.classes(report),
+            Self::Lists(lists) => lists.resolve_classes(report),
         }
     }
 }
@@ -212,7 +208,7 @@ struct StatusEntry {
 impl StatusLists {
     /// Builds the status classification. `StatusClasses::new` stops at the first conflict, so each
     /// conflicting entry is reported and removed until none is left.
-    fn classes(&self, report: &mut Report) -> StatusClasses {
+    fn resolve_classes(&self, report: &mut Report) -> StatusClasses {
         let mut entries = self.entries_in_file_order();
 
         loop {

@@ -3,6 +3,11 @@
 //! A condition is `FIELD`, which holds if the field is present, or `FIELD=VALUE`. `when` tests the
 //! request. `release_if` and `unknown_if` test the upstream's response.
 //!
+//! `when` selects the route. If a retry could change one of its fields unnoticed, it could get
+//! another route, and with it another record ID or probe. The fingerprint must therefore cover
+//! every field in `when`. A header is simply added to it. A field of the body that the fingerprint
+//! leaves out is an error.
+//!
 //! Each condition is a `Located`: its `value` is the parsed condition, and its `span` is its place
 //! in the file.
 
@@ -16,32 +21,37 @@ use crate::config::{
     value::Located,
 };
 
-/// Checks the `when` of `route`, and returns its rules with the headers in `when` added to the
-/// fingerprint.
-///
-/// `when` selects the route by fields of the request. If a retry could change such a field
-/// unnoticed, it could get another route, and with it another record ID or probe. The fingerprint
-/// must therefore cover every field in `when`. A header is simply added to it. A field of the body
-/// that the fingerprint leaves out is an error.
-pub(super) fn apply_when(route: &Route, report: &mut Report) -> Rules {
-    let when = &route.selector.when.value;
+/// Returns the rules of `route`, with each header that its `when` reads added to the fingerprint.
+pub(super) fn rules_with_when_headers(route: &Route) -> Rules {
     let mut rules = route.rules.clone();
+
+    for condition in &route.selector.when.value {
+        if let FieldSource::Header(name) = &condition.value.field {
+            rules.fingerprint.headers.value.push(Located {
+                value: name.clone(),
+                span: condition.span.clone(),
+            });
+        }
+    }
+
+    rules
+}
+
+/// Checks the `when` of `route`.
+pub(super) fn check_when(route: &Route, report: &mut Report) {
+    let when = &route.selector.when.value;
 
     for (index, condition) in when.iter().enumerate() {
         let field = &condition.value.field;
         let span = &condition.span;
 
-        if let FieldSource::Header(name) = field {
-            rules.fingerprint.headers.value.push(Located {
-                value: name.clone(),
-                span: span.clone(),
-            });
-        } else if *field == FieldSource::Body {
+        let is_header = matches!(field, FieldSource::Header(_));
+        if *field == FieldSource::Body {
             let message = "`body` is not a field of a request";
             let hint = "use `json:/POINTER`, `xml:/PATH` or `form:NAME`; `body` is only for \
                  `outcome.release_if` and `outcome.unknown_if`";
             report.error(span.clone(), message).hint(hint);
-        } else if !is_fingerprinted(field, &rules) {
+        } else if !is_header && !is_fingerprinted(field, &route.rules) {
             let message = format!("`{field}` in `when` is not covered by the fingerprint");
             let hint = "a retry could change it and get another route; change `fingerprint.body` \
                  or `fingerprint.ignore`";
@@ -57,8 +67,6 @@ pub(super) fn apply_when(route: &Route, report: &mut Report) -> Rules {
             report.error(span.clone(), message).hint(hint);
         }
     }
-
-    rules
 }
 
 /// Checks `outcome.release_if` and `outcome.unknown_if`.

@@ -7,9 +7,6 @@
 //! `SslMode` is ordered from the least to the most strict: `disable`, `allow`, `prefer`, `require`,
 //! `verify-ca` and `verify-full`. From `require` on, a connection always uses TLS.
 //!
-//! The caller, `store_section`, calls `resolve` only if `may_use_tls` holds. Otherwise the URL
-//! rules out TLS, and the caller itself reports any key in `[store.tls]` as an error.
-//!
 //! A *private CA* is one that the configuration names, as opposed to the system's public CAs.
 
 use std::{
@@ -22,6 +19,20 @@ use crate::{
     store::{PostgresAddress, SslMode},
     tls::{self, ClientSettings, Verification},
 };
+
+/// Whether and how a connection uses TLS.
+pub(super) enum PostgresTls {
+    /// The URL has `sslmode=disable`, or names only Unix sockets.
+    RuledOutByUrl,
+    /// `PGSSLMODE` is `disable`, and neither the URL nor `[store.tls]` overrides it.
+    DisabledByVariable,
+    Enabled {
+        mode: SslMode,
+        /// The verification, and any CA from `sslrootcert` or `PGSSLROOTCERT`. The caller adds the
+        /// keys of `[store.tls]`.
+        settings: ClientSettings,
+    },
+}
 
 /// The CAs that `sslrootcert` or `PGSSLROOTCERT` selects.
 enum RootCert {
@@ -48,28 +59,26 @@ impl RootCert {
     }
 }
 
-/// Returns whether the URL allows TLS to at least one of its hosts.
-pub(super) fn may_use_tls(address: &PostgresAddress) -> bool {
-    // A host that starts with `/` is the directory of a Unix socket.
-    let has_tcp_host = address.hosts.iter().any(|(host, _)| !host.starts_with('/'));
-    has_tcp_host && address.ssl_mode != Some(SslMode::Disable)
-}
-
-/// Sets `address.ssl_mode` to the mode that applies, and returns client settings with the CA and
-/// the verification. The caller adds the keys of `[store.tls]` to them. Returns `None` if
-/// `PGSSLMODE` disables TLS.
+/// Decides how the connections to `address` use TLS.
+///
+/// # Errors
+/// Fails if the settings contradict each other, or if a variable or a file of CAs is invalid.
 pub(super) fn resolve(
     store: &file::Store,
-    address: &mut PostgresAddress,
+    address: &PostgresAddress,
     base_dir: &Path,
     env: Env<'_>,
-) -> Result<Option<ClientSettings>, ParseError> {
-    let root_cert = find_root_cert(store, address, base_dir, env)?;
+) -> Result<PostgresTls, ParseError> {
+    // A host that starts with `/` is the directory of a Unix socket.
+    let has_tcp_host = address.hosts.iter().any(|(host, _)| !host.starts_with('/'));
+    if !has_tcp_host || address.ssl_mode == Some(SslMode::Disable) {
+        return Ok(PostgresTls::RuledOutByUrl);
+    }
 
+    let root_cert = find_root_cert(store, address, base_dir, env)?;
     let mode = choose_mode(store, address, root_cert.as_ref(), env)?;
-    address.ssl_mode = Some(mode);
     if mode == SslMode::Disable {
-        return Ok(None);
+        return Ok(PostgresTls::DisabledByVariable);
     }
 
     let mut settings = match &root_cert {
@@ -77,7 +86,7 @@ pub(super) fn resolve(
         Some(RootCert::System) | None => ClientSettings::default(),
     };
     settings.verification = choose_verification(store, mode, root_cert.as_ref())?;
-    Ok(Some(settings))
+    Ok(PostgresTls::Enabled { mode, settings })
 }
 
 /// Returns the CAs that the URL selects, or else those of `PGSSLROOTCERT`. Returns `None` if
@@ -125,13 +134,10 @@ fn choose_mode(
     root_cert: Option<&RootCert>,
     env: Env<'_>,
 ) -> Result<SslMode, ParseError> {
-    // `first_set_span` finds the first key that `[store.tls]` sets.
-    let has_tls_section = store.tls.first_set_span().is_some();
-
     if let Some(url_mode) = address.ssl_mode {
-        if has_tls_section {
-            // This raises `allow` and `prefer`, and keeps the stricter modes. A URL with `disable`
-            // never gets here.
+        if store.tls.is_set() {
+            // This raises `allow` and `prefer`, and keeps the stricter modes. `resolve` has
+            // already handled `disable`.
             return Ok(url_mode.max(SslMode::Require));
         }
         return Ok(url_mode);
@@ -139,7 +145,7 @@ fn choose_mode(
 
     let variable_mode = mode_from_variable(env)?;
     // The variable may be meant for another program, so it cannot weaken `[store.tls]`.
-    if has_tls_section {
+    if store.tls.is_set() {
         return Ok(SslMode::VerifyFull);
     }
 
@@ -279,6 +285,13 @@ mod tests {
         }
     }
 
+    /// What a connection is expected to use.
+    #[derive(Debug, PartialEq)]
+    enum Transport {
+        Plain,
+        Tls(Verification),
+    }
+
     /// Returns a directory that holds a certificate in `ca.crt`.
     fn dir_with_ca() -> TempDir {
         let dir = tempfile::tempdir().unwrap();
@@ -290,6 +303,7 @@ mod tests {
     #[test]
     fn postgres_tls_comes_from_the_url_then_the_variables() {
         use SslMode::{Disable, Prefer, Require, VerifyFull};
+        use Transport::{Plain, Tls};
         use Verification::{Issuer, IssuerAndName};
 
         let dir = dir_with_ca();
@@ -297,33 +311,31 @@ mod tests {
         let plain_url = Inputs::default;
         let require = || Inputs::query("sslmode=require");
 
-        // A verification of `None` means no TLS. `Some(Verification::None)` means TLS without a
-        // check of the certificate. The values `missing` and `nonsense` would be errors if they
-        // were used.
-        for (inputs, expected_mode, expected_verification) in [
-            (plain_url(), Prefer, Some(Verification::None)),
+        // The values `missing` and `nonsense` would be errors if they were used.
+        for (inputs, expected_mode, expected_transport) in [
+            (plain_url(), Prefer, Tls(Verification::None)),
             (
                 plain_url().pgsslmode("disable").pgsslrootcert("missing"),
                 Disable,
-                None,
+                Plain,
             ),
             (
                 Inputs::query("sslmode=disable").pgsslmode("verify-full"),
                 Disable,
-                None,
+                Plain,
             ),
             (
                 require().pgsslmode("nonsense"),
                 Require,
-                Some(Verification::None),
+                Tls(Verification::None),
             ),
-            (require().pgsslrootcert(&ca_path), Require, Some(Issuer)),
+            (require().pgsslrootcert(&ca_path), Require, Tls(Issuer)),
             (
                 Inputs::query("sslrootcert=ca.crt")
                     .pgsslmode("verify-full")
                     .pgsslrootcert("missing"),
                 VerifyFull,
-                Some(IssuerAndName),
+                Tls(IssuerAndName),
             ),
             (
                 plain_url()
@@ -331,24 +343,24 @@ mod tests {
                     .pgsslmode("disable")
                     .pgsslrootcert("missing"),
                 VerifyFull,
-                Some(IssuerAndName),
+                Tls(IssuerAndName),
             ),
             (
                 plain_url().line(TLS_CA).pgsslmode("require"),
                 VerifyFull,
-                Some(IssuerAndName),
+                Tls(IssuerAndName),
             ),
             (
                 Inputs::query("sslmode=prefer").line(TLS_CA),
                 Require,
-                Some(Issuer),
+                Tls(Issuer),
             ),
             (
                 require()
                     .line("tls.server_name = 'db'")
                     .pgsslrootcert(&ca_path),
                 Require,
-                Some(IssuerAndName),
+                Tls(IssuerAndName),
             ),
         ] {
             let store = inputs.load(&dir).unwrap();
@@ -356,9 +368,12 @@ mod tests {
             let Location::Postgres(address) = store.location else {
                 panic!("{inputs:?}")
             };
-            let verification = store.tls.map(|client| client.settings.verification);
+            let transport = match store.tls {
+                Some(client) => Tls(client.settings.verification),
+                None => Plain,
+            };
             assert_eq!(address.ssl_mode, Some(expected_mode), "{inputs:?}");
-            assert_eq!(verification, expected_verification, "{inputs:?}");
+            assert_eq!(transport, expected_transport, "{inputs:?}");
         }
     }
 

@@ -38,7 +38,7 @@ use crate::{
     config::{
         file::ConfigFile,
         report::Report,
-        route_section::{Probe, Rules},
+        route_section::{Fingerprint, Probe, Rules},
         types::WhenUnknown,
         value::{FromText, List, Located, ParseError, Span, later_span},
     },
@@ -124,12 +124,12 @@ fn resolve_plan(
         return None;
     };
 
-    check_search_keys(probe, report);
-    let search = if probe.conditions.is_empty() {
-        check_needs_no_match(probe, probe_path, report);
-        None
-    } else {
+    check_total_and_fetch(probe, report);
+    let search = if probe.is_search() {
         Some(resolve_search(probe, report))
+    } else {
+        refuse_search_settings(probe, probe_path, report);
+        None
     };
 
     let executed = distinct_values(&probe.executed);
@@ -253,7 +253,7 @@ pub(super) fn resolve_lookup_services(
 }
 
 /// Checks `probe.total` and `probe.fetch`.
-fn check_search_keys(probe: &Probe, report: &mut Report) {
+fn check_total_and_fetch(probe: &Probe, report: &mut Report) {
     if let Some(total) = &probe.total.value {
         let span = &probe.total.span;
 
@@ -280,8 +280,8 @@ fn check_search_keys(probe: &Probe, report: &mut Report) {
 }
 
 /// Reports the first setting that requires `probe.match`, in a probe that has none.
-fn check_needs_no_match(probe: &Probe, probe_path: &ProbePath, report: &mut Report) {
-    // An invalid `match` entry has been dropped, so an earlier error could be the cause.
+fn refuse_search_settings(probe: &Probe, probe_path: &ProbePath, report: &mut Report) {
+    // `match` may be empty only because its entries were invalid, which has been reported.
     if report.has_errors() {
         return;
     }
@@ -348,12 +348,12 @@ fn check_identifies_attempt(
     if identifies_attempt(probe, probe_path, key_sources) {
         return;
     }
-    // An invalid setting has been dropped, so an earlier error could be the cause.
+    // A setting that identifies the attempt may have been invalid, which has been reported.
     if report.has_errors() {
         return;
     }
 
-    let place = if !probe.conditions.is_empty() {
+    let place = if probe.is_search() {
         "in `probe.match`"
     } else if probe_path.has_query_placeholder() {
         "before the `?` in `probe.path`"
@@ -391,19 +391,7 @@ fn identifies_attempt(
         return true;
     }
 
-    // A placeholder counts only if the answer certainly depends on it. Without `match`, that holds
-    // for the path but not for the query, because the upstream may ignore a filter. With `match`,
-    // the answer comes from comparing members of the body, so only the placeholders in `match`
-    // count.
-    let compared: Vec<&Placeholder> = if probe.conditions.is_empty() {
-        probe_path.placeholders_before_query().collect()
-    } else {
-        let templates = probe.conditions.values();
-        templates
-            .flat_map(|template| template.value.placeholders())
-            .collect()
-    };
-
+    let compared = compared_placeholders(probe, probe_path);
     let unique = [Placeholder::Stamp, Placeholder::RecordId, Placeholder::Key];
     if unique
         .iter()
@@ -418,6 +406,22 @@ fn identifies_attempt(
         Some(KeySource::Combined(fields)) => fields.iter().all(is_compared),
         Some(KeySource::RequestHash) | None => false,
     }
+}
+
+/// Returns the placeholders on which the probe's answer certainly depends.
+///
+/// A search gets its answer by comparing members of the body, so these are the placeholders in
+/// `probe.match`. Otherwise they are those of the path. The query never counts, because the
+/// upstream may ignore a filter.
+fn compared_placeholders<'p>(probe: &'p Probe, probe_path: &'p ProbePath) -> Vec<&'p Placeholder> {
+    if !probe.is_search() {
+        return probe_path.placeholders_before_query().collect();
+    }
+
+    let templates = probe.conditions.values();
+    templates
+        .flat_map(|template| template.value.placeholders())
+        .collect()
 }
 
 /// Returns the key source of a route that has exactly one.
@@ -440,17 +444,27 @@ fn check_placeholders(
         rules,
         route_path,
         key_sources,
+        lacks_stamp: rules.stamp.value.is_none() && !report.is_invalid(&rules.stamp),
     };
+    let probe = &rules.probe;
 
-    for condition in rules.probe.conditions.values() {
-        checker.check(&condition.value, &condition.span, report);
+    for condition in probe.conditions.values() {
+        checker.check(&condition.value, Place::Match, &condition.span, report);
     }
+    if let Some(ProbePath(template)) = &probe.path.value {
+        checker.check(template, Place::Path, &probe.path.span, report);
+    }
+    if let Some(ProbePath(template)) = &probe.fetch.value {
+        checker.check(template, Place::Fetch, &probe.fetch.span, report);
+    }
+}
 
-    for setting in [&rules.probe.path, &rules.probe.fetch] {
-        if let Some(ProbePath(template)) = &setting.value {
-            checker.check(template, &setting.span, report);
-        }
-    }
+/// The setting of `probe` that contains a template.
+#[derive(Clone, Copy, PartialEq)]
+enum Place {
+    Match,
+    Path,
+    Fetch,
 }
 
 /// The settings of a route that determine which placeholders its probe can use.
@@ -458,6 +472,8 @@ struct PlaceholderChecker<'r> {
     rules: &'r Rules,
     route_path: Option<&'r PathTemplate>,
     key_sources: &'r [Located<KeySource>],
+    /// Whether `stamp` is not set. An invalid `stamp` counts as set, because it has its own error.
+    lacks_stamp: bool,
 }
 
 /// Why a placeholder cannot be used.
@@ -469,9 +485,9 @@ struct PlaceholderProblem {
 
 impl PlaceholderChecker<'_> {
     /// Reports each placeholder that `template`, which is written at `span`, cannot use.
-    fn check(&self, template: &Template, span: &Option<Span>, report: &mut Report) {
+    fn check(&self, template: &Template, place: Place, span: &Option<Span>, report: &mut Report) {
         for (name, placeholder) in template.named_placeholders() {
-            if let Some(problem) = self.problem(name, placeholder, span, report) {
+            if let Some(problem) = self.problem(name, placeholder, place) {
                 let message = format!("`{{{name}}}` {}", problem.description);
                 report.error(span.clone(), message).hint(problem.hint);
             }
@@ -479,13 +495,12 @@ impl PlaceholderChecker<'_> {
     }
 
     /// Returns why `placeholder` cannot be used, if it cannot. `name` is the text between its
-    /// braces, and `span` is that of the setting that contains it.
+    /// braces.
     fn problem(
         &self,
         name: &str,
         placeholder: &Placeholder,
-        span: &Option<Span>,
-        report: &Report,
+        place: Place,
     ) -> Option<PlaceholderProblem> {
         use Placeholder::{Field, Key, Parameter, RecordId, Since, Stamp};
 
@@ -496,13 +511,8 @@ impl PlaceholderChecker<'_> {
             });
         }
 
-        // `Parameter` is a parameter of the route's path, such as `{id}`. `Since` is a time shortly
-        // before the first attempt. `Result` is a value in the result that a search found.
         let is_route_parameter = self.route_path.is_some_and(|path| path.has_parameter(name));
-        // The span identifies the setting, because each is written in its own place.
-        let is_in_fetch = *span == self.rules.probe.fetch.span;
         let has_only_request_hash = only_source(self.key_sources) == Some(&KeySource::RequestHash);
-        let lacks_stamp = self.rules.stamp.value.is_none() && !report.is_invalid(&self.rules.stamp);
 
         match placeholder {
             Key | RecordId | Stamp | Since if is_route_parameter => Some(PlaceholderProblem {
@@ -513,7 +523,7 @@ impl PlaceholderChecker<'_> {
                 description: "requires a key that the client sends",
                 hint: "identical requests share a request hash; use `{stamp}`",
             }),
-            Stamp if lacks_stamp => Some(PlaceholderProblem {
+            Stamp if self.lacks_stamp => Some(PlaceholderProblem {
                 description: "requires the route's `stamp` setting",
                 hint: "name a spare field, as in `stamp = \"json:/reference\"`",
             }),
@@ -526,7 +536,7 @@ impl PlaceholderChecker<'_> {
                 hint: "use `{stamp}`, `{key}`, a one-segment parameter of `path`, or a source \
                        like `{json:/order_id}`",
             }),
-            Placeholder::Result(_) if !is_in_fetch => Some(PlaceholderProblem {
+            Placeholder::Result(_) if place != Place::Fetch => Some(PlaceholderProblem {
                 description: "is allowed only in `probe.fetch`",
                 hint: "use a value in the request, such as `{json:/order_id}`",
             }),
@@ -592,29 +602,39 @@ impl PlaceholderChecker<'_> {
 pub(super) fn is_fingerprinted(field: &FieldSource, rules: &Rules) -> bool {
     use FieldSource::{Body, Form, Header, Json, Query, Xml};
 
-    let headers = &rules.fingerprint.headers.value;
-    let ignored = &rules.fingerprint.ignore.value;
-
-    match (field, rules.fingerprint.body.value) {
+    match field {
         // The query is part of every fingerprint.
-        (Query(_), _) => true,
-        (Header(name), _) => {
-            // A header that selects the operation, such as `SOAPAction` or a method override, is
-            // part of every fingerprint.
+        Query(_) => true,
+        // So is a header that selects the operation, such as `SOAPAction` or a method override.
+        Header(name) => {
+            let headers = &rules.fingerprint.headers.value;
             selects_operation(name.as_str()) || headers.iter().any(|header| header.value == name)
         }
-        (Json(_) | Xml(_) | Form(_) | Body, BodyFormat::None) => false,
+        Json(_) | Xml(_) | Form(_) | Body => covers_body_field(&rules.fingerprint, field),
+    }
+}
+
+/// Returns whether `fingerprint` covers `field`, which is read from the body.
+fn covers_body_field(fingerprint: &Fingerprint, field: &FieldSource) -> bool {
+    use FieldSource::{Form, Json, Xml};
+
+    let ignored = &fingerprint.ignore.value;
+
+    match (field, fingerprint.body.value) {
+        (_, BodyFormat::None) => false,
+
+        // The field has the same format as the entries of `ignore`, so they can be compared.
         (Json(_), BodyFormat::Json) | (Xml(_), BodyFormat::Xml) => !ignored
             .iter()
             .any(|entry| is_within(field.name(), &entry.value)),
         (Form(name), BodyFormat::Form) => !ignored.iter().any(|entry| entry.value == *name),
-        // `ignore` applies only to bodies in the configured format. A body that has this field is
-        // in the other format, and no body is both JSON and XML. Nothing of it is therefore
-        // ignored.
+
+        // No body is both JSON and XML. A body that has this field is therefore not in the
+        // configured format, and `ignore` does not apply to it.
         (Json(_), BodyFormat::Xml) | (Xml(_), BodyFormat::Json) => true,
-        // Two cases remain. A format such as `raw` allows no `ignore`, so the list is empty. Or one
-        // of the field and the format is a form, and the other is JSON or XML. The same bytes can
-        // be read in both ways, so any ignored part might contain the field.
-        (Json(_) | Xml(_) | Form(_) | Body, _) => ignored.is_empty(),
+
+        // The same bytes can be read both as a form and as JSON or XML, so any ignored part might
+        // contain the field. With any other format, such as `raw`, `ignore` must be empty.
+        _ => ignored.is_empty(),
     }
 }

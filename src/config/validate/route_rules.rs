@@ -204,7 +204,7 @@ fn check_ignore(fingerprint: &Fingerprint, report: &mut Report) {
         };
 
         if let Err(error) = result {
-            report.error(entry.span.clone(), error.message).hint = error.hint;
+            report.parse_error(entry.span.clone(), error);
         }
     }
 }

@@ -21,7 +21,7 @@ use crate::config::{
     file::ConfigFile,
     report::Report,
     route_section::Rules,
-    types::{Auto, WhenInFlight},
+    types::{OrAuto, WhenInFlight},
 };
 
 /// The default `max_executions` of a `[[route]]`. It is large enough for a burst of 500 requests. A
@@ -57,9 +57,8 @@ pub(super) fn resolve(file: &ConfigFile, report: &mut Report) -> Option<Vec<Rout
     for section in &file.routes {
         let selector = &section.selector;
         let path = selector.path.as_ref().map(|path| &path.value);
-        // This checks `when`, and adds the headers that it reads to the route's fingerprint, so
-        // that a retry cannot change them unnoticed.
-        let rules = conditions::apply_when(section, report);
+        conditions::check_when(section, report);
+        let rules = conditions::rules_with_when_headers(section);
         let policy = resolve_policy(&rules, path, file, report);
 
         let Some(name) = &selector.name else {
@@ -128,7 +127,7 @@ fn resolve_policy(
 
     // The classes say whether a status stores the response, releases the key or leaves the outcome
     // unknown.
-    let outcome = rules.outcome.classes(report);
+    let outcome = rules.outcome.resolve_classes(report);
     let outcome_conditions = rules.outcome.conditions();
     conditions::check_outcome(&outcome_conditions, report);
 
@@ -148,11 +147,11 @@ fn resolve_policy(
         Some(timeout) => timeout.0,
         None => file.upstream.response_timeout.value.0,
     };
-    // `Auto(None)` is the value `"auto"`. Only a `[[route]]` has a path.
+    // Only a `[[route]]` has a path.
     let max_executions = match rules.max_executions.value {
-        Auto(Some(limit)) => limit.as_usize(),
-        Auto(None) if path.is_some() => ROUTE_MAX_EXECUTIONS,
-        Auto(None) => DEFAULTS_MAX_EXECUTIONS,
+        OrAuto::Value(limit) => limit.as_usize(),
+        OrAuto::Auto if path.is_some() => ROUTE_MAX_EXECUTIONS,
+        OrAuto::Auto => DEFAULTS_MAX_EXECUTIONS,
     };
     // A record stores the request's path as one more reference, and has room for only
     // `MAX_REFERENCES` of them.
@@ -196,8 +195,8 @@ fn key_rules(rules: &Rules, outcome: &StatusClasses, file: &ConfigFile) -> KeyRu
     // By default, only webhooks have separate keys for each path, so that two endpoints can receive
     // the same event.
     let per_path = match rules.key.per_path.value {
-        Auto(Some(per_path)) => per_path,
-        Auto(None) => outcome.is_webhook(),
+        OrAuto::Value(per_path) => per_path,
+        OrAuto::Auto => outcome.is_webhook(),
     };
 
     KeyRules {

@@ -7,17 +7,18 @@ use std::path::Path;
 
 use oncegate_core::idempotency::HashKey;
 
-use super::postgres_tls;
+use super::postgres_tls::{self, PostgresTls};
 use crate::{
     config::{file, interpolate::Env, report::Report, value::Span},
-    store::{Location, QUARANTINE, RedisEndpoint, Rotation, Settings},
+    store::{Location, PostgresAddress, QUARANTINE, RedisEndpoint, Rotation, Settings, SslMode},
     tls::{self, ClientSettings},
 };
 
-/// Builds the store's settings, even if there are errors. `rotation`, which rereads credentials
-/// from files, is left empty. `config::parse_with_layers` sets it afterwards.
+/// Builds the store's settings, even if there are errors. `rotation` is how the store rereads its
+/// credentials from files.
 pub(super) fn resolve(
     store: &file::Store,
+    rotation: Rotation,
     base_dir: &Path,
     env: Env<'_>,
     report: &mut Report,
@@ -31,7 +32,11 @@ pub(super) fn resolve(
         check_user_has_password(store, &location, report);
     }
 
-    let tls = resolve_tls(store, &mut location, base_dir, env, report);
+    let tls = if report.is_invalid(&store.url) {
+        None
+    } else {
+        configure_tls(store, &mut location, base_dir, env, report)
+    };
     let hash_key = resolve_hash_key(store, report);
     let wait_replicas = resolve_wait_replicas(store, report);
 
@@ -49,7 +54,7 @@ pub(super) fn resolve(
         tls,
         wait_replicas,
         sentinel_auth: store.sentinel_auth.value.clone(),
-        rotation: Rotation::default(),
+        rotation,
     }
 }
 
@@ -151,58 +156,73 @@ fn check_user_has_password(store: &file::Store, location: &Location, report: &mu
     }
 }
 
-/// Returns the store's TLS client if it uses TLS. Otherwise reports a `[store.tls]` that would have
-/// no effect.
-fn resolve_tls(
+/// Returns the store's TLS client if it uses TLS, and reports a `[store.tls]` that would have no
+/// effect. A PostgreSQL `location` also gets the `ssl_mode` that applies.
+fn configure_tls(
     store: &file::Store,
     location: &mut Location,
     base_dir: &Path,
     env: Env<'_>,
     report: &mut Report,
 ) -> Option<tls::Client> {
-    if report.is_invalid(&store.url) {
+    // For Sentinel and Cluster, `[store.tls]` enables TLS by itself. A single Redis needs
+    // `rediss://`.
+    let uses_tls = match location {
+        Location::Postgres(address) => {
+            return configure_postgres_tls(store, address, base_dir, env, report);
+        }
+        Location::Memory | Location::File(_) => false,
+        Location::Redis(address) => matches!(address.endpoint, RedisEndpoint::Tls(..)),
+        Location::Sentinel(address) => address.tls || store.tls.is_set(),
+        Location::Cluster(address) => address.tls || store.tls.is_set(),
+    };
+    if !uses_tls {
+        refuse_tls_section(store, report);
         return None;
     }
 
-    if let Location::Postgres(address) = location
-        && postgres_tls::may_use_tls(address)
-    {
-        return match postgres_tls::resolve(store, address, base_dir, env) {
-            Ok(Some(settings)) => store
+    let settings = ClientSettings::default();
+    store
+        .tls
+        .build_client("store.tls", settings, base_dir, report)
+}
+
+fn configure_postgres_tls(
+    store: &file::Store,
+    address: &mut PostgresAddress,
+    base_dir: &Path,
+    env: Env<'_>,
+    report: &mut Report,
+) -> Option<tls::Client> {
+    match postgres_tls::resolve(store, address, base_dir, env) {
+        Ok(PostgresTls::RuledOutByUrl) => {
+            refuse_tls_section(store, report);
+            None
+        }
+        Ok(PostgresTls::DisabledByVariable) => {
+            address.ssl_mode = Some(SslMode::Disable);
+            None
+        }
+        Ok(PostgresTls::Enabled { mode, settings }) => {
+            address.ssl_mode = Some(mode);
+            store
                 .tls
-                .build_client("store.tls", settings, base_dir, report),
-            Ok(None) => None,
-            Err(error) => {
-                report.error(store.url.span.clone(), error.message).hint = error.hint;
-                None
-            }
-        };
+                .build_client("store.tls", settings, base_dir, report)
+        }
+        Err(error) => {
+            report.parse_error(store.url.span.clone(), error);
+            None
+        }
     }
+}
 
-    // This is where `[store.tls]` sets its first key, or `None` if it sets none.
-    let tls_span = store.tls.first_set_span();
-    let has_tls_section = tls_span.is_some();
-    // For Sentinel and Cluster, `[store.tls]` enables TLS by itself. A single Redis needs
-    // `rediss://`. A PostgreSQL URL gets here only if it rules out TLS.
-    let uses_tls = match location {
-        Location::Memory | Location::File(_) | Location::Postgres(_) => false,
-        Location::Redis(address) => matches!(address.endpoint, RedisEndpoint::Tls(..)),
-        Location::Sentinel(address) => address.tls || has_tls_section,
-        Location::Cluster(address) => address.tls || has_tls_section,
-    };
-    if uses_tls {
-        let settings = ClientSettings::default();
-        return store
-            .tls
-            .build_client("store.tls", settings, base_dir, report);
-    }
-
-    if let Some(span) = tls_span {
+/// Reports `[store.tls]` if it is set, for a store whose URL rules out TLS.
+fn refuse_tls_section(store: &file::Store, report: &mut Report) {
+    if store.tls.is_set() {
         let hint = "remove it, or connect with TLS: `rediss://HOST:PORT/DB` or \
                     `postgres://HOST/DB?sslmode=verify-full`";
-        report_unused("tls", &span, hint, report);
+        report_unused("tls", &store.tls.span(), hint, report);
     }
-    None
 }
 
 /// Returns the key with which record IDs, fingerprints and credentials are hashed, or

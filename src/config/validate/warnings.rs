@@ -17,15 +17,8 @@ use oncegate_core::{
 use super::is_within;
 use crate::{
     config::{
-        Settings,
-        de::default_file,
-        file::ConfigFile,
-        interpolate::Env,
-        report::Report,
-        route_section::Rules,
-        tls_section::Pem,
-        types::WhenUnknown,
-        value::{Located, Span},
+        Settings, de::default_file, file::ConfigFile, interpolate::Env, report::Report,
+        route_section::Rules, tls_section::Pem, types::WhenUnknown,
     },
     jwt,
     report::{ALL_OFF, ALL_OFF_REMEDY},
@@ -221,17 +214,30 @@ fn check_jwt(file: &ConfigFile, settings: &Settings, report: &mut Report) {
 }
 
 /// Warns about each `forward_auth.request` and `probe.path` that no route uses.
+///
+/// A value is used if the section that sets it uses it, or if a route that inherits it does. In
+/// both cases, that section's setting has the same span.
 fn check_unused(file: &ConfigFile, report: &mut Report) {
-    for span in unused_spans(file, |rules| &rules.forward_auth.request, uses_forward_auth) {
-        let message = "`forward_auth` has no effect: `scope` does not list `forward-auth`";
-        let hint = "set `scope = [\"forward-auth\"]`";
-        report.warning(span, message).hint(hint);
+    for request in file.all_rules().map(|rules| &rules.forward_auth.request) {
+        let is_used = file.all_rules().any(|rules| {
+            rules.forward_auth.request.span == request.span && uses_forward_auth(rules)
+        });
+        if request.value.is_some() && !is_used {
+            let message = "`forward_auth` has no effect: `scope` does not list `forward-auth`";
+            let hint = "set `scope = [\"forward-auth\"]`";
+            report.warning(request.span.clone(), message).hint(hint);
+        }
     }
 
-    for span in unused_spans(file, |rules| &rules.probe.path, uses_probe) {
-        let message = "`probe` has no effect: `unknown` is not \"probe\"";
-        let hint = "set `unknown = \"probe\"`, or remove `probe`";
-        report.warning(span, message).hint(hint);
+    for path in file.all_rules().map(|rules| &rules.probe.path) {
+        let is_used = file
+            .all_rules()
+            .any(|rules| rules.probe.path.span == path.span && uses_probe(rules));
+        if path.value.is_some() && !is_used {
+            let message = "`probe` has no effect: `unknown` is not \"probe\"";
+            let hint = "set `unknown = \"probe\"`, or remove `probe`";
+            report.warning(path.span.clone(), message).hint(hint);
+        }
     }
 }
 
@@ -244,30 +250,6 @@ fn uses_forward_auth(rules: &Rules) -> bool {
 
 fn uses_probe(rules: &Rules) -> bool {
     rules.unknown.value == WhenUnknown::Probe
-}
-
-/// Returns the span of each value of one setting that has no effect. A value has an effect if the
-/// section that sets it uses it, or if a route that inherits it does.
-///
-/// `key_of` selects the setting in a section, and `uses_key` tells whether a section uses it.
-fn unused_spans<T>(
-    file: &ConfigFile,
-    key_of: fn(&Rules) -> &Located<Option<T>>,
-    uses_key: fn(&Rules) -> bool,
-) -> Vec<Option<Span>> {
-    let mut spans = Vec::new();
-
-    for key in file.all_rules().map(key_of) {
-        // An inherited value has the same span as the original.
-        let is_used = file
-            .all_rules()
-            .any(|rules| key_of(rules).span == key.span && uses_key(rules));
-        if key.value.is_some() && !is_used {
-            spans.push(key.span.clone());
-        }
-    }
-
-    spans
 }
 
 fn check_trusted_proxies(file: &ConfigFile, settings: &Settings, report: &mut Report) {

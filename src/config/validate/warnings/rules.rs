@@ -161,7 +161,7 @@ fn check_settle(rules: &Rules, base: &Rules, settings: &Settings, report: &mut R
 fn check_probe_statuses(rules: &Rules, base: &Rules, report: &mut Report) {
     let probe = &rules.probe;
 
-    if !probe.conditions.is_empty() && !probe.not_executed.value.is_empty() {
+    if probe.is_search() && !probe.not_executed.value.is_empty() {
         let overrides = [probe
             .not_executed
             .span_if_overridden(&base.probe.not_executed)];
