@@ -2,7 +2,7 @@
 //!
 //! [`ConfigSource::load`] takes these steps:
 //!
-//! 1. Parse the TOML into a tree, recovering from syntax errors.
+//! 1. Parse the TOML into a tree, recovering from syntax errors (`syntax_errors`).
 //! 2. Merge flags and `ONCEGATE_*` variables into the tree (`layers`).
 //! 3. Save the store's credentials unexpanded, so that secret files can be reread after a change
 //!    (`rotation`).
@@ -10,7 +10,8 @@
 //! 5. Check the tree for unknown keys and wrong types (`structure`).
 //! 6. Split comma-separated strings into lists (`comma_list`).
 //! 7. Apply defaults and deserialize (`de`) into the structs declared in `file`.
-//! 8. Check constraints between keys and collect warnings (`validate`).
+//! 8. Check for missing keys (`required`), and add the routes of `--require` (`layers`).
+//! 9. Check constraints between keys and collect warnings (`validate`).
 //!
 //! Each step continues after an error, so one run reports many [`Diagnostic`]s, each with its line
 //! and column.
@@ -29,12 +30,14 @@ mod interpolate;
 mod jwt_section;
 mod layers;
 mod report;
+mod required;
 mod revision;
 mod rotation;
 mod route_section;
 mod schema;
 mod structure;
 pub(crate) mod suggest;
+mod syntax_errors;
 mod tls_section;
 mod types;
 mod validate;
@@ -50,7 +53,7 @@ use toml::{
 
 use self::{
     diagnostic::redact, file::ConfigFile, interpolate::Context, report::Report,
-    rotation::CredentialTemplates,
+    rotation::CredentialTemplates, syntax_errors::report_syntax_errors,
 };
 pub(crate) use self::{
     diagnostic::{Diagnostic, Diagnostics, Severity},
@@ -225,7 +228,7 @@ fn parse_with_layers(
         return Err(Diagnostics(report.finish()));
     };
 
-    de::check_required(root.get_ref(), &mut report);
+    required::check(root.get_ref(), &mut report);
     layers.add_required_routes(&mut file, &mut report);
     let rotation = credentials.into_rotation(&file.store);
     let (settings, warnings) =
@@ -279,54 +282,6 @@ fn deserialize(
     structure::check(root, report);
     comma_list::expand(root.get_mut());
     de::deserialize_file(root.get_ref(), report)
-}
-
-/// Adds the syntax `errors` of the file called `name`, whose content is `text`, to the report.
-fn report_syntax_errors(errors: &[toml::de::Error], text: &str, name: &str, report: &mut Report) {
-    // Values recovered from a line with a syntax error are unreliable, so the other diagnostics for
-    // that line are dropped.
-    for span in errors.iter().filter_map(toml::de::Error::span) {
-        let line = report.source.position(span.start).line;
-        report
-            .diagnostics
-            .retain(|diagnostic| diagnostic.file != name || diagnostic.line != line);
-    }
-
-    // The parser's spans do not count a byte order mark.
-    let parsed_text = without_byte_order_mark(text);
-    for error in errors {
-        // The parser appends this unhelpful suffix to errors about extra input.
-        let message = error.message();
-        let message = message
-            .strip_suffix(", expected nothing")
-            .unwrap_or(message);
-        let marked_text = error.span().and_then(|span| parsed_text.get(span));
-
-        let diagnostic = report.error(error.span(), format!("invalid TOML: {message}"));
-        if let Some(hint) = syntax_error_hint(message, marked_text) {
-            diagnostic.hint(hint);
-        }
-    }
-}
-
-/// Suggests a fix for the TOML parser's `message`. `marked_text` is the part of the file that the
-/// error points to.
-fn syntax_error_hint(message: &str, marked_text: Option<&str>) -> Option<&'static str> {
-    let is_duplicate_key = message == "duplicate key";
-    let is_redefinition = is_duplicate_key || message.starts_with("cannot extend");
-    // The parser takes a value such as `60s` for a malformed number.
-    let lacks_quotes =
-        message.starts_with("string values must be quoted") || message.starts_with("invalid float");
-
-    if is_redefinition && marked_text == Some("outcome") {
-        Some(types::outcome::COMBINATION_HINT)
-    } else if lacks_quotes {
-        Some("quote strings, durations, sizes and addresses: \"60s\"")
-    } else if is_duplicate_key {
-        Some("each key and table can be defined only once")
-    } else {
-        None
-    }
 }
 
 /// The validated settings of every component.

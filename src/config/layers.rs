@@ -8,6 +8,8 @@
 //! A *key* is the name of a setting, such as `store.url`. A *span* is the byte range at which a
 //! value is written in that text. A default is written nowhere, so it has `NO_SPAN`.
 
+mod defaults;
+mod overrides;
 mod required_routes;
 mod unknown_variables;
 
@@ -23,9 +25,9 @@ use toml::{
     de::{DeTable, DeValue},
 };
 
+pub(super) use self::defaults::SYSTEM_TOKEN_FILE;
 use super::{
     diagnostic::redact::redact,
-    interpolate::refers_to,
     report::Report,
     value::{NO_SPAN, Span},
 };
@@ -33,7 +35,7 @@ use super::{
 /// The variable that names the configuration file.
 pub(crate) const FILE_VARIABLE: &str = "ONCEGATE_CONFIG";
 
-/// The variable that selects [`CONTAINER_DEFAULTS`]. The container image sets it to `container`.
+/// The variable that selects the defaults of the container image, which sets it to `container`.
 const DEFAULTS_VARIABLE: &str = "ONCEGATE_DEFAULTS";
 
 /// Each variable and the key that it sets.
@@ -51,33 +53,6 @@ const VARIABLES: [(&str, &str); 12] = [
     ("ONCEGATE_ADMIN_TOKEN_FILE", "admin.token_file"),
     ("ONCEGATE_LOG", "log.level"),
 ];
-
-/// Each key whose default differs in the container image, and its default there.
-const CONTAINER_DEFAULTS: [(&str, &str); 5] = [
-    ("server.listen", "0.0.0.0:8080"),
-    // This fits in the 30 seconds that orchestrators usually allow for a stop.
-    ("server.shutdown_grace", "25s"),
-    ("upstream.url", "http://127.0.0.1:9000"),
-    // Health probes come from outside the container.
-    ("admin.listen", "0.0.0.0:9180"),
-    ("log.format", "json"),
-];
-
-/// The directory of a system service's file, to which the service cannot write.
-const SYSTEM_DIR: &str = "/etc/oncegate";
-
-/// Each key that names a file that oncegate writes, and its default for a configuration file in
-/// [`SYSTEM_DIR`] and in the container image.
-const STATE_DEFAULTS: [(&str, &str); 2] = [
-    ("store.url", "file:/var/lib/oncegate/oncegate.db"),
-    ("admin.token_file", SYSTEM_TOKEN_FILE),
-];
-
-/// The default of `admin.token_file` in [`STATE_DEFAULTS`].
-pub(super) const SYSTEM_TOKEN_FILE: &str = "/var/lib/oncegate/oncegate.token";
-
-/// The key whose default differs if [`ConfigSource::is_quick_start`] holds, and its default then.
-const QUICK_START_DEFAULTS: [(&str, &str); 1] = [("defaults.anonymous", "share")];
 
 const STORE_NOT_SET_IN_CONTAINER: &str = "`store.url` must be set in a container: with the \
     default, the records could be lost with the container or hidden from its replicas, and a retry \
@@ -142,40 +117,6 @@ pub struct Flags {
     /// Not allowed with a file that has routes.
     #[arg(long, value_name = "METHOD PATH")]
     pub require: Vec<String>,
-}
-
-/// A flag or variable that sets a key.
-struct Override<'a> {
-    /// The name of the flag or variable, such as `--listen` or `ONCEGATE_LISTEN`.
-    name: &'static str,
-    /// The key as `SECTION.NAME`.
-    key: &'static str,
-    value: &'a str,
-}
-
-impl Flags {
-    /// Returns each flag that was given, except `--require`.
-    fn given(&self) -> Vec<Override<'_>> {
-        let all = [
-            ("--upstream", "upstream.url", &self.upstream),
-            ("--listen", "server.listen", &self.listen),
-            ("--admin", "admin.listen", &self.admin),
-            ("--store", "store.url", &self.store),
-            (
-                "--trusted-proxies",
-                "server.trusted_proxies",
-                &self.trusted_proxies,
-            ),
-        ];
-
-        let mut given = Vec::new();
-        for (name, key, value) in all {
-            if let Some(value) = value {
-                given.push(Override { name, key, value });
-            }
-        }
-        given
-    }
 }
 
 impl ConfigSource {
@@ -265,50 +206,8 @@ impl ConfigSource {
         // Everything that appends a variable to it therefore comes before the flags.
         self.merge_variables(root, report);
         self.check_defaults_variable(report);
-
         self.merge_flags(root, report);
         self.merge_defaults(root);
-    }
-
-    /// Sets the key of each flag.
-    fn merge_flags(&self, root: &mut DeTable<'_>, report: &mut Report) {
-        for flag in self.flags.given() {
-            let span = append_flag(flag.name, flag.value, report);
-            self.set(root, &flag, span, report);
-        }
-    }
-
-    /// Sets the key of each variable, unless a flag sets it.
-    fn merge_variables(&self, root: &mut DeTable<'_>, report: &mut Report) {
-        let flags = self.flags.given();
-
-        for (name, key) in VARIABLES {
-            let Some(value) = self.variable(name) else {
-                continue;
-            };
-            if flags.iter().any(|flag| flag.key == key) {
-                continue;
-            }
-
-            // Like a `${…}` reference, the variable is shown by name, because its value may be a
-            // secret.
-            let span = append_variable(name, report);
-            report.expanded.insert(span.clone(), name.to_owned());
-
-            // `ConfigSource::new` has put this character in place of invalid bytes.
-            if value.contains(char::REPLACEMENT_CHARACTER) {
-                report.reject(span.clone(), format!("the value of {name} is not UTF-8"));
-            }
-
-            self.set(root, &Override { name, key, value }, span, report);
-
-            // `admin.token` normally takes precedence over `admin.token_file`. A token in the file
-            // would then defeat this variable, although variables override the file, so that token
-            // is removed. If ONCEGATE_ADMIN_TOKEN is set too, it takes precedence as usual.
-            if key == "admin.token_file" && self.variable("ONCEGATE_ADMIN_TOKEN").is_none() {
-                remove_admin_token(root, name, report);
-            }
-        }
     }
 
     fn check_defaults_variable(&self, report: &mut Report) {
@@ -319,119 +218,6 @@ impl ConfigSource {
             let message = format!("{DEFAULTS_VARIABLE} must be `container` or empty");
             report.error(Some(span), message);
         }
-    }
-
-    /// Adds the defaults that depend on how oncegate is run. `de` applies all others later.
-    fn merge_defaults(&self, root: &mut DeTable<'_>) {
-        let is_container = self.variable(DEFAULTS_VARIABLE) == Some("container");
-
-        if is_container {
-            set_defaults(root, &CONTAINER_DEFAULTS);
-        }
-        if is_container || self.is_system_file() {
-            set_defaults(root, &STATE_DEFAULTS);
-        }
-        if self.is_quick_start() {
-            set_defaults(root, &QUICK_START_DEFAULTS);
-        }
-    }
-
-    /// Returns whether the file is in [`SYSTEM_DIR`], however its path is written.
-    fn is_system_file(&self) -> bool {
-        // Only the directory is resolved: the file may be a link, as in a Kubernetes ConfigMap.
-        self.file.is_some() && resolve_dir(self.base_dir()) == resolve_dir(Path::new(SYSTEM_DIR))
-    }
-
-    /// Writes a flag or variable into the tree, and warns if that replaces a value of the file.
-    /// Diagnostics about the new value point to `span`.
-    fn set(&self, root: &mut DeTable<'_>, setting: &Override<'_>, span: Span, report: &mut Report) {
-        let Some(place) = place_of(root, setting.key) else {
-            return;
-        };
-
-        let text = self.with_absolute_paths(setting.key, setting.value);
-        // A flag or variable is taken literally, because a password may contain `${`. The whole
-        // tree is expanded later, which turns the escape `$${` back into `${`.
-        let escaped = text.replace("${", "$${");
-        let value = Spanned::new(span, DeValue::String(escaped.into()));
-
-        let name = Spanned::new(NO_SPAN, place.name.into());
-        let replaced = place.section.insert(name, value);
-        if let Some(written) = replaced {
-            warn_overridden(&written, setting.key, setting.name, report);
-        }
-    }
-
-    /// Makes the relative paths in the `value` of a flag or variable absolute, starting from the
-    /// working directory. If they stayed relative, validation would resolve them against the
-    /// directory of the configuration file.
-    fn with_absolute_paths(&self, key: &str, value: &str) -> String {
-        let base_is_working_dir = self.base_dir().as_os_str().is_empty();
-        if base_is_working_dir {
-            return value.to_owned();
-        }
-
-        match key {
-            // The whole value is a path, so its prefix is empty.
-            "admin.token_file" => make_absolute(value, &[""]),
-            "store.url" => make_absolute(value, &["file:", "redis+unix:", "valkey+unix:"]),
-            "server.listen" => make_absolute(value, &["unix:"]),
-            "upstream.url" => {
-                let urls: Vec<_> = value
-                    .split(',')
-                    .map(|url| make_absolute(url, &["unix:"]))
-                    .collect();
-                urls.join(",")
-            }
-            _ => value.to_owned(),
-        }
-    }
-}
-
-/// Returns the canonical path of `dir`, or `dir` itself if it cannot be resolved.
-fn resolve_dir(dir: &Path) -> PathBuf {
-    // The working directory is written as an empty path, which `canonicalize` refuses.
-    let non_empty = Path::new(".").join(dir);
-    non_empty.canonicalize().unwrap_or_else(|_| dir.to_owned())
-}
-
-/// Makes the path in `text` absolute, if `text` is one of `prefixes` followed by a relative path.
-/// Returns any other text unchanged.
-fn make_absolute(text: &str, prefixes: &[&str]) -> String {
-    for prefix in prefixes {
-        if let Some(path) = text.trim_start().strip_prefix(prefix)
-            && Path::new(path).is_relative()
-            && let Ok(absolute) = std::path::absolute(path)
-        {
-            return format!("{prefix}{}", absolute.display());
-        }
-    }
-    text.to_owned()
-}
-
-/// Gives each key in `defaults` its value, unless a layer has set it.
-fn set_defaults(root: &mut DeTable<'_>, defaults: &[(&'static str, &'static str)]) {
-    for &(key, default) in defaults {
-        let Some(place) = place_of(root, key) else {
-            continue;
-        };
-
-        let name = Spanned::new(NO_SPAN, place.name.into());
-        let value = Spanned::new(NO_SPAN, DeValue::String(default.into()));
-        place.section.entry(name).or_insert(value);
-    }
-}
-
-/// Removes the file's `admin.token`, with a warning that `variable` overrides it.
-fn remove_admin_token(root: &mut DeTable<'_>, variable: &str, report: &mut Report) {
-    let key = "admin.token";
-    let Some(place) = place_of(root, key) else {
-        return;
-    };
-
-    let removed = place.section.remove(place.name);
-    if let Some(written) = removed {
-        warn_overridden(&written, key, variable, report);
     }
 }
 
@@ -457,21 +243,6 @@ fn place_of<'r, 'i>(root: &'r mut DeTable<'i>, key: &'static str) -> Option<Plac
         return None;
     };
     Some(Place { section, name })
-}
-
-/// Warns that the flag or variable `name` replaces the value of `key` that is `written` in the
-/// file.
-fn warn_overridden(written: &Spanned<DeValue<'_>>, key: &str, name: &str, report: &mut Report) {
-    // A value such as `"${ONCEGATE_LISTEN:-…}"` asks for the variable, so it needs no warning.
-    let text = written.get_ref().as_str();
-    let starts_with_reference = text.is_some_and(|text| text.starts_with("${"));
-    if starts_with_reference && refers_to(written, name) {
-        return;
-    }
-
-    let message = format!("`{key}` is overridden by {name}");
-    let hint = format!("remove it from the file, or do not set {name}");
-    report.warning(Some(written.span()), message).hint(hint);
 }
 
 /// Adds a variable's name to the text that diagnostics quote, and returns its span.

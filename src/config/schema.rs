@@ -267,7 +267,7 @@ mod tests {
             assert_eq!(
                 is_required(key),
                 required_keys.contains(&name.as_str()),
-                "{name} needs either a default or a check in `de::check_required`"
+                "{name} needs either a default or a check in `required::check`"
             );
         }
     }

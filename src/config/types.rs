@@ -11,6 +11,7 @@ mod address;
 pub(super) mod encryption_key;
 pub(super) mod outcome;
 mod patterns;
+mod probe;
 mod scope_source;
 pub(super) mod store_url;
 pub(super) mod strings;

@@ -7,13 +7,17 @@
 //! `Report::is_invalid` before it reports a problem that such a default could have caused.
 //!
 //! Numbers, durations and sizes are wrapped in types that enforce their range, so `.value.0` is the
-//! plain value. The helpers at the end of this file are shared with the submodules.
+//! plain value.
 
+mod addresses;
 mod conditions;
 mod echo;
+mod fields;
 mod key_sources;
+mod lookup_services;
 mod postgres_tls;
 mod probe;
+mod proxy_settings;
 pub(super) mod reference;
 pub(super) mod route_rules;
 mod routes;
@@ -22,11 +26,7 @@ mod warnings;
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
-use http::HeaderName;
-use oncegate_core::{
-    idempotency::{FieldSource, policy::ScopeSource, protocol::cancel::CANCEL_HEADER},
-    routes::{Route, RouteTable},
-};
+use oncegate_core::{idempotency::policy::ScopeSource, routes::RouteTable};
 
 use super::{
     Settings,
@@ -40,8 +40,7 @@ use super::{
 };
 use crate::{
     admin::{self, token_file::TokenFile},
-    format_host_port, jwt,
-    proxy::{self, ListenAddress},
+    jwt,
     store::Rotation,
     telemetry::{log, otlp},
     upstream::{self, Target},
@@ -84,12 +83,12 @@ fn build_settings(
         echo::check_when(file, routes, &defaults, report);
     }
 
-    let listen = resolve_listen(&file.server.listen.value, base_dir);
-    check_addresses(&listen, upstream.as_ref(), file, report);
+    let listen = addresses::resolve_listen(&file.server.listen.value, base_dir);
+    addresses::check(&listen, upstream.as_ref(), file, report);
     // A lookup service is a separate server that answers probes. It takes its limits from the
     // upstream.
     let lookup_services = match &upstream {
-        Some(api) => probe::resolve_lookup_services(file, api, &listen, base_dir, report),
+        Some(api) => lookup_services::resolve(file, api, &listen, base_dir, report),
         None => BTreeMap::new(),
     };
 
@@ -99,7 +98,8 @@ fn build_settings(
 
     let mut all_routes = vec![&defaults];
     all_routes.extend(routes.iter().flatten());
-    let proxy = resolve_proxy(file, listen, lookup_services, &all_routes, base_dir, report);
+    let proxy =
+        proxy_settings::resolve(file, listen, lookup_services, &all_routes, base_dir, report);
 
     // The function gives up only now, so that a missing value does not hide other errors.
     let upstream = upstream?;
@@ -126,87 +126,6 @@ fn build_settings(
     })
 }
 
-/// Builds the proxy's settings. `routes` includes the route for `[defaults]`.
-///
-/// The settings have these lists of request headers, each collected from all routes:
-///
-/// - `key_headers` lets the proxy notice and report an unprotected request that has an idempotency
-///   key.
-/// - The list in `cors` is what browser scripts on the allowed origins may send.
-/// - `key_and_scope_headers` are removed from a request's trailers. The proxy does not check
-///   trailers, but an upstream may merge them into the headers.
-/// - `trusted_headers` are removed from a request unless its peer is a trusted proxy.
-fn resolve_proxy(
-    file: &ConfigFile,
-    listen: ListenAddress,
-    lookup_services: BTreeMap<String, upstream::Settings>,
-    routes: &[&Route],
-    base_dir: &Path,
-    report: &mut Report,
-) -> proxy::Settings {
-    let server = &file.server;
-    let limits = &file.limits;
-
-    let tls = server.tls.build_server(base_dir, report);
-    let key_headers = distinct(routes.iter().flat_map(|route| route.policy.key.headers()));
-    let cors = file
-        .cors
-        .resolve(with_cancel_header(key_headers.clone()), report);
-
-    proxy::Settings {
-        listen,
-        tls,
-        trusted_proxies: values(&server.trusted_proxies.value),
-        trusted_headers: trusted_headers(routes),
-        key_headers,
-        key_and_scope_headers: with_cancel_header(key_and_scope_headers(routes)).into(),
-        lookup_services,
-        max_connections: server.max_connections.value.as_usize(),
-        max_header_bytes: usize::try_from(server.max_header_bytes.value.0).unwrap_or(usize::MAX),
-        header_timeout: server.header_timeout.value.0,
-        body_timeout: server.body_timeout.value.0,
-        idle_timeout: server.idle_timeout.value.0,
-        shutdown_delay: server.shutdown_delay.value.0,
-        shutdown_grace: server.shutdown_grace.value.0,
-        problem_base: server.problem_base.value.0.clone(),
-        cors,
-        log_path: file.log.path.value,
-        namespace: file.store.namespace.value.0.clone(),
-        body_memory: limits.body_memory.value.0,
-        waiters: limits.waiters.value.as_usize(),
-        waiters_per_key: limits.waiters_per_key.value.as_usize(),
-        new_keys_per_caller: u32::try_from(limits.new_keys_per_caller.value.0).unwrap_or(u32::MAX),
-        store_timeout: file.store.timeout.value.0,
-    }
-}
-
-/// Returns each header that some route's `scope` lists as `trusted-header:NAME`.
-fn trusted_headers(routes: &[&Route]) -> Vec<HeaderName> {
-    let mut names = Vec::new();
-    for source in routes.iter().flat_map(|route| &route.policy.scope.sources) {
-        if let ScopeSource::TrustedHeader(name) = source {
-            names.push(name);
-        }
-    }
-    distinct(names)
-}
-
-/// Returns the headers that carry an idempotency key or identify the caller on any route.
-fn key_and_scope_headers(routes: &[&Route]) -> Vec<HeaderName> {
-    let mut names = Vec::new();
-    for Route { policy, .. } in routes {
-        names.extend(policy.scope.sources.iter().filter_map(header_of));
-        names.extend(policy.key.headers());
-    }
-    distinct(names)
-}
-
-/// Adds `Idempotency-Cancel`, with which a retry cancels its operation, to `names`.
-fn with_cancel_header(mut names: Vec<HeaderName>) -> Vec<HeaderName> {
-    names.push(HeaderName::from_static(CANCEL_HEADER));
-    names
-}
-
 /// Builds the settings of `[upstream]`. Returns `None` if it has no usable URL or TLS settings.
 fn resolve_upstream(
     section: &file::Upstream,
@@ -227,7 +146,7 @@ fn resolve_upstream(
     let targets: Vec<Target> = urls
         .value
         .iter()
-        .map(|url| resolve_socket_path(&url.value, base_dir))
+        .map(|url| addresses::resolve_socket_path(&url.value, base_dir))
         .collect();
 
     let mut tls = None;
@@ -254,69 +173,6 @@ fn resolve_upstream(
         host: section.host.value,
         forwarded: section.forwarded.value,
     })
-}
-
-/// Resolves the path of a Unix socket against `base_dir`, the configuration file's directory.
-fn resolve_socket_path(target: &Target, base_dir: &Path) -> Target {
-    match target {
-        Target::Unix(path) => Target::Unix(base_dir.join(path)),
-        Target::Tcp { .. } | Target::Tls { .. } => target.clone(),
-    }
-}
-
-fn resolve_listen(listen: &ListenAddress, base_dir: &Path) -> ListenAddress {
-    match listen {
-        ListenAddress::Unix(path) => ListenAddress::Unix(base_dir.join(path)),
-        ListenAddress::Tcp(_) => listen.clone(),
-    }
-}
-
-/// Reports an admin or upstream address that equals `server.listen`. Both listeners may use port 0
-/// (any free port).
-///
-/// Nothing is reported if either listener is invalid, because it then has its default address.
-fn check_addresses(
-    listen: &ListenAddress,
-    upstream: Option<&upstream::Settings>,
-    file: &ConfigFile,
-    report: &mut Report,
-) {
-    let admin_listen = &file.admin.listen;
-    if report.is_invalid(&file.server.listen) || report.is_invalid(admin_listen) {
-        return;
-    }
-
-    if let ListenAddress::Tcp(address) = listen
-        && admin_listen.value.0.as_ref() == Some(address)
-        && !address.ends_with(":0")
-    {
-        let span = span_or_fallback(admin_listen, &file.server.listen);
-        let message = format!("`server.listen` and `admin.listen` are both {address}");
-        report.error(span, message);
-    }
-
-    if let Some(upstream) = upstream
-        && upstream
-            .targets
-            .iter()
-            .any(|target| is_listener(listen, target))
-    {
-        let span = file.upstream.url.as_ref().and_then(|url| url.span.clone());
-        let message =
-            "`upstream.url` equals `server.listen`: oncegate would forward requests to itself";
-        report.error(span, message);
-    }
-}
-
-/// Returns whether `target` is oncegate's own address, as far as the text shows.
-fn is_listener(listen: &ListenAddress, target: &Target) -> bool {
-    match (listen, target) {
-        (ListenAddress::Unix(listen), Target::Unix(path)) => listen == path,
-        (ListenAddress::Tcp(listen), Target::Tcp { host, port } | Target::Tls { host, port }) => {
-            format_host_port(host, *port).eq_ignore_ascii_case(listen)
-        }
-        (ListenAddress::Unix(_) | ListenAddress::Tcp(_), _) => false,
-    }
 }
 
 /// Builds the settings of `[jwt]`, which is needed only if some `scope` has a `jwt:` entry.
@@ -363,38 +219,7 @@ pub(super) fn resolve_admin(section: &file::Admin, base_dir: &Path) -> admin::Se
     }
 }
 
-// The remaining functions are shared helpers. Only the submodules call `reads_field` and
-// `is_within`.
-
-/// Returns the header that the `scope` entry `source` names, if it names one.
-fn header_of(source: &ScopeSource) -> Option<&HeaderName> {
-    let (ScopeSource::Header(name) | ScopeSource::TrustedHeader(name)) = source else {
-        return None;
-    };
-    Some(name)
-}
-
-/// Returns whether the `scope` entry `source` reads `field`. Such a field is a credential, so it
-/// can be neither an idempotency key nor a reference.
-fn reads_field(source: &ScopeSource, field: &FieldSource) -> bool {
-    match field {
-        FieldSource::Header(name) => header_of(source) == Some(name),
-        FieldSource::Query(name) => matches!(source, ScopeSource::Query(other) if other == name),
-        FieldSource::Json(_) | FieldSource::Xml(_) | FieldSource::Form(_) | FieldSource::Body => {
-            false
-        }
-    }
-}
-
-/// Returns whether the JSON Pointer or XML path `path` is `ancestor` or lies below it. For example,
-/// `/a/b` is within `/a`, and `/ab` is not. An entry of `fingerprint.ignore` covers every path
-/// within it.
-fn is_within(path: &str, ancestor: &str) -> bool {
-    match path.strip_prefix(ancestor) {
-        Some(rest) => rest.is_empty() || rest.starts_with('/'),
-        None => false,
-    }
-}
+// The remaining functions are helpers for the submodules.
 
 /// Returns where to report a conflict between two keys: at `key`, or at `fallback` if `key` has its
 /// built-in default and so has no span.

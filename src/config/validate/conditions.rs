@@ -13,7 +13,7 @@
 
 use oncegate_core::idempotency::FieldSource;
 
-use super::probe::is_fingerprinted;
+use super::fields::is_fingerprinted;
 use crate::config::{
     report::Report,
     route_section::{Route, Rules},

@@ -13,7 +13,7 @@ use oncegate_core::idempotency::{
     policy::{BodyFormat, KeyRules, KeySource, Uniqueness},
 };
 
-use super::{is_within, reads_field};
+use super::fields::{is_within, reads_field};
 use crate::config::{
     file::ConfigFile,
     report::Report,
@@ -63,6 +63,14 @@ pub(super) fn effective(rules: &Rules, file: &ConfigFile) -> List<KeySource> {
     Located {
         value: vec![source],
         span: key.header.span.clone(),
+    }
+}
+
+/// Returns the key source of a route that has exactly one.
+pub(super) fn only_source(key_sources: &[Located<KeySource>]) -> Option<&KeySource> {
+    match key_sources {
+        [only] => Some(&only.value),
+        _ => None,
     }
 }
 

@@ -13,7 +13,7 @@ use oncegate_core::idempotency::{
     record::details::{MAX_REFERENCES, MAX_SOURCE_LEN},
 };
 
-use super::{header_of, reads_field};
+use super::fields::{header_of, reads_field};
 use crate::config::{
     file::ConfigFile,
     report::Report,

@@ -1,30 +1,24 @@
 //! Warnings about settings that are valid but risky or ineffective.
 
+mod certificates;
 mod rules;
+mod store;
+mod unused;
 mod wildcards;
 
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 use oncegate_core::{
-    idempotency::{
-        FieldSource,
-        policy::{ScopeSource, risk::Risk},
-    },
+    idempotency::{FieldSource, policy::risk::Risk},
     routes::Route,
 };
 
-use super::is_within;
+use super::fields::is_within;
 use crate::{
-    config::{
-        Settings, de::default_file, file::ConfigFile, interpolate::Env, report::Report,
-        route_section::Rules, tls_section::Pem, types::WhenUnknown,
-    },
+    config::{Settings, de::default_file, file::ConfigFile, interpolate::Env, report::Report},
     jwt,
     report::{ALL_OFF, ALL_OFF_REMEDY},
-    store::{Location, RedisEndpoint},
-    telemetry::timestamp::{self, format_unix},
-    tls::{Client, ExpiryStatus, Validity, server::Server},
 };
 
 /// Reports all warnings for `file`, from which `settings` was built.
@@ -42,11 +36,11 @@ pub(super) fn report_warnings(
         rules::check(&route.rules, &file.defaults, settings, report);
     }
 
-    check_certificates(file, settings, report);
+    certificates::check(file, settings, report);
     check_upstream(file, report);
-    check_store(file, settings, env, report);
+    store::check(file, settings, env, report);
     check_jwt(file, settings, report);
-    check_unused(file, report);
+    unused::check(file, report);
     check_trusted_proxies(file, settings, report);
 
     wildcards::check_paths(file, report);
@@ -55,50 +49,6 @@ pub(super) fn report_warnings(
     check_unreachable_routes(file, settings, report);
     check_when(file, settings, report);
     check_guarantee(file, settings, report);
-}
-
-/// Warns about certificates that are not yet valid, expire soon or have expired. Host names are not
-/// checked, because the names that peers expect are not known here.
-fn check_certificates(file: &ConfigFile, settings: &Settings, report: &mut Report) {
-    if let Some(validity) = settings.proxy.tls.as_ref().and_then(Server::validity) {
-        let hint = "clients reject an invalid certificate; replace the file, which is reloaded \
-                    automatically";
-        let cert = &file.server.tls.cert;
-        check_validity("server.tls.cert", cert, validity, hint, report);
-    }
-
-    if let Some(validity) = settings.upstream.tls.as_ref().and_then(Client::validity) {
-        let hint = "the upstream rejects an invalid certificate and clients get 502; replace the \
-                    file and reload";
-        let cert = &file.upstream.tls.cert;
-        check_validity("upstream.tls.cert", cert, validity, hint, report);
-    }
-
-    if let Some(validity) = settings.store.tls.as_ref().and_then(Client::validity) {
-        let hint = "the store rejects an invalid certificate and new keys get 503; replace the \
-                    file and restart";
-        let cert = &file.store.tls.cert;
-        check_validity("store.tls.cert", cert, validity, hint, report);
-    }
-}
-
-fn check_validity(key: &str, cert: &Pem, validity: Validity, hint: &str, report: &mut Report) {
-    let problem = match validity.status_at(timestamp::now_seconds()) {
-        ExpiryStatus::Valid => return,
-        ExpiryStatus::NotYetValid => {
-            format!("is not valid until {}", format_unix(validity.not_before))
-        }
-        ExpiryStatus::ExpiringSoon => {
-            format!("expires soon, at {}", format_unix(validity.not_after))
-        }
-        ExpiryStatus::Expired => format!(
-            "has expired (valid until {})",
-            format_unix(validity.not_after)
-        ),
-    };
-
-    let message = format!("the certificate in `{key}` {problem}");
-    report.warning(cert.span.clone(), message).hint(hint);
 }
 
 fn check_upstream(file: &ConfigFile, report: &mut Report) {
@@ -110,68 +60,6 @@ fn check_upstream(file: &ConfigFile, report: &mut Report) {
              certificate is for another name";
         report.warning(verify.span.clone(), message).hint(hint);
     }
-}
-
-fn check_store(file: &ConfigFile, settings: &Settings, env: Env<'_>, report: &mut Report) {
-    let span = &file.store.url.span;
-    let location = &settings.store.location;
-
-    match location {
-        Location::Memory => {
-            let message = "the `memory:` store is for development and tests only";
-            let hint = "records are lost on exit, so retries execute again; use `file:PATH` for a \
-                        durable store";
-            report.warning(span.clone(), message).hint(hint);
-        }
-        Location::File(_) => {
-            if env("KUBERNETES_SERVICE_HOST").is_some() {
-                let message = "the embedded store cannot be shared between Kubernetes pods";
-                let hint = "use a persistent volume with one replica and `strategy: Recreate`, or \
-                            use PostgreSQL or Redis";
-                report.warning(span.clone(), message).hint(hint);
-            }
-        }
-        Location::Sentinel(_) | Location::Cluster(_) => {
-            if file.store.wait_replicas.value.0 == Some(0) {
-                let message = "a Redis failover can lose unreplicated records, and their retries \
-                               would execute again";
-                let hint = "set `wait_replicas` to the number of replicas per primary, so that \
-                            they store each idempotency key before its request is executed";
-                report.warning(span.clone(), message).hint(hint);
-            }
-        }
-        Location::Postgres(_) | Location::Redis(_) => {}
-    }
-
-    // The primary key is the one that encrypts new responses.
-    let is_encrypted = settings.store.keys.primary().is_some();
-    if is_remote(location) && !is_encrypted {
-        let message = "responses are stored unencrypted in a remote store";
-        let hint = "generate two keys with `openssl rand -base64 32`, and set `hash_key` and \
-                    `encryption_key = \"${file:/run/secrets/oncegate.key}\"`";
-        report.warning(span.clone(), message).hint(hint);
-    }
-}
-
-/// Returns whether the store may be on another machine.
-fn is_remote(location: &Location) -> bool {
-    match location {
-        Location::Memory | Location::File(_) => false,
-        Location::Redis(address) => match &address.endpoint {
-            RedisEndpoint::Tcp(host, _) | RedisEndpoint::Tls(host, _) => !is_loopback(host),
-            RedisEndpoint::Unix(_) => false,
-        },
-        Location::Postgres(address) => has_remote_host(&address.hosts),
-        Location::Sentinel(address) => has_remote_host(&address.sentinels),
-        Location::Cluster(address) => has_remote_host(&address.seeds),
-    }
-}
-
-fn has_remote_host(addresses: &[(String, u16)]) -> bool {
-    // A PostgreSQL host that starts with `/` is the directory of a Unix socket.
-    addresses
-        .iter()
-        .any(|(host, _)| !host.starts_with('/') && !is_loopback(host))
 }
 
 /// Returns whether `host` is `localhost` or a loopback address, without a DNS lookup.
@@ -211,45 +99,6 @@ fn check_jwt(file: &ConfigFile, settings: &Settings, report: &mut Report) {
                     impersonate any caller";
         report.warning(jwks.span.clone(), message).hint(hint);
     }
-}
-
-/// Warns about each `forward_auth.request` and `probe.path` that no route uses.
-///
-/// A value is used if the section that sets it uses it, or if a route that inherits it does. In
-/// both cases, that section's setting has the same span.
-fn check_unused(file: &ConfigFile, report: &mut Report) {
-    for request in file.all_rules().map(|rules| &rules.forward_auth.request) {
-        let is_used = file.all_rules().any(|rules| {
-            rules.forward_auth.request.span == request.span && uses_forward_auth(rules)
-        });
-        if request.value.is_some() && !is_used {
-            let message = "`forward_auth` has no effect: `scope` does not list `forward-auth`";
-            let hint = "set `scope = [\"forward-auth\"]`";
-            report.warning(request.span.clone(), message).hint(hint);
-        }
-    }
-
-    for path in file.all_rules().map(|rules| &rules.probe.path) {
-        let is_used = file
-            .all_rules()
-            .any(|rules| rules.probe.path.span == path.span && uses_probe(rules));
-        if path.value.is_some() && !is_used {
-            let message = "`probe` has no effect: `unknown` is not \"probe\"";
-            let hint = "set `unknown = \"probe\"`, or remove `probe`";
-            report.warning(path.span.clone(), message).hint(hint);
-        }
-    }
-}
-
-fn uses_forward_auth(rules: &Rules) -> bool {
-    let scope = &rules.scope.value;
-    scope
-        .iter()
-        .any(|source| source.value == ScopeSource::ForwardAuth)
-}
-
-fn uses_probe(rules: &Rules) -> bool {
-    rules.unknown.value == WhenUnknown::Probe
 }
 
 fn check_trusted_proxies(file: &ConfigFile, settings: &Settings, report: &mut Report) {

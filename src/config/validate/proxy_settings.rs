@@ -1,0 +1,100 @@
+//! Builds the proxy's settings, mainly from `[server]`, `[limits]` and `[cors]`.
+//!
+//! The settings have these lists of request headers, each collected from all routes:
+//!
+//! - `key_headers` lets the proxy notice and report an unprotected request that has an idempotency
+//!   key.
+//! - The list in `cors` is what browser scripts on the allowed origins may send.
+//! - `key_and_scope_headers` are removed from a request's trailers. The proxy does not check
+//!   trailers, but an upstream may merge them into the headers.
+//! - `trusted_headers` are removed from a request unless its peer is a trusted proxy.
+//!
+//! Numbers, durations and sizes are wrapped in types that enforce their range, so `.value.0` is the
+//! plain value.
+
+use std::{collections::BTreeMap, path::Path};
+
+use http::HeaderName;
+use oncegate_core::{
+    idempotency::{policy::ScopeSource, protocol::cancel::CANCEL_HEADER},
+    routes::Route,
+};
+
+use super::{distinct, fields::header_of, values};
+use crate::{
+    config::{file::ConfigFile, report::Report},
+    proxy::{self, ListenAddress},
+    upstream,
+};
+
+/// Builds the proxy's settings. `routes` includes the route for `[defaults]`.
+pub(super) fn resolve(
+    file: &ConfigFile,
+    listen: ListenAddress,
+    lookup_services: BTreeMap<String, upstream::Settings>,
+    routes: &[&Route],
+    base_dir: &Path,
+    report: &mut Report,
+) -> proxy::Settings {
+    let server = &file.server;
+    let limits = &file.limits;
+
+    let tls = server.tls.build_server(base_dir, report);
+    let key_headers = distinct(routes.iter().flat_map(|route| route.policy.key.headers()));
+    let cors = file
+        .cors
+        .resolve(with_cancel_header(key_headers.clone()), report);
+
+    proxy::Settings {
+        listen,
+        tls,
+        trusted_proxies: values(&server.trusted_proxies.value),
+        trusted_headers: trusted_headers(routes),
+        key_headers,
+        key_and_scope_headers: with_cancel_header(key_and_scope_headers(routes)).into(),
+        lookup_services,
+        max_connections: server.max_connections.value.as_usize(),
+        max_header_bytes: usize::try_from(server.max_header_bytes.value.0).unwrap_or(usize::MAX),
+        header_timeout: server.header_timeout.value.0,
+        body_timeout: server.body_timeout.value.0,
+        idle_timeout: server.idle_timeout.value.0,
+        shutdown_delay: server.shutdown_delay.value.0,
+        shutdown_grace: server.shutdown_grace.value.0,
+        problem_base: server.problem_base.value.0.clone(),
+        cors,
+        log_path: file.log.path.value,
+        namespace: file.store.namespace.value.0.clone(),
+        body_memory: limits.body_memory.value.0,
+        waiters: limits.waiters.value.as_usize(),
+        waiters_per_key: limits.waiters_per_key.value.as_usize(),
+        new_keys_per_caller: u32::try_from(limits.new_keys_per_caller.value.0).unwrap_or(u32::MAX),
+        store_timeout: file.store.timeout.value.0,
+    }
+}
+
+/// Returns each header that some route's `scope` lists as `trusted-header:NAME`.
+fn trusted_headers(routes: &[&Route]) -> Vec<HeaderName> {
+    let mut names = Vec::new();
+    for source in routes.iter().flat_map(|route| &route.policy.scope.sources) {
+        if let ScopeSource::TrustedHeader(name) = source {
+            names.push(name);
+        }
+    }
+    distinct(names)
+}
+
+/// Returns the headers that carry an idempotency key or identify the caller on any route.
+fn key_and_scope_headers(routes: &[&Route]) -> Vec<HeaderName> {
+    let mut names = Vec::new();
+    for Route { policy, .. } in routes {
+        names.extend(policy.scope.sources.iter().filter_map(header_of));
+        names.extend(policy.key.headers());
+    }
+    distinct(names)
+}
+
+/// Adds `Idempotency-Cancel`, with which a retry cancels its operation, to `names`.
+fn with_cancel_header(mut names: Vec<HeaderName>) -> Vec<HeaderName> {
+    names.push(HeaderName::from_static(CANCEL_HEADER));
+    names
+}
