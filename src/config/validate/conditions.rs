@@ -45,6 +45,7 @@ pub(super) fn check_when(route: &Route, report: &mut Report) {
         let field = &condition.value.field;
         let span = &condition.span;
 
+        // `rules_with_when_headers` makes the fingerprint cover a header.
         let is_header = matches!(field, FieldSource::Header(_));
         if *field == FieldSource::Body {
             let message = "`body` is not a field of a request";
