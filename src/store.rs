@@ -462,8 +462,13 @@ impl Store {
     }
 
     /// See [`Backend::rebuild_index`].
-    pub async fn rebuild_index(&self, restart: bool) -> Result<IndexProgress, StoreError> {
-        self.backend()?.rebuild_index(restart).await
+    pub async fn rebuild_index(&self) -> Result<IndexProgress, StoreError> {
+        self.backend()?.rebuild_index().await
+    }
+
+    /// See [`Backend::invalidate_index`].
+    pub async fn invalidate_index(&self) -> Result<IndexProgress, StoreError> {
+        self.backend()?.invalidate_index().await
     }
 
     /// See [`Backend::swap_settings`] and [`checks::id_settings`].

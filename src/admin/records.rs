@@ -67,10 +67,9 @@ async fn reindex(
 ) -> Result<Json<serde_json::Value>, ApiError> {
     audit::requested(peer, "reindex", "index rebuild requested");
 
-    // With `restart`, this call only marks the index of unresolved (claimed or unknown) records as
-    // incomplete. `store::checks::unresolved` then rebuilds it in the background.
-    let restart = true;
-    let progress = admin.store.rebuild_index(restart).await?;
+    // The index lists the claimed and unknown records. `store::checks::unresolved` rebuilds it in
+    // the background.
+    let progress = admin.store.invalidate_index().await?;
 
     let rebuilding = progress == IndexProgress::Rebuilding;
     Ok(Json(serde_json::json!({ "rebuilding": rebuilding })))

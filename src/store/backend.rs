@@ -96,11 +96,18 @@ pub trait Backend: Send + Sync + 'static {
         false
     }
 
-    /// Does a bounded amount of work to complete the index of unresolved rows. With `restart`, only
-    /// marks the index as incomplete, and returns `Rebuilding`.
+    /// Does a bounded amount of work to complete the index of unresolved rows.
     ///
     /// A backend whose index is always complete does not need to implement this.
-    async fn rebuild_index(&self, _restart: bool) -> Result<IndexProgress, StoreError> {
+    async fn rebuild_index(&self) -> Result<IndexProgress, StoreError> {
+        Ok(IndexProgress::Idle)
+    }
+
+    /// Marks the index as incomplete, so that [`Self::rebuild_index`] starts over, and returns
+    /// `Rebuilding`.
+    ///
+    /// A backend whose index is always complete does not need to implement this.
+    async fn invalidate_index(&self) -> Result<IndexProgress, StoreError> {
         Ok(IndexProgress::Idle)
     }
 }

@@ -107,8 +107,12 @@ impl Backend for Failpoints {
         self.inner.is_suspended_for(reason)
     }
 
-    async fn rebuild_index(&self, restart: bool) -> Result<IndexProgress, StoreError> {
-        self.inner.rebuild_index(restart).await
+    async fn rebuild_index(&self) -> Result<IndexProgress, StoreError> {
+        self.inner.rebuild_index().await
+    }
+
+    async fn invalidate_index(&self) -> Result<IndexProgress, StoreError> {
+        self.inner.invalidate_index().await
     }
 }
 

@@ -465,12 +465,12 @@ impl Backend for RedisBackend {
             .any(|partition| self.monitor.preconditions(partition) == Err(reason))
     }
 
-    async fn rebuild_index(&self, restart: bool) -> Result<IndexProgress, StoreError> {
-        if restart {
-            self.index.invalidate().await?;
-            return Ok(IndexProgress::Rebuilding);
-        }
+    async fn invalidate_index(&self) -> Result<IndexProgress, StoreError> {
+        self.index.invalidate().await?;
+        Ok(IndexProgress::Rebuilding)
+    }
 
+    async fn rebuild_index(&self) -> Result<IndexProgress, StoreError> {
         self.index.maintain().await
     }
 }

@@ -284,9 +284,7 @@ impl Watcher {
     async fn rebuild_until(&mut self, deadline: Instant) -> IndexProgress {
         while Instant::now() < deadline {
             let started = Instant::now();
-            // This continues any rebuild that is needed, instead of forcing a new one.
-            let restart = false;
-            match self.store.rebuild_index(restart).await {
+            match self.store.rebuild_index().await {
                 Ok(IndexProgress::Rebuilding) => {
                     let next_step = started + started.elapsed() * REBUILD_SLOWDOWN;
                     sleep_until(next_step.min(deadline)).await;

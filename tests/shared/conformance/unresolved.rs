@@ -22,7 +22,7 @@ async fn unresolved_page(store: &Store, from: &Cursor, limit: usize) -> Page {
 pub(crate) async fn build_index(store: &Store) {
     poll_until(async || {
         while matches!(
-            store.rebuild_index(false).await,
+            store.rebuild_index().await,
             Ok(IndexProgress::Rebuilding)
         ) {}
         unresolved_page(store, &Cursor::Start, 1)

@@ -149,14 +149,14 @@ async fn index_failure_changes_no_swap_and_is_repaired() {
         // An instance that failed to add an entry tells the others in its next maintenance step.
         if fault.contains(&"-zadd") {
             assert_eq!(indexed(&store).await, None);
-            drop(store.rebuild_index(false).await);
+            drop(store.rebuild_index().await);
         }
         // The entries are all there, but a listing that cannot prune them gives up the index.
         if fault.contains(&"-zrem") {
             assert_eq!(indexed(&observer).await, Some(vec![before, during]));
         }
         assert_eq!(indexed(&observer).await, None, "{fault:?}");
-        drop(store.rebuild_index(false).await);
+        drop(store.rebuild_index().await);
         store.ping().await.unwrap();
 
         server.command(&["ACL", "SETUSER", "default", "+@all", "allkeys"]);
@@ -209,7 +209,7 @@ async fn interrupted_rebuild_is_finished_by_another_instance() {
         server.command(&["DEL", INDEX]);
         for _ in 0..2 {
             assert_eq!(
-                store.rebuild_index(false).await.unwrap(),
+                store.rebuild_index().await.unwrap(),
                 IndexProgress::Rebuilding
             );
         }
@@ -238,7 +238,7 @@ async fn claim_on(cluster: &RedisCluster) -> (Arc<Store>, Vec<RecordId>) {
 /// Asserts that the first complete listing is `expected`.
 async fn expect_rebuilt(store: &Store, expected: &[RecordId]) {
     let found = poll_until(async || {
-        drop(store.rebuild_index(false).await);
+        drop(store.rebuild_index().await);
         indexed(store).await
     });
     assert_eq!(found.await, expected);
@@ -280,7 +280,7 @@ async fn index_survives_resharding() {
             )
             .await,
     );
-    store.rebuild_index(true).await.unwrap();
+    store.invalidate_index().await.unwrap();
     expect_rebuilt(&store, &expected).await;
 }
 
