@@ -86,10 +86,11 @@ async fn read_page(
         Some(RecordState::Unknown | RecordState::Claimed) => true,
         Some(RecordState::Completed | RecordState::Unreadable) | None => false,
     };
-    // A cursor into the index is either the start or a record ID. For any other cursor,
-    // `in_id_order` returns `None`. Such a cursor is a position in a Redis `SCAN`: an earlier page
-    // has fallen back to a scan, which must continue.
-    let continues_scan = cursor.in_id_order().is_none();
+    let continues_scan = match cursor {
+        Cursor::Start | Cursor::After(_) => false,
+        // The index never returns such a cursor, so an earlier page has fallen back to a scan.
+        Cursor::Scan { .. } => true,
+    };
     if !is_indexed || continues_scan {
         return store.list(Selection::All, cursor, limit).await;
     }

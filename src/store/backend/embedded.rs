@@ -210,8 +210,7 @@ impl Backend for EmbeddedBackend {
         from: &Cursor,
         limit: usize,
     ) -> Result<Option<RowPage>, StoreError> {
-        // `after` is the last ID that was visited, or `None` at the start of the listing.
-        let Some(mut after) = from.in_id_order() else {
+        let Ok(mut after) = from.last_id() else {
             // The cursor is from another kind of backend.
             return Ok(None);
         };
@@ -226,11 +225,15 @@ impl Backend for EmbeddedBackend {
                 .run(move |writer| writer.list(which, after, step_limit))
                 .await?;
             records.extend(step.records);
-            after = step.continue_after;
-            // After a step, `None` means that no rows follow.
-            if after.is_none() {
-                break;
-            }
+
+            let Some(last_id) = step.continue_after else {
+                return Ok(Some(Page {
+                    records,
+                    next: None,
+                    is_complete: true,
+                }));
+            };
+            after = Some(last_id);
         }
 
         Ok(Some(Page {

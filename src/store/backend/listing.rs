@@ -48,15 +48,15 @@ pub struct ScanPosition {
 }
 
 impl Cursor {
-    /// Interprets the cursor for a backend that lists in ID order.
+    /// Returns the ID after which a listing in ID order continues, or `None` at its start.
     ///
-    /// Returns `Some(Some(id))` to continue after `id`, `Some(None)` to start at the beginning, and
-    /// `None` if the cursor is from another kind of backend.
-    pub fn in_id_order(&self) -> Option<Option<RecordId>> {
+    /// # Errors
+    /// Fails if the cursor is from a Redis `SCAN`, which has no such order.
+    pub fn last_id(&self) -> Result<Option<RecordId>, InvalidCursor> {
         match self {
-            Self::Start => Some(None),
-            Self::After(id) => Some(Some(*id)),
-            Self::Scan { .. } => None,
+            Self::Start => Ok(None),
+            Self::After(id) => Ok(Some(*id)),
+            Self::Scan { .. } => Err(InvalidCursor),
         }
     }
 }
@@ -91,7 +91,7 @@ pub struct ListedRecord {
     pub summary: Result<RecordSummary, DecodeError>,
 }
 
-/// The error returned when parsing a malformed [`Cursor`].
+/// A [`Cursor`] is malformed, or is from another kind of listing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid cursor")]
 pub struct InvalidCursor;

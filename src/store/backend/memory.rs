@@ -111,7 +111,7 @@ impl Backend for MemoryBackend {
         from: &Cursor,
         limit: usize,
     ) -> Result<Option<RowPage>, StoreError> {
-        let Some(after) = from.in_id_order() else {
+        let Ok(after) = from.last_id() else {
             // The cursor is from another kind of backend.
             return Ok(None);
         };

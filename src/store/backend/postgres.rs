@@ -200,7 +200,7 @@ impl Backend for PostgresBackend {
         limit: usize,
     ) -> Result<Option<RowPage>, StoreError> {
         // A cursor from another kind of backend is invalid, which the result `None` reports.
-        let Some(after) = from.in_id_order() else {
+        let Ok(after) = from.last_id() else {
             return Ok(None);
         };
 
@@ -281,24 +281,24 @@ async fn delete_expired(pool: &Pool) -> Result<(), StoreError> {
 /// Decodes the first `limit` rows of `oncegate.scan`. Expired records are omitted but count towards
 /// the limit, which bounds the work.
 fn decode_page(rows: &[tokio_postgres::Row], limit: usize) -> Result<RowPage, StoreError> {
-    let has_more_rows = rows.len() > limit;
-    let mut records = Vec::new();
-    let mut next = None;
+    let visited = &rows[..rows.len().min(limit)];
 
-    for row in rows.iter().take(limit) {
-        let id_bytes: &[u8] = column(row, "id")?;
-        let id = RecordId(id_bytes.try_into().map_err(|_| unexpected_reply())?);
+    let mut records = Vec::new();
+    for row in visited {
+        let id = decode_id(row)?;
         if let Some(unexpired) = decode_row(row)? {
             records.push((id, unexpired));
         }
+    }
 
-        // The last row decides where the next page starts. A scan that runs out of time ends with a
-        // row that has `is_pause` set. That row is no record; its ID is how far the scan got.
-        next = if has_more_rows || column(row, "is_pause")? {
-            Some(Cursor::After(id))
-        } else {
-            None
-        };
+    let mut next = None;
+    if let Some(last) = visited.last() {
+        // A scan that runs out of time ends with a row that has `is_pause` set. That row is no
+        // record, and its ID is how far the scan got.
+        let has_more = rows.len() > limit || column(last, "is_pause")?;
+        if has_more {
+            next = Some(Cursor::After(decode_id(last)?));
+        }
     }
 
     Ok(Page {
@@ -306,6 +306,12 @@ fn decode_page(rows: &[tokio_postgres::Row], limit: usize) -> Result<RowPage, St
         next,
         is_complete: true,
     })
+}
+
+fn decode_id(row: &tokio_postgres::Row) -> Result<RecordId, StoreError> {
+    let bytes: &[u8] = column(row, "id")?;
+    let id = bytes.try_into().map_err(|_| unexpected_reply())?;
+    Ok(RecordId(id))
 }
 
 /// Decodes the columns `head`, `length` and `idle_us`, which `oncegate.read`, `oncegate.scan` and

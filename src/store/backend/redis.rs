@@ -409,7 +409,7 @@ impl Backend for RedisBackend {
             Selection::Unresolved => {
                 // The index is listed in ID order, so it cannot continue from a `SCAN` cursor. The
                 // result `None` tells the caller that the cursor is invalid.
-                let Some(after) = from.in_id_order() else {
+                let Ok(after) = from.last_id() else {
                     return Ok(None);
                 };
                 Ok(Some(self.index.page(after, limit).await))
