@@ -10,25 +10,24 @@
 
 mod compress;
 pub(super) mod encoder;
+mod shared_reads;
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use oncegate_core::idempotency::{
-    ClaimToken, Record, RecordId, RecordSummary, State, StoredBody, StoredRecord,
+    Record, RecordId, RecordSummary, State, StoredBody, StoredRecord,
     record::codec::DecodeError,
 };
-use parking_lot::Mutex;
 use tokio::{
-    sync::{OnceCell, OwnedSemaphorePermit, Semaphore},
+    sync::{OwnedSemaphorePermit, Semaphore},
     time::{Instant, timeout, timeout_at},
 };
 
-use self::encoder::RecordEncoder;
+use self::{
+    encoder::RecordEncoder,
+    shared_reads::{ReadKey, SharedReads},
+};
 use super::{
     LoadError,
     backend::{Backend, HEAD_LEN, NewRow, Part, Row},
@@ -331,101 +330,4 @@ fn reserve_for_body(reservation: &mut Reservation, length: usize) -> Result<(), 
         return Err(LoadError::MemoryLimit.into());
     }
     Ok(())
-}
-
-/// The reads of large rows in progress.
-#[derive(Debug, Default)]
-struct SharedReads(Mutex<HashMap<ReadKey, Weak<OnceCell<Record>>>>);
-
-/// Uniquely identifies a completed record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct ReadKey {
-    id: RecordId,
-    token: ClaimToken,
-}
-
-/// One reader's handle to a shared read. Dropping the last handle removes the map entry.
-#[must_use]
-struct SharedRead<'a> {
-    reads: &'a SharedReads,
-    key: ReadKey,
-    /// `None` only during drop, which must release it under the map's lock.
-    record: Option<Arc<OnceCell<Record>>>,
-}
-
-impl SharedReads {
-    /// Returns a handle to the read of `key` that is in progress, or to a new one.
-    fn join(&self, key: ReadKey) -> SharedRead<'_> {
-        let mut reads = self.0.lock();
-        let record = match reads.get(&key).and_then(Weak::upgrade) {
-            Some(existing) => existing,
-            None => {
-                let new = Arc::default();
-                reads.insert(key, Arc::downgrade(&new));
-                new
-            }
-        };
-
-        SharedRead {
-            reads: self,
-            key,
-            record: Some(record),
-        }
-    }
-}
-
-impl SharedRead<'_> {
-    /// Returns the cell that the first successful reader fills.
-    fn record(&self) -> &Arc<OnceCell<Record>> {
-        self.record
-            .as_ref()
-            .expect("invariant: only `drop` takes the cell")
-    }
-}
-
-impl Drop for SharedRead<'_> {
-    fn drop(&mut self) {
-        let mut reads = self.reads.0.lock();
-        self.record = None;
-
-        let was_last_reader = reads
-            .get(&self.key)
-            .is_some_and(|record| record.strong_count() == 0);
-        if was_last_reader {
-            reads.remove(&self.key);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn key(token: u8) -> ReadKey {
-        ReadKey {
-            id: RecordId([1; 32]),
-            token: ClaimToken([token; 16]),
-        }
-    }
-
-    #[test]
-    fn read_is_shared_and_removed_with_last_reader() {
-        let reads = SharedReads::default();
-
-        let first = reads.join(key(1));
-        let second = reads.join(key(1));
-        let other = reads.join(key(2));
-        assert!(Arc::ptr_eq(first.record(), second.record()));
-        assert!(
-            !Arc::ptr_eq(first.record(), other.record()),
-            "different tokens must not share a read"
-        );
-
-        drop(first);
-        let third = reads.join(key(1));
-        assert!(Arc::ptr_eq(second.record(), third.record()));
-
-        drop((second, third, other));
-        assert_eq!(reads.0.lock().len(), 0);
-    }
 }

@@ -4,13 +4,13 @@ use std::{collections::VecDeque, time::Duration};
 
 use async_trait::async_trait;
 use oncegate_core::idempotency::{
-    Claim, Disposition, HashKey, Keyring, StoreFailure, StoredBody, StoredResponse, UnknownReason,
-    samples,
+    Claim, Disposition, Expect, HashKey, Keyring, StoreFailure, StoredBody, StoredResponse,
+    SwapResult, UnknownReason, Write, samples,
 };
 use parking_lot::Mutex;
 
 use super::{
-    backend::{Row, RowPage, memory::MemoryBackend},
+    backend::{Change, Row, RowPage, When, Written, memory::MemoryBackend},
     checks::health::LowCapacity,
     *,
 };
