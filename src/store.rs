@@ -3,17 +3,13 @@
 //! A store provides compare-and-swap on records with expiry. It contains no policy:
 //! [`oncegate_core::idempotency`] decides what to write and how to respond when the store fails.
 //!
-//! With `store_down = "bypass"`, the proxy forwards a request unprotected if its claim fails with
-//! [`StoreError::Unreachable`], and after no other error. [`Store::swap`] therefore reports another
-//! error where a bypass could execute a duplicate: during a quarantine, for a store that was moved,
-//! or once it has seen a record.
+//! This file has the reads and the health checks of a `Store`. Its writes are in `swap`.
 //!
-//! A *suspension* rejects new claims, but no other writes, while the store is full, unverified or
-//! has lost data. The suspension of a moved store allows only the writes of running executions.
+//! A *suspension* rejects new claims while the store is full, unverified or has lost data, or after
+//! `oncegate migrate` has marked it as *moved*.
 //!
 //! A *row* is an encoded record. A row is *large* above 16 KiB, and its *head* is its first bytes,
-//! which hold everything but a large response. A store is *moved* once `oncegate migrate` has
-//! marked it; see `checks::identity`.
+//! which hold everything but a large response.
 
 pub(crate) mod backend;
 pub(crate) mod checks;

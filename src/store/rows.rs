@@ -2,11 +2,14 @@
 //! row is *large* above [`HEAD_LEN`] bytes. A backend first returns only its *head*: the first
 //! bytes, which hold everything but the response.
 //!
-//! A large response is the only part of a record that can exhaust memory or a slow link, so reads
-//! and writes of those are limited here for every backend. A response that was read counts against
-//! `limits.body_memory` until the last reference to its body is dropped. For example, a replay
-//! holds one until it has been sent. The limits are semaphores, from which each large read or write
-//! takes *permits* while it runs.
+//! A large response is the only part of a record that can exhaust memory or a slow link, so three
+//! limits apply here, for every backend:
+//!
+//! 1. At most [`MAX_LARGE_WRITE_BYTES`] of large responses are written at once.
+//! 2. At most [`MAX_LARGE_READS`] large rows are read at once. Concurrent readers of the same
+//!    completed record share one read.
+//! 3. A response that was read counts against `limits.body_memory` until the last reference to its
+//!    body is dropped, for example once a replay has been sent.
 
 mod compress;
 pub(super) mod encoder;
@@ -150,12 +153,12 @@ impl RowCodec {
         // A row whose age the backend cannot tell counts as corrupt.
         let idle = row.idle.map_err(StoreError::Corrupt)?;
 
-        // A short row can decompress to a large response, which is decoded only if it is needed.
-        let is_small = row.is_whole() && compress::decoded_len(&row.bytes) <= HEAD_LEN;
-        let record = if is_small {
-            self.encoder.decode(id, &row.bytes)
-        } else {
-            self.encoder.decode_prefix(id, &row.bytes)
+        let contents = Contents::of(&row);
+        let record = match contents {
+            Contents::Small => self.encoder.decode(id, &row.bytes),
+            Contents::CompressedLarge | Contents::HeadOnly => {
+                self.encoder.decode_prefix(id, &row.bytes)
+            }
         };
         let mut stored = StoredRecord {
             record: record.map_err(StoreError::Corrupt)?,
@@ -165,16 +168,17 @@ impl RowCodec {
             return Ok(Some(stored));
         }
 
-        // The response is needed. It is either still in the backend, or here but still compressed,
-        // or already decoded.
-        if !row.is_whole() {
-            return Box::pin(self.load_response(backend, id, &row, stored)).await;
-        }
-        if !is_small {
-            stored.record = self
-                .encoder
-                .decode(id, &row.bytes)
-                .map_err(StoreError::Corrupt)?;
+        match contents {
+            Contents::Small => {}
+            Contents::CompressedLarge => {
+                stored.record = self
+                    .encoder
+                    .decode(id, &row.bytes)
+                    .map_err(StoreError::Corrupt)?;
+            }
+            Contents::HeadOnly => {
+                return Box::pin(self.load_response(backend, id, &row, stored)).await;
+            }
         }
 
         let reservation = self.budget.reserve();
@@ -182,11 +186,14 @@ impl RowCodec {
         Ok(Some(stored))
     }
 
-    /// Reads the rest of a large row to complete `stored`, which was decoded from `head`. Readers
-    /// of the same completed record share one read.
+    /// Reads the rest of a large row to complete `stored`, which was decoded from `head`.
     ///
-    /// Returns `None` if the record changed or expired meanwhile. Fails with
-    /// [`LoadError::Disappeared`] if its outcome was deleted before it could expire.
+    /// If the record is replaced or removed between the two reads, the result depends on why:
+    ///
+    /// - A claim has ended, an unknown outcome was replaced, or the record may have expired. These
+    ///   are normal, and give `None`, after which the caller may try again.
+    /// - An outcome was deleted before it could expire. That gives [`LoadError::Disappeared`],
+    ///   because another try would treat the key as new.
     async fn load_response(
         &self,
         backend: &dyn Backend,
@@ -215,7 +222,7 @@ impl RowCodec {
             read().await
         };
 
-        let is_outcome_gone = match result {
+        let is_outcome_removed = match result {
             Ok(record) => {
                 return Ok(Some(StoredRecord {
                     record,
@@ -231,9 +238,8 @@ impl RowCodec {
             Err(ReadError::Gone) => stored.record.has_recorded_outcome(),
         };
 
-        // An outcome that is gone before it could have expired was deleted, so the key must not be
-        // treated as new.
-        if is_outcome_gone && started.elapsed() < stored.min_time_to_live() {
+        let may_have_expired = started.elapsed() >= stored.min_time_to_live();
+        if is_outcome_removed && !may_have_expired {
             Err(LoadError::Disappeared.into())
         } else {
             Ok(None)
@@ -285,6 +291,29 @@ impl RowCodec {
         match blocking::run(move || encoder.decode(&id, &bytes)).await {
             Ok(decoded) => decoded.map_err(StoreError::Corrupt),
             Err(task_error) => Err(StoreError::Indeterminate(task_error.into())),
+        }
+    }
+}
+
+/// What a row from the backend holds, which determines the cost of its response.
+#[derive(Clone, Copy)]
+enum Contents {
+    /// The whole record, which is cheap enough to decode at once.
+    Small,
+    /// The whole record, with a large response that is decompressed only if it is needed.
+    CompressedLarge,
+    /// The head of a large row, whose response is still in the backend.
+    HeadOnly,
+}
+
+impl Contents {
+    fn of(row: &Row) -> Self {
+        if !row.is_whole() {
+            Self::HeadOnly
+        } else if compress::decoded_len(&row.bytes) > HEAD_LEN {
+            Self::CompressedLarge
+        } else {
+            Self::Small
         }
     }
 }

@@ -1,4 +1,26 @@
-//! The writes of a [`Store`].
+//! The writes of a [`Store`], and the checks that decide whether a claim may be used.
+//!
+//! A *suspension* is a period in which the store refuses new claims. Other writes continue, except
+//! that a store that `oncegate migrate` has marked as *moved* accepts only those of running
+//! executions.
+//!
+//! Most writes are simply sent to the backend. A claim takes these steps:
+//!
+//! 1. It is sent, unless there is a suspension, which counts as a refusal.
+//! 2. If it was stored, a recent read must have shown that the store is not moved.
+//! 3. If it was stored or found a record, that result is checked against any suspension that has
+//!    begun since step 1.
+//! 4. If the claim of a new key was refused, the record is read instead, so that replays still
+//!    work.
+//! 5. With `store_down = "bypass"`, the proxy forwards a request unprotected after
+//!    [`StoreError::Unreachable`], and after no other error. That error is replaced wherever a
+//!    bypass could execute a duplicate.
+//!
+//! [`StoreError::UnsafeClaim`] tells the caller that its claim is in the store, but must be
+//! released unused.
+//!
+//! A *row* is an encoded record, and its *head* is its first bytes, which hold everything but a
+//! large response.
 
 use std::time::{Duration, Instant};
 
@@ -27,14 +49,6 @@ impl Store {
     /// Makes one attempt. On success the write is as durable as the backend allows. A refused swap
     /// returns the existing record, but omits a large response unless [`Write::needs_response`] is
     /// true.
-    ///
-    /// A claim takes three more steps than other writes:
-    ///
-    /// 1. It is not sent during a suspension.
-    /// 2. If a suspension or the backend refuses the claim of a new key, the record is read
-    ///    instead, so that replays still work.
-    /// 3. After the reply, it fails with [`StoreError::UnsafeClaim`] if it was stored, but the
-    ///    store may have been moved or have missed an earlier record of the key.
     pub async fn swap(
         &self,
         id: &RecordId,
@@ -49,29 +63,32 @@ impl Store {
             return self.write(id, expect, write).await;
         };
 
+        // Step 1.
         let written = match self.suspensions.reason() {
             Some(reason) => Err(StoreError::Suspended(reason)),
             None => self.write(id, expect, write).await,
         };
 
-        let result = match written {
+        match written {
             Ok(swapped) => {
-                // A claim may be used only if a recent read found that the store was not moved. If
-                // there is no such read, `confirm_unmarked` makes one, and fails with `UnsafeClaim`
-                // unless it shows that.
+                // Step 2. Without such a read, `confirm_unmarked` makes one. It fails with
+                // `UnsafeClaim` unless that read finds no mark.
                 if !self.identity.is_recently_unmarked() && is_claim_stored(*token, &swapped) {
                     Box::pin(self.confirm_unmarked()).await?;
                 }
-                return self.verify_claim(*token, swapped);
+
+                // Step 3.
+                self.check_new_suspension(*token, swapped)
             }
-            // The store refuses writes, but is expected to answer reads: it is suspended or
-            // read-only, or has replied with an error.
+            // Steps 4 and 5.
             Err(refusal) if expect == Expect::Absent && refusal.allows_read_instead() => {
-                Box::pin(self.read_instead_of_claim(id, *token, refusal)).await
+                Box::pin(self.read_instead_of_claim(id, *token, refusal))
+                    .await
+                    .map_err(|error| self.prevent_unsafe_bypass(error))
             }
-            Err(error) => Err(error),
-        };
-        result.map_err(|error| self.prevent_unsafe_bypass(error))
+            // Step 5.
+            Err(error) => Err(self.prevent_unsafe_bypass(error)),
+        }
     }
 
     /// Sends one write to the backend, and adds it to the metrics.
@@ -89,6 +106,7 @@ impl Store {
         result
     }
 
+    /// Encodes and sends one write, and decodes the record that it conflicts with, if any.
     async fn write_unmetered(
         &self,
         id: &RecordId,
@@ -103,6 +121,8 @@ impl Store {
         }
         let backend = self.backend()?;
 
+        // Between two health checks, the store's usage is estimated from the larger responses that
+        // are written.
         let response_size = write.response_size();
         let counts_toward_usage = response_size >= MIN_ESTIMATED_BYTES;
         let pending_usage = if counts_toward_usage {
@@ -153,7 +173,7 @@ impl Store {
     }
 
     /// Checks the result of a claim against a suspension that began while it was being written.
-    fn verify_claim(
+    fn check_new_suspension(
         &self,
         token: ClaimToken,
         swapped: SwapResult,
@@ -161,8 +181,7 @@ impl Store {
         let Some(reason) = self.suspensions.reason() else {
             return Ok(swapped);
         };
-        // Only the suspensions for a lack of space hide no records, and they do not affect a claim
-        // that is stored.
+        // A suspension for lack of space casts no doubt on the result.
         if !reason.may_hide_records() {
             return Ok(swapped);
         }
@@ -184,6 +203,14 @@ impl Store {
 
     /// Returns the existing record after a claim was refused with `refusal`, so that replays work
     /// while the store is suspended, full or read-only.
+    ///
+    /// | The read finds | Result |
+    /// |---|---|
+    /// | This very claim | An error which says that the claim may be stored |
+    /// | Another record, if replays are allowed | A conflict with that record |
+    /// | A record that cannot be loaded, if replays are allowed | The error of the read |
+    /// | An unreachable store, during a suspension | The error of the read |
+    /// | Anything else | `refusal` |
     async fn read_instead_of_claim(
         &self,
         id: &RecordId,
@@ -198,16 +225,14 @@ impl Store {
         let allows_replay = suspension.is_none_or(SuspendReason::allows_replay);
 
         match self.read(id).await {
-            // An earlier attempt wrote this claim. A read does not check it for data loss or wait
-            // for its replication, as a successful write does, so it must not be used. The error
-            // is `UnsafeClaim` or, through `for_existing_record`, `Indeterminate`. Both tell the
-            // caller that the claim may be in the store.
+            // An earlier attempt wrote this claim. It must not be used, because a read does not
+            // check for data loss or wait for replication, as a successful write does.
             Ok(Some(found)) if found.record.token == token => match suspension {
                 Some(reason) => Err(StoreError::UnsafeClaim(reason)),
+                // This makes the refusal `Indeterminate`.
                 None => Err(refusal.for_existing_record()),
             },
             Ok(current @ Some(_)) if allows_replay => Ok(SwapResult::Conflict { current }),
-            // A record exists, but cannot be replayed.
             Err(error @ (StoreError::Corrupt(_) | StoreError::NotLoaded(_))) if allows_replay => {
                 Err(error)
             }
