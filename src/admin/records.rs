@@ -5,6 +5,7 @@
 //! body. The caller appears only as a hash, and the key only if it is a reference. The rules for
 //! which changes are allowed are in `idempotency::protocol::operator`.
 
+mod change;
 mod list;
 mod purge;
 mod resolve_release;
@@ -20,7 +21,7 @@ use axum::{
 };
 use oncegate_core::idempotency::protocol::operator::ActionError;
 
-use self::resolve_release::Change;
+use self::change::Change;
 use super::{
     Admin,
     api_types::{

@@ -17,8 +17,8 @@ use oncegate_core::idempotency::{
 use tokio::time::Instant;
 
 use super::{
+    change::check_reason,
     list::{invalid_cursor, parse_cursor},
-    resolve_release::check_reason,
     view,
 };
 use crate::{

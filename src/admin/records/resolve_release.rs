@@ -8,25 +8,20 @@
 //! with compare-and-swap. If the record changes in between, the operator gets 409 and the newer
 //! record is preserved.
 
-use std::{net::SocketAddr, ops::Range, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 
-use http::{HeaderValue, StatusCode, header};
 use oncegate_core::idempotency::{
-    ClaimToken, Expect, RecordId, RecordSummary, State, StoredBody, StoredRecord, StoredResponse,
-    SwapResult, Write,
+    ClaimToken, Expect, RecordId, RecordSummary, State, StoredRecord, SwapResult, Write,
     protocol::{
         claim::Attempt,
-        operator::{self, ActionError, Lookup, OperatorAction, Resolution},
+        operator::{self, ActionError, Lookup, OperatorAction},
     },
     record::Resolver,
 };
 
+use super::change::Change;
 use crate::{
-    admin::{
-        api_types::{ReleaseRequest, ResolveRequest, StateChange},
-        audit::AuditEntry,
-        error::ApiError,
-    },
+    admin::{api_types::StateChange, audit::AuditEntry, error::ApiError},
     store::{
         Store, StoreError,
         retry::{RetriedSwap, swap_with_retry},
@@ -38,19 +33,6 @@ use crate::{
 /// less than the 10 seconds that an admin connection may last (`CONNECTION_TIMEOUT` in
 /// `admin/server.rs`).
 const STORE_TIMEOUT: Duration = Duration::from_secs(1);
-
-const MAX_REASON_CHARS: usize = 500;
-
-/// The statuses that an operator can store for replay.
-const FINAL_STATUSES: Range<u16> = 200..600;
-
-/// A validated resolve or release request.
-pub(super) struct Change {
-    pub(super) action: OperatorAction,
-    pub(super) reason: String,
-    /// The attempt that the operator checked, if given.
-    attempt: Option<Attempt>,
-}
 
 impl Change {
     /// Applies the change to one record and writes the result to the audit log.
@@ -292,134 +274,4 @@ fn describe_write(write: &Write) -> String {
         Some(status) => format!("completed, {}", status.as_u16()),
         None => "completed, no response".to_owned(),
     }
-}
-
-impl TryFrom<ReleaseRequest> for Change {
-    type Error = String;
-
-    fn try_from(request: ReleaseRequest) -> Result<Self, String> {
-        let force = request.force.unwrap_or(false);
-        let reason = check_reason(request.reason.as_deref())?;
-
-        Ok(Self {
-            action: OperatorAction::Release { force },
-            reason,
-            attempt: None,
-        })
-    }
-}
-
-impl ResolveRequest {
-    /// Returns the message with which the admin API would reject this request as invalid.
-    pub(crate) fn validate(&self) -> Result<(), String> {
-        Change::try_from(self.clone()).map(drop)
-    }
-}
-
-impl TryFrom<ResolveRequest> for Change {
-    type Error = String;
-
-    fn try_from(request: ResolveRequest) -> Result<Self, String> {
-        let attempt = request
-            .attempt
-            .as_deref()
-            .map(str::parse::<Attempt>)
-            .transpose()
-            .map_err(|error| format!("{error}."))?;
-        let reason = check_reason(request.reason.as_deref())?;
-        let resolution = resolution(request)?;
-
-        Ok(Self {
-            action: OperatorAction::Resolve(resolution),
-            reason,
-            attempt,
-        })
-    }
-}
-
-/// Returns the outcome that `request` states. Fails if its members contradict each other.
-fn resolution(request: ResolveRequest) -> Result<Resolution, String> {
-    let Some(status) = request.status else {
-        if request.body.is_some() || request.content_type.is_some() {
-            return Err("`body` and `content_type` require `status`.".to_owned());
-        }
-        if request.executed {
-            return Ok(Resolution::Executed(None));
-        }
-        return Ok(Resolution::NotExecuted);
-    };
-
-    if !request.executed {
-        let message = "An operation that was not executed has no response. Remove `status`, \
-                       `body` and `content_type`.";
-        return Err(message.to_owned());
-    }
-
-    let body = request.body.unwrap_or_default();
-    let response = stored_response(status, body, request.content_type.as_deref())?;
-    Ok(Resolution::Executed(Some(response)))
-}
-
-/// Builds the response that retries will get. Fails if it would not be a valid HTTP response.
-fn stored_response(
-    code: u16,
-    body: String,
-    content_type: Option<&str>,
-) -> Result<StoredResponse, String> {
-    let status = match StatusCode::from_u16(code) {
-        Ok(status) if FINAL_STATUSES.contains(&code) => status,
-        Ok(_) | Err(_) => return Err(format!("`status` must be between 200 and 599, got {code}.")),
-    };
-
-    let is_bodiless = matches!(
-        status,
-        StatusCode::NO_CONTENT | StatusCode::RESET_CONTENT | StatusCode::NOT_MODIFIED
-    );
-    if is_bodiless && (!body.is_empty() || content_type.is_some()) {
-        return Err(format!(
-            "A {code} response cannot have a body (RFC 9110). Remove `body` and `content_type`."
-        ));
-    }
-
-    let mut headers = Vec::new();
-    if let Some(text) = content_type {
-        let value = parse_media_type(text)
-            .ok_or("`content_type` must be a media type, such as application/json.")?;
-        headers.push((header::CONTENT_TYPE, value));
-    }
-
-    Ok(StoredResponse {
-        status: Some(status),
-        headers,
-        body: StoredBody::Full {
-            bytes: body.into(),
-            trailers: Vec::new(),
-        },
-    })
-}
-
-/// Accepts any ASCII header value that contains a slash.
-fn parse_media_type(text: &str) -> Option<HeaderValue> {
-    let value = HeaderValue::try_from(text.trim()).ok()?;
-    let ascii = value.to_str().ok()?;
-    if !ascii.contains('/') {
-        return None;
-    }
-    Some(value)
-}
-
-/// Returns the operator's justification without surrounding whitespace. Fails if it is missing or
-/// too long.
-pub(super) fn check_reason(reason: Option<&str>) -> Result<String, String> {
-    let reason = reason.unwrap_or_default().trim();
-    if reason.is_empty() {
-        return Err("`reason` is missing or blank. It is required for the audit log.".to_owned());
-    }
-    if reason.chars().count() > MAX_REASON_CHARS {
-        return Err(format!(
-            "`reason` is longer than {MAX_REASON_CHARS} characters."
-        ));
-    }
-
-    Ok(reason.to_owned())
 }
