@@ -16,7 +16,7 @@ use std::{
 use arc_swap::ArcSwapOption;
 use tokio::{
     sync::Mutex,
-    time::{Instant, timeout},
+    time::{Instant, error::Elapsed, timeout},
 };
 
 use super::error::ApiError;
@@ -188,17 +188,16 @@ impl ReadinessCheck {
             return ping.result;
         }
 
-        // `reply` is `None` if the ping timed out.
-        let reply = timeout(PING_TIMEOUT, self.store.ping()).await.ok();
+        let reply = timeout(PING_TIMEOUT, self.store.ping()).await;
         let result = match &reply {
-            Some(Ok(())) => Ok(()),
-            Some(Err(error)) => Err(not_ready_reason(error)),
-            None => Err(NotReady::StoreNoResponse),
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(error)) => Err(not_ready_reason(error)),
+            Err(Elapsed { .. }) => Err(NotReady::StoreNoResponse),
         };
 
-        let previous = last_ping.map(|ping| ping.result);
-        if previous != Some(result) {
-            log_change(reply, previous);
+        let is_changed = last_ping.is_none_or(|previous| previous.result != result);
+        if is_changed {
+            log_change(reply, *last_ping);
         }
 
         *last_ping = Some(Ping {
@@ -209,25 +208,26 @@ impl ReadinessCheck {
     }
 }
 
-/// Logs the `reply` to a ping whose result differs from the `previous` one. `reply` is `None` if
-/// the ping timed out, and `previous` is `None` for the first ping.
-fn log_change(reply: Option<Result<(), StoreError>>, previous: Option<Result<(), NotReady>>) {
+/// Logs the `reply` to a ping that is the first, or whose result differs from the `previous` one.
+fn log_change(reply: Result<Result<(), StoreError>, Elapsed>, previous: Option<Ping>) {
     match reply {
-        Some(Ok(())) => {
-            if let Some(Err(reason)) = previous {
+        Ok(Ok(())) => {
+            if let Some(previous) = previous
+                && let Err(reason) = previous.result
+            {
                 tracing::info!(
                     previous_reason = reason.description(),
                     "store is healthy again"
                 );
             }
         }
-        Some(Err(error)) => {
+        Ok(Err(error)) => {
             tracing::warn!(
                 error = with_sources(&error),
                 "not ready: store health check failed"
             );
         }
-        None => tracing::warn!("not ready: store health check timed out"),
+        Err(Elapsed { .. }) => tracing::warn!("not ready: store health check timed out"),
     }
 }
 

@@ -4,9 +4,13 @@
 //! record is to delete it. An *attempt* identifies one claim of a key. An operator can name the
 //! attempt that they checked, so that their decision is not applied to a later one.
 //!
-//! Both endpoints read the record, check that the change is allowed (`operator::decide`), and write
-//! with compare-and-swap. If the record changes in between, the operator gets 409 and the newer
-//! record is preserved.
+//! Both endpoints take these steps:
+//!
+//! 1. Read the record.
+//! 2. Check that its state allows the action, and that it has the attempt that was named.
+//! 3. Write with compare-and-swap. If the record has changed since step 1, the operator gets 409
+//!    and the newer record is preserved.
+//! 4. Log the change or the failure in the audit log.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -61,19 +65,13 @@ impl Change {
 
         // A record that is resolved as executed gets this new token, which identifies the write.
         let token = random_operator_token()?;
-        // If the record's state allows the action, `decide` returns the write and the condition
-        // (`expect`) under which the store may apply it.
-        let (expect, write) = operator::decide(&self.action, current, token)
-            .inspect_err(|error| audit.failed(describe_refusal(*error)))?;
-
-        // This check uses the record that was read, which may be out of date by now. That is safe:
-        // a later attempt has another token, and the write expects the token that was read.
-        self.check_attempt(current, &audit)?;
-
-        let result = apply_write(store, &record_id, expect, &write)
-            .await
-            .inspect_err(|error| audit.failed(describe_write_error(error)))?;
-        check_applied(result, &write, token, &audit)?;
+        let write = match self.check_and_write(store, &record_id, current, token).await {
+            Ok(write) => write,
+            Err(failure) => {
+                audit.failed(failure.audit_text());
+                return Err(failure.into());
+            }
+        };
 
         audit.changed(&describe_write(&write));
         if let Lookup::Record(stored) = current
@@ -112,74 +110,71 @@ impl Change {
         }
     }
 
-    /// Fails, and audits the failure, if the operator checked another attempt than the record's.
-    fn check_attempt(&self, current: Lookup<'_>, audit: &AuditEntry<'_>) -> Result<(), ApiError> {
+    /// Performs steps 2 and 3 on the `current` record, and returns the write that was applied.
+    async fn check_and_write(
+        &self,
+        store: &Store,
+        record_id: &RecordId,
+        current: Lookup<'_>,
+        token: ClaimToken,
+    ) -> Result<Write, Failure> {
+        let (expect, write) =
+            operator::decide(&self.action, current, token).map_err(Failure::NotAllowed)?;
+
+        // `current` may be out of date by now. That is safe: a later attempt has another token, and
+        // the write expects the token that was read.
         if let Some(checked) = self.attempt
             && let Lookup::Record(stored) = current
             && checked != Attempt::new(stored.record.token, stored.record.started_at)
         {
-            audit.failed("record belongs to another attempt");
-            return Err(ApiError::conflict(
-                "The operation was attempted again after you read the record, so `attempt` no \
-                 longer matches. Your change was not applied. Check whether the new attempt was \
-                 executed.",
-            ));
+            return Err(Failure::OtherAttempt);
         }
-        Ok(())
+
+        let mut result = swap(store, record_id, expect, &write).await?;
+
+        // The forced release of a running request takes two swaps. The first marks the record as
+        // unknown, which stops the request from renewing its lease. The second deletes the record
+        // only if it is still unknown, so a response that was stored in between is preserved.
+        if let Write::MarkUnknown(record) = &write
+            && is_marked_unknown(&result.swapped, record.token)
+        {
+            let still_unknown = Expect::OutcomeUnknown(record.token);
+            result = swap(store, record_id, still_unknown, &Write::Delete).await?;
+        }
+
+        check_applied(result, &write, token)?;
+        Ok(write)
     }
 }
 
-/// Applies `write` with retries, and returns the result of the last swap.
-///
-/// `Write::MarkUnknown` stands for the forced release of a running request, which takes two swaps:
-///
-/// 1. The record is marked unknown, which stops the request from renewing its lease.
-/// 2. The record is deleted, but only if it is still unknown. If the request has stored its
-///    response in between, that response is preserved.
-async fn apply_write(
+async fn swap(
     store: &Store,
     record_id: &RecordId,
     expect: Expect,
     write: &Write,
-) -> Result<RetriedSwap, StoreError> {
-    let result = swap_with_retry(store, record_id, expect, write, STORE_TIMEOUT).await?;
-    let Write::MarkUnknown(record) = write else {
-        return Ok(result);
-    };
+) -> Result<RetriedSwap, Failure> {
+    swap_with_retry(store, record_id, expect, write, STORE_TIMEOUT)
+        .await
+        .map_err(Failure::Store)
+}
 
-    let is_marked_unknown = match &result.swapped {
+/// Returns whether the claim with `token` is unknown, given the result of marking it so.
+fn is_marked_unknown(swapped: &SwapResult, token: ClaimToken) -> bool {
+    match swapped {
         SwapResult::Applied | SwapResult::Recreated => true,
         // Despite the conflict, the same claim may be unknown already. Either an earlier try was
         // applied although its reply was lost, or the outcome has become unknown by itself, for
         // example because the lease has expired.
         SwapResult::Conflict {
             current: Some(stored),
-        } => stored.record.token == record.token && stored.is_outcome_unknown(),
+        } => stored.record.token == token && stored.is_outcome_unknown(),
         SwapResult::Conflict { current: None } => false,
-    };
-    if !is_marked_unknown {
-        return Ok(result);
     }
-
-    let still_unknown = Expect::OutcomeUnknown(record.token);
-    swap_with_retry(
-        store,
-        record_id,
-        still_unknown,
-        &Write::Delete,
-        STORE_TIMEOUT,
-    )
-    .await
 }
 
-/// Fails, and audits the failure, unless `result` shows that `write` was applied. `token` is the
-/// one that the write gives to a record that it completes.
-fn check_applied(
-    result: RetriedSwap,
-    write: &Write,
-    token: ClaimToken,
-    audit: &AuditEntry<'_>,
-) -> Result<(), ApiError> {
+/// Fails unless `result` shows that `write` was applied. `token` is the one that the write gives to
+/// a record that it completes.
+fn check_applied(result: RetriedSwap, write: &Write, token: ClaimToken) -> Result<(), Failure> {
     let current = match result.swapped {
         SwapResult::Applied | SwapResult::Recreated => return Ok(()),
         SwapResult::Conflict { current } => current,
@@ -197,15 +192,11 @@ fn check_applied(
         return Ok(());
     }
 
-    audit.failed("record changed concurrently");
-    let state = state_label(lookup(current.as_ref()));
-    Err(ApiError::conflict(format!(
-        "The record changed concurrently and is now {state}. Your change was not applied. Check \
-         the record before retrying."
-    )))
+    let new_state = state_label(lookup(current.as_ref()));
+    Err(Failure::ChangedConcurrently { new_state })
 }
 
-/// Returns whether [`apply_write`] leaves no record. It follows `MarkUnknown` with a deletion.
+/// Returns whether `write` leaves no record. A deletion follows `MarkUnknown`.
 fn deletes_record(write: &Write) -> bool {
     match write {
         Write::Delete | Write::MarkUnknown(_) => true,
@@ -235,13 +226,60 @@ fn state_label(current: Lookup<'_>) -> &'static str {
     }
 }
 
-/// Says for the audit log why the record's state does not allow the action.
-fn describe_refusal(error: ActionError) -> &'static str {
-    match error {
-        ActionError::NotFound => "record not found",
-        ActionError::InProgress => "request still in progress",
-        ActionError::AlreadyCompleted => "outcome already known",
-        ActionError::Unreadable => "record is unreadable",
+/// Describes the new state for the audit log, omitting the response headers and body.
+fn describe_write(write: &Write) -> String {
+    let response = match write.record().map(|record| &record.state) {
+        Some(State::Completed(response)) => response,
+        Some(State::Claimed | State::Unknown { .. }) | None => return "free".to_owned(),
+    };
+
+    match response.status {
+        Some(status) => format!("completed, {}", status.as_u16()),
+        None => "completed, no response".to_owned(),
+    }
+}
+
+/// Why step 2 or 3 failed.
+enum Failure {
+    /// The record's state does not allow the action.
+    NotAllowed(ActionError),
+    /// The operator checked another attempt than the record's.
+    OtherAttempt,
+    /// The store refused the write, or did not confirm it.
+    Store(StoreError),
+    /// The record changed between the read and the write.
+    ChangedConcurrently { new_state: &'static str },
+}
+
+impl Failure {
+    fn audit_text(&self) -> &'static str {
+        match self {
+            Self::NotAllowed(ActionError::NotFound) => "record not found",
+            Self::NotAllowed(ActionError::InProgress) => "request still in progress",
+            Self::NotAllowed(ActionError::AlreadyCompleted) => "outcome already known",
+            Self::NotAllowed(ActionError::Unreadable) => "record is unreadable",
+            Self::OtherAttempt => "record belongs to another attempt",
+            Self::Store(error) => describe_write_error(error),
+            Self::ChangedConcurrently { .. } => "record changed concurrently",
+        }
+    }
+}
+
+impl From<Failure> for ApiError {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::NotAllowed(error) => error.into(),
+            Failure::OtherAttempt => Self::conflict(
+                "The operation was attempted again after you read the record, so `attempt` no \
+                 longer matches. Your change was not applied. Check whether the new attempt was \
+                 executed.",
+            ),
+            Failure::Store(error) => error.into(),
+            Failure::ChangedConcurrently { new_state } => Self::conflict(format!(
+                "The record changed concurrently and is now {new_state}. Your change was not \
+                 applied. Check the record before retrying."
+            )),
+        }
     }
 }
 
@@ -260,18 +298,5 @@ fn describe_write_error(error: &StoreError) -> &'static str {
         | StoreError::Busy
         | StoreError::NotLoaded(_)
         | StoreError::Corrupt(_) => "store error",
-    }
-}
-
-/// Describes the new state for the audit log, omitting the response headers and body.
-fn describe_write(write: &Write) -> String {
-    let response = match write.record().map(|record| &record.state) {
-        Some(State::Completed(response)) => response,
-        Some(State::Claimed | State::Unknown { .. }) | None => return "free".to_owned(),
-    };
-
-    match response.status {
-        Some(status) => format!("completed, {}", status.as_u16()),
-        None => "completed, no response".to_owned(),
     }
 }
