@@ -17,8 +17,9 @@ pub(crate) mod listing;
 pub(crate) mod memory;
 pub(super) mod postgres;
 pub(crate) mod redis;
+mod tombstones;
 
-use std::{collections::VecDeque, time::Duration};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -28,7 +29,10 @@ use oncegate_core::idempotency::{
     record::codec::{self, DecodeError},
 };
 
-use self::listing::{Cursor, IndexProgress, Page};
+use self::{
+    listing::{Cursor, IndexProgress, Page},
+    tombstones::Tombstones,
+};
 use super::{
     checks::{health::Health, suspension::SuspendReason},
     error::StoreError,
@@ -124,17 +128,25 @@ pub enum When<'a> {
 }
 
 impl When<'_> {
-    /// Evaluates the precondition in this process. The backend must keep `current` from changing
+    /// Returns the result that a write to the row `current` would have, for a backend that
+    /// evaluates the precondition in this process. The backend must keep `current` from changing
     /// until it has written.
-    #[must_use]
-    pub fn holds(
-        self,
-        id: &RecordId,
-        current: Option<&Row>,
-        has_tombstone: impl FnOnce(ClaimToken) -> bool,
-    ) -> bool {
+    fn evaluate(self, id: &RecordId, current: Option<Row>, tombstones: &Tombstones) -> Written {
+        if !self.holds(id, current.as_ref(), tombstones) {
+            return Written::Conflict(current);
+        }
+
+        match current {
+            Some(_) => Written::Changed,
+            None => Written::Created,
+        }
+    }
+
+    fn holds(self, id: &RecordId, current: Option<&Row>, tombstones: &Tombstones) -> bool {
         match (self, current) {
-            (Self::Matches(predicate), None) => predicate.matches_absent(has_tombstone),
+            (Self::Matches(predicate), None) => {
+                predicate.matches_absent(|token| tombstones.contains(id, token))
+            }
             (Self::Matches(predicate), Some(row)) => {
                 let Ok(header) = codec::decode_header(id, &row.bytes) else {
                     return false;
@@ -240,43 +252,3 @@ pub enum Selection {
 
 /// The result of [`Backend::scan`].
 pub type RowPage = Page<(RecordId, Row)>;
-
-/// The most tombstones that are kept. Far fewer executions are ever released while still running.
-const MAX_TOMBSTONES: usize = 4096;
-
-/// Tombstones for a backend that only one process uses. They need not be durable, because a claim's
-/// holder cannot outlive the process. See [`WriteKind::leaves_tombstone`].
-#[derive(Debug, Default)]
-pub(super) struct Tombstones(VecDeque<(RecordId, ClaimToken)>);
-
-impl Tombstones {
-    /// Returns the result of a write to the row `current`, without applying it.
-    pub(super) fn evaluate(&self, id: &RecordId, when: When<'_>, current: Option<Row>) -> Written {
-        let has_tombstone = |token| self.0.contains(&(*id, token));
-        if !when.holds(id, current.as_ref(), has_tombstone) {
-            return Written::Conflict(current);
-        }
-
-        match current {
-            Some(_) => Written::Changed,
-            None => Written::Created,
-        }
-    }
-
-    /// Returns the token that gets a tombstone if the write is applied.
-    pub(super) fn token_for(when: When<'_>, change: &Change<'_>) -> Option<ClaimToken> {
-        if change.kind.leaves_tombstone() {
-            when.token()
-        } else {
-            None
-        }
-    }
-
-    /// Adds a tombstone, and forgets the oldest one if there are too many.
-    pub(super) fn add(&mut self, id: &RecordId, token: ClaimToken) {
-        if self.0.len() == MAX_TOMBSTONES {
-            self.0.pop_front();
-        }
-        self.0.push_back((*id, token));
-    }
-}

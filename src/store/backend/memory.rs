@@ -13,8 +13,9 @@ use oncegate_core::idempotency::{RecordId, State, StoreTime, record::codec};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{
-    Backend, Change, HEAD_LEN, NewRow, Part, Row, RowPage, Selection, Tombstones, When, Written,
+    Backend, Change, HEAD_LEN, NewRow, Part, Row, RowPage, Selection, When, Written,
     listing::{Cursor, Page},
+    tombstones::Tombstones,
 };
 use crate::store::{checks::health::Health, error::StoreError};
 
@@ -152,6 +153,7 @@ struct Shard {
     expiries: BTreeSet<(StoreTime, RecordId)>,
     /// The IDs of the claimed and unknown records.
     unresolved: BTreeSet<RecordId>,
+    /// The tokens of claims that someone other than their holder has ended.
     tombstones: Tombstones,
 }
 
@@ -168,9 +170,7 @@ impl Shard {
 
         let old_entry = self.entries.get(id);
         let current = old_entry.and_then(|entry| entry.row(HEAD_LEN, now));
-        // This evaluates `when` against `current`. The tombstones, which are the tokens of claims
-        // that someone other than their holder ended, matter only if there is no row.
-        let written = self.tombstones.evaluate(id, when, current);
+        let written = when.evaluate(id, current, &self.tombstones);
         match written {
             Written::Created | Written::Changed => {}
             Written::Conflict(_) => return written,

@@ -37,7 +37,7 @@ use crate::{
     failpoint::{self, Point},
     store::{
         Health, StoreError,
-        backend::{Change, Row, Selection, Tombstones, When, Written},
+        backend::{Change, Row, Selection, When, Written, tombstones::Tombstones},
     },
 };
 
@@ -328,11 +328,7 @@ impl Writer {
             }
         };
 
-        // This evaluates the whole precondition against `current`. The tombstones matter only if
-        // there is no row.
-        let written = self
-            .tombstones
-            .evaluate(&request.id, request.when(), current);
+        let written = request.when().evaluate(&request.id, current, &self.tombstones);
         match written {
             Written::Created | Written::Changed => {
                 if let Some(deadline) = request.claim_deadline {
