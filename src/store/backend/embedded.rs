@@ -33,7 +33,7 @@ use self::{
     database::Database,
     files::FileError,
     tables::Load,
-    writer::{Command, ReplyReceiver, WriteRequest, Writer},
+    writer::{Command, Purpose, ReplyReceiver, WriteRequest, Writer},
 };
 use super::{
     Backend, Change, Part, Row, RowPage, Selection, When, Written,
@@ -174,13 +174,14 @@ impl Backend for EmbeddedBackend {
         when: When<'_>,
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
-        // Only a claim gets a deadline, by which the writer also recognizes it. The deadline is
-        // earlier than the timeout of `wait_for`. A claim that was queued for too long therefore
-        // fails with `Busy`, which says that it was not written, instead of `Indeterminate`.
-        let claim_deadline = if change.kind.starts_execution() {
-            Some(Instant::now() + self.timeout * 3 / 4)
+        let purpose = if change.kind.starts_execution() {
+            // The deadline is earlier than the timeout of `wait_for`. A claim that was queued for
+            // too long therefore fails with `Busy`, which says that it was not written, instead of
+            // `Indeterminate`.
+            let deadline = Instant::now() + self.timeout * 3 / 4;
+            Purpose::Claim { deadline }
         } else {
-            None
+            Purpose::Other
         };
 
         let (reply_to, reply) = oneshot::channel();
@@ -188,7 +189,7 @@ impl Backend for EmbeddedBackend {
             id,
             when,
             change,
-            claim_deadline,
+            purpose,
             reply_to,
         ));
         self.enqueue(Command::Write(request))?;

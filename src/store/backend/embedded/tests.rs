@@ -264,10 +264,11 @@ impl QueuedWrites {
     /// Queues a claim of an absent record, or any other write as owner 1.
     fn push(&mut self, number: u64, write: Write) -> ReplyReceiver<Written> {
         let mut expect = Expect::HeldBy(token(1));
-        let mut claim_deadline = None;
+        let mut purpose = Purpose::Other;
         if let Write::Claim(_) = write {
             expect = Expect::Absent;
-            claim_deadline = Some(Instant::now() + self.max_claim_delay);
+            let deadline = Instant::now() + self.max_claim_delay;
+            purpose = Purpose::Claim { deadline };
         }
 
         let id = record_id(number);
@@ -280,7 +281,7 @@ impl QueuedWrites {
 
         let (reply_to, reply) = oneshot::channel();
         let request =
-            WriteRequest::new(&id, When::Matches(&when), &change, claim_deadline, reply_to);
+            WriteRequest::new(&id, When::Matches(&when), &change, purpose, reply_to);
         self.commands.push(Command::Write(Box::new(request)));
         reply
     }

@@ -1,16 +1,20 @@
 //! The writer thread, which evaluates operations and commits their changes in batches (group
 //! commit).
 //!
-//! Changes are staged in memory until the commit, so every operation is evaluated against durable
-//! state. An operation that changes nothing gets its reply at once, so a replay does not wait for
-//! its batch to be synced.
+//! The thread repeats these steps:
+//!
+//! 1. Wait for a command, and check the files and the free space if that is due.
+//! 2. Evaluate the waiting commands against the committed state. A write whose precondition holds
+//!    is *staged* in memory. Every other command gets its reply at once, so a replay does not wait
+//!    for a sync.
+//! 3. Commit the staged writes, and *sweep*: delete some expired records in the same transaction.
+//! 4. Reply to the staged writes.
 //!
 //! A *row* is an encoded record, and its *head* is the row without most of a large response. A
 //! write's precondition needs only the head.
 //!
-//! The writer also *sweeps*, which means that it deletes expired records. After an I/O error it
-//! *freezes*: it still reads, but writes nothing until the process restarts. A writer for a store
-//! that is opened only for reading is frozen from the start.
+//! After an I/O error the writer *freezes*: it still reads, but writes nothing until the process
+//! restarts. A writer for a store that is opened only for reading is frozen from the start.
 //!
 //! A write that fails because of such an I/O error gets one of two errors:
 //!
@@ -77,11 +81,18 @@ pub(super) struct WriteRequest {
     /// The token that gets a tombstone, so that the former holder of the ended claim cannot
     /// recreate it.
     tombstone: Option<ClaimToken>,
-    /// `Some` exactly if the write is a claim (including a takeover), so this field also tells
-    /// claims from other writes. `EmbeddedBackend::write` sets it. A claim that is still queued at
-    /// this time is rejected, which leaves the disk to the requests in flight.
-    claim_deadline: Option<Instant>,
+    purpose: Purpose,
     reply_to: ReplySender<Written>,
+}
+
+/// Whether a write starts an execution. Only such a write is rejected for lack of time or space,
+/// which leaves the disk to the requests in flight.
+#[derive(Clone, Copy)]
+pub(super) enum Purpose {
+    /// A claim or takeover. It is rejected if it is still queued at its `deadline`.
+    Claim { deadline: Instant },
+    /// Any other write.
+    Other,
 }
 
 /// A [`When`] that owns its data.
@@ -95,7 +106,7 @@ impl WriteRequest {
         id: &RecordId,
         when: When<'_>,
         change: &Change<'_>,
-        claim_deadline: Option<Instant>,
+        purpose: Purpose,
         reply_to: ReplySender<Written>,
     ) -> Self {
         let owned_when = match when {
@@ -108,7 +119,7 @@ impl WriteRequest {
             when: owned_when,
             row: change.row.as_ref().map(|row| row.bytes.clone()),
             tombstone: Tombstones::token_for(when, change),
-            claim_deadline,
+            purpose,
             reply_to,
         }
     }
@@ -212,9 +223,7 @@ impl Writer {
             }
 
             if last_maintenance.elapsed() >= MAINTENANCE_INTERVAL {
-                self.space.refresh(&self.database.files.path);
-                self.check_files();
-                self.is_sweeping = self.frozen_because.is_none();
+                self.maintain();
                 last_maintenance = Instant::now();
             }
 
@@ -231,9 +240,16 @@ impl Writer {
         self.close();
     }
 
+    /// Measures the free space, checks the files, and starts a sweep.
+    fn maintain(&mut self) {
+        self.space.refresh(&self.database.files.path);
+        self.freeze_if_file_is_gone();
+        self.is_sweeping = self.frozen_because.is_none();
+    }
+
     /// Closes the database cleanly, unless the writer is frozen.
     fn close(mut self) {
-        self.check_files();
+        self.freeze_if_file_is_gone();
         if self.frozen_because.is_some() {
             return;
         }
@@ -283,13 +299,17 @@ impl Writer {
     fn stage_write(&mut self, request: WriteRequest, batch: &mut Batch) {
         // A claim whose caller has gone would only expire into an unknown outcome. Other writes are
         // still useful.
-        let is_claim = request.claim_deadline.is_some();
-        if is_claim && request.reply_to.is_closed() {
+        if let Purpose::Claim { .. } = request.purpose
+            && request.reply_to.is_closed()
+        {
             return;
         }
 
         let now = self.database.clock.now();
-        let written = match self.evaluate(&request, now) {
+        let result = self
+            .read_for_write(&request.id, now)
+            .and_then(|current| self.evaluate(&request, current));
+        let written = match result {
             Ok(written @ (Written::Created | Written::Changed)) => written,
             unchanged @ (Ok(Written::Conflict(_)) | Err(_)) => {
                 let _ = request.reply_to.send(unchanged);
@@ -313,25 +333,27 @@ impl Writer {
         });
     }
 
-    /// Returns the result that the write would have, without applying it. Fails if it is a claim
-    /// that [`Self::admit_claim`] rejects, or if the current row cannot be read, which freezes the
-    /// writer.
-    fn evaluate(&mut self, request: &WriteRequest, now: StoreTime) -> Result<Written, StoreError> {
-        let current = match tables::get(&self.database.connection, &request.id, Load::Head, now) {
-            Ok(current) => current,
+    /// Returns the head of the row that a write would replace. A failure freezes the writer.
+    fn read_for_write(&mut self, id: &RecordId, now: StoreTime) -> Result<Option<Row>, StoreError> {
+        match tables::get(&self.database.connection, id, Load::Head, now) {
+            Ok(current) => Ok(current),
             Err(error) => {
                 // The write has not been staged, so it certainly is not applied. The error is
-                // therefore `Frozen`, and not the `Indeterminate` that `fail` would return.
+                // therefore `Frozen`, and not `Indeterminate`.
                 let message = format!("cannot read the store file: {error}");
                 self.freeze(&message);
-                return Err(StoreError::Frozen(message));
+                Err(StoreError::Frozen(message))
             }
-        };
+        }
+    }
 
+    /// Returns the result that the write to the row `current` would have, without applying it.
+    /// Fails if it is a claim that [`Self::admit_claim`] rejects.
+    fn evaluate(&self, request: &WriteRequest, current: Option<Row>) -> Result<Written, StoreError> {
         let written = request.when().evaluate(&request.id, current, &self.tombstones);
         match written {
             Written::Created | Written::Changed => {
-                if let Some(deadline) = request.claim_deadline {
+                if let Purpose::Claim { deadline } = request.purpose {
                     self.admit_claim(deadline)?;
                 }
             }
@@ -365,6 +387,7 @@ impl Writer {
             return Ok(());
         }
 
+        // A sweep continues, batch after batch, until it finds no expired record.
         let mut expired = Vec::new();
         if self.is_sweeping {
             let now = self.database.clock.now();
@@ -402,7 +425,7 @@ impl Writer {
     pub(super) fn read(&mut self, id: &RecordId, load: Load) -> Result<Option<Row>, StoreError> {
         let now = self.database.clock.now();
         tables::get(&self.database.connection, id, load, now)
-            .map_err(|error| self.fail("read", &error))
+            .map_err(|error| self.freeze_after("read", &error))
     }
 
     /// Returns up to `limit` records with IDs greater than `after`. Expired rows are omitted but
@@ -416,7 +439,7 @@ impl Writer {
         // An extra row shows that more follow.
         let now = self.database.clock.now();
         let mut entries = tables::list(&self.database.connection, which, after, limit + 1, now)
-            .map_err(|error| self.fail("read", &error))?;
+            .map_err(|error| self.freeze_after("read", &error))?;
 
         let mut continue_after = None;
         if entries.len() > limit {
@@ -448,7 +471,7 @@ impl Writer {
             self.check_writable()?;
             self.database
                 .set_settings(new)
-                .map_err(|error| self.fail("update", &error))?;
+                .map_err(|error| self.freeze_after("update", &error))?;
         }
         Ok(self.database.settings.clone())
     }
@@ -472,7 +495,7 @@ impl Writer {
 
     /// Freezes the writer if a file was removed or replaced, because the next process would not see
     /// further claims.
-    fn check_files(&mut self) {
+    fn freeze_if_file_is_gone(&mut self) {
         if !self.database.files.has_database() {
             self.freeze("the file was removed or replaced while it was open");
             return;
@@ -490,7 +513,7 @@ impl Writer {
     /// Freezes the writer, and returns [`StoreError::Indeterminate`] for the caller whose `action`
     /// failed. The operation reached the file, but has no usable result. Later writes get
     /// [`StoreError::Frozen`].
-    fn fail(&mut self, action: &str, error: &rusqlite::Error) -> StoreError {
+    fn freeze_after(&mut self, action: &str, error: &rusqlite::Error) -> StoreError {
         let message = format!("cannot {action} the store file: {error}");
         self.freeze(&message);
         StoreError::Indeterminate(message.into())
