@@ -7,6 +7,7 @@
 mod clock;
 mod database;
 mod files;
+mod generation;
 mod inspect;
 mod integrity;
 mod space;

@@ -15,7 +15,8 @@ use rusqlite::{Connection, OpenFlags, config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_
 use super::{
     clock::{Clock, StartupTime},
     files::{FileError, Files, is_missing_or_empty},
-    integrity::{self, APPLICATION_ID, Generation, PAGE_SIZE, wal_frames},
+    generation::Generation,
+    integrity::{self, APPLICATION_ID, PAGE_SIZE, wal_frames},
     tables::{self, Entry},
 };
 
@@ -73,18 +74,13 @@ impl Database {
 
         let mut database = Self::load(files, startup)?;
         let now = database.clock.now();
-        let has_tables = tables::exist(&database.connection)?;
-        let claims = if has_tables {
-            tables::open_claims(&database.connection, now)?
-        } else {
-            Vec::new()
-        };
-
-        // All checks have passed, so writing may begin.
-        database.attach_wal()?;
-        if has_tables {
+        if tables::exist(&database.connection)? {
+            // Reading the claims is the last check, so it comes before the first write.
+            let claims = tables::open_claims(&database.connection, now)?;
+            database.attach_wal()?;
             database.mark_unknown(claims, now)?;
         } else {
+            database.attach_wal()?;
             database.commit(|transaction| transaction.execute_batch(tables::SCHEMA))?;
         }
         Ok(database)
@@ -142,10 +138,10 @@ impl Database {
         // The database file must say that it needs the WAL before any record is written to the WAL.
         // Otherwise a lost WAL would go unnoticed. `restart_wal` writes that flag to the WAL, and
         // the checkpoint copies it into the file.
-        self.restart_wal(self.generation.with_needs_wal(true))?;
+        self.restart_wal(self.generation.needing_wal())?;
         self.checkpoint()?;
 
-        self.files.track_wal()?;
+        self.files.sync_and_track_wal()?;
         Ok(())
     }
 
@@ -217,23 +213,25 @@ impl Database {
         Ok(())
     }
 
+    /// Copies the WAL into the database file, and counts that checkpoint.
     fn checkpoint(&mut self) -> rusqlite::Result<()> {
         self.restart_wal(self.generation.next())
     }
 
-    /// Copies the WAL into the database file, then starts a new WAL with `generation`. The
-    /// checkpoint is never partial, because there is no other connection.
+    /// Copies the WAL into the database file, then starts a new WAL with `generation`. That value
+    /// thus reaches the file only with the next copy. A copy is never partial, because there is no
+    /// other connection.
     fn restart_wal(&mut self, generation: Generation) -> rusqlite::Result<()> {
         self.connection.execute_batch("PRAGMA wal_checkpoint")?;
         self.generation = generation;
         self.connection
-            .pragma_update(None, "user_version", generation.0)
+            .pragma_update(None, "user_version", generation.to_user_version())
     }
 
     /// Makes the database file complete without its WAL. Nothing may be committed afterwards.
     pub(super) fn detach_wal(&mut self) -> rusqlite::Result<()> {
         // As in `attach_wal`, the flag goes to the WAL first, and the checkpoint copies it.
-        self.restart_wal(self.generation.with_needs_wal(false))?;
+        self.restart_wal(self.generation.self_contained())?;
         self.connection.execute_batch("PRAGMA wal_checkpoint")
     }
 
@@ -257,7 +255,8 @@ fn create(files: &Files) -> Result<(), FileError> {
     let random = getrandom::u32().map_err(io::Error::other)?;
     // The count of checkpoints starts at a random number, so that the WAL of another store does not
     // match this one.
-    let Generation(generation) = Generation(random.cast_signed()).with_needs_wal(false);
+    let generation = Generation::from_user_version(random.cast_signed()).self_contained();
+    let user_version = generation.to_user_version();
 
     let connection = connect(files)?;
     connection.execute_batch(&format!(
@@ -265,7 +264,7 @@ fn create(files: &Files) -> Result<(), FileError> {
          PRAGMA journal_mode = MEMORY;
          BEGIN;
          PRAGMA application_id = {application_id};
-         PRAGMA user_version = {generation};
+         PRAGMA user_version = {user_version};
          COMMIT;
          PRAGMA journal_mode = WAL;"
     ))?;

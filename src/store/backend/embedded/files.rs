@@ -86,7 +86,7 @@ pub(super) struct Files {
     pub(super) is_read_only: bool,
     /// Identifies the file that was opened, so that its replacement can be detected.
     database_metadata: Metadata,
-    /// Identifies the WAL in the same way. It is `None` until [`Self::track_wal`] is called.
+    /// Identifies the WAL in the same way. It is `None` until [`Self::sync_and_track_wal`].
     wal_metadata: Option<Metadata>,
 }
 
@@ -154,8 +154,8 @@ impl Files {
         })
     }
 
-    /// Records the identity of the WAL, after SQLite has created it.
-    pub(super) fn track_wal(&mut self) -> io::Result<()> {
+    /// Syncs the directory of the WAL that SQLite has created, and records the identity of the WAL.
+    pub(super) fn sync_and_track_wal(&mut self) -> io::Result<()> {
         // New files must survive a power loss. SQLite syncs the directory too, but ignores errors.
         let directory = parent_directory(&self.wal_path)?;
         File::open(directory)?.sync_all()?;

@@ -1,10 +1,16 @@
-//! Checks that the database and its write-ahead log (WAL) are complete and belong together. A
-//! counter that both contain, the [`Generation`], links them.
+//! Checks that the database and its write-ahead log (WAL) are complete and belong together.
 //!
-//! SQLite treats a missing WAL as empty, applies any WAL that it finds, and stops reading one at
-//! the first damaged *frame*, which is its copy of one page. Each of these would silently lose
-//! claims. A *checkpoint* copies the frames into the database file, after which the WAL starts
-//! again.
+//! The WAL consists of *frames*, each a copy of one page. A *checkpoint* copies them into the
+//! database file, after which the WAL starts again. Both files contain a [`Generation`]: a count of
+//! checkpoints, and a flag that says whether the database file needs its WAL.
+//!
+//! SQLite tolerates three faults that would silently lose claims:
+//!
+//! | SQLite | Detected by |
+//! |---|---|
+//! | Treats a missing WAL as empty | The flag |
+//! | Applies any WAL that it finds | Comparing the two counts |
+//! | Stops reading a WAL at the first damaged frame | Counting the commits after that frame |
 //!
 //! [`check_header`] runs before SQLite opens the files, and [`Header::check_contents`] afterwards.
 //! Neither of them writes. <https://www.sqlite.org/fileformat.html> describes both file formats.
@@ -13,7 +19,10 @@ use std::{fs::File, io, ops::Range, os::unix::fs::FileExt, path::Path};
 
 use rusqlite::Connection;
 
-use super::files::{FileError, is_missing_or_empty};
+use super::{
+    files::{FileError, is_missing_or_empty},
+    generation::{Generation, WalRelation},
+};
 
 /// The size of a database page in bytes.
 pub(super) const PAGE_SIZE: u64 = 4096;
@@ -41,42 +50,6 @@ const WAL_CHECKSUM_OFFSET: usize = 24;
 const FRAME_HEADER_LEN: usize = 24;
 const FRAME_DATABASE_SIZE: Range<usize> = 4..8;
 const FRAME_SALT: Range<usize> = 8..16;
-
-/// Links a database to its WAL. It is stored as SQLite's `user_version`.
-///
-/// Every WAL starts with a transaction that writes only the generation. The value in the database
-/// file can therefore be compared with the value that SQLite reads through the WAL. For example, a
-/// checkpoint copies generation N into the file, and the new WAL starts with the generation after
-/// N. A WAL with an unrelated value belongs to another store or backup.
-///
-/// The lowest bit says whether the database needs its WAL, which it does from startup until a clean
-/// close. The other bits count checkpoints, starting from a random number.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Generation(pub(super) i32);
-
-impl Generation {
-    const NEEDS_WAL: i32 = 0b01;
-    const ONE_CHECKPOINT: i32 = 0b10;
-
-    fn needs_wal(self) -> bool {
-        self.0 & Self::NEEDS_WAL != 0
-    }
-
-    #[must_use]
-    pub(super) fn with_needs_wal(self, needs_wal: bool) -> Self {
-        if needs_wal {
-            Self(self.0 | Self::NEEDS_WAL)
-        } else {
-            Self(self.0 & !Self::NEEDS_WAL)
-        }
-    }
-
-    /// Returns the generation after one more checkpoint.
-    #[must_use]
-    pub(super) fn next(self) -> Self {
-        Self(self.0.wrapping_add(Self::ONE_CHECKPOINT))
-    }
-}
 
 /// The state of the database file without its WAL.
 pub(super) struct Header {
@@ -106,13 +79,13 @@ pub(super) fn check_header(file: &File, wal_path: &Path) -> Result<Header, FileE
     let user_version = i32::from_be_bytes(field(USER_VERSION_OFFSET));
     let page_count = u32::from_be_bytes(field(PAGE_COUNT_OFFSET));
     let header = Header {
-        generation: Generation(user_version),
+        generation: Generation::from_user_version(user_version),
         expected_len: u64::from(page_count) * PAGE_SIZE,
         actual_len: file.metadata()?.len(),
     };
 
     if is_missing_or_empty(wal_path)? {
-        if header.generation.needs_wal() {
+        if header.generation.needs_wal {
             return Err(FileError::MissingWal(wal_path.to_owned()));
         }
         header.check_length()?;
@@ -127,34 +100,22 @@ impl Header {
         connection: &Connection,
         wal_path: &Path,
     ) -> Result<Generation, FileError> {
-        let current = Generation(connection.pragma_query_one(None, "user_version")?);
-        self.check_generation(current, wal_path)?;
+        let user_version = connection.pragma_query_one(None, "user_version")?;
+        let current = Generation::from_user_version(user_version);
+        match self.generation.relation_of(current) {
+            WalRelation::Next => self.check_length()?,
+            // An interrupted checkpoint may not have extended the file yet, so it may be short.
+            WalRelation::Same => {}
+            WalRelation::Unrelated => return Err(FileError::WrongWal(wal_path.to_owned())),
+        }
 
-        if self.generation.needs_wal() {
+        if self.generation.needs_wal {
             check_wal(connection, wal_path)?;
         }
         if self.actual_len <= MAX_SCANNED_BYTES {
             check_pages(connection)?;
         }
         Ok(current)
-    }
-
-    /// Compares the file's generation with the `current` one, which SQLite read through the WAL.
-    fn check_generation(&self, current: Generation, wal_path: &Path) -> Result<(), FileError> {
-        // A WAL in use is one generation ahead of the file. Both comparisons ignore the flag in
-        // `current`, because a change of the flag reaches the WAL before it reaches the file.
-        let needs_wal = self.generation.needs_wal();
-        let is_wal_ahead = needs_wal && current.with_needs_wal(true) == self.generation.next();
-        if is_wal_ahead {
-            return self.check_length();
-        }
-
-        // The two may also be equal, as they are during a checkpoint. The length is not checked
-        // then, because the checkpoint may not have extended the file yet.
-        if current.with_needs_wal(needs_wal) != self.generation {
-            return Err(FileError::WrongWal(wal_path.to_owned()));
-        }
-        Ok(())
     }
 
     fn check_length(&self) -> Result<(), FileError> {
