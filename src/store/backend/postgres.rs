@@ -16,9 +16,11 @@
 mod batch;
 mod capacity;
 mod connect;
+mod connect_error;
 mod inspect;
 mod pool;
 mod server;
+mod tls_connector;
 
 use std::{sync::Arc, time::Duration};
 
@@ -35,7 +37,8 @@ pub(in crate::store) use self::inspect::{check_credentials, has_tables, inspect}
 use self::{
     batch::Batcher,
     capacity::Capacity,
-    connect::{ConnectError, Connector, Schema},
+    connect::{Connector, Schema},
+    connect_error::ConnectError,
     pool::{Params, Pool, SMALL_TRANSFER},
     server::Server,
 };

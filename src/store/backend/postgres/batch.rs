@@ -7,11 +7,9 @@
 //! [`Batcher::write`] adds a write to the [`Queue`]. A background task decides when a batch starts,
 //! and each batch runs in a task of its own.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    sync::Arc,
-    time::Duration,
-};
+mod queue;
+
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use oncegate_core::idempotency::{ClaimToken, RecordId, RouteName, State, WriteKind};
@@ -24,6 +22,7 @@ use tokio::{
 use tokio_postgres::{Row, types::Type};
 use tokio_util::task::AbortOnDropHandle;
 
+use self::queue::{MAX_WRITES, Queue, ReplySender, Ticket};
 use super::{
     column, decode_row, millis,
     pool::{Params, Pool, Session},
@@ -39,13 +38,6 @@ use crate::{
 
 const WRITE: &str = "SELECT * FROM oncegate.write($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, \
      $12, $13, $14, $15)";
-
-/// The most writes in a batch. Each write is a subtransaction. PostgreSQL caches only 64 of them
-/// for a transaction, and one with more slows down every session of the server.
-const MAX_WRITES: usize = 64;
-
-/// The most bytes of records in a batch. A larger record is sent alone.
-const MAX_BYTES: usize = 1 << 20;
 
 /// How long a running batch delays the next one, unless the next one is full.
 const MAX_DELAY: Duration = Duration::from_millis(5);
@@ -94,7 +86,7 @@ impl Batcher {
             let received = match timeout_at(deadline, &mut reply).await {
                 Ok(received) => received,
                 Err(_) => {
-                    let was_queued = shared.queue.lock().writes.remove(&ticket).is_some();
+                    let was_queued = shared.queue.lock().remove(ticket).is_some();
                     if was_queued {
                         // The write was never sent. The error is `Busy`, or the reason why the pool
                         // cannot connect.
@@ -142,7 +134,7 @@ impl Shared {
         let mut running = JoinSet::new();
         let mut next_start = Instant::now();
         loop {
-            let waiting = self.queue.lock().writes.len();
+            let waiting = self.queue.lock().len();
             let is_full = waiting >= MAX_WRITES;
             let can_start = waiting > 0 && running.len() < max_running;
             if can_start && (running.is_empty() || is_full || Instant::now() >= next_start) {
@@ -340,94 +332,6 @@ impl Columns {
     }
 }
 
-/// The writes that have not been sent, in the order in which they will be.
-///
-/// Writes other than claims come first, because a running execution must be able to store its
-/// outcome. Claims follow in *rounds*. Each route has one claim in a round, so that a flood of
-/// requests on one route does not delay the others.
-///
-/// For example, if route A queues three claims and route B then queues one, the order is A1, B1,
-/// A2, A3.
-#[derive(Default)]
-struct Queue {
-    writes: BTreeMap<Ticket, QueuedWrite>,
-    /// The number of writes that have ever been queued.
-    arrivals: u64,
-    /// The round of the claim that was sent last.
-    current_round: u64,
-    /// The round of each route's latest claim.
-    latest_rounds: HashMap<RouteName, u64>,
-}
-
-/// A write's place in the [`Queue`]. Tickets are ordered by round, and then by arrival.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Ticket {
-    /// The round of a claim. Any other write has `None`, which sorts first.
-    round: Option<u64>,
-    arrival: u64,
-}
-
-struct QueuedWrite {
-    write: Write,
-    reply_to: ReplySender,
-}
-
-type ReplySender = oneshot::Sender<Result<Written, StoreError>>;
-
-impl Queue {
-    fn push(&mut self, write: Write, reply_to: ReplySender) -> Ticket {
-        let round = match &write.new_row {
-            Some(row) if write.kind.starts_execution() => Some(self.assign_round(&row.route)),
-            Some(_) | None => None,
-        };
-        self.arrivals += 1;
-
-        let ticket = Ticket {
-            round,
-            arrival: self.arrivals,
-        };
-        self.writes.insert(ticket, QueuedWrite { write, reply_to });
-        ticket
-    }
-
-    /// Assigns a new claim to the earliest remaining round in which its `route` has none.
-    fn assign_round(&mut self, route: &RouteName) -> u64 {
-        let latest_round = self.latest_rounds.entry(route.clone()).or_default();
-        *latest_round = self.current_round.max(*latest_round + 1);
-        *latest_round
-    }
-
-    /// Removes and returns the next batch.
-    fn take_batch(&mut self) -> Vec<QueuedWrite> {
-        let mut batch = Vec::new();
-        let mut bytes = 0;
-        while let Some(next) = self.writes.first_entry() {
-            bytes += next.get().write.size();
-            let is_too_large = bytes > MAX_BYTES && !batch.is_empty();
-            if batch.len() == MAX_WRITES || is_too_large {
-                break;
-            }
-
-            let (ticket, queued) = next.remove_entry();
-            if let Some(round) = ticket.round {
-                self.current_round = round;
-            }
-
-            // A write whose caller has gone is skipped. If it is a claim, the caller's `ClaimGuard`
-            // is releasing it. That release may already have been sent, and a claim that followed
-            // it would block the key without ever executing.
-            if !queued.reply_to.is_closed() {
-                batch.push(queued);
-            }
-        }
-
-        // A batch holds its row locks until the commit. All batches lock their rows in ID order, so
-        // that two of them cannot wait for each other.
-        batch.sort_by_key(|queued| queued.write.id);
-        batch
-    }
-}
-
 /// Copies the error of a batch for one of its writes, because `StoreError` is not `Clone`.
 fn copy_error(error: &StoreError) -> StoreError {
     match error {
@@ -443,81 +347,5 @@ fn copy_error(error: &StoreError) -> StoreError {
         | StoreError::UnsafeClaim(_)
         | StoreError::NotLoaded(_)
         | StoreError::Corrupt(_) => StoreError::Indeterminate(with_sources(error).into()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use oncegate_core::idempotency::{Record, samples};
-
-    use super::*;
-
-    /// A write is cancelled when this is dropped.
-    type Caller = oneshot::Receiver<Result<Written, StoreError>>;
-
-    const SMALL: usize = 1;
-
-    /// Queues a write of `size` bytes to the record whose ID consists of the byte `id`.
-    fn push(queue: &mut Queue, id: u8, kind: WriteKind, route: &str, size: usize) -> Caller {
-        let claim = samples::claim(1, &samples::policy()).acquire();
-        let record = Record {
-            route: route.into(),
-            ..claim.record().unwrap().clone()
-        };
-        let row = NewRow {
-            record: &record,
-            bytes: vec![0; size].into(),
-        };
-        let change = Change {
-            kind,
-            row: Some(row),
-        };
-
-        // The queue ignores the precondition, so any will do.
-        let write = Write::new(&RecordId([id; 32]), When::HasHead(&[]), &change);
-        let (reply_to, caller) = oneshot::channel();
-        queue.push(write, reply_to);
-        caller
-    }
-
-    /// Takes the next batch, and returns the first byte of each record ID in it.
-    fn take_ids(queue: &mut Queue) -> Vec<u8> {
-        let batch = queue.take_batch();
-        batch.iter().map(|queued| queued.write.id.0[0]).collect()
-    }
-
-    #[test]
-    fn flood_delays_neither_outcomes_nor_other_routes() {
-        let queue = &mut Queue::default();
-        let _flood: Vec<Caller> = (10..250)
-            .map(|id| push(queue, id, WriteKind::Claim, "flood", SMALL))
-            .collect();
-        // The first batch has the first `MAX_WRITES` (64) claims of the flood.
-        assert_eq!(take_ids(queue), Vec::from_iter(10..74));
-
-        let _completion = push(queue, 255, WriteKind::Completion, "flood", SMALL);
-        let _other_route = push(queue, 2, WriteKind::Claim, "pay", SMALL);
-        let _renewal = push(queue, 1, WriteKind::Renewal, "flood", SMALL);
-
-        // The next batch has those three writes and 61 claims of the flood, in ID order.
-        let mut expected = vec![1, 2];
-        expected.extend(74..135);
-        expected.push(255);
-        assert_eq!(take_ids(queue), expected);
-    }
-
-    #[test]
-    fn large_record_goes_alone_and_cancelled_write_is_dropped() {
-        let queue = &mut Queue::default();
-        let _before = push(queue, 1, WriteKind::Completion, "", SMALL);
-        let _large = push(queue, 2, WriteKind::Completion, "", MAX_BYTES + 1);
-        let _after = push(queue, 3, WriteKind::Completion, "", SMALL);
-        let cancelled = push(queue, 4, WriteKind::Claim, "", SMALL);
-        drop(cancelled);
-
-        assert_eq!(take_ids(queue), [1]);
-        assert_eq!(take_ids(queue), [2]);
-        assert_eq!(take_ids(queue), [3]);
-        assert!(take_ids(queue).is_empty());
     }
 }

@@ -2,9 +2,7 @@
 //! server.
 
 use std::{
-    error::Error as _,
     future::poll_fn,
-    io,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
@@ -15,19 +13,21 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::timeout;
 use tokio_postgres::{
-    AsyncMessage, Client, Config, Error, Socket,
+    AsyncMessage, Client, Config, Error,
     config::{ChannelBinding, SslMode as Negotiation},
-    error::{DbError, Severity, SqlState},
-    tls::MakeTlsConnect,
+    error::{Severity, SqlState},
 };
-use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::server::{self, GUIDE, Server};
+use super::{
+    connect_error::{ConnectError, classify, describe_error},
+    server::{self, GUIDE, Server},
+    tls_connector::Tls,
+};
 use crate::{
     store::{CredentialSource, Credentials, PostgresAddress, Settings, SslMode},
     telemetry::log::with_sources,
-    tls::{self, Verification},
+    tls,
 };
 
 /// The default `connect_timeout`, unless `store.timeout` is longer. A login takes many round trips
@@ -36,63 +36,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The idle time before a TCP keepalive is sent, so that firewalls do not drop the connection.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
-
-/// Why no connection was opened. The messages contain no secrets.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum ConnectError {
-    /// The server did not reply.
-    #[error("{0}")]
-    Unreachable(String),
-    /// The server takes no connections for now, for example because it has too many.
-    #[error("{0}")]
-    Busy(String),
-    /// The server is read-only, and another one may be or become the primary.
-    #[error("{0}")]
-    ReadOnly(String),
-    /// The server rejected the login or the TLS handshake.
-    #[error("{0}")]
-    Rejected(String),
-    /// The server or its schema failed a check.
-    #[error("{0}")]
-    Unusable(String),
-}
-
-impl ConnectError {
-    /// Returns whether the failure may end without a change of configuration.
-    pub(super) fn is_transient(&self) -> bool {
-        match self {
-            Self::Unreachable(_) | Self::Busy(_) | Self::ReadOnly(_) => true,
-            Self::Rejected(_) | Self::Unusable(_) => false,
-        }
-    }
-
-    /// Combines the errors of several hosts into one with this `message`. Its kind is the first of
-    /// these that any host had: `Rejected`, `Busy`, `Unreachable`, `ReadOnly`, `Unusable`.
-    fn combine(errors: &[Self], message: String) -> Self {
-        if errors
-            .iter()
-            .any(|error| matches!(error, Self::Rejected(_)))
-        {
-            Self::Rejected(message)
-        } else if errors.iter().any(|error| matches!(error, Self::Busy(_))) {
-            Self::Busy(message)
-        } else if errors
-            .iter()
-            .any(|error| matches!(error, Self::Unreachable(_)))
-        {
-            // This outranks the kinds below, which a standby also causes. The host that is down may
-            // be the primary, and may come back.
-            Self::Unreachable(message)
-        } else if errors
-            .iter()
-            .any(|error| matches!(error, Self::ReadOnly(_)))
-        {
-            Self::ReadOnly(message)
-        } else {
-            Self::Unusable(message)
-        }
-    }
-}
 
 /// How a new connection treats the schema.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -453,93 +396,4 @@ fn is_transport_error(error: &Error, transport: Negotiation) -> bool {
 
 fn is_rejected_by_pg_hba(error: &Error) -> bool {
     error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
-}
-
-/// Decides what an error during the login or the checks says about the server.
-fn classify(error: &Error) -> ConnectError {
-    if let Some(advice) = tls::explain_error(error, "store.tls") {
-        return ConnectError::Rejected(advice);
-    }
-
-    let message = describe_error(error);
-    match error.as_db_error() {
-        Some(reply) if !is_rejection(reply) => ConnectError::Busy(message),
-        None if is_network_failure(error) => ConnectError::Unreachable(message),
-        // The client can also give up by itself. For example, the server may ask for a password
-        // that is not configured, or may not offer TLS.
-        Some(_) | None => ConnectError::Rejected(format!("{message}; check store.url")),
-    }
-}
-
-/// Returns whether the server's `reply` rejects the role or the database.
-fn is_rejection(reply: &DbError) -> bool {
-    const INVALID_AUTHORIZATION: &str = "28";
-    const UNKNOWN_DATABASE: &str = "3D";
-    const MISSING_PRIVILEGE: &str = "42";
-
-    // The first two characters of an SQLSTATE code are its class.
-    let class = reply.code().code().get(..2);
-    if let Some(INVALID_AUTHORIZATION | UNKNOWN_DATABASE | MISSING_PRIVILEGE) = class {
-        return true;
-    }
-
-    // PgBouncer uses one code for all of its errors, so only its message can tell.
-    reply.message().contains("authentication failed")
-}
-
-fn is_network_failure(error: &Error) -> bool {
-    error.is_closed()
-        || error
-            .source()
-            .is_some_and(|source| source.is::<io::Error>())
-}
-
-/// Formats an error without the server's `DETAIL`, which can quote a row.
-pub(super) fn describe_error(error: &Error) -> String {
-    match error.as_db_error() {
-        Some(reply) => reply.message().to_owned(),
-        None => with_sources(error),
-    }
-}
-
-/// A TLS connector that applies `store.tls.server_name`, for which tokio-postgres has no option.
-#[derive(Clone)]
-pub(super) struct Tls {
-    inner: MakeRustlsConnect,
-    server_name: Option<String>,
-}
-
-impl Tls {
-    /// Uses the store's TLS client if one is configured. Otherwise it accepts any certificate, as
-    /// libpq does unless it is asked to verify them.
-    fn new(settings: &Settings) -> Result<Self, ConnectError> {
-        let client = match &settings.tls {
-            Some(client) => client.clone(),
-            None => {
-                let unverified = tls::ClientSettings {
-                    verification: Verification::None,
-                    ..Default::default()
-                };
-                tls::Client::new(unverified)
-                    .map_err(|error| ConnectError::Unusable(error.reason))?
-            }
-        };
-
-        let config = Arc::unwrap_or_clone(client.config());
-        Ok(Self {
-            inner: MakeRustlsConnect::new(config),
-            server_name: client.settings.server_name.clone(),
-        })
-    }
-}
-
-impl MakeTlsConnect<Socket> for Tls {
-    type Stream = <MakeRustlsConnect as MakeTlsConnect<Socket>>::Stream;
-    type TlsConnect = <MakeRustlsConnect as MakeTlsConnect<Socket>>::TlsConnect;
-    type Error = <MakeRustlsConnect as MakeTlsConnect<Socket>>::Error;
-
-    fn make_tls_connect(&mut self, host: &str) -> Result<Self::TlsConnect, Self::Error> {
-        let server_name = self.server_name.as_deref().unwrap_or(host);
-        MakeTlsConnect::<Socket>::make_tls_connect(&mut self.inner, server_name)
-    }
 }

@@ -7,7 +7,8 @@ use std::{
 };
 
 use super::{
-    connect::{ConnectError, Connection, Connector, Schema},
+    connect::{Connection, Connector, Schema},
+    connect_error::ConnectError,
     open_error,
     server::{FAILOVER_REMEDY, FAILOVER_RISK, GUIDE, Server},
 };
