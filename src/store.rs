@@ -58,7 +58,7 @@ use self::{
 pub(crate) use self::{
     credentials::CredentialSource,
     open::open_or_retry,
-    settings::{PostgresAddress, QUARANTINE, SentinelAddress, SslMode},
+    settings::{ChannelBinding, PostgresAddress, QUARANTINE, SentinelAddress, SslMode},
 };
 use crate::{
     runtime::memory_budget::MemoryBudget,

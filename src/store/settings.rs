@@ -190,9 +190,8 @@ pub struct PostgresAddress {
     pub ssl_mode: Option<SslMode>,
     /// `sslrootcert`: a file, or `system`.
     pub root_cert: Option<String>,
-    /// `channel_binding`: `Some(true)` for `require`, `Some(false)` for `disable`, and `None` for
-    /// `prefer`.
-    pub uses_channel_binding: Option<bool>,
+    /// `channel_binding`
+    pub channel_binding: ChannelBinding,
     /// `target_session_attrs=read-write`
     pub requires_writes: bool,
     /// `application_name`
@@ -220,6 +219,17 @@ pub enum SslMode {
     VerifyCa,
     /// Always TLS, with the issuer and the host name verified.
     VerifyFull,
+}
+
+/// libpq's `channel_binding`: whether the login is tied to the TLS connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChannelBinding {
+    /// It is never used.
+    Disable,
+    /// It is used if the server supports it.
+    Prefer,
+    /// A login without it fails.
+    Require,
 }
 
 /// The address of a Redis primary managed by Sentinel.

@@ -39,7 +39,7 @@ use self::{
     capacity::Capacity,
     connect::{Connector, Schema},
     connect_error::ConnectError,
-    pool::{Params, Pool, SMALL_TRANSFER},
+    pool::{Params, Pool},
     server::Server,
 };
 use super::{Backend, Change, HEAD_LEN, Part, Row, RowPage, Selection, When, Written};
@@ -116,6 +116,7 @@ impl PostgresBackend {
     }
 
     /// Repeats the checks of a new connection, and fails if the server does not accept writes.
+    /// Closes the connections if the server is unusable or read-only.
     async fn check_server(&self) -> Result<(), StoreError> {
         let session = self.pool.get().await?;
         let statement = session.client().simple_query(server::QUERY);
@@ -186,9 +187,12 @@ impl Backend for PostgresBackend {
         ];
 
         let rows = match part {
-            Part::Head => self.pool.read(READ, params).await?,
-            // `Pool::read` limits concurrent reads, which `Store` already does for full ones.
-            Part::Full(_) => self.pool.query(READ, params, max_bytes).await?,
+            Part::Head => self.pool.limited_read(READ, params).await?,
+            // `Store` already limits the number of these reads.
+            Part::Full(_) => {
+                let session = self.pool.get().await?;
+                session.query_sized(READ, params, max_bytes).await?
+            }
         };
         match rows.first() {
             Some(row) => decode_row(row),
@@ -226,7 +230,7 @@ impl Backend for PostgresBackend {
             (&int4(max_rows), Type::INT4),
             (&millis(max_time), Type::INT8),
         ];
-        let rows = self.pool.query(SCAN, params, SMALL_TRANSFER).await?;
+        let rows = self.pool.query(SCAN, params).await?;
 
         let page = decode_page(&rows, limit)?;
         Ok(Some(page))
@@ -244,7 +248,7 @@ impl Backend for PostgresBackend {
         ];
         let rows = self
             .pool
-            .query(SWAP_SETTINGS, params, SMALL_TRANSFER)
+            .query(SWAP_SETTINGS, params)
             .await?;
 
         let stored: Option<&[u8]> = column(first_row(&rows)?, "value")?;

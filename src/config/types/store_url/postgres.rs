@@ -9,7 +9,7 @@ use std::{net::Ipv6Addr, time::Duration};
 use super::{decode_optional, non_empty, parse_address, percent_decode};
 use crate::{
     config::value::ParseError,
-    store::{Credentials, PostgresAddress, SslMode},
+    store::{ChannelBinding, Credentials, PostgresAddress, SslMode},
 };
 
 const SYNTAX_HINT: &str = "use `postgres://USER@HOST:PORT/DATABASE`, or for a Unix socket \
@@ -64,7 +64,7 @@ pub(super) fn parse(rest: &str) -> Result<PostgresAddress, ParseError> {
         },
         ssl_mode: None,
         root_cert: None,
-        uses_channel_binding: None,
+        channel_binding: ChannelBinding::Prefer,
         requires_writes: false,
         application_name: "oncegate".to_owned(),
         connect_timeout: None,
@@ -219,7 +219,7 @@ fn apply_query(
             "sslcert" | "sslkey" => {
                 return Err(unsupported(&name, "set `cert` and `key` in `[store.tls]`"));
             }
-            "channel_binding" => address.uses_channel_binding = parse_channel_binding(&value)?,
+            "channel_binding" => address.channel_binding = parse_channel_binding(&value)?,
             "target_session_attrs" => address.requires_writes = parse_requires_writes(&value)?,
             "application_name" => address.application_name = value,
             "connect_timeout" => address.connect_timeout = parse_connect_timeout(&value)?,
@@ -231,13 +231,11 @@ fn apply_query(
     Ok(())
 }
 
-/// Returns `Some(true)` if channel binding is required, `Some(false)` if it is disabled, and `None`
-/// if it is only preferred.
-fn parse_channel_binding(value: &str) -> Result<Option<bool>, ParseError> {
+fn parse_channel_binding(value: &str) -> Result<ChannelBinding, ParseError> {
     match value {
-        "disable" => Ok(Some(false)),
-        "prefer" => Ok(None),
-        "require" => Ok(Some(true)),
+        "disable" => Ok(ChannelBinding::Disable),
+        "prefer" => Ok(ChannelBinding::Prefer),
+        "require" => Ok(ChannelBinding::Require),
         _ => Err(unsupported(
             "channel_binding",
             "use `disable`, `prefer` or `require`",
@@ -380,7 +378,7 @@ mod tests {
                             &connect_timeout=7&pool_max_conns=3";
         let expected = PostgresAddress {
             ssl_mode: Some(SslMode::Require),
-            uses_channel_binding: Some(true),
+            channel_binding: ChannelBinding::Require,
             requires_writes: true,
             application_name: "edge".to_owned(),
             connect_timeout: Some(Duration::from_secs(7)),

@@ -1,11 +1,15 @@
 //! Queues writes, and commits those that are waiting in one statement. Most of a small write's cost
 //! is that of its statement and its commit.
 //!
-//! A write is sent at once if no batch is running. Otherwise it waits in the queue for the next
-//! batch. Each write has its own result, unless the statement or the commit fails.
+//! [`Batcher::write`] adds a write to the [`Queue`]. A background task starts the batches, each in
+//! a task of its own. A batch starts if a write is waiting, the limit on running batches allows it,
+//! and one of these holds:
 //!
-//! [`Batcher::write`] adds a write to the [`Queue`]. A background task decides when a batch starts,
-//! and each batch runs in a task of its own.
+//! - No batch is running, so a single write is sent at once.
+//! - Enough writes are waiting to fill a batch.
+//! - The previous batch started at least [`MAX_DELAY`] ago.
+//!
+//! Each write has its own result, unless the statement or the commit fails.
 
 mod queue;
 
@@ -88,9 +92,8 @@ impl Batcher {
                 Err(_) => {
                     let was_queued = shared.queue.lock().remove(ticket).is_some();
                     if was_queued {
-                        // The write was never sent. The error is `Busy`, or the reason why the pool
-                        // cannot connect.
-                        return Err(shared.pool.unavailable());
+                        // The write was never sent, so it certainly is not applied.
+                        return Err(shared.pool.no_connection_error());
                     }
                     // The write has been sent, and its batch has a timeout of its own.
                     reply.await
@@ -137,7 +140,8 @@ impl Shared {
             let waiting = self.queue.lock().len();
             let is_full = waiting >= MAX_WRITES;
             let can_start = waiting > 0 && running.len() < max_running;
-            if can_start && (running.is_empty() || is_full || Instant::now() >= next_start) {
+            let is_due = || running.is_empty() || is_full || Instant::now() >= next_start;
+            if can_start && is_due() {
                 running.spawn(Arc::clone(&self).run_batch());
                 next_start = Instant::now() + MAX_DELAY;
             }
@@ -177,7 +181,7 @@ impl Shared {
         // The statement returns one row for each write, in the same order.
         for (index, caller) in callers.into_iter().enumerate() {
             let written = match &rows {
-                Ok(rows) => self.decode_result(rows.get(index)),
+                Ok(rows) => self.handle_result(rows.get(index)),
                 Err(error) => Err(copy_error(error)),
             };
             // This fails only if the caller has been cancelled.
@@ -224,11 +228,12 @@ impl Shared {
             (&tombstone, Type::BOOL_ARRAY),
         ];
         let size = writes.iter().map(Write::size).sum();
-        session.query(WRITE, params, size).await
+        session.query_sized(WRITE, params, size).await
     }
 
-    /// Decodes the row that `oncegate.write` returned for one write.
-    fn decode_result(&self, row: Option<&Row>) -> Result<Written, StoreError> {
+    /// Decodes the row that `oncegate.write` returned for one write, and reports an error in it to
+    /// the pool.
+    fn handle_result(&self, row: Option<&Row>) -> Result<Written, StoreError> {
         let row = row.ok_or_else(unexpected_reply)?;
         match column(row, "result")? {
             "created" => Ok(Written::Created),
@@ -237,7 +242,7 @@ impl Shared {
             // Any other result is the SQLSTATE code of an error that undid only this write.
             sql_state => {
                 let message = column(row, "message")?;
-                Err(self.pool.rolled_back(sql_state, message))
+                Err(self.pool.handle_error_code(sql_state, message))
             }
         }
     }

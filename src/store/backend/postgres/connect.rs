@@ -1,5 +1,11 @@
-//! Opens a connection to the primary: tries each host and each known password, and checks the
-//! server.
+//! Opens a connection to the primary.
+//!
+//! There are three nested levels of attempts, each of which stops at its first success:
+//!
+//! 1. Each host in `store.url`, starting with the one that worked last. After the login, the server
+//!    and its schema must pass their checks.
+//! 2. On that host, each known password, for as long as the server rejects them.
+//! 3. With that password, each transport (TLS or plain text) that `sslmode` allows.
 
 use std::{
     future::poll_fn,
@@ -14,18 +20,18 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 use tokio_postgres::{
     AsyncMessage, Client, Config, Error,
-    config::{ChannelBinding, SslMode as Negotiation},
+    config::{self, SslMode as Negotiation},
     error::{Severity, SqlState},
 };
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    connect_error::{ConnectError, classify, describe_error},
+    connect_error::{Cause, ConnectError, classify, describe_error},
     server::{self, GUIDE, Server},
     tls_connector::Tls,
 };
 use crate::{
-    store::{CredentialSource, Credentials, PostgresAddress, Settings, SslMode},
+    store::{ChannelBinding, CredentialSource, Credentials, PostgresAddress, Settings, SslMode},
     telemetry::log::with_sources,
     tls,
 };
@@ -61,6 +67,7 @@ type LatestWarning = Arc<Mutex<Option<String>>>;
 /// A connection whose server has accepted the login, but has not been checked.
 struct Login {
     client: Client,
+    warning: LatestWarning,
     /// The task that drives the connection and saves the server's warnings.
     task: AbortOnDropHandle<()>,
 }
@@ -123,7 +130,7 @@ impl Connector {
         let hosts = &self.address.hosts;
         let first = self.primary.load(Relaxed);
         let mut messages = Vec::new();
-        let mut errors = Vec::new();
+        let mut causes = Vec::new();
         for offset in 0..hosts.len() {
             let index = (first + offset) % hosts.len();
             let (host, port) = &hosts[index];
@@ -135,13 +142,15 @@ impl Connector {
                     return Ok(connection);
                 }
                 Ok(Err(error)) => error,
-                Err(_) => ConnectError::Unreachable(format!("no reply within {limit:?}")),
+                Err(_) => ConnectError::new(Cause::Unreachable, format!("no reply within {limit:?}")),
             };
             messages.push(format!("PostgreSQL at {host} port {port}: {error}"));
-            errors.push(error);
+            causes.push(error.cause);
         }
 
-        Err(ConnectError::combine(&errors, messages.join(". ")))
+        // The causes are ordered so that the most significant one is the least.
+        let cause = causes.into_iter().min().unwrap_or(Cause::Unusable);
+        Err(ConnectError::new(cause, messages.join(". ")))
     }
 
     /// Logs in to one host, and checks it.
@@ -151,17 +160,19 @@ impl Connector {
         port: u16,
         candidates: &[Credentials],
     ) -> Result<Connection, ConnectError> {
-        let warning = LatestWarning::default();
-        let Login { client, task } = self
-            .log_in_with_any(host, port, candidates, &warning)
-            .await?;
+        let login = self.log_in_with_any(host, port, candidates).await?;
 
-        let server = self.check(&client).await?;
+        let mut server = describe_server(&login.client).await?;
+        self.check_server(&server)?;
+        if self.schema == Schema::Create {
+            server = self.prepare_schema(&login.client, server).await?;
+        }
+
         Ok(Connection {
-            client,
+            client: login.client,
             server,
-            warning,
-            _task: task,
+            warning: login.warning,
+            _task: login.task,
         })
     }
 
@@ -171,11 +182,10 @@ impl Connector {
         host: &str,
         port: u16,
         candidates: &[Credentials],
-        warning: &LatestWarning,
     ) -> Result<Login, ConnectError> {
-        let mut rejection = ConnectError::Rejected("no credentials".to_owned());
+        let mut rejection = ConnectError::new(Cause::Rejected, "no credentials".to_owned());
         for credentials in candidates {
-            match self.log_in(host, port, credentials, warning).await {
+            match self.log_in(host, port, credentials).await {
                 Ok(login) => {
                     // This remembers the credentials for later logins, and warns if the preferred
                     // ones were rejected.
@@ -183,7 +193,7 @@ impl Connector {
                     self.credentials.record_accepted(credentials, preferred);
                     return Ok(login);
                 }
-                Err(error @ ConnectError::Rejected(_)) => rejection = error,
+                Err(error) if error.cause == Cause::Rejected => rejection = error,
                 Err(error) => return Err(error),
             }
         }
@@ -197,13 +207,12 @@ impl Connector {
         host: &str,
         port: u16,
         credentials: &Credentials,
-        warning: &LatestWarning,
     ) -> Result<Login, ConnectError> {
         let transports = Transports::new(host, self.address.ssl_mode);
         let mut config = self.config(host, port, credentials);
 
         config.ssl_mode(transports.first);
-        let first_error = match self.open(&config, warning).await {
+        let first_error = match self.open(&config).await {
             Ok(login) => return Ok(login),
             Err(error) => error,
         };
@@ -216,7 +225,7 @@ impl Connector {
         }
 
         config.ssl_mode(fallback);
-        let second_error = match self.open(&config, warning).await {
+        let second_error = match self.open(&config).await {
             Ok(login) => return Ok(login),
             Err(error) => error,
         };
@@ -236,16 +245,13 @@ impl Connector {
             .application_name(&self.address.application_name)
             .keepalives_idle(KEEPALIVE_IDLE);
 
-        // If `store.url` neither requires nor disables channel binding, the library's default
-        // applies.
-        if let Some(uses_channel_binding) = self.address.uses_channel_binding {
-            let channel_binding = if uses_channel_binding {
-                ChannelBinding::Require
-            } else {
-                ChannelBinding::Disable
-            };
-            config.channel_binding(channel_binding);
-        }
+        let channel_binding = match self.address.channel_binding {
+            ChannelBinding::Disable => config::ChannelBinding::Disable,
+            ChannelBinding::Prefer => config::ChannelBinding::Prefer,
+            ChannelBinding::Require => config::ChannelBinding::Require,
+        };
+        config.channel_binding(channel_binding);
+
         if let Some(database) = &self.address.database {
             config.dbname(database);
         }
@@ -259,35 +265,35 @@ impl Connector {
     }
 
     /// Makes one attempt to log in, and spawns the task that drives the connection.
-    async fn open(&self, config: &Config, warning: &LatestWarning) -> Result<Login, Error> {
+    async fn open(&self, config: &Config) -> Result<Login, Error> {
         let (client, mut connection) = config.connect(self.tls.clone()).await?;
 
-        let warning = Arc::clone(warning);
+        let warning = LatestWarning::default();
+        let task_warning = Arc::clone(&warning);
         let task = tokio::spawn(async move {
             while let Some(Ok(message)) = poll_fn(|context| connection.poll_message(context)).await
             {
                 if let AsyncMessage::Notice(notice) = message
                     && notice.parsed_severity() == Some(Severity::Warning)
                 {
-                    *warning.lock() = Some(notice.message().to_owned());
+                    *task_warning.lock() = Some(notice.message().to_owned());
                 }
             }
         });
 
         Ok(Login {
             client,
+            warning,
             task: AbortOnDropHandle::new(task),
         })
     }
 
-    /// Checks the server. With [`Schema::Create`], it then creates the schema if necessary, and
-    /// checks that too.
-    async fn check(&self, client: &Client) -> Result<Server, ConnectError> {
-        let mut server = describe_server(client).await?;
+    /// Fails if the server cannot be used, whatever its schema contains.
+    fn check_server(&self, server: &Server) -> Result<(), ConnectError> {
         // A refusal is a reason not to use the server at all: it is too old, is a standby, or does
         // not sync its commits.
         if let Some(refusal) = server.refusal(self.assume_durable) {
-            return Err(ConnectError::Unusable(refusal));
+            return Err(ConnectError::new(Cause::Unusable, refusal));
         }
 
         // A read-only server can still serve replays, so it is accepted, with three exceptions:
@@ -297,18 +303,22 @@ impl Connector {
         let needs_writes = self.address.requires_writes || has_other_hosts || !server.has_tables();
         if server.is_read_only && needs_writes {
             let obstacle = server.write_obstacle().unwrap_or_default();
-            return Err(ConnectError::ReadOnly(obstacle));
+            return Err(ConnectError::new(Cause::ReadOnly, obstacle));
         }
+        Ok(())
+    }
 
-        if self.schema == Schema::Ignore {
-            return Ok(server);
-        }
-
+    /// Creates the schema if necessary, and checks it. Returns the state of the server afterwards.
+    async fn prepare_schema(
+        &self,
+        client: &Client,
+        mut server: Server,
+    ) -> Result<Server, ConnectError> {
         if !server.has_tables() && !self.has_seen_schema.load(Relaxed) {
             server = create_schema(client, &server).await?;
         }
         if let Some(refusal) = server.schema_refusal() {
-            return Err(ConnectError::Unusable(refusal));
+            return Err(ConnectError::new(Cause::Unusable, refusal));
         }
         self.has_seen_schema.store(true, Relaxed);
         Ok(server)
@@ -320,7 +330,7 @@ async fn describe_server(client: &Client) -> Result<Server, ConnectError> {
         .simple_query(server::QUERY)
         .await
         .map_err(|error| classify(&error))?;
-    Server::decode(&reply).map_err(|error| ConnectError::Unusable(with_sources(&error)))
+    Server::decode(&reply).map_err(|error| ConnectError::new(Cause::Unusable, with_sources(&error)))
 }
 
 /// Creates the schema, and returns the state of the server afterwards.
@@ -340,7 +350,7 @@ async fn create_schema(client: &Client, before: &Server) -> Result<Server, Conne
     {
         let cause = describe_error(&error);
         let message = format!("cannot create the schema oncegate: {cause}; see {GUIDE}");
-        return Err(ConnectError::Unusable(message));
+        return Err(ConnectError::new(Cause::Unusable, message));
     }
     Ok(after)
 }

@@ -6,59 +6,41 @@ use tokio_postgres::{Error, error::DbError};
 
 use crate::{telemetry::log::with_sources, tls};
 
-/// Why no connection was opened. The messages contain no secrets.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum ConnectError {
-    /// The server did not reply.
-    #[error("{0}")]
-    Unreachable(String),
-    /// The server takes no connections for now, for example because it has too many.
-    #[error("{0}")]
-    Busy(String),
-    /// The server is read-only, and another one may be or become the primary.
-    #[error("{0}")]
-    ReadOnly(String),
+/// A failure to open a connection.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{message}")]
+pub(super) struct ConnectError {
+    pub(super) cause: Cause,
+    /// This contains no secrets.
+    pub(super) message: String,
+}
+
+/// The kind of a [`ConnectError`]. If several hosts fail, the earliest variant is reported.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Cause {
     /// The server rejected the login or the TLS handshake.
-    #[error("{0}")]
-    Rejected(String),
+    Rejected,
+    /// The server takes no connections for now, for example because it has too many.
+    Busy,
+    /// The server did not reply. This precedes the causes below, which a standby also gives,
+    /// because the host that is down may be the primary, and may come back.
+    Unreachable,
+    /// The server is read-only, and another one may be or become the primary.
+    ReadOnly,
     /// The server or its schema failed a check.
-    #[error("{0}")]
-    Unusable(String),
+    Unusable,
 }
 
 impl ConnectError {
-    /// Returns whether the failure may end without a change of configuration.
-    pub(super) fn is_transient(&self) -> bool {
-        match self {
-            Self::Unreachable(_) | Self::Busy(_) | Self::ReadOnly(_) => true,
-            Self::Rejected(_) | Self::Unusable(_) => false,
-        }
+    pub(super) fn new(cause: Cause, message: String) -> Self {
+        Self { cause, message }
     }
 
-    /// Combines the errors of several hosts into one with this `message`. Its kind is the first of
-    /// these that any host had: `Rejected`, `Busy`, `Unreachable`, `ReadOnly`, `Unusable`.
-    fn combine(errors: &[Self], message: String) -> Self {
-        if errors
-            .iter()
-            .any(|error| matches!(error, Self::Rejected(_)))
-        {
-            Self::Rejected(message)
-        } else if errors.iter().any(|error| matches!(error, Self::Busy(_))) {
-            Self::Busy(message)
-        } else if errors
-            .iter()
-            .any(|error| matches!(error, Self::Unreachable(_)))
-        {
-            // This outranks the kinds below, which a standby also causes. The host that is down may
-            // be the primary, and may come back.
-            Self::Unreachable(message)
-        } else if errors
-            .iter()
-            .any(|error| matches!(error, Self::ReadOnly(_)))
-        {
-            Self::ReadOnly(message)
-        } else {
-            Self::Unusable(message)
+    /// Returns whether the failure may end without a change of configuration.
+    pub(super) fn is_transient(&self) -> bool {
+        match self.cause {
+            Cause::Unreachable | Cause::Busy | Cause::ReadOnly => true,
+            Cause::Rejected | Cause::Unusable => false,
         }
     }
 }
@@ -66,16 +48,16 @@ impl ConnectError {
 /// Decides what an error during the login or the checks says about the server.
 pub(super) fn classify(error: &Error) -> ConnectError {
     if let Some(advice) = tls::explain_error(error, "store.tls") {
-        return ConnectError::Rejected(advice);
+        return ConnectError::new(Cause::Rejected, advice);
     }
 
     let message = describe_error(error);
     match error.as_db_error() {
-        Some(reply) if !is_rejection(reply) => ConnectError::Busy(message),
-        None if is_network_failure(error) => ConnectError::Unreachable(message),
+        Some(reply) if !is_rejection(reply) => ConnectError::new(Cause::Busy, message),
+        None if is_network_failure(error) => ConnectError::new(Cause::Unreachable, message),
         // The client can also give up by itself. For example, the server may ask for a password
         // that is not configured, or may not offer TLS.
-        Some(_) | None => ConnectError::Rejected(format!("{message}; check store.url")),
+        Some(_) | None => ConnectError::new(Cause::Rejected, format!("{message}; check store.url")),
     }
 }
 

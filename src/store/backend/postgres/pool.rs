@@ -27,17 +27,13 @@ use tokio_postgres::{
 pub(super) use self::session::Session;
 use super::{
     connect::{Connection, Connector},
-    connect_error::ConnectError,
+    connect_error::{Cause, ConnectError},
     server::{FAILOVER_REMEDY, FAILOVER_RISK},
 };
 use crate::{
     store::{StoreError, checks::suspension::SuspendReason},
     telemetry::LogLimiter,
 };
-
-/// The `size` to pass to [`Pool::query`] for a statement that transfers no whole record. Any size
-/// below [`LARGE_TRANSFER`] has the same effect.
-pub(super) const SMALL_TRANSFER: usize = 0;
 
 /// The parameters of a statement. Giving their types saves the round trip that would prepare it.
 pub(super) type Params<'a> = [(&'a (dyn ToSql + Sync), Type)];
@@ -80,21 +76,16 @@ impl Pool {
         Ok(())
     }
 
-    /// Waits up to `store.timeout` for a connection, and then runs a statement that transfers about
-    /// `size` bytes.
-    pub(super) async fn query(
-        &self,
-        sql: &str,
-        params: &Params<'_>,
-        size: usize,
-    ) -> Result<Vec<Row>, StoreError> {
+    /// Runs a statement that transfers little data. The wait for a connection and the statement may
+    /// each take `store.timeout`.
+    pub(super) async fn query(&self, sql: &str, params: &Params<'_>) -> Result<Vec<Row>, StoreError> {
         let session = self.get().await?;
-        session.query(sql, params, size).await
+        session.query_within(sql, params, self.timeout()).await
     }
 
-    /// Runs a small read like [`query`](Self::query), but on at most half of the connections. Any
-    /// number of duplicate requests can read at once, and writes must not queue behind them.
-    pub(super) async fn read(
+    /// Runs a read like [`query`](Self::query), but on at most half of the connections. Any number
+    /// of duplicate requests can read at once, and writes must not queue behind them.
+    pub(super) async fn limited_read(
         &self,
         sql: &str,
         params: &Params<'_>,
@@ -104,16 +95,17 @@ impl Pool {
             let session = self.get().await;
             (permit, session)
         });
-        let (_permit, session) = wait_for_turn.await.map_err(|_| self.unavailable())?;
+        let (_permit, session) = wait_for_turn.await.map_err(|_| self.no_connection_error())?;
 
-        session?.query(sql, params, SMALL_TRANSFER).await
+        let session = session?;
+        session.query_within(sql, params, self.timeout()).await
     }
 
     /// Waits up to `store.timeout` for a connection.
     pub(super) async fn get(&self) -> Result<Session, StoreError> {
         let connections = self.connections.clone();
         // The error is dropped here, because `Manager::create` has saved any failure to connect,
-        // and `unavailable` reports it.
+        // and `no_connection_error` reports it.
         let mut checkout = Box::pin(async move { connections.get().await.ok() });
 
         // An idle connection is ready at the first poll, which saves spawning a task.
@@ -130,14 +122,14 @@ impl Pool {
             }
         };
         let Some(connection) = connection else {
-            return Err(self.unavailable());
+            return Err(self.no_connection_error());
         };
 
         Ok(Session::new(self.clone(), connection))
     }
 
     /// Returns the error for a statement that got no connection.
-    pub(super) fn unavailable(&self) -> StoreError {
+    pub(super) fn no_connection_error(&self) -> StoreError {
         let problems = self.manager().problems.lock();
         let Some(connect_error) = &problems.connect_error else {
             // Every connection is in use, or a login is slow.
@@ -149,16 +141,18 @@ impl Pool {
         let has_open_connections = self.connections.status().size > 0;
         if has_open_connections {
             StoreError::Busy
-        } else if problems.is_unreachable {
-            StoreError::Unreachable(connect_error.clone().into())
+        } else if connect_error.cause == Cause::Unreachable {
+            StoreError::Unreachable(connect_error.message.clone().into())
         } else {
-            StoreError::Refused(connect_error.clone())
+            StoreError::Refused(connect_error.message.clone())
         }
     }
 
-    /// Returns the error for work that the server has rolled back with this SQLSTATE `code`. The
-    /// codes are listed at <https://www.postgresql.org/docs/current/errcodes-appendix.html>.
-    pub(super) fn rolled_back(&self, code: &str, message: &str) -> StoreError {
+    /// Converts an error that the server reported with this SQLSTATE `code`. Logs it, unless it
+    /// only calls for a retry, and closes the connections if they can no longer write.
+    ///
+    /// The codes are listed at <https://www.postgresql.org/docs/current/errcodes-appendix.html>.
+    pub(super) fn handle_error_code(&self, code: &str, message: &str) -> StoreError {
         const INVALID_TRANSACTION_STATE: &str = "25";
         const INVALID_SCHEMA_NAME: &str = "3F";
         const SERIALIZATION_FAILURE_OR_DEADLOCK: &str = "40";
@@ -229,7 +223,7 @@ impl Pool {
 /// Opens connections for the pool, and decides whether one can be used again.
 struct Manager {
     connector: Connector,
-    /// Limits the number of connections that [`Pool::read`] uses.
+    /// Limits the number of connections that [`Pool::limited_read`] uses.
     readers: Semaphore,
     /// [`Pool::close_connections`] raises this number. Connections that were opened under an
     /// earlier value are not used again.
@@ -284,9 +278,8 @@ impl managed::Manager for Manager {
 #[derive(Default)]
 struct Problems {
     /// The error of the latest attempt to connect, or `None` if it succeeded.
-    connect_error: Option<String>,
-    /// Whether that error is [`ConnectError::Unreachable`].
-    is_unreachable: bool,
+    connect_error: Option<ConnectError>,
+    /// Whether the server of the latest connection could lose records in a failover.
     has_failover_risk: bool,
     /// Limits the warnings about failed statements.
     failure_log: LogLimiter<10>,
@@ -295,16 +288,15 @@ struct Problems {
 impl Problems {
     /// Records the `error` of an attempt to connect, or its success, and logs any change.
     fn record_connect(&mut self, error: Option<&ConnectError>) {
-        self.is_unreachable = matches!(error, Some(ConnectError::Unreachable(_)));
+        let previous_message = self.connect_error.as_ref().map(|error| &error.message);
+        let message = error.map(|error| &error.message);
+        if message != previous_message {
+            match message {
+                Some(message) => tracing::warn!("cannot connect to the store: {message}"),
+                None => tracing::info!("connected to the store again"),
+            }
+        }
 
-        let message = error.map(ToString::to_string);
-        if message == self.connect_error {
-            return;
-        }
-        match &message {
-            Some(message) => tracing::warn!("cannot connect to the store: {message}"),
-            None => tracing::info!("connected to the store again"),
-        }
-        self.connect_error = message;
+        self.connect_error = error.cloned();
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio_postgres::{Socket, tls::MakeTlsConnect};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::connect_error::ConnectError;
+use super::connect_error::{Cause, ConnectError};
 use crate::{
     store::Settings,
     tls::{self, Verification},
@@ -30,7 +30,7 @@ impl Tls {
                     ..Default::default()
                 };
                 tls::Client::new(unverified)
-                    .map_err(|error| ConnectError::Unusable(error.reason))?
+                    .map_err(|error| ConnectError::new(Cause::Unusable, error.reason))?
             }
         };
 

@@ -34,12 +34,18 @@ pub(super) struct Queue {
     latest_rounds: HashMap<RouteName, u64>,
 }
 
-/// A write's place in the [`Queue`]. Tickets are ordered by round, and then by arrival.
+/// A write's place in the [`Queue`]. Tickets are ordered by priority, and then by arrival.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Ticket {
-    /// The round of a claim. Any other write has `None`, which sorts first.
-    round: Option<u64>,
+    priority: Priority,
     arrival: u64,
+}
+
+/// A lower value is sent first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Priority {
+    NotAClaim,
+    Claim { round: u64 },
 }
 
 pub(super) struct QueuedWrite {
@@ -51,14 +57,17 @@ pub(super) type ReplySender = oneshot::Sender<Result<Written, StoreError>>;
 
 impl Queue {
     pub(super) fn push(&mut self, write: Write, reply_to: ReplySender) -> Ticket {
-        let round = match &write.new_row {
-            Some(row) if write.kind.starts_execution() => Some(self.assign_round(&row.route)),
-            Some(_) | None => None,
+        let priority = match &write.new_row {
+            Some(row) if write.kind.starts_execution() => {
+                let round = self.assign_round(&row.route);
+                Priority::Claim { round }
+            }
+            Some(_) | None => Priority::NotAClaim,
         };
         self.arrivals += 1;
 
         let ticket = Ticket {
-            round,
+            priority,
             arrival: self.arrivals,
         };
         self.writes.insert(ticket, QueuedWrite { write, reply_to });
@@ -93,7 +102,7 @@ impl Queue {
             }
 
             let (ticket, queued) = next.remove_entry();
-            if let Some(round) = ticket.round {
+            if let Priority::Claim { round } = ticket.priority {
                 self.current_round = round;
             }
 

@@ -6,7 +6,7 @@
 //! | End | Conclusion |
 //! |---|---|
 //! | A result without a warning | It was committed. |
-//! | An error of severity `ERROR` | Its SQLSTATE code decides, see [`Pool::rolled_back`]. |
+//! | An error of severity `ERROR` | Its SQLSTATE code decides, see [`Pool::handle_error_code`]. |
 //! | A warning, any other error, or a timeout | It may or may not have been committed. |
 //!
 //! A statement is *abandoned* if its session ends before the result arrives, because it timed out
@@ -43,7 +43,8 @@ pub(crate) struct Session {
     pool: Pool,
     /// This is `None` only while the session ends.
     connection: Option<Object<Manager>>,
-    /// Whether a statement has been sent and its result has not arrived.
+    /// Whether a statement has been sent and its result has not arrived. If this is still set when
+    /// the session is dropped, the statement is abandoned.
     is_running: AtomicBool,
 }
 
@@ -57,7 +58,7 @@ impl Session {
     }
 
     /// Runs a statement that transfers about `size` bytes, which determines its time limit.
-    pub(crate) async fn query(
+    pub(crate) async fn query_sized(
         mut self,
         sql: &str,
         params: &Params<'_>,
@@ -100,38 +101,39 @@ impl Session {
 
         self.is_running.store(true, Relaxed);
         let result = timeout(limit, statement).await;
-        let has_timed_out = result.is_err();
         // After a timeout, the server may still be running the statement.
-        self.is_running.store(has_timed_out, Relaxed);
+        if result.is_ok() {
+            self.is_running.store(false, Relaxed);
+        }
         let warning = self.connection().take_warning();
 
         let rows = match result {
             Ok(Ok(rows)) => rows,
-            Ok(Err(error)) => return Err(self.failed(&error)),
-            Err(_) => return Err(self.indeterminate(format!("no reply within {limit:?}"))),
+            Ok(Err(error)) => return Err(self.handle_error(&error)),
+            Err(_) => return Err(self.log_indeterminate(format!("no reply within {limit:?}"))),
         };
 
         // If the wait for a standby is cancelled, the commit succeeds with a warning. That warning
         // has no code of its own, so any warning leaves the result in doubt.
         if let Some(warning) = warning {
-            return Err(self.indeterminate(format!("PostgreSQL warned: {warning}")));
+            return Err(self.log_indeterminate(format!("PostgreSQL warned: {warning}")));
         }
         Ok(rows)
     }
 
-    /// Returns the error for a statement that failed.
-    fn failed(&self, error: &Error) -> StoreError {
+    /// Reports the `error` of a statement to the pool, and converts it.
+    fn handle_error(&self, error: &Error) -> StoreError {
         // Only the severity `ERROR` proves a rollback. A `FATAL` error can follow the commit.
         if let Some(reply) = error.as_db_error()
             && reply.parsed_severity() == Some(Severity::Error)
         {
-            return self.pool.rolled_back(reply.code().code(), reply.message());
+            return self.pool.handle_error_code(reply.code().code(), reply.message());
         }
-        self.indeterminate(describe_error(error))
+        self.log_indeterminate(describe_error(error))
     }
 
     /// Logs and returns the error for a statement that may or may not have been committed.
-    fn indeterminate(&self, message: String) -> StoreError {
+    fn log_indeterminate(&self, message: String) -> StoreError {
         self.pool.log_failure(&message);
         StoreError::Indeterminate(message.into())
     }
