@@ -19,8 +19,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use oncegate_core::idempotency::{
-    Record, RecordId, RecordSummary, State, StoredBody, StoredRecord,
-    record::codec::DecodeError,
+    Record, RecordId, RecordSummary, State, StoredBody, StoredRecord, record::codec::DecodeError,
 };
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},

@@ -65,7 +65,10 @@ impl Change {
 
         // A record that is resolved as executed gets this new token, which identifies the write.
         let token = random_operator_token()?;
-        let write = match self.check_and_write(store, &record_id, current, token).await {
+        let write = match self
+            .check_and_write(store, &record_id, current, token)
+            .await
+        {
             Ok(write) => write,
             Err(failure) => {
                 audit.failed(failure.audit_text());

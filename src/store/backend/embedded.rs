@@ -186,13 +186,7 @@ impl Backend for EmbeddedBackend {
         };
 
         let (reply_to, reply) = oneshot::channel();
-        let request = Box::new(WriteRequest::new(
-            id,
-            when,
-            change,
-            purpose,
-            reply_to,
-        ));
+        let request = Box::new(WriteRequest::new(id, when, change, purpose, reply_to));
         self.enqueue(Command::Write(request))?;
         self.wait_for(reply).await
     }

@@ -246,10 +246,7 @@ impl Backend for PostgresBackend {
             (&expected, Type::BYTEA),
             (&new, Type::BYTEA),
         ];
-        let rows = self
-            .pool
-            .query(SWAP_SETTINGS, params)
-            .await?;
+        let rows = self.pool.query(SWAP_SETTINGS, params).await?;
 
         let stored: Option<&[u8]> = column(first_row(&rows)?, "value")?;
         Ok(stored.map(Bytes::copy_from_slice))

@@ -21,10 +21,7 @@ async fn unresolved_page(store: &Store, from: &Cursor, limit: usize) -> Page {
 /// Runs maintenance until the index is complete.
 pub(crate) async fn build_index(store: &Store) {
     poll_until(async || {
-        while matches!(
-            store.rebuild_index().await,
-            Ok(IndexProgress::Rebuilding)
-        ) {}
+        while matches!(store.rebuild_index().await, Ok(IndexProgress::Rebuilding)) {}
         unresolved_page(store, &Cursor::Start, 1)
             .await
             .is_complete

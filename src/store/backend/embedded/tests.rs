@@ -280,8 +280,7 @@ impl QueuedWrites {
         let change = Change { kind, row };
 
         let (reply_to, reply) = oneshot::channel();
-        let request =
-            WriteRequest::new(&id, When::Matches(&when), &change, purpose, reply_to);
+        let request = WriteRequest::new(&id, When::Matches(&when), &change, purpose, reply_to);
         self.commands.push(Command::Write(Box::new(request)));
         reply
     }

@@ -349,8 +349,14 @@ impl Writer {
 
     /// Returns the result that the write to the row `current` would have, without applying it.
     /// Fails if it is a claim that [`Self::admit_claim`] rejects.
-    fn evaluate(&self, request: &WriteRequest, current: Option<Row>) -> Result<Written, StoreError> {
-        let written = request.when().evaluate(&request.id, current, &self.tombstones);
+    fn evaluate(
+        &self,
+        request: &WriteRequest,
+        current: Option<Row>,
+    ) -> Result<Written, StoreError> {
+        let written = request
+            .when()
+            .evaluate(&request.id, current, &self.tombstones);
         match written {
             Written::Created | Written::Changed => {
                 if let Purpose::Claim { deadline } = request.purpose {

@@ -142,7 +142,9 @@ impl Connector {
                     return Ok(connection);
                 }
                 Ok(Err(error)) => error,
-                Err(_) => ConnectError::new(Cause::Unreachable, format!("no reply within {limit:?}")),
+                Err(_) => {
+                    ConnectError::new(Cause::Unreachable, format!("no reply within {limit:?}"))
+                }
             };
             messages.push(format!("PostgreSQL at {host} port {port}: {error}"));
             causes.push(error.cause);

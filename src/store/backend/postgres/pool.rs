@@ -78,7 +78,11 @@ impl Pool {
 
     /// Runs a statement that transfers little data. The wait for a connection and the statement may
     /// each take `store.timeout`.
-    pub(super) async fn query(&self, sql: &str, params: &Params<'_>) -> Result<Vec<Row>, StoreError> {
+    pub(super) async fn query(
+        &self,
+        sql: &str,
+        params: &Params<'_>,
+    ) -> Result<Vec<Row>, StoreError> {
         let session = self.get().await?;
         session.query_within(sql, params, self.timeout()).await
     }
@@ -95,7 +99,9 @@ impl Pool {
             let session = self.get().await;
             (permit, session)
         });
-        let (_permit, session) = wait_for_turn.await.map_err(|_| self.no_connection_error())?;
+        let (_permit, session) = wait_for_turn
+            .await
+            .map_err(|_| self.no_connection_error())?;
 
         let session = session?;
         session.query_within(sql, params, self.timeout()).await

@@ -127,7 +127,9 @@ impl Session {
         if let Some(reply) = error.as_db_error()
             && reply.parsed_severity() == Some(Severity::Error)
         {
-            return self.pool.handle_error_code(reply.code().code(), reply.message());
+            return self
+                .pool
+                .handle_error_code(reply.code().code(), reply.message());
         }
         self.log_indeterminate(describe_error(error))
     }
