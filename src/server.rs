@@ -5,13 +5,17 @@
 //! closing. This file holds the state that they share, and *drains* the server at shutdown: it
 //! waits for running requests, then for their connections.
 
+mod activity;
+mod activity_io;
 mod backlog;
 mod client;
 mod connection;
 mod keep_alive;
 mod lingering_close;
 pub(crate) mod listener;
+mod negotiate;
 mod request;
+mod socket;
 mod stall_timeout;
 mod timeouts;
 

@@ -29,7 +29,7 @@ use http::Response;
 use parking_lot::Mutex;
 use tokio::{task::coop, time::Instant};
 
-use super::{stall_timeout::StreamProgress, timeouts::Activity};
+use super::{activity::Activity, stall_timeout::StreamProgress};
 use crate::{
     proxy::{
         Proxy,

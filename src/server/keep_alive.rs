@@ -19,7 +19,7 @@ use bytes::Bytes;
 use http::Version;
 use http_body::{Body, Frame, SizeHint};
 
-use super::timeouts::UploadGuard;
+use super::activity::UploadGuard;
 
 /// Reports whether a request body ended unambiguously.
 #[derive(Clone, Debug)]

@@ -1,8 +1,8 @@
 //! Accepts client connections, up to `server.max_connections`, and starts a task for each on a
 //! worker thread.
 //!
-//! The task performs the TLS handshake, detects the HTTP version, and passes the connection to
-//! `connection`.
+//! The task lets `negotiate` perform the TLS handshake and detect the HTTP version, and then passes
+//! the connection to `connection`.
 
 use std::{
     fs, io,
@@ -13,10 +13,8 @@ use std::{
     time::Duration,
 };
 
-use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
 use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, UnixListener, UnixSocket, UnixStream},
     runtime::Handle,
     time::{sleep, timeout},
@@ -24,16 +22,17 @@ use tokio::{
 
 use super::{
     Server,
-    client::{Client, Socket, SocketIo, Transport},
-    connection::{Connection, serve_http1, serve_http2},
-    lingering_close,
-    timeouts::{Activity, ActivityIo},
+    activity::Activity,
+    activity_io::ActivityIo,
+    client::Client,
+    connection::{Connection, http1, http2},
+    negotiate::{Negotiated, negotiate},
+    socket::Socket,
 };
 use crate::{
     proxy::ListenAddress,
     runtime::{shutdown::Phase, workers::Workers},
     telemetry::LogLimiter,
-    tls::{self, server::Accepted},
     upstream::limit_unsent_bytes,
 };
 
@@ -48,9 +47,6 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// How often to look for stalled uploads while `server.max_connections` is reached.
 const SHED_INTERVAL: Duration = Duration::from_millis(250);
-
-/// The first bytes that an HTTP/2 client sends (RFC 9113 §3.4).
-const H2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// A bound TCP or Unix socket listener.
 #[derive(Debug)]
@@ -300,9 +296,9 @@ async fn serve_connection(server: &Server, socket: Socket, peer: Option<IpAddr>)
     };
     let serving = if is_h2 {
         connection.activity.set_h2();
-        serve_http2(&connection, io).boxed()
+        http2::serve(&connection, io).boxed()
     } else {
-        serve_http1(&connection, io).boxed()
+        http1::serve(&connection, io).boxed()
     };
 
     let client = &connection.client;
@@ -316,109 +312,4 @@ async fn serve_connection(server: &Server, socket: Socket, peer: Option<IpAddr>)
             tracing::debug!("reset a client connection to free the memory of an unread response");
         }
     }
-}
-
-/// A connection whose transport and HTTP version are known.
-struct Negotiated {
-    /// Bytes already read to detect the HTTP version.
-    sniffed: Bytes,
-    is_h2: bool,
-    io: Transport,
-    client: Client,
-}
-
-/// Performs the TLS handshake, if configured, and detects the HTTP version. Returns `None` if
-/// either fails.
-async fn negotiate(
-    tls: Option<&tls::server::Server>,
-    socket: Arc<Socket>,
-    client: Client,
-) -> Option<Negotiated> {
-    match tls {
-        Some(tls) => negotiate_tls(tls, socket, client).await,
-        None => negotiate_plaintext(socket, client).await,
-    }
-}
-
-/// Without TLS, a client chooses HTTP/2 by starting with its preface.
-async fn negotiate_plaintext(socket: Arc<Socket>, client: Client) -> Option<Negotiated> {
-    let mut io = SocketIo(socket);
-    let sniffed = sniff(&mut io).await.ok()?;
-    Some(Negotiated {
-        is_h2: sniffed == H2_PREFACE,
-        sniffed,
-        io: Transport::Left(io),
-        client,
-    })
-}
-
-/// With TLS, the handshake chooses the HTTP version through ALPN (RFC 7301).
-async fn negotiate_tls(
-    tls: &tls::server::Server,
-    socket: Arc<Socket>,
-    client: Client,
-) -> Option<Negotiated> {
-    let Ok(Some(first_byte)) = socket.peek_first_byte().await else {
-        return None;
-    };
-    // An HTTP request starts with a method name, and a TLS handshake with the byte 0x16.
-    if first_byte.is_ascii_uppercase() {
-        reject_plaintext(socket).await;
-        return None;
-    }
-
-    let Accepted {
-        mut stream,
-        is_h2,
-        identity,
-    } = match tls.accept(SocketIo(socket)).await {
-        Ok(accepted) => accepted,
-        Err(error) => {
-            tracing::debug!(
-                %error,
-                peer = client.peer.map(tracing::field::display),
-                "TLS handshake with a client failed"
-            );
-            return None;
-        }
-    };
-
-    // ALPN has already chosen the version, so the bytes are not inspected here. Reading them waits
-    // for the client's first data, as on a plaintext connection.
-    let sniffed = sniff(&mut stream).await.ok()?;
-    Some(Negotiated {
-        sniffed,
-        is_h2,
-        io: Transport::Right(stream),
-        client: client.with_tls(identity.as_ref()),
-    })
-}
-
-/// Sends a plaintext 400 to a client that used HTTP on the HTTPS port.
-async fn reject_plaintext(socket: Arc<Socket>) {
-    const RESPONSE: &[u8] = b"HTTP/1.1 400 Bad Request\r\n\
-        Content-Type: text/plain\r\n\
-        Content-Length: 33\r\n\
-        Connection: close\r\n\
-        \r\n\
-        This port speaks HTTPS, not HTTP\n";
-
-    let mut io = SocketIo(socket);
-    let written = io.write_all(RESPONSE).await;
-    if written.is_ok() {
-        lingering_close::close(io).await;
-    }
-}
-
-/// Reads enough bytes to distinguish the HTTP/2 preface from an HTTP/1 request line.
-async fn sniff(io: &mut (impl AsyncRead + Unpin)) -> io::Result<Bytes> {
-    let mut sniffed = BytesMut::with_capacity(H2_PREFACE.len());
-    while H2_PREFACE.starts_with(&sniffed) && sniffed.len() < H2_PREFACE.len() {
-        let missing = H2_PREFACE.len() - sniffed.len();
-        let read = io.take(missing as u64).read_buf(&mut sniffed).await?;
-        if read == 0 {
-            break;
-        }
-    }
-    Ok(sniffed.freeze())
 }

@@ -19,11 +19,11 @@ use hyper::body::Incoming;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::{
+    activity::ActiveRequest,
     backlog::BacklogTracker,
     client::Client,
     keep_alive::{KeepAliveBody, KeepAliveCheck},
     stall_timeout::{self, Trailers},
-    timeouts::ActiveRequest,
 };
 use crate::{
     BoxError,

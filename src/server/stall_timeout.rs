@@ -28,7 +28,7 @@ use tokio::{
     time::{Instant, Sleep},
 };
 
-use super::timeouts::Activity;
+use super::activity::Activity;
 use crate::{BoxError, proxy::body::Body, runtime::atomic_instant::AtomicInstant};
 
 /// Bodies are split into chunks of one HTTP/2 frame, so that a slow reader still shows regular
