@@ -18,16 +18,16 @@ mod body;
 mod connect;
 mod endpoint;
 mod endpoints;
+mod error;
 pub(crate) mod headers;
 mod http1;
 mod http2;
 mod local_ports;
 mod permits;
+mod settings;
 mod socket;
 
 use std::{
-    io,
-    path::PathBuf,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -41,8 +41,10 @@ use tokio::time::{timeout, timeout_at};
 pub(crate) use self::{
     body::{UpstreamBody, check_http2_end},
     endpoint::Endpoint,
+    error::{ConnectError, SendError, SendState},
     http1::tracked_io::WriteProgress,
     permits::UpstreamPermit,
+    settings::{ForwardedStyle, HostPolicy, HttpVersion, Settings, Target},
     socket::limit_unsent_bytes,
 };
 use self::{
@@ -51,156 +53,11 @@ use self::{
     http2::Http2Stream,
     permits::Permits,
 };
-use crate::{BoxError, tls};
+use crate::BoxError;
 
 /// The body of an upstream request. Its `size_hint` and `is_end_stream` determine the framing
 /// headers.
 pub(crate) type RequestBody = UnsyncBoxBody<Bytes, BoxError>;
-
-/// The validated `[upstream]` configuration section.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Settings {
-    /// The entries of `upstream.url`: at least one, without duplicates.
-    pub targets: Vec<Target>,
-    /// The HTTP version to use.
-    pub http: HttpVersion,
-    /// The TLS client configuration. Always set if there is a [`Target::Tls`].
-    pub tls: Option<tls::Client>,
-    /// Timeout for opening a connection, over all addresses. Also limits the wait for an
-    /// [`UpstreamPermit`].
-    pub connect_timeout: Duration,
-    /// The time limit for probes and authorization requests, and the default `response_timeout` of
-    /// routes.
-    pub response_timeout: Duration,
-    /// Total time limit for a protected request. The request keeps running after
-    /// `response_timeout`, up to this limit, so that a slow response can still be stored for
-    /// retries.
-    pub max_execution: Duration,
-    /// HTTP/1.1 connections are reused only after the upstream has been seen to keep an idle one
-    /// open for this long (see `http1::pool`). Zero disables their reuse. The value is also the
-    /// limit for [`Freshness::Recent`].
-    pub idle_reuse: Duration,
-    /// Maximum number of concurrent protected requests.
-    pub max_connections: usize,
-    /// The `Host` header to send.
-    pub host: HostPolicy,
-    /// The forwarding headers to add.
-    pub forwarded: ForwardedStyle,
-}
-
-/// One entry of `upstream.url`.
-#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
-pub enum Target {
-    /// `http://host:port`.
-    #[display("http://{}", self.authority())]
-    Tcp {
-        /// Host name or IP address, without brackets.
-        host: String,
-        /// TCP port.
-        port: u16,
-    },
-    /// `https://host:port`
-    #[display("https://{}", self.authority())]
-    Tls {
-        /// Host name or IP address, without brackets.
-        host: String,
-        /// TCP port.
-        port: u16,
-    },
-    /// `unix:PATH`
-    #[display("unix:{}", _0.display())]
-    Unix(PathBuf),
-}
-
-impl Settings {
-    /// Returns the `Host` for a request that has none, or with [`HostPolicy::Upstream`]: that of
-    /// the first URL.
-    pub fn authority(&self) -> String {
-        match self.targets.first() {
-            Some(target) => target.authority(),
-            None => String::new(),
-        }
-    }
-
-    /// Returns the host (or socket path) and port for trace attributes, or the list if there are
-    /// several URLs.
-    pub fn address(&self) -> (String, Option<u16>) {
-        match self.targets.as_slice() {
-            [Target::Tcp { host, port } | Target::Tls { host, port }] => {
-                (host.clone(), Some(*port))
-            }
-            [Target::Unix(path)] => (path.display().to_string(), None),
-            targets => {
-                let urls: Vec<_> = targets.iter().map(Target::to_string).collect();
-                (urls.join(","), None)
-            }
-        }
-    }
-}
-
-impl Target {
-    /// Returns `host[:port]` with a default port omitted, or `localhost` for a Unix socket.
-    pub fn authority(&self) -> String {
-        match self {
-            Self::Tcp { host, port } => format_authority(host, *port, 80),
-            Self::Tls { host, port } => format_authority(host, *port, 443),
-            Self::Unix(_) => "localhost".to_owned(),
-        }
-    }
-}
-
-fn format_authority(host: &str, port: u16, default_port: u16) -> String {
-    let is_ipv6 = host.contains(':');
-    let host = if is_ipv6 {
-        format!("[{host}]")
-    } else {
-        host.to_owned()
-    };
-
-    if port == default_port {
-        host
-    } else {
-        format!("{host}:{port}")
-    }
-}
-
-/// The HTTP version for upstream connections (`upstream.http`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
-#[strum(serialize_all = "kebab-case")]
-pub enum HttpVersion {
-    /// Negotiate with ALPN over TLS. Use HTTP/1.1 without TLS.
-    Auto,
-    /// HTTP/1.1.
-    #[strum(serialize = "1.1")]
-    Http1,
-    /// HTTP/2, with prior knowledge if TLS is not used.
-    #[strum(serialize = "2")]
-    Http2,
-}
-
-/// The `Host` header to send to the upstream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
-#[strum(serialize_all = "kebab-case")]
-pub enum HostPolicy {
-    /// The value the client sent.
-    Preserve,
-    /// The authority of `upstream.url`.
-    Upstream,
-}
-
-/// The forwarding headers to add to upstream requests.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
-#[strum(serialize_all = "kebab-case")]
-pub enum ForwardedStyle {
-    /// `X-Forwarded-For`, `X-Forwarded-Host` and `X-Forwarded-Proto`.
-    XForwarded,
-    /// `Forwarded` (RFC 7239).
-    Forwarded,
-    /// Both styles.
-    Both,
-    /// Add nothing. Forwarding headers from untrusted peers are still removed.
-    None,
-}
 
 /// The upstream client, with its connection pools and concurrency limits.
 #[derive(Debug)]
@@ -259,69 +116,6 @@ pub struct Connection {
 enum ConnectionKind {
     Http1(Box<Http1Checkout>),
     Http2(Http2Stream),
-}
-
-/// How much of a failed request the upstream may have received.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SendState {
-    /// No bytes were written to the socket. The request is safe to retry on a new connection.
-    NeverWritten,
-    /// Part of the head was written. The outcome is unknown, because some servers (such as Python's
-    /// `http.server`) treat EOF as the end of the head.
-    HeadIncomplete,
-    /// The upstream reported that it did not process the HTTP/2 stream, with `REFUSED_STREAM` or
-    /// `GOAWAY` (RFC 9113 §8.7). The request is safe to retry on a new connection.
-    Refused,
-    /// The upstream may have received the whole head or more. The outcome is unknown.
-    ResponseLost,
-}
-
-/// An error from [`Connection::send`].
-#[derive(Debug, thiserror::Error)]
-#[error("{}: {source}", .state.description())]
-pub struct SendError {
-    /// How much of the request the upstream may have received.
-    pub state: SendState,
-    /// The unsent request, if it could be recovered. `None` does not imply that it was written:
-    /// check `state`.
-    pub request: Option<Box<Request<RequestBody>>>,
-    /// The underlying error.
-    pub source: BoxError,
-}
-
-/// A failure to connect to the upstream. No part of the request was sent.
-#[derive(Debug, thiserror::Error)]
-pub enum ConnectError {
-    /// The DNS lookup failed.
-    #[error("cannot resolve the upstream (upstream.url): {0}")]
-    Resolve(String),
-    /// The connection was refused, the host was unreachable, or no socket could be created.
-    #[error("cannot connect to the upstream (upstream.url): {0}")]
-    Connect(#[source] io::Error),
-    /// `connect_timeout` expired.
-    #[error("timed out connecting to the upstream (upstream.connect_timeout)")]
-    ConnectTimeout,
-    /// The HTTP handshake failed.
-    #[error("HTTP handshake with the upstream failed: {0}")]
-    Handshake(#[source] hyper::Error),
-    /// The TLS handshake failed. The message includes a suggested fix when one is known.
-    #[error("TLS handshake with the upstream failed: {0}")]
-    Tls(String),
-    /// HTTP/2 was required, but the upstream does not support it.
-    #[error("the upstream does not support HTTP/2; set upstream.http = \"auto\" to allow HTTP/1.1")]
-    NotHttp2,
-}
-
-impl SendState {
-    /// Returns a short description for error messages.
-    pub fn description(self) -> &'static str {
-        match self {
-            Self::NeverWritten => "request never written",
-            Self::HeadIncomplete => "request head not completely written",
-            Self::Refused => "request refused before processing",
-            Self::ResponseLost => "response lost",
-        }
-    }
 }
 
 impl Upstream {

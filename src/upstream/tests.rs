@@ -4,7 +4,7 @@ mod forwarding;
 mod reuse;
 mod send_errors;
 
-use std::{path::PathBuf, time::Duration};
+use std::{io, path::PathBuf, time::Duration};
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body::Frame;

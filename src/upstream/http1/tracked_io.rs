@@ -22,6 +22,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
+use super::head_end::{HEAD_END, match_head_end};
 use crate::{
     failpoint::{self, Point},
     runtime::atomic_instant::AtomicInstant,
@@ -35,9 +36,6 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 /// The most bytes that one read returns. If a read filled a 64 KiB buffer, hyper would double it,
 /// and a slow client keeps several such buffers allocated.
 const MAX_READ_BYTES: u64 = 64 * 1024 - 1;
-
-/// The end of the last header line, and the blank line that ends a message head.
-const HEAD_END: &[u8; 4] = b"\r\n\r\n";
 
 /// The socket and its write state, shared between the connection task and the sender of the
 /// request.
@@ -247,46 +245,6 @@ impl WriteTracker {
         // The conversion cannot fail, because `matched` is at most 4.
         let matched = u8::try_from(matched).unwrap_or(u8::MAX);
         self.head_end_matched.store(matched, Ordering::Release);
-    }
-}
-
-/// Continues a search for [`HEAD_END`] of which `matched` bytes have matched so far. Returns the
-/// full length if it is found, and otherwise the length of the partial match at the end of `bytes`.
-fn match_head_end(mut bytes: &[u8], mut matched: usize) -> usize {
-    // The first bytes complete or rule out a partial match from the previous write.
-    while matched > 0 {
-        let Some((byte, rest)) = bytes.split_first() else {
-            return matched;
-        };
-        bytes = rest;
-        matched = advance_match(matched, *byte);
-        if matched == HEAD_END.len() {
-            return matched;
-        }
-    }
-
-    // The head is usually written as one slice of its own, so `ends_with` saves the search.
-    if bytes.ends_with(HEAD_END) || memchr::memmem::find(bytes, HEAD_END).is_some() {
-        return HEAD_END.len();
-    }
-
-    // The last bytes may begin a match that the next write completes.
-    let tail_start = bytes.len().saturating_sub(HEAD_END.len() - 1);
-    for byte in &bytes[tail_start..] {
-        matched = advance_match(matched, *byte);
-    }
-    matched
-}
-
-/// Returns the match length after `byte`. `matched` must be less than the full length.
-fn advance_match(matched: usize, byte: u8) -> usize {
-    if byte == HEAD_END[matched] {
-        matched + 1
-    } else if byte == HEAD_END[0] {
-        // The byte ends this match, but begins another.
-        1
-    } else {
-        0
     }
 }
 
@@ -533,15 +491,6 @@ mod tests {
 
         drop(socket);
         assert!(progress.is_unwritten().await);
-    }
-
-    #[test]
-    fn head_end_is_found_one_byte_at_a_time() {
-        let mut matched = 0;
-        for byte in HEAD_END {
-            matched = match_head_end(&[*byte], matched);
-        }
-        assert_eq!(matched, HEAD_END.len());
     }
 
     /// Holds written data until it is flushed, as TLS does.

@@ -1,0 +1,182 @@
+//! What the heads of a request and its response mean for an HTTP/1.1 connection.
+//!
+//! A *head* is the request line or status line with the headers. Both heads are passed on before
+//! the fate of the connection is decided, so [`RequestInfo`] and [`ResponseInfo`] keep the facts
+//! that the decision needs.
+
+use std::time::Duration;
+
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Version, header, response,
+};
+
+use super::IDLE_TIMEOUT;
+use crate::upstream::{RequestBody, headers};
+
+static KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
+
+/// The parts of a request needed to process its response.
+pub(super) struct RequestInfo {
+    method: Method,
+    /// The protocols offered in `Upgrade`, in lower case.
+    upgrade: Vec<Vec<u8>>,
+    /// Whether the credentials authenticate the whole connection (NTLM or Negotiate).
+    pub(super) uses_connection_auth: bool,
+}
+
+/// What a response head says about its connection and its framing.
+pub(super) struct ResponseInfo {
+    /// Whether the upstream keeps the connection open after the response.
+    pub(super) is_persistent: bool,
+    pub(super) has_transfer_encoding: bool,
+    /// Whether a challenge offers to authenticate the whole connection (NTLM or Negotiate).
+    pub(super) uses_connection_auth: bool,
+    /// The maximum idle time that `Keep-Alive` implies.
+    pub(super) keep_alive: Option<Duration>,
+}
+
+impl RequestInfo {
+    pub(super) fn new(request: &Request<RequestBody>) -> Self {
+        let mut info = Self {
+            method: request.method().clone(),
+            upgrade: Vec::new(),
+            uses_connection_auth: false,
+        };
+
+        for (name, value) in request.headers() {
+            match *name {
+                header::UPGRADE => {
+                    let protocols = headers::list_members(value).map(<[u8]>::to_ascii_lowercase);
+                    info.upgrade.extend(protocols);
+                }
+                header::AUTHORIZATION => info.uses_connection_auth |= uses_connection_auth(value),
+                _ => {}
+            }
+        }
+        info
+    }
+
+    /// Checks that the response can be forwarded, and otherwise returns the reason.
+    pub(super) fn validate_response(
+        &self,
+        head: &response::Parts,
+        response_info: &ResponseInfo,
+    ) -> Result<(), &'static str> {
+        if head.status == StatusCode::SWITCHING_PROTOCOLS {
+            if !self.offered_upgrade(&head.headers) {
+                return Err("the upstream switched to a protocol that the request did not offer");
+            }
+            return Ok(());
+        }
+
+        let is_bodyless = self.method == Method::HEAD
+            || head.status == StatusCode::NO_CONTENT
+            || head.status == StatusCode::NOT_MODIFIED;
+        if !is_bodyless
+            && response_info.has_transfer_encoding
+            && has_unsupported_coding(&head.headers)
+        {
+            return Err("the upstream used a transfer coding other than chunked");
+        }
+        Ok(())
+    }
+
+    /// Returns whether a 101 response names at least one protocol, and only offered ones.
+    fn offered_upgrade(&self, response_headers: &HeaderMap) -> bool {
+        let mut chosen = headers::list(response_headers, header::UPGRADE).peekable();
+        chosen.peek().is_some()
+            && chosen.all(|protocol| self.upgrade.contains(&protocol.to_ascii_lowercase()))
+    }
+}
+
+impl ResponseInfo {
+    pub(super) fn new(head: &response::Parts) -> Self {
+        let mut info = Self {
+            is_persistent: head.version == Version::HTTP_11,
+            has_transfer_encoding: false,
+            uses_connection_auth: false,
+            keep_alive: None,
+        };
+
+        let headers = &head.headers;
+        for name in headers.keys() {
+            match *name {
+                header::CONNECTION if announces_close(headers) => info.is_persistent = false,
+                header::TRANSFER_ENCODING => info.has_transfer_encoding = true,
+                header::WWW_AUTHENTICATE => {
+                    let mut challenges = headers.get_all(name).iter();
+                    info.uses_connection_auth = challenges.any(uses_connection_auth);
+                }
+                _ if *name == KEEP_ALIVE => info.keep_alive = parse_keep_alive(headers),
+                _ => {}
+            }
+        }
+        info
+    }
+}
+
+/// Returns whether `Transfer-Encoding` lists anything but a single `chunked`, which is all that
+/// hyper decodes.
+fn has_unsupported_coding(headers: &HeaderMap) -> bool {
+    let mut codings = headers::list(headers, header::TRANSFER_ENCODING);
+    let Some(first) = codings.next() else {
+        return false;
+    };
+    let second = codings.next();
+    !first.eq_ignore_ascii_case(b"chunked") || second.is_some()
+}
+
+/// Returns whether `Connection` says that the connection closes after this message.
+fn announces_close(headers: &HeaderMap) -> bool {
+    headers::list(headers, header::CONNECTION).any(|option| option.eq_ignore_ascii_case(b"close"))
+}
+
+/// Returns whether credentials or a challenge use NTLM or Negotiate. These schemes authenticate the
+/// connection, so it must not be reused for another caller.
+fn uses_connection_auth(value: &HeaderValue) -> bool {
+    headers::list_members(value).any(|member| {
+        let scheme = member
+            .split(|byte| *byte == b' ')
+            .next()
+            .unwrap_or_default();
+        scheme.eq_ignore_ascii_case(b"ntlm") || scheme.eq_ignore_ascii_case(b"negotiate")
+    })
+}
+
+/// Returns the maximum idle time implied by `Keep-Alive: timeout=N`. Subtracts one second, or half
+/// of N if that is less, to avoid reusing the connection just as the upstream closes it.
+fn parse_keep_alive(headers: &HeaderMap) -> Option<Duration> {
+    let parameters = headers.get(&KEEP_ALIVE)?.to_str().ok()?;
+    let announced = parameters.split(',').find_map(parse_timeout_parameter)?;
+
+    let margin = (announced / 2).min(Duration::from_secs(1));
+    Some((announced - margin).min(IDLE_TIMEOUT))
+}
+
+/// Parses `timeout=N`, where N is in seconds. Returns `None` for any other parameter.
+fn parse_timeout_parameter(parameter: &str) -> Option<Duration> {
+    let (name, value) = parameter.split_once('=')?;
+    if !name.trim().eq_ignore_ascii_case("timeout") {
+        return None;
+    }
+
+    let seconds: u32 = value.trim().parse().ok()?;
+    Some(Duration::from_secs(seconds.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keep_alive_that_is_not_ascii_is_ignored() {
+        let parse = |value: &[u8]| {
+            let mut headers = HeaderMap::new();
+            headers.insert("keep-alive", HeaderValue::from_bytes(value).unwrap());
+            parse_keep_alive(&headers)
+        };
+
+        assert_eq!(parse(b"timeout=5, e"), Some(Duration::from_secs(4)));
+        assert_eq!(parse(b"timeout=5, \xe9"), None);
+    }
+}
