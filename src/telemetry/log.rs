@@ -6,37 +6,35 @@
 //! Third-party crates log only at `warn` and above, because their verbose logs can include
 //! credentials from headers.
 
+mod line;
+mod queue;
+
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
     error::Error,
-    fmt,
-    io::{self, BufWriter, IsTerminal, Write},
+    io::{self, IsTerminal},
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicBool, Ordering},
-        mpsc,
     },
-    time::Duration,
 };
 
-use serde_json::{Map, Value};
-use tracing::{Event, Level, Subscriber, field::Field, level_filters::LevelFilter};
-use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder};
+use tracing::{Level, Subscriber, level_filters::LevelFilter};
 use tracing_subscriber::{
     Registry,
     field::MakeExt,
     filter::Targets,
-    fmt::{
-        FmtContext, FormatEvent, FormatFields, MakeWriter,
-        format::{self, Writer},
-    },
+    fmt::{MakeWriter, format},
     layer::SubscriberExt,
-    registry::LookupSpan,
     reload,
     util::{SubscriberInitExt, TryInitError},
 };
 
-use super::timestamp;
+pub use self::queue::FlushGuard;
+use self::{
+    line::{TextOrJson, write_text_field},
+    queue::start_writer,
+};
 
 /// The `[log]` section of the configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -185,256 +183,9 @@ fn log_panics() {
     }));
 }
 
-/// Selects tracing-subscriber's text or JSON format for each event.
-///
-/// [`write_text_field`] and [`write_json_line`] escape and truncate the values, so that any value
-/// is safe to log. The stock text format writes line feeds unchanged, which would let a client
-/// forge log lines. Neither format limits the size of a value or escapes all terminal control
-/// characters.
-struct TextOrJson {
-    is_json: Arc<AtomicBool>,
-}
-
-impl<S, N> FormatEvent<S, N> for TextOrJson
-where
-    S: Subscriber + for<'a> LookupSpan<'a>,
-    N: for<'a> FormatFields<'a> + 'static,
-{
-    fn format_event(
-        &self,
-        cx: &FmtContext<'_, S, N>,
-        mut out: Writer<'_>,
-        event: &Event<'_>,
-    ) -> fmt::Result {
-        let timer: fn(&mut Writer<'_>) -> fmt::Result = write_current_time;
-        let format = format::format().with_timer(timer);
-
-        if !self.is_json.load(Ordering::Relaxed) {
-            return format.with_target(false).format_event(cx, out, event);
-        }
-
-        let json_format = format
-            .json()
-            .flatten_event(true)
-            .with_current_span(false)
-            .with_span_list(false);
-        let mut line = String::with_capacity(512);
-        json_format.format_event(cx, Writer::new(&mut line), event)?;
-
-        write_json_line(&mut out, line)
-    }
-}
-
-fn write_current_time(out: &mut Writer<'_>) -> fmt::Result {
-    out.write_str(&timestamp::rfc3339(timestamp::now()))
-}
-
-/// Longer values are truncated to bound memory: a request line can be 64 KiB, and thousands of
-/// lines can be queued.
-const MAX_FIELD_BYTES: usize = 2048;
-
-/// Writes one field of a text line.
-fn write_text_field(out: &mut Writer<'_>, field: &Field, value: &dyn fmt::Debug) -> fmt::Result {
-    if field.name() != "message" {
-        write!(out, "{field}=")?;
-    }
-
-    let mut value = format!("{value:?}");
-    let was_truncated = truncate(field.name(), &mut value);
-    if was_truncated && value.starts_with('"') {
-        // The closing quote was cut off.
-        value.push('"');
-    }
-
-    write_escaped(out, &value)
-}
-
-/// Writes a formatted JSON line. The stock format has no hook for values, so the rare long line is
-/// parsed again.
-fn write_json_line(out: &mut Writer<'_>, mut line: String) -> fmt::Result {
-    if line.len() > MAX_FIELD_BYTES {
-        let mut fields: Map<String, Value> = serde_json::from_str(&line).map_err(|_| fmt::Error)?;
-        for (name, value) in &mut fields {
-            if let Value::String(text) = value {
-                truncate(name, text);
-            }
-        }
-        line = Value::Object(fields).to_string();
-    }
-
-    write_escaped(out, line.trim_end())?;
-    writeln!(out)
-}
-
-/// Shortens the value of the field `name` to [`MAX_FIELD_BYTES`]. Returns whether it did.
-fn truncate(name: &str, value: &mut String) -> bool {
-    // Backtraces are rare and not client-controlled.
-    if value.len() <= MAX_FIELD_BYTES || name == "backtrace" {
-        return false;
-    }
-
-    value.truncate(value.floor_char_boundary(MAX_FIELD_BYTES));
-    value.push('…');
-    true
-}
-
-/// Writes `text`, with JSON escapes for the characters that could forge or disguise a line.
-fn write_escaped(out: &mut Writer<'_>, text: &str) -> fmt::Result {
-    if !text.contains(needs_escape) {
-        return out.write_str(text);
-    }
-
-    for character in text.chars() {
-        if character == '\n' {
-            out.write_str("\\n")?;
-        } else if needs_escape(character) {
-            write!(out, "\\u{:04x}", u32::from(character))?;
-        } else {
-            out.write_char(character)?;
-        }
-    }
-    Ok(())
-}
-
-fn needs_escape(character: char) -> bool {
-    let is_line_separator = matches!(character, '\u{2028}' | '\u{2029}');
-    let changes_text_direction = matches!(
-        character,
-        '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}'
-    );
-
-    character.is_control() || is_line_separator || changes_text_direction
-}
-
-/// The maximum number of queued lines: a few megabytes, or several seconds of heavy traffic.
-const QUEUE_CAPACITY: usize = 8192;
-
-/// Linux's `PIPE_BUF`. A larger write to a pipe can be interleaved with the output of another
-/// process.
-const BATCH_BYTES: usize = 4096;
-
-/// Returns a queue whose lines a new thread writes to `out`.
-fn start_writer(out: impl Write + Send + 'static) -> (NonBlocking, FlushGuard) {
-    let (acknowledge, flushed) = mpsc::channel();
-    let dropped = Arc::new(OnceLock::new());
-    let output = Output {
-        out: BufWriter::with_capacity(BATCH_BYTES, out),
-        acknowledge,
-        dropped: Arc::clone(&dropped),
-        reported: 0,
-        lines_written: 0,
-    };
-
-    let (queue, worker_guard) = NonBlockingBuilder::default()
-        .buffered_lines_limit(QUEUE_CAPACITY)
-        .thread_name("log")
-        .finish(output);
-    dropped.get_or_init(|| queue.error_counter());
-
-    // The library's own guard must never be dropped. If the queue is full, its destructor prints to
-    // stdout. With `2>&1`, stdout is the same stalled pipe, so that would block the exit
-    // indefinitely. `FlushGuard` does the final flush instead.
-    std::mem::forget(worker_guard);
-
-    let flush_guard = FlushGuard {
-        queue: queue.clone(),
-        flushed,
-    };
-    (queue, flush_guard)
-}
-
-/// When dropped, waits up to 250 ms for queued lines to be written. Keep it until the process
-/// exits.
-#[derive(Debug)]
-#[must_use]
-pub struct FlushGuard {
-    queue: NonBlocking,
-    flushed: mpsc::Receiver<()>,
-}
-
-impl Drop for FlushGuard {
-    fn drop(&mut self) {
-        const ATTEMPTS: u32 = 5;
-        const WAIT_PER_ATTEMPT: Duration = Duration::from_millis(50);
-
-        // An empty line requests a flush. It is repeated because a full queue drops it.
-        for _ in 0..ATTEMPTS {
-            let _ = self.queue.write(&[]);
-
-            let acknowledgement = self.flushed.recv_timeout(WAIT_PER_ATTEMPT);
-            if acknowledgement.is_ok() {
-                return;
-            }
-        }
-    }
-}
-
-/// The writer thread's destination, which also reports dropped lines. The thread calls `write_all`
-/// for each line and `flush` whenever the queue is empty, and ignores errors.
-struct Output<W: Write> {
-    out: BufWriter<W>,
-    /// Tells [`FlushGuard`] that the flush it requested with an empty line is done.
-    acknowledge: mpsc::Sender<()>,
-    /// The queue's count of dropped lines. It is set later, because the queue is built from this
-    /// `Output`.
-    dropped: Arc<OnceLock<ErrorCounter>>,
-    /// The number of dropped lines at the last warning.
-    reported: usize,
-    lines_written: usize,
-}
-
-impl<W: Write> Output<W> {
-    fn report_dropped_lines(&mut self) {
-        let total = self.dropped.get().map_or(0, ErrorCounter::dropped_lines);
-        let lost = total - self.reported;
-        self.reported = total;
-
-        if lost > 0 {
-            // This warning uses the same queue. If it is dropped too, the next one still has the
-            // correct total.
-            tracing::warn!(
-                lost,
-                total,
-                "log lines were dropped: standard error is read too slowly"
-            );
-        }
-    }
-}
-
-impl<W: Write> Write for Output<W> {
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.write_all(line)?;
-        Ok(line.len())
-    }
-
-    fn write_all(&mut self, line: &[u8]) -> io::Result<()> {
-        // This is the request of a `FlushGuard`.
-        if line.is_empty() {
-            let flushed = self.out.flush();
-            let _ = self.acknowledge.send(());
-            return flushed;
-        }
-
-        // Also report periodically, because under sustained overload the queue is never empty and
-        // `flush` never runs.
-        self.lines_written = self.lines_written.wrapping_add(1);
-        if self.lines_written.is_multiple_of(QUEUE_CAPACITY) {
-            self.report_dropped_lines();
-        }
-
-        self.out.write_all(line)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.report_dropped_lines();
-        self.out.flush()
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::io::{BufRead, BufReader, Write};
-
+    use serde_json::Value;
     use tracing::subscriber::with_default;
 
     use super::*;
@@ -603,33 +354,5 @@ mod tests {
 
         assert!(!targets(Level::TRACE).would_enable("h2::hpack", &Level::INFO));
         assert!(!targets(Level::ERROR).would_enable("h2::hpack", &Level::WARN));
-    }
-
-    /// Nothing reads the pipe until the end, so the pipe and then the queue fill up. Logging must
-    /// drop lines instead of waiting, and the lines that were queued must arrive in order.
-    #[test]
-    fn stalled_writer_blocks_neither_logging_nor_exit() {
-        const LINES: usize = 20_000;
-        let (reader, pipe) = io::pipe().unwrap();
-        let (mut queue, flush_guard) = start_writer(pipe);
-
-        for number in 0..LINES {
-            queue
-                .write_all(format!("{number:0200}\n").as_bytes())
-                .unwrap();
-        }
-        let queued = LINES - queue.error_counter().dropped_lines();
-        assert!((QUEUE_CAPACITY..LINES).contains(&queued), "{queued}");
-
-        drop(flush_guard);
-
-        let written: Vec<usize> = BufReader::new(reader)
-            .lines()
-            .take(queued)
-            .map(|line| line.unwrap().parse().unwrap())
-            .collect();
-        assert_eq!(written[0], 0);
-        assert_eq!(written.len(), queued);
-        assert!(written.is_sorted());
     }
 }

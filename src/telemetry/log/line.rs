@@ -1,0 +1,146 @@
+//! Formats a log event as one line of text or JSON, with its values escaped and truncated.
+
+use std::{
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use serde_json::{Map, Value};
+use tracing::{Event, Subscriber, field::Field};
+use tracing_subscriber::{
+    fmt::{
+        FmtContext, FormatEvent, FormatFields,
+        format::{self, Writer},
+    },
+    registry::LookupSpan,
+};
+
+use crate::telemetry::timestamp;
+
+/// Selects tracing-subscriber's text or JSON format for each event.
+///
+/// [`write_text_field`] and [`write_json_line`] escape and truncate the values, so that any value
+/// is safe to log. The stock text format writes line feeds unchanged, which would let a client
+/// forge log lines. Neither format limits the size of a value or escapes all terminal control
+/// characters.
+pub(super) struct TextOrJson {
+    pub(super) is_json: Arc<AtomicBool>,
+}
+
+impl<S, N> FormatEvent<S, N> for TextOrJson
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+    N: for<'a> FormatFields<'a> + 'static,
+{
+    fn format_event(
+        &self,
+        cx: &FmtContext<'_, S, N>,
+        mut out: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
+        let timer: fn(&mut Writer<'_>) -> fmt::Result = write_current_time;
+        let format = format::format().with_timer(timer);
+
+        if !self.is_json.load(Ordering::Relaxed) {
+            return format.with_target(false).format_event(cx, out, event);
+        }
+
+        let json_format = format
+            .json()
+            .flatten_event(true)
+            .with_current_span(false)
+            .with_span_list(false);
+        let mut line = String::with_capacity(512);
+        json_format.format_event(cx, Writer::new(&mut line), event)?;
+
+        write_json_line(&mut out, line)
+    }
+}
+
+fn write_current_time(out: &mut Writer<'_>) -> fmt::Result {
+    out.write_str(&timestamp::rfc3339(timestamp::now()))
+}
+
+/// Longer values are truncated to bound memory: a request line can be 64 KiB, and thousands of
+/// lines can be queued.
+const MAX_FIELD_BYTES: usize = 2048;
+
+/// Writes one field of a text line.
+pub(super) fn write_text_field(
+    out: &mut Writer<'_>,
+    field: &Field,
+    value: &dyn fmt::Debug,
+) -> fmt::Result {
+    if field.name() != "message" {
+        write!(out, "{field}=")?;
+    }
+
+    let mut value = format!("{value:?}");
+    let was_truncated = truncate(field.name(), &mut value);
+    if was_truncated && value.starts_with('"') {
+        // The closing quote was cut off.
+        value.push('"');
+    }
+
+    write_escaped(out, &value)
+}
+
+/// Writes a formatted JSON line. The stock format has no hook for values, so the rare long line is
+/// parsed again.
+fn write_json_line(out: &mut Writer<'_>, mut line: String) -> fmt::Result {
+    if line.len() > MAX_FIELD_BYTES {
+        let mut fields: Map<String, Value> = serde_json::from_str(&line).map_err(|_| fmt::Error)?;
+        for (name, value) in &mut fields {
+            if let Value::String(text) = value {
+                truncate(name, text);
+            }
+        }
+        line = Value::Object(fields).to_string();
+    }
+
+    write_escaped(out, line.trim_end())?;
+    writeln!(out)
+}
+
+/// Shortens the value of the field `name` to [`MAX_FIELD_BYTES`]. Returns whether it did.
+fn truncate(name: &str, value: &mut String) -> bool {
+    // Backtraces are rare and not client-controlled.
+    if value.len() <= MAX_FIELD_BYTES || name == "backtrace" {
+        return false;
+    }
+
+    value.truncate(value.floor_char_boundary(MAX_FIELD_BYTES));
+    value.push('…');
+    true
+}
+
+/// Writes `text`, with JSON escapes for the characters that could forge or disguise a line.
+fn write_escaped(out: &mut Writer<'_>, text: &str) -> fmt::Result {
+    if !text.contains(needs_escape) {
+        return out.write_str(text);
+    }
+
+    for character in text.chars() {
+        if character == '\n' {
+            out.write_str("\\n")?;
+        } else if needs_escape(character) {
+            write!(out, "\\u{:04x}", u32::from(character))?;
+        } else {
+            out.write_char(character)?;
+        }
+    }
+    Ok(())
+}
+
+fn needs_escape(character: char) -> bool {
+    let is_line_separator = matches!(character, '\u{2028}' | '\u{2029}');
+    let changes_text_direction = matches!(
+        character,
+        '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}'
+    );
+
+    character.is_control() || is_line_separator || changes_text_direction
+}
