@@ -1,6 +1,23 @@
-//! Records what a client connection is doing.
+//! Records what a client connection is doing, and derives its deadlines from that.
+//!
+//! Each connection has one [`Activity`]. `activity_io` reports reads and writes to it. A request
+//! reports through two guards: [`ActiveRequest`] lasts until the end of its response, and
+//! [`UploadGuard`] as long as its body is being read. `timeouts` enforces the deadlines.
+//!
+//! A *head* is the request line with the headers. The first row that applies gives the timeout:
+//!
+//! | The connection | Timeout | Measured from |
+//! |---|---|---|
+//! | Is *blocked*: a write waits for the client to read | 4 × `idle_timeout` | The wait's start |
+//! | Has an active request | None | |
+//! | Has not started a request | The shorter of the next two | The accept |
+//! | Has received part of a head | `header_timeout` | The head's first byte |
+//! | Is between requests | `idle_timeout` | The last progress |
+//!
+//! *Progress* is the start of a head, a read of a request body, the end of a request, or the end of
+//! a blocked write.
 
-use std::{io, sync::Arc, task::Poll, time::Duration};
+use std::{sync::Arc, task::Poll, time::Duration};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
@@ -213,8 +230,8 @@ impl Activity {
         self.state().blocked_since
     }
 
-    /// Records whether a write or flush had to wait for the client, and returns its result.
-    pub(super) fn record_write<T>(&self, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+    /// Records whether a write or flush had to wait for the client.
+    pub(super) fn record_write<T>(&self, written: &Poll<T>) {
         let mut state = self.state();
         if state.is_blocked && written.is_ready() {
             state.last_progress = Instant::now();
@@ -222,7 +239,6 @@ impl Activity {
             state.blocked_since = Instant::now();
         }
         state.is_blocked = written.is_pending();
-        written
     }
 
     /// Records received bytes, which are progress if they belong to an upload or start a request
@@ -252,7 +268,8 @@ impl Activity {
         self.state().has_http_ended = true;
     }
 
-    /// Waits until a parked connection times out. Later activity does not move the deadline.
+    /// Waits for the current [`Self::deadline`]. This suits only a parked connection, because later
+    /// activity does not move the wait.
     pub(super) async fn timed_out(&self) {
         match self.deadline() {
             Some(deadline) => tokio::time::sleep_until(deadline).await,

@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::activity::{Activity, is_cr_or_lf};
 
-/// Wraps a connection's I/O and reports it to [`Activity`].
+/// A connection's I/O, which reports to its [`Activity`].
 pub(super) struct ActivityIo<I> {
     /// Input that was read from `io` but not parsed. Reads return it first.
     buffered: Bytes,
@@ -55,7 +55,7 @@ impl<I: AsyncRead + Unpin> ActivityIo<I> {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let filled_before = buf.filled().len();
-        let read = self.poll_io(cx, buf);
+        let read = self.poll_read_inner(cx, buf);
         self.activity.set_read_pending(read.is_pending());
         ready!(read)?;
 
@@ -81,7 +81,9 @@ impl<I: AsyncRead + Unpin> ActivityIo<I> {
         }
 
         // Fill the rest of `buf` now. A second read would make hyper grow its buffer permanently.
-        match self.poll_io(cx, buf) {
+        // This read is not recorded, because it is part of the one above. If it finds the end of
+        // the input, the next read finds that again.
+        match self.poll_read_inner(cx, buf) {
             Poll::Ready(result) => result,
             Poll::Pending => Ok(()),
         }
@@ -89,7 +91,11 @@ impl<I: AsyncRead + Unpin> ActivityIo<I> {
 
     /// Reads from the connection, and treats a missing TLS `close_notify` as a normal end of
     /// stream. HTTP framing already detects truncated requests (RFC 9112 §9.8).
-    fn poll_io(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read_inner(
+        &mut self,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         match ready!(Pin::new(&mut self.io).poll_read(cx, buf)) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
             read => Poll::Ready(read),
@@ -118,7 +124,8 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for ActivityIo<I> {
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.io).poll_write(cx, buf);
-        self.activity.record_write(written)
+        self.activity.record_write(&written);
+        written
     }
 
     fn poll_write_vectored(
@@ -127,7 +134,8 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for ActivityIo<I> {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.io).poll_write_vectored(cx, bufs);
-        self.activity.record_write(written)
+        self.activity.record_write(&written);
+        written
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -136,7 +144,8 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for ActivityIo<I> {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = Pin::new(&mut self.io).poll_flush(cx);
-        self.activity.record_write(flushed)
+        self.activity.record_write(&flushed);
+        flushed
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -1,4 +1,17 @@
 //! The client connection as a request sees it, and the detection of a disconnect.
+//!
+//! hyper does not read while a request is being served, so [`Client`] peeks at the socket. A TCP
+//! reset is certainly a disconnect. A *half-close* (a FIN) ends only the client's input, and the
+//! client may still be reading, so it counts only after a delay. Unread data, such as an upload,
+//! hides a half-close from a peek.
+//!
+//! The two methods that wait for a disconnect complete as follows:
+//!
+//! | The socket has | `disconnected` | `disconnected_during_response` |
+//! |---|---|---|
+//! | An error or a reset | When a peek fails | When a peek or the close flags show it |
+//! | A half-close | After [`HALF_CLOSE_GRACE`] | After the delay that `grace` selects |
+//! | A half-close behind unread data | Not until that is read | After `response_timeout` |
 
 use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
@@ -127,9 +140,6 @@ impl ClientConnection for Client {
         })
     }
 
-    /// Completes at once if the client resets the connection. If it only closes its write side, it
-    /// may still be reading, so this completes after a delay. The delay is the one that `grace`
-    /// selects, or `response_timeout` if the client's input has not all been read.
     fn disconnected_during_response(
         self: Arc<Self>,
         grace: HalfCloseGrace,
@@ -141,7 +151,7 @@ impl ClientConnection for Client {
         };
 
         Box::pin(async move {
-            let remaining_time = loop {
+            let delay = loop {
                 match self.peek_input().await {
                     Ok(Input::Data) => {}
                     Ok(Input::End) => break grace,
@@ -150,11 +160,8 @@ impl ClientConnection for Client {
 
                 // The data may stay unread until the response ends, so check the socket's close
                 // flags instead.
-                let Ok(ready) = self
-                    .socket
-                    .ready(Interest::READABLE | Interest::WRITABLE)
-                    .await
-                else {
+                let both_directions = Interest::READABLE | Interest::WRITABLE;
+                let Ok(ready) = self.socket.ready(both_directions).await else {
                     return;
                 };
                 if ready.is_write_closed() {
@@ -168,7 +175,7 @@ impl ClientConnection for Client {
 
                 sleep(DISCONNECT_POLL_INTERVAL).await;
             };
-            sleep(remaining_time).await;
+            sleep(delay).await;
         })
     }
 }

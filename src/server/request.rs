@@ -3,6 +3,9 @@
 //!
 //! The response body is wrapped so that the access log, timeouts, memory budget and shutdown can
 //! follow it to its end.
+//!
+//! A response is *close-delimited* if only the close of the connection marks the end of its body.
+//! That happens only on HTTP/1.0.
 
 use std::{
     convert::Infallible,
@@ -12,7 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{HeaderValue, Request, Response, StatusCode, Version, header};
+use http::{HeaderValue, Request, Response, StatusCode, Version, header, request::Parts};
 use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -20,9 +23,10 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::{
     activity::ActiveRequest,
-    backlog::BacklogTracker,
+    backlog::{BacklogTracker, Backlogs},
     client::Client,
     keep_alive::{KeepAliveBody, KeepAliveCheck},
+    socket::Socket,
     stall_timeout::{self, Trailers},
 };
 use crate::{
@@ -57,27 +61,9 @@ pub(super) fn handle(
         _running: proxy.requests.token(),
     };
 
-    // `service::prepare` consumes `proxy`, `client` and the request, so take what the response
-    // needs from them first.
-    let shutdown = proxy.shutdown.clone();
-    let backlogs = Arc::clone(&client.backlogs);
-    let is_tcp = client.peer.is_some();
-    // Only a close-delimited response needs the socket, and only HTTP/1.0 has such responses.
-    let socket = if version == Version::HTTP_10 {
-        Some(Arc::clone(&client.socket))
-    } else {
-        None
-    };
-    // hyper honours `TE: trailers` on HTTP/1.1, but always sends trailers on HTTP/2.
-    let trailers = if version == Version::HTTP_2 && !reply::wants_trailers(request.headers()) {
-        Trailers::Drop
-    } else {
-        Trailers::Keep
-    };
-
     let (parts, body) = request.into_parts();
     let body = KeepAliveBody::new(body, version, upload_guard);
-    let keep_alive = body.keep_alive();
+    let delivery = Delivery::new(&parts, &proxy, &client, body.keep_alive());
     let body = CheckedBody::for_request(body, &parts);
     // `prepare` takes a snapshot of the configuration and validates the head. `cors` adds the CORS
     // headers to the response, and is `None` if no origin is configured.
@@ -89,36 +75,79 @@ pub(super) fn handle(
         if let Some(cors) = cors {
             cors.apply(&mut response);
         }
+        Ok(delivery.start(response, guard))
+    })
+}
 
-        let is_close_delimited = is_close_delimited(version, &response);
+/// What is needed to pass a response to hyper. It is collected before the proxy consumes the
+/// request.
+struct Delivery {
+    version: Version,
+    shutdown: Shutdown,
+    keep_alive: KeepAliveCheck,
+    backlogs: Arc<Backlogs>,
+    is_tcp: bool,
+    /// The socket, if the response can be close-delimited.
+    http10_socket: Option<Arc<Socket>>,
+    trailers: Trailers,
+}
+
+impl Delivery {
+    fn new(head: &Parts, proxy: &Proxy, client: &Client, keep_alive: KeepAliveCheck) -> Self {
+        let version = head.version;
+        let http10_socket = if version == Version::HTTP_10 {
+            Some(Arc::clone(&client.socket))
+        } else {
+            None
+        };
+        // hyper honours `TE: trailers` on HTTP/1.1, but always sends trailers on HTTP/2.
+        let trailers = if version == Version::HTTP_2 && !reply::wants_trailers(&head.headers) {
+            Trailers::Drop
+        } else {
+            Trailers::Keep
+        };
+
+        Self {
+            version,
+            shutdown: proxy.shutdown.clone(),
+            keep_alive,
+            backlogs: Arc::clone(&client.backlogs),
+            is_tcp: client.peer.is_some(),
+            http10_socket,
+            trailers,
+        }
+    }
+
+    /// Decides what becomes of the connection after `response`, and wraps its body.
+    fn start(self, mut response: Response<Body>, mut guard: RequestGuard) -> Response<Body> {
+        let is_close_delimited = is_close_delimited(self.version, &response);
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             // The response keeps its `Connection: upgrade` header.
             guard.active.set_upgraded();
-        } else if is_close_delimited || must_close(version, &shutdown, &keep_alive, &guard.active) {
+        } else if is_close_delimited || self.must_close(&guard.active) {
             let close = HeaderValue::from_static("close");
             response.headers_mut().insert(header::CONNECTION, close);
         }
 
-        if is_close_delimited && let Some(socket) = socket {
+        if is_close_delimited && let Some(socket) = self.http10_socket {
             guard.active.set_close_delimited();
-            // Reset the connection on any failure, so that a truncated body does not appear
-            // complete.
+            // A normal close would make a truncated body appear complete. `connection::http1`
+            // undoes this once the whole body has been sent.
             socket.reset_on_close();
         }
         guard.access.record_response(response.status());
 
-        // The memory budget may shed (abort) a protected response that the client does not read.
-        // The client must be able to tell that it was aborted. A close-delimited body has no end
-        // marker, so only a TCP reset can show that. A Unix socket has no reset, so such a body is
-        // never shed there.
-        let may_shed = guard.access.is_protected() && (is_tcp || !is_close_delimited);
-        let backlog = if may_shed {
-            Some(BacklogTracker::start(backlogs, &response))
+        // The memory budget may shed (abort) a protected response that the client does not read,
+        // but only if the client can tell. For a close-delimited body, that takes a TCP reset,
+        // which a Unix socket does not have.
+        let can_signal_abort = self.is_tcp || !is_close_delimited;
+        let backlog = if guard.access.is_protected() && can_signal_abort {
+            Some(BacklogTracker::start(self.backlogs, &response))
         } else {
             None
         };
 
-        Ok(response.map(|body| {
+        response.map(|body| {
             let guarded = GuardedBody {
                 body,
                 backlog,
@@ -127,9 +156,30 @@ pub(super) fn handle(
             };
             // Progress tracking must be outermost, so that the guard lives until the last chunk is
             // passed to hyper.
-            stall_timeout::track_progress(guarded.boxed_unsync(), trailers)
-        }))
-    })
+            stall_timeout::track_progress(guarded.boxed_unsync(), self.trailers)
+        })
+    }
+
+    /// Returns whether the client must be told not to send another request on this connection.
+    fn must_close(&self, active: &ActiveRequest) -> bool {
+        if self.version == Version::HTTP_2 {
+            return false;
+        }
+
+        // A load balancer moves only new connections away from an instance that is shutting down.
+        if self.shutdown.phase() > Phase::Running {
+            return true;
+        }
+
+        // A chunked body that ends ambiguously could hide another request.
+        if !self.keep_alive.is_safe() {
+            return true;
+        }
+
+        // hyper closes the connection if the response precedes the end of the request body, so
+        // another request would get no response.
+        active.is_uploading()
+    }
 }
 
 /// Returns whether only closing the connection can mark the end of `response`. HTTP/1.0 has no
@@ -138,32 +188,6 @@ fn is_close_delimited(version: Version, response: &Response<Body>) -> bool {
     version == Version::HTTP_10
         && response.body().size_hint().exact().is_none()
         && !response.headers().contains_key(header::CONTENT_LENGTH)
-}
-
-/// Returns whether the client must be told not to send another request on this connection.
-fn must_close(
-    version: Version,
-    shutdown: &Shutdown,
-    keep_alive: &KeepAliveCheck,
-    active: &ActiveRequest,
-) -> bool {
-    if version == Version::HTTP_2 {
-        return false;
-    }
-
-    // A load balancer moves only new connections away from an instance that is shutting down.
-    if shutdown.phase() > Phase::Running {
-        return true;
-    }
-
-    // A chunked body that ends ambiguously could hide another request.
-    if !keep_alive.is_safe() {
-        return true;
-    }
-
-    // hyper closes the connection if the response precedes the end of the request body, so another
-    // request would get no response.
-    active.is_uploading()
 }
 
 /// Keeps a request active for the access log, connection timeouts and shutdown until its response

@@ -141,6 +141,7 @@ impl StreamExecutor {
             loop {
                 // The body updates `progress` during the poll above.
                 let Some(mut deadline) = progress.deadline(self.timeout) else {
+                    // No chunk is waiting for the client.
                     return Poll::Pending;
                 };
                 if deadline <= Instant::now() {
@@ -224,18 +225,11 @@ impl http_body::Body for ProgressBody {
             }
         }
 
-        // The last byte of a frame is passed on as a chunk of its own, for this reason. hyper
-        // accepts a chunk as soon as part of it fits the flow-control window. After the last chunk,
-        // the stream's task ends, and the stall timeout ends with it. A large last chunk could thus
-        // wait in memory without any timeout. A single byte is accepted only when it fits, and by
-        // then everything before it has fitted too.
-        let remaining = self.rest.len();
-        let is_last_byte = remaining == 1;
-        let is_small_frame = is_new_frame && remaining <= MAX_UNSPLIT_BYTES;
-        let length = if is_last_byte || is_small_frame {
-            remaining
+        let is_small_frame = is_new_frame && self.rest.len() <= MAX_UNSPLIT_BYTES;
+        let length = if is_small_frame {
+            self.rest.len()
         } else {
-            (remaining - 1).min(CHUNK_BYTES)
+            next_chunk_length(self.rest.len())
         };
 
         let chunk = self.rest.split_to(length);
@@ -249,6 +243,21 @@ impl http_body::Body for ProgressBody {
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint() + SizeHint::with_exact(self.rest.len() as u64)
+    }
+}
+
+/// Returns the length of the next chunk of a large frame, of which `remaining` bytes are left. That
+/// must be at least one.
+///
+/// The last byte is a chunk of its own. hyper accepts a chunk as soon as part of it fits the
+/// flow-control window, and after the last chunk the stream's task ends, with its stall timeout. A
+/// large last chunk could thus wait in memory without any timeout. A single byte is accepted only
+/// when it fits, and by then everything before it has fitted too.
+fn next_chunk_length(remaining: usize) -> usize {
+    if remaining == 1 {
+        1
+    } else {
+        (remaining - 1).min(CHUNK_BYTES)
     }
 }
 

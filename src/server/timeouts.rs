@@ -1,15 +1,12 @@
 //! Enforces the header, idle and write-stall timeouts of a client connection.
 //!
-//! [`ActivityIo`] and each [`ActiveRequest`] record what the connection is doing in a shared
-//! [`Activity`]. [`TimedConnection`] polls hyper, and stops when the deadline for that activity has
-//! passed.
+//! [`TimedConnection`] polls hyper, and stops when a deadline has passed. The connection's
+//! [`Activity`] computes the two deadlines from what the connection is doing: one at which it times
+//! out, and one at which an idle connection is *parked*, that is, its buffers are freed.
 //!
-//! `header_timeout` starts at the first byte of a request head, and `idle_timeout` applies between
+//! `header_timeout` starts at the first byte of a request, and `idle_timeout` applies between
 //! requests. hyper's `header_read_timeout` cannot separate the two, because it also runs while a
 //! keep-alive connection is idle.
-//!
-//! A *head* is the request line with the headers. A connection is *blocked* while a write waits for
-//! the client to read, and the write-stall timeout limits that wait.
 
 use std::{
     pin::Pin,
@@ -26,6 +23,8 @@ use super::activity::Activity;
 pub(super) struct TimedConnection<C> {
     connection: Pin<Box<C>>,
     activity: Arc<Activity>,
+    /// Wakes the task to check the deadlines. It may fire before any is due. It is reset only if it
+    /// has fired or would fire too late, so most requests never reset it.
     timer: Pin<Box<Sleep>>,
 }
 
@@ -74,8 +73,8 @@ impl<C: Future<Output = hyper::Result<()>>> Future for TimedConnection<C> {
 
         // The deadlines are checked after the poll above, because it updates `activity`.
         loop {
-            // No timeout applies while a request is being served, so `ready!` normally returns
-            // here. If the timer has fired, the code below sets it again.
+            // This is a shortcut. While a request is being served there is no deadline, so only a
+            // timer that has fired needs the code below, which resets it.
             if self.activity.is_serving() {
                 ready!(self.timer.as_mut().poll(cx));
             }
@@ -96,9 +95,6 @@ impl<C: Future<Output = hyper::Result<()>>> Future for TimedConnection<C> {
                 // There is no deadline now, but there will be one when the request has ended.
                 (None, None) => now + self.activity.shortest_timeout(),
             };
-            // The timer is reset only if it has fired or would fire too late. If it fires too
-            // early, this loop merely checks the deadlines again. Most requests thus never reset
-            // it.
             if self.timer.is_elapsed() || next_check < self.timer.deadline() {
                 self.timer.as_mut().reset(next_check);
             }

@@ -1,4 +1,19 @@
 //! Serves a client connection over HTTP/1.1.
+//!
+//! hyper serves requests until the connection closes or becomes idle. An idle connection is
+//! *parked*: hyper's state and buffers are dropped, and are created again when input arrives.
+//!
+//! A connection is *blocked* while a write waits for the client to read. At shutdown, the server
+//! *drains*: it waits for the running requests, and then cancels `Server::drained`. A connection
+//! stays open until then, so that a request in transit gets a 503 instead of a closed connection.
+//!
+//! The socket closes when it is dropped. Before that, [`close`] takes three steps:
+//!
+//! 1. It reports a request that hyper could not parse.
+//! 2. It chooses how a *close-delimited* response ends. Such a body has neither a length nor
+//!    chunks, so a normal close says that it is complete, and a TCP reset says that it is not.
+//! 3. It *lingers* if the client may still be sending: it discards input for a while. Closing with
+//!    unread input would cause a TCP reset, which could destroy the response.
 
 use std::sync::Arc;
 
@@ -7,6 +22,7 @@ use hyper_util::rt::TokioIo;
 
 use super::{Connection, Io};
 use crate::{
+    proxy::Settings,
     runtime::shutdown::Phase,
     server::{
         Server,
@@ -22,7 +38,7 @@ use crate::{
 /// hyper panics if its HTTP/1 buffer is limited to less than this.
 const MIN_BUFFER_BYTES: usize = 8 << 10;
 
-/// Why hyper stopped serving an HTTP/1.1 connection.
+/// Why hyper stopped serving a connection.
 enum ServeResult {
     /// The connection has closed or must be closed.
     Closed(CloseReason),
@@ -30,7 +46,7 @@ enum ServeResult {
     Parked(Io),
 }
 
-/// Why an HTTP/1.1 connection is closed.
+/// Why a connection is closed.
 enum CloseReason {
     /// hyper has finished the connection and sent all output.
     Finished,
@@ -40,17 +56,12 @@ enum CloseReason {
     TimedOut,
     /// Shutdown has drained all requests, and no output is pending.
     Drained,
+    /// Another protocol, such as WebSocket, has taken over the socket.
+    Upgraded,
 }
 
-/// Serves HTTP/1.1 requests until the connection closes.
+/// Serves requests until the connection closes.
 pub(in crate::server) async fn serve(connection: &Connection<'_>, mut io: Io) {
-    let Connection {
-        server,
-        client,
-        activity,
-        ..
-    } = connection;
-
     let reason = loop {
         // The future is boxed so that hyper's state is freed while the connection is parked.
         // Buffers are three quarters of a connection's memory.
@@ -64,40 +75,92 @@ pub(in crate::server) async fn serve(connection: &Connection<'_>, mut io: Io) {
             continue;
         }
         tokio::select! {
-            // Check the socket first, so that a request that has arrived is served even if the
+            // The socket is checked first, so that a request that has arrived is served even if the
             // timeout is also due. The next read reports any socket error.
             biased;
-            _ = client.socket.readable() => {}
-            () = activity.timed_out() => break CloseReason::TimedOut,
-            () = server.drained.cancelled() => return,
+            _ = connection.client.socket.readable() => {}
+            () = connection.activity.timed_out() => break CloseReason::TimedOut,
+            // A parked connection is between requests, so dropping its socket is enough.
+            () = connection.server.drained.cancelled() => return,
         }
     };
 
-    close_http1(connection, &reason).await;
+    close(connection, &reason).await;
 }
 
-/// Ends an HTTP/1.1 connection so that the client gets a complete response, or can tell that it
-/// did not. The socket itself closes when it is dropped.
-async fn close_http1(connection: &Connection<'_>, reason: &CloseReason) {
-    let Connection {
-        server,
-        client,
-        activity,
-        ..
-    } = connection;
+/// Lets hyper serve requests until the connection closes or becomes idle.
+async fn serve_until_idle(connection: &Connection<'_>, io: Io) -> ServeResult {
+    let activity = &connection.activity;
+
+    let service = service_fn(|request| connection.start_request(request));
+    let serving = builder(connection.settings)
+        .serve_connection(TokioIo::new(io), service)
+        .with_upgrades();
+    let mut timed = TimedConnection::new(serving, Arc::clone(activity));
+
+    let stop_reason = tokio::select! {
+        // hyper is polled first, so that `is_blocked` below is true only if output could not be
+        // flushed.
+        biased;
+        stop_reason = &mut timed => stop_reason,
+        () = connection.server.drained.cancelled() => {
+            if !activity.is_blocked() {
+                return ServeResult::Closed(CloseReason::Drained);
+            }
+            // hyper closes the connection once the client has read the remaining output.
+            timed.connection().graceful_shutdown();
+            (&mut timed).await
+        }
+    };
+
+    match stop_reason {
+        StopReason::Closed(Ok(())) => ServeResult::Closed(CloseReason::Finished),
+        StopReason::Closed(Err(error)) => ServeResult::Closed(CloseReason::Failed(error)),
+        StopReason::TimedOut => ServeResult::Closed(CloseReason::TimedOut),
+        StopReason::Idle => match timed.into_inner().into_parts() {
+            Some(parts) => {
+                // The next read returns the bytes that hyper has read but not parsed.
+                let mut io = parts.io.into_inner();
+                io.put_back(&parts.read_buf);
+                ServeResult::Parked(io)
+            }
+            None => ServeResult::Closed(CloseReason::Upgraded),
+        },
+    }
+}
+
+/// Returns hyper's options for a client connection.
+fn builder(settings: &Settings) -> http1::Builder {
+    let mut builder = http1::Builder::new();
+    builder
+        .preserve_header_case(true)
+        // This applies to headers whose original case is unknown. Some old clients match
+        // `Content-Type` case-sensitively.
+        .title_case_headers(true)
+        // A half-closed client still receives its response. `Client` detects real disconnects.
+        .half_close(true)
+        .max_buf_size(settings.max_header_bytes.max(MIN_BUFFER_BYTES))
+        .max_header_size(settings.max_header_bytes);
+    builder
+}
+
+/// Prepares the end of the connection, so that the client gets a complete response or can tell that
+/// it did not.
+async fn close(connection: &Connection<'_>, reason: &CloseReason) {
+    let client = &connection.client;
+    let activity = &connection.activity;
 
     if let CloseReason::Failed(error) = reason
         && error.is_parse()
     {
-        report_unparsable(server, client, error);
+        report_unparsable(connection.server, client, error);
     }
 
+    // When a close-delimited response starts, its socket is set to close with a reset, so that even
+    // a crash does not make it appear complete. Only a complete response undoes that.
     if activity.is_close_delimited() {
-        // `request::handle` has set the socket to close with a TCP reset, so that a truncated body
-        // does not appear complete. After an error, or if a write is still waiting for the client
-        // to read, the body may be truncated, so the setting stays. Otherwise the body is complete,
-        // and a normal close marks its end.
-        if matches!(reason, CloseReason::Failed(_)) || activity.is_blocked() {
+        let may_be_truncated = matches!(reason, CloseReason::Failed(_)) || activity.is_blocked();
+        if may_be_truncated {
             tracing::debug!("reset a client connection because its response was incomplete");
             return;
         }
@@ -105,16 +168,15 @@ async fn close_http1(connection: &Connection<'_>, reason: &CloseReason) {
     }
 
     match reason {
+        // hyper can end the connection right after a response, such as an early 413.
         CloseReason::Finished | CloseReason::Failed(_) => {
-            // Closing while the client sends would cause a TCP reset, which could destroy the
-            // response.
             if may_still_be_sending(client, activity) {
                 // The future is boxed to keep this rare path out of the connection's future.
-                Box::pin(linger(server, client)).await;
+                Box::pin(linger(connection.server, client)).await;
             }
         }
         CloseReason::TimedOut => tracing::debug!("closed a client connection after a timeout"),
-        CloseReason::Drained => {}
+        CloseReason::Drained | CloseReason::Upgraded => {}
     }
 }
 
@@ -126,7 +188,8 @@ fn may_still_be_sending(client: &Client, activity: &Activity) -> bool {
     activity.has_partial_request() || client.socket.has_unread_input()
 }
 
-/// Discards the client's input for a limited time, so that it can read its response first.
+/// Discards the client's input for a limited time, so that it can read its response first. Stops
+/// early if `server.shutdown_grace` expires.
 async fn linger(server: &Server, client: &Client) {
     let io = SocketIo(Arc::clone(&client.socket));
     tokio::select! {
@@ -151,61 +214,4 @@ fn report_unparsable(server: &Server, client: &Client, error: &hyper::Error) {
              docs/reference/http.md#unparsable-requests"
         );
     }
-}
-
-/// Serves requests until the connection closes or becomes idle.
-async fn serve_until_idle(connection: &Connection<'_>, io: Io) -> ServeResult {
-    let Connection {
-        server,
-        settings,
-        activity,
-        ..
-    } = connection;
-
-    let service = service_fn(|request| connection.start_request(request));
-    let serving = http1::Builder::new()
-        .preserve_header_case(true)
-        // This applies to headers whose original case is unknown. Some old clients match
-        // `Content-Type` case-sensitively.
-        .title_case_headers(true)
-        // A half-closed client still receives its response. `Client` detects real disconnects.
-        .half_close(true)
-        .max_buf_size(settings.max_header_bytes.max(MIN_BUFFER_BYTES))
-        .max_header_size(settings.max_header_bytes)
-        .serve_connection(TokioIo::new(io), service)
-        .with_upgrades();
-    // `timed` drives hyper until the connection closes, times out, or is idle long enough to park.
-    let mut timed = TimedConnection::new(serving, Arc::clone(activity));
-
-    let reason = tokio::select! {
-        // Poll the connection first, so that `is_blocked` below is true only if output could not be
-        // flushed.
-        biased;
-        reason = &mut timed => reason,
-        // Keep-alive connections stay open until draining has finished. A request in transit then
-        // gets 503 `draining` instead of a closed connection.
-        () = server.drained.cancelled() => {
-            if !activity.is_blocked() {
-                return ServeResult::Closed(CloseReason::Drained);
-            }
-            timed.connection().graceful_shutdown();
-            (&mut timed).await
-        }
-    };
-    match reason {
-        StopReason::Closed(Ok(())) => return ServeResult::Closed(CloseReason::Finished),
-        StopReason::Closed(Err(error)) => return ServeResult::Closed(CloseReason::Failed(error)),
-        StopReason::TimedOut => return ServeResult::Closed(CloseReason::TimedOut),
-        StopReason::Idle => {}
-    }
-
-    // `into_parts` returns `None` only after an upgrade, and an upgraded connection is never
-    // reported as idle.
-    let Some(parts) = timed.into_inner().into_parts() else {
-        return ServeResult::Closed(CloseReason::Drained);
-    };
-    let mut io = parts.io.into_inner();
-    // hyper may have read bytes that it has not parsed. The next read from `io` returns them first.
-    io.put_back(&parts.read_buf);
-    ServeResult::Parked(io)
 }

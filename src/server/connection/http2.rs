@@ -1,4 +1,20 @@
-//! Serves a client connection over HTTP/2.
+//! Serves a client connection over HTTP/2, and ends it at shutdown.
+//!
+//! At shutdown, the client gets a GOAWAY frame, which tells it to send further requests on a new
+//! connection. Its running requests continue. The connection closes once the server has *drained*,
+//! which means that all requests have ended.
+//!
+//! Shutdown starts with the phase `NotReady`, in which the readiness check fails but connections
+//! are still accepted. In the next phase, `Draining`, the listener is closed. A client is *late* if
+//! it connects after shutdown has started, because its load balancer still sends it here.
+//!
+//! | Client | It gets the GOAWAY |
+//! |---|---|
+//! | Not late | When `NotReady` starts. |
+//! | Late | With its first request, or when `Draining` starts. |
+//!
+//! With an immediate GOAWAY, a late client could reconnect again and again without ever sending its
+//! request.
 
 use std::sync::Arc;
 
@@ -13,7 +29,7 @@ use crate::{
     server::{backlog::MAX_STREAMS, stall_timeout::StreamExecutor, timeouts::TimedConnection},
 };
 
-/// Serves an HTTP/2 connection until it closes. Sends GOAWAY when shutdown starts.
+/// Serves requests until the connection closes.
 pub(in crate::server) async fn serve(connection: &Connection<'_>, io: Io) {
     let Connection {
         server,
@@ -23,24 +39,17 @@ pub(in crate::server) async fn serve(connection: &Connection<'_>, io: Io) {
     } = connection;
     let shutdown = &server.proxy.shutdown;
 
-    // GOAWAY tells a client to send further requests on a new connection. Normally it is sent as
-    // soon as shutdown starts.
-    //
-    // A client is *late* if it connects after that, during `server.shutdown_delay`, because its
-    // load balancer still sends it here. With an immediate GOAWAY, it could reconnect again and
-    // again without sending its request. It therefore gets the GOAWAY with its first request, or
-    // when draining starts.
     let is_late = shutdown.phase() > Phase::Running;
     let goaway_phase = if is_late {
         Phase::Draining
     } else {
         Phase::NotReady
     };
-    let late_request = Notify::new();
+    let request_from_late_client = Notify::new();
 
     let service = service_fn(|request| {
         if is_late {
-            late_request.notify_one();
+            request_from_late_client.notify_one();
         }
         connection.start_request(request)
     });
@@ -56,13 +65,15 @@ pub(in crate::server) async fn serve(connection: &Connection<'_>, io: Io) {
         .serve_connection(TokioIo::new(io), service);
     let mut timed = TimedConnection::new(serving, Arc::clone(activity));
 
+    // Serve until the GOAWAY is due. `timed` completes when the connection closes or times out.
     tokio::select! {
         _ = &mut timed => return,
         () = shutdown.reached(goaway_phase) => {}
-        () = late_request.notified() => {}
+        () = request_from_late_client.notified() => {}
     }
 
-    // The client gets a GOAWAY, and its running requests continue.
+    // Send the GOAWAY, and serve the running requests. hyper is polled first, so that it writes
+    // what it can before the check below.
     timed.connection().graceful_shutdown();
     tokio::select! {
         biased;
@@ -70,7 +81,7 @@ pub(in crate::server) async fn serve(connection: &Connection<'_>, io: Io) {
         () = server.drained.cancelled() => {}
     }
 
-    // All requests have ended. Stay open only to flush output that the client has not read yet.
+    // All requests have ended. Stay open only if a write is waiting for the client to read.
     if activity.is_blocked() {
         // The connection is closed afterwards, whatever the result.
         let _ = timed.await;
