@@ -20,6 +20,7 @@ mod endpoint;
 mod endpoints;
 mod error;
 pub(crate) mod headers;
+mod health;
 mod http1;
 mod http2;
 mod local_ports;
@@ -98,9 +99,18 @@ struct Requirements {
     purpose: Purpose,
     /// When the checkout began.
     started: Instant,
-    /// How long a pooled HTTP/2 connection may have been idle. The HTTP/1.1 pool has its own,
-    /// stricter rule. `None` forbids the reuse of both kinds.
-    max_idle: Option<Duration>,
+    reuse: Reuse,
+}
+
+/// Whether a checkout may use a connection that existed before it began.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reuse {
+    Allowed {
+        /// The longest time since an HTTP/2 connection last received data. The HTTP/1.1 pool has
+        /// its own, stricter rule.
+        max_http2_idle: Duration,
+    },
+    Forbidden,
 }
 
 /// An HTTP/1.1 connection or an HTTP/2 stream, reserved for one request.
@@ -151,8 +161,10 @@ impl Upstream {
         self.uploads.pending.wait().await;
     }
 
-    /// Returns a connection to the next address in turn, reusing a pooled one or connecting within
-    /// `connect_timeout`. If that address is unreachable, tries the others.
+    /// Returns a pooled or new connection, within `connect_timeout`.
+    ///
+    /// The addresses take turns. One that is down is passed over, unless its retry is due. If the
+    /// chosen address is unreachable, or none could be chosen, the others are tried.
     ///
     /// # Errors
     /// Fails if no address provides a connection in time.
@@ -161,34 +173,33 @@ impl Upstream {
         freshness: Freshness,
         purpose: Purpose,
     ) -> Result<Connection, ConnectError> {
-        let started = Instant::now();
-        let max_idle = match freshness {
-            Freshness::Any => Some(http1::IDLE_TIMEOUT),
-            Freshness::Recent => Some(self.settings.idle_reuse),
-            Freshness::New => None,
-        };
-
-        // `next` rotates through the addresses, and skips those that are down unless their retry is
-        // due. It returns `None` if none qualifies, or none has been resolved yet.
-        let first = self.endpoints.next(started);
-        if let Some(endpoint) = &first
-            && let Some(max_idle) = max_idle
-            && !endpoint.is_down()
-            && let Some(idle) = endpoint.take_idle(purpose, started, max_idle)
-        {
-            return Ok(Connection::reused(idle, endpoint));
-        }
-
-        // Most requests reuse a connection, so the box keeps their future small.
-        Box::pin(self.connect_to_any(
-            first,
-            Requirements {
+        // Most requests reuse a connection, so the block and the box keep their future small.
+        let connecting = {
+            let requirements = Requirements {
                 purpose,
-                started,
-                max_idle,
-            },
-        ))
-        .await
+                started: Instant::now(),
+                reuse: self.reuse_for(freshness),
+            };
+
+            let first = self.endpoints.take_turn(requirements.started);
+            if let Some(endpoint) = &first
+                && !endpoint.health.is_down()
+                && let Some(idle) = endpoint.take_idle(requirements, requirements.started)
+            {
+                return Ok(Connection::reused(idle, endpoint));
+            }
+            Box::pin(self.connect_to_any(first, requirements))
+        };
+        connecting.await
+    }
+
+    fn reuse_for(&self, freshness: Freshness) -> Reuse {
+        let max_http2_idle = match freshness {
+            Freshness::Any => http1::IDLE_TIMEOUT,
+            Freshness::Recent => self.settings.idle_reuse,
+            Freshness::New => return Reuse::Forbidden,
+        };
+        Reuse::Allowed { max_http2_idle }
     }
 
     /// Records the `result` of [`Connection::send`] in the health of `endpoint`.
@@ -213,7 +224,7 @@ impl Upstream {
         if has_failed {
             self.endpoints.record_failure(endpoint, Instant::now());
         } else {
-            endpoint.record_success();
+            endpoint.health.record_success();
         }
     }
 
@@ -229,14 +240,18 @@ impl Upstream {
         let requirements = Requirements {
             purpose,
             started: Instant::now(),
-            max_idle: None,
+            reuse: Reuse::Forbidden,
         };
         self.connect_to(endpoint, requirements, self.settings.connect_timeout)
             .await
     }
 
-    /// Tries each address until one provides a connection, starting with `first`. Connecting sends
-    /// no request bytes.
+    /// Tries each address until one provides a connection: `first`, which is the address whose turn
+    /// it is, and then the others from the healthiest down. For each address, it
+    ///
+    /// 1. takes a pooled connection, if there is one and reuse is allowed;
+    /// 2. otherwise connects, which sends no request bytes;
+    /// 3. records in the address's health whether that succeeded.
     async fn connect_to_any(
         &self,
         first: Option<Arc<Endpoint>>,
@@ -244,8 +259,7 @@ impl Upstream {
     ) -> Result<Connection, ConnectError> {
         let started = tokio::time::Instant::from_std(requirements.started);
         let deadline = started + self.settings.connect_timeout;
-        // `candidates` lists all addresses: `first`, then the others from the healthiest down. It
-        // may have to wait for the first DNS lookup.
+        // This may have to wait for the first DNS lookup.
         let candidates = timeout_at(deadline, self.endpoints.candidates(first.as_ref()))
             .await
             .map_err(|_elapsed| ConnectError::ConnectTimeout)??;
@@ -257,16 +271,14 @@ impl Upstream {
                 break;
             }
 
-            // If `first` is down, it was chosen because it is due for a retry. Only a new
+            // An address that is down gets its turn only when its retry is due. Only a new
             // connection shows whether it is reachable again.
             let mut requirements = requirements;
-            if index == 0 && first.is_some() && endpoint.is_down() {
-                requirements.max_idle = None;
+            let is_retry = index == 0 && first.is_some() && endpoint.health.is_down();
+            if is_retry {
+                requirements.reuse = Reuse::Forbidden;
             }
-            if let Some(max_idle) = requirements.max_idle
-                && let Some(idle) =
-                    endpoint.take_idle(requirements.purpose, Instant::now(), max_idle)
-            {
+            if let Some(idle) = endpoint.take_idle(requirements, Instant::now()) {
                 return Ok(Connection::reused(idle, endpoint));
             }
 
@@ -276,10 +288,10 @@ impl Upstream {
             // If there is only one address, it is never marked as down, because no other could take
             // its requests. It can still be down from a time when there were several, and its
             // recovery is then recorded.
-            if candidates.len() > 1 || endpoint.is_down() {
+            if candidates.len() > 1 || endpoint.health.is_down() {
                 match &result {
-                    Ok(_) => endpoint.record_reachable(),
-                    Err(error) => endpoint.record_unreachable(error, Instant::now()),
+                    Ok(_) => endpoint.health.record_reachable(),
+                    Err(error) => endpoint.health.record_unreachable(error, Instant::now()),
                 }
             }
 
@@ -334,7 +346,7 @@ fn time_for_attempt(
     next: Option<&Arc<Endpoint>>,
     time_left: Duration,
 ) -> Duration {
-    let has_fallback = next.is_some_and(|next| !next.is_down() || endpoint.is_down());
+    let has_fallback = next.is_some_and(|next| !next.health.is_down() || endpoint.health.is_down());
     if has_fallback {
         time_left / 2
     } else {

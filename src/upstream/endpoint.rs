@@ -1,52 +1,33 @@
-//! One address of the upstream, with its pooled connections, its choice of HTTP version and its
-//! health.
+//! One address of the upstream, with its pooled connections and its choice of HTTP version.
+//!
+//! | `upstream.http` | Without TLS | With TLS |
+//! |---|---|---|
+//! | `1.1` | HTTP/1.1 | HTTP/1.1 |
+//! | `2` | HTTP/2 | HTTP/2, or an error if the handshake does not select it |
+//! | `auto` | HTTP/1.1 | The upstream's choice, but HTTP/1.1 for an `Upgrade` request |
+//!
+//! An HTTP/1.1 connection leaves its pool for each request. An HTTP/2 connection stays in its pool,
+//! and each request reserves a stream on it.
 
 use std::{
     net::SocketAddr,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+        atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use http::HeaderValue;
-use parking_lot::Mutex;
 
 use super::{
-    ConnectError, ConnectionKind, HostPolicy, HttpVersion, Purpose, Requirements, Settings, Target,
-    connect,
-    http1::{self, Http1Checkout, Http1Connection, Uploads, pool::Pool},
-    http2::{Http2Connection, Http2Pool, Http2Stream},
+    ConnectError, ConnectionKind, HostPolicy, HttpVersion, Purpose, Requirements, Reuse, Settings,
+    Target, connect,
+    health::HealthTracker,
+    http1::{Http1Checkout, Http1Connection, Uploads, pool::Pool},
+    http2::{Http2Connection, Http2Pool},
 };
 use crate::tls;
-
-/// The bounds of the delay between two retries of an address that is down. The delay equals the
-/// time for which the address has been down, so it doubles: retries come after 1, 2, 4, 8 seconds
-/// and so on.
-const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
-
-/// Whether an address takes requests, from best to worst. One that is not `Up` is *down*, and is
-/// skipped.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Health {
-    Up,
-    /// It accepts connections, but loses responses or returns gateway errors. Only another response
-    /// shows recovery.
-    Failing,
-    /// The last attempt to connect failed.
-    Unreachable,
-}
-
-/// A period in which an address is down.
-#[derive(Debug)]
-struct Outage {
-    health: Health,
-    started: Instant,
-    /// When one request may next try the address.
-    retry_at: Instant,
-}
 
 /// One address of one entry in `upstream.url`. Dropping it closes its idle connections.
 #[derive(Debug, derive_more::Display)]
@@ -69,11 +50,7 @@ pub struct Endpoint {
     http2_streamed: Http2Pool,
     /// Whether the upstream chose HTTP/1.1 when it was last offered both versions.
     prefers_http1: AtomicBool,
-    /// Whether `outage` is set, readable without the lock.
-    is_down: AtomicBool,
-    outage: Mutex<Option<Outage>>,
-    /// The number of consecutive requests that failed after they were sent.
-    failures: AtomicU32,
+    pub(super) health: HealthTracker,
 }
 
 impl Endpoint {
@@ -89,115 +66,34 @@ impl Endpoint {
             None
         };
 
+        let pool = Arc::new(Pool::new(target, address, settings.idle_reuse));
+        let health = HealthTracker::new(pool.address.clone());
         Arc::new(Self {
             target: target.clone(),
             address,
             host,
             http: settings.http,
-            pool: Arc::new(Pool::new(target, address, settings.idle_reuse)),
+            pool,
             http2_protected: Http2Pool::default(),
             http2_streamed: Http2Pool::default(),
             prefers_http1: AtomicBool::new(false),
-            is_down: AtomicBool::new(false),
-            outage: Mutex::default(),
-            failures: AtomicU32::new(0),
+            health,
         })
     }
 
-    pub(super) fn is_down(&self) -> bool {
-        self.is_down.load(Relaxed)
-    }
-
-    pub(super) fn health(&self) -> Health {
-        match &*self.outage.lock() {
-            Some(outage) => outage.health,
-            None => Health::Up,
-        }
-    }
-
-    /// Returns whether the caller should try this address although it is down. Only one caller gets
-    /// `true` per delay.
-    #[must_use]
-    pub(super) fn claim_retry(&self, now: Instant) -> bool {
-        let mut guard = self.outage.lock();
-        let Some(outage) = guard.as_mut() else {
-            return false;
-        };
-        if now < outage.retry_at {
-            return false;
-        }
-
-        let down_for = now.duration_since(outage.started);
-        outage.retry_at = now + down_for.clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
-        true
-    }
-
-    /// Records that an attempt to connect succeeded.
-    pub(super) fn record_reachable(&self) {
-        self.end_outage(Health::Unreachable);
-    }
-
-    /// Records that an attempt to connect failed.
-    pub(super) fn record_unreachable(&self, error: &ConnectError, now: Instant) {
-        let was_up = self.begin_outage(Health::Unreachable, now);
-        if was_up {
-            tracing::warn!(address = %self, %error, "skipping an unreachable upstream address");
-        }
-    }
-
-    /// Records a response that shows that the application is running.
-    pub(super) fn record_success(&self) {
-        // Usually nothing changes. The check then avoids writes to memory that all workers share.
-        if self.failures.load(Relaxed) > 0 || self.is_down() {
-            self.failures.store(0, Relaxed);
-            self.end_outage(Health::Failing);
-        }
-    }
-
-    /// Records a lost response or a gateway error, and returns the number of consecutive ones.
-    pub(super) fn record_failure(&self) -> u32 {
-        self.failures.fetch_add(1, Relaxed).saturating_add(1)
-    }
-
-    /// Starts to skip the address, and returns whether it was up until now. An address that is
-    /// already down keeps the `health` with which its outage began.
-    pub(super) fn begin_outage(&self, health: Health, now: Instant) -> bool {
-        let mut outage = self.outage.lock();
-        if outage.is_some() {
-            return false;
-        }
-
-        *outage = Some(Outage {
-            health,
-            started: now,
-            retry_at: now + MIN_RETRY_DELAY,
-        });
-        self.is_down.store(true, Relaxed);
-        true
-    }
-
-    /// Stops skipping the address if its outage is of the kind `health`. Each kind has its own
-    /// proof of recovery. For example, a successful connect ends `Unreachable` but not `Failing`.
-    fn end_outage(&self, health: Health) {
-        let mut outage = self.outage.lock();
-        let ended = outage.take_if(|outage| outage.health == health);
-        if ended.is_some() {
-            self.is_down.store(false, Relaxed);
-            tracing::info!(address = %self, "an upstream address is reachable again");
-        }
-    }
-
-    /// Returns a pooled connection. `max_idle` applies to HTTP/2, because the HTTP/1.1 pool has a
-    /// stricter rule.
+    /// Returns a pooled connection, if there is one that `requirements` allow.
     pub(super) fn take_idle(
         &self,
-        purpose: Purpose,
+        requirements: Requirements,
         now: Instant,
-        max_idle: Duration,
     ) -> Option<ConnectionKind> {
-        let created_after = None;
+        if requirements.reuse == Reuse::Forbidden {
+            return None;
+        }
+
+        let purpose = requirements.purpose;
         if self.allows_http2(purpose)
-            && let Some(stream) = self.http2_pool(purpose).take(now, max_idle, created_after)
+            && let Some(stream) = self.http2_pool(purpose).reserve(requirements, now)
         {
             return Some(ConnectionKind::Http2(stream));
         }
@@ -224,7 +120,10 @@ impl Endpoint {
         let mut _connect_guard = None;
         if self.expects_http2(purpose) {
             let guard = self.http2_pool(purpose).connect_lock.lock().await;
-            if let Some(stream) = self.share_http2(requirements) {
+            if let Some(stream) = self
+                .http2_pool(purpose)
+                .reserve(requirements, Instant::now())
+            {
                 return Ok(ConnectionKind::Http2(stream));
             }
 
@@ -236,20 +135,6 @@ impl Endpoint {
         }
 
         self.open(settings, uploads, purpose).await
-    }
-
-    /// Reserves a stream on an HTTP/2 connection that another task has opened.
-    ///
-    /// A `max_idle` of `None` asks for a new connection. One that was opened after the checkout
-    /// began counts as new.
-    fn share_http2(&self, requirements: Requirements) -> Option<Http2Stream> {
-        let pool = self.http2_pool(requirements.purpose);
-        let now = Instant::now();
-        // The last argument of `take` is the time after which the connection must have been opened.
-        match requirements.max_idle {
-            Some(max_idle) => pool.take(now, max_idle, None),
-            None => pool.take(now, http1::IDLE_TIMEOUT, Some(requirements.started)),
-        }
     }
 
     /// Opens a connection with an HTTP version that both sides allow.
@@ -269,9 +154,7 @@ impl Endpoint {
             self.prefers_http1.store(false, Relaxed);
             let scheme = if self.is_encrypted() { "https" } else { "http" };
             let connection = Http2Connection::handshake(dialed.socket, scheme).await?;
-            // `put` adds the connection to the pool, and reserves its first stream for this
-            // request.
-            let stream = self.http2_pool(purpose).put(connection);
+            let stream = self.http2_pool(purpose).add_and_reserve(connection);
             return Ok(ConnectionKind::Http2(stream));
         }
 

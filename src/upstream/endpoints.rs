@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::{net::lookup_host, sync::watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{ConnectError, Endpoint, Settings, Target, endpoint::Health};
+use super::{ConnectError, Endpoint, Settings, Target, health::Health};
 
 /// The time between DNS lookups. The system resolver does not report a record's TTL.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
@@ -101,10 +101,10 @@ impl Endpoints {
         }
     }
 
-    /// Returns the next address in turn that is up or due for a retry. Only one caller gets each
-    /// retry. Returns `None` if there is no such address. If there is only one address, it is
-    /// returned whatever its health.
-    pub(super) fn next(&self, now: Instant) -> Option<Arc<Endpoint>> {
+    /// Advances the rotation to the next address that is up or due for a retry, and returns it.
+    /// Only one caller gets each retry. Returns `None` if there is no such address. If there is
+    /// only one address, it is returned whatever its health.
+    pub(super) fn take_turn(&self, now: Instant) -> Option<Arc<Endpoint>> {
         let endpoints = self.table.endpoints.load();
         if let [only] = endpoints.as_slice() {
             return Some(Arc::clone(only));
@@ -113,7 +113,7 @@ impl Endpoints {
         for _ in 0..endpoints.len() {
             let turn = self.turn.fetch_add(1, Relaxed);
             let endpoint = &endpoints[turn % endpoints.len()];
-            let may_try = !endpoint.is_down() || endpoint.claim_retry(now);
+            let may_try = !endpoint.health.is_down() || endpoint.health.claim_retry(now);
             if may_try {
                 return Some(Arc::clone(endpoint));
             }
@@ -142,7 +142,7 @@ impl Endpoints {
         candidates.sort_by_cached_key(|endpoint| {
             let is_first = first.is_some_and(|first| Arc::ptr_eq(first, endpoint));
             let rank = if is_first { 0 } else { 1 };
-            (rank, endpoint.health())
+            (rank, endpoint.health.current())
         });
         Ok(candidates)
     }
@@ -166,14 +166,17 @@ impl Endpoints {
     /// addresses share, or the requests themselves may cause them. Skipping more addresses would
     /// then not help.
     pub(super) fn record_failure(&self, endpoint: &Endpoint, now: Instant) {
-        let consecutive_failures = endpoint.record_failure();
+        let consecutive_failures = endpoint.health.record_failure();
         if consecutive_failures < MAX_FAILURES {
             return;
         }
 
         let _skip_guard = self.table.skip_lock.lock();
         let all = self.table.endpoints.load();
-        let count = |health| all.iter().filter(|other| other.health() == health).count();
+        let count = |health| {
+            let healths = all.iter().map(|other| other.health.current());
+            healths.filter(|other| *other == health).count()
+        };
         let failing = count(Health::Failing);
         let reachable = failing + count(Health::Up);
         // Skipping one more address would leave fewer than half of the reachable ones in use.
@@ -181,7 +184,7 @@ impl Endpoints {
             return;
         }
 
-        let was_up = endpoint.begin_outage(Health::Failing, now);
+        let was_up = endpoint.health.begin_outage(Health::Failing, now);
         if was_up {
             tracing::warn!(
                 address = %endpoint,
@@ -308,7 +311,7 @@ mod tests {
 
     /// Returns the last digit of each of the next `count` addresses, or `-` where there is none.
     fn turns(endpoints: &Endpoints, now: Instant, count: usize) -> String {
-        let next_digit = || match endpoints.next(now) {
+        let next_digit = || match endpoints.take_turn(now) {
             Some(endpoint) => endpoint.target.authority().pop().unwrap(),
             None => '-',
         };
@@ -319,9 +322,11 @@ mod tests {
     fn unreachable_address_is_skipped_with_growing_delays() {
         let endpoints = fixed(&["10.0.0.1", "10.0.0.2", "10.0.0.3"]);
         let start = Instant::now();
-        let first = endpoints.next(start).unwrap();
+        let first = endpoints.take_turn(start).unwrap();
 
-        first.record_unreachable(&ConnectError::ConnectTimeout, start);
+        first
+            .health
+            .record_unreachable(&ConnectError::ConnectTimeout, start);
         assert_eq!(turns(&endpoints, start, 6), "232323");
 
         let mut retry_seconds = Vec::new();
@@ -334,7 +339,7 @@ mod tests {
         // The delay doubles until it reaches its maximum of 30 seconds.
         assert_eq!(retry_seconds, [1, 2, 4, 8, 16, 32, 62, 92]);
 
-        first.record_reachable();
+        first.health.record_reachable();
         assert_eq!(turns(&endpoints, start, 6).matches('1').count(), 2);
     }
 
@@ -354,7 +359,7 @@ mod tests {
 
         // Only consecutive failures count.
         fail(first, MAX_FAILURES - 1);
-        first.record_success();
+        first.health.record_success();
         fail(first, MAX_FAILURES - 1);
         assert_eq!(turns(&endpoints, now, 5), "12345");
 
@@ -362,19 +367,23 @@ mod tests {
         for endpoint in all.iter() {
             fail(endpoint, MAX_FAILURES);
         }
-        first.record_reachable();
+        first.health.record_reachable();
         assert_eq!(turns(&endpoints, now, 3), "345");
 
         // Each skipped address gets one retry after the delay.
         let after_delay = now + Duration::from_secs(1);
         assert_eq!(turns(&endpoints, after_delay, 8), "12345345");
 
-        first.record_success();
+        first.health.record_success();
         assert_eq!(turns(&endpoints, now, 4), "1345");
 
         // Unreachable addresses cannot take over the requests, so the third is not skipped.
-        fourth.record_unreachable(&ConnectError::ConnectTimeout, now);
-        fifth.record_unreachable(&ConnectError::ConnectTimeout, now);
+        fourth
+            .health
+            .record_unreachable(&ConnectError::ConnectTimeout, now);
+        fifth
+            .health
+            .record_unreachable(&ConnectError::ConnectTimeout, now);
         fail(third, MAX_FAILURES);
         assert_eq!(turns(&endpoints, now, 2), "13");
     }

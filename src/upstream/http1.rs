@@ -13,6 +13,14 @@
 //! request body. A *permit* is one of the `upstream.max_connections` places, which every protected
 //! request holds. The [`WriteTracker`] of a connection records how much of the request has been
 //! written, and the [`Pool`] decides whether a connection is safe to reuse.
+//!
+//! A failed send reports its [`SendState`] as follows:
+//!
+//! | Failure | State |
+//! |---|---|
+//! | hyper never got the request, or has returned it | `NeverWritten` |
+//! | The response cannot be forwarded | `ResponseLost` |
+//! | Any other | What the tracker shows after the connection has been closed |
 
 mod connection;
 mod head_end;
@@ -58,6 +66,8 @@ pub(super) struct Http1Checkout {
     connection: Http1Connection,
     pool: Weak<Pool>,
     is_reused: bool,
+    /// `Close` until the response head allows something else.
+    after_response: AfterResponse,
 }
 
 impl Http1Checkout {
@@ -67,6 +77,7 @@ impl Http1Checkout {
             connection,
             pool: Arc::downgrade(pool),
             is_reused: false,
+            after_response: AfterResponse::Close,
         }
     }
 
@@ -76,6 +87,7 @@ impl Http1Checkout {
             connection,
             pool: Arc::downgrade(pool),
             is_reused: true,
+            after_response: AfterResponse::Close,
         }
     }
 
@@ -83,9 +95,9 @@ impl Http1Checkout {
         &self.connection.tracker
     }
 
-    /// Makes the connection available for reuse, after the response body has been read to its end.
+    /// Gives up the connection after the response body has been read to its end.
     pub(super) fn finish(self) {
-        self.connection.recycle(self.pool);
+        self.connection.recycle(self.after_response, self.pool);
     }
 
     /// See [`super::Connection::send`]. Dropping the future closes the connection.
@@ -98,7 +110,7 @@ impl Http1Checkout {
     ) -> Result<Response<UpstreamBody>, SendError> {
         // Data that arrives before the request is sent would be mistaken for its response.
         if !self.connection.is_open_and_idle() {
-            self.record_close(SendState::NeverWritten);
+            self.record_upstream_close(SendState::NeverWritten);
             let reason = "the upstream closed the connection or sent unexpected data before the \
                           request was sent";
             return Err(unsent_error(request, reason));
@@ -146,7 +158,7 @@ impl Http1Checkout {
         // hyper calls a failure of the request body a *user* error, and a malformed response a
         // *parse* error. Any other error is taken for a close by the upstream.
         if !error.is_user() && !error.is_parse() {
-            self.record_close(self.connection.tracker.send_state());
+            self.record_upstream_close(self.connection.tracker.send_state());
         }
 
         match unsent_request {
@@ -157,7 +169,7 @@ impl Http1Checkout {
 
     /// Pauses reuse if the upstream has closed a reused connection instead of responding. Also
     /// warns if any of the request was written, because its outcome is then unknown.
-    fn record_close(&self, state: SendState) {
+    fn record_upstream_close(&self, state: SendState) {
         if !self.is_reused {
             return;
         }
@@ -206,7 +218,7 @@ impl Http1Checkout {
             return Ok(Response::from_parts(head, UpstreamBody::detached(body)));
         }
 
-        self.connection.after_response =
+        self.after_response =
             self.choose_after_response(request_info, &response_info, head.status, &body);
         self.connection.keep_alive = response_info.keep_alive.unwrap_or(IDLE_TIMEOUT);
 
@@ -214,7 +226,15 @@ impl Http1Checkout {
         Ok(Response::from_parts(head, body))
     }
 
-    /// Decides what happens to the connection once the response body has been read.
+    /// Decides what happens to the connection once the response body has been read. The first rule
+    /// that applies decides:
+    ///
+    /// 1. If the upstream does not keep the connection open, it is closed.
+    /// 2. If the upload is unfinished, see [`Self::choose_after_early_response`].
+    /// 3. A body with neither a length nor chunks ends when the upstream closes the connection
+    ///    (RFC 9112 §6.3). The pool must not see that close, because it would pause all reuse.
+    /// 4. A connection that NTLM or Negotiate has authenticated must not serve another caller.
+    /// 5. Any other connection is reused.
     fn choose_after_response(
         &self,
         request_info: &RequestInfo,
@@ -225,29 +245,30 @@ impl Http1Checkout {
         if !response_info.is_persistent {
             return AfterResponse::Close;
         }
-
-        // An upstream may respond first and read the request body afterwards. If that response is a
-        // success and the request is protected, retries will get a replay of the success. The
-        // upstream must then really receive the whole body, so the upload continues. In every other
-        // case, the upload is abandoned. A protected request is recognized by its permit.
-        let tracker = self.tracker();
-        if !tracker.is_sent() {
-            let is_error = status.is_client_error() || status.is_server_error();
-            return if tracker.has_permit() && !is_error {
-                AfterResponse::FinishUpload
-            } else {
-                AfterResponse::Close
-            };
+        if !self.tracker().is_sent() {
+            return self.choose_after_early_response(status);
         }
 
-        // A body with neither a length nor chunks ends when the upstream closes the connection (RFC
-        // 9112 §6.3). That close is expected. If the connection were offered to the pool, the pool
-        // would take it for a close without notice, and would pause all reuse.
         let is_framed = body.size_hint().exact().is_some() || response_info.has_transfer_encoding;
-        let is_tied_to_caller =
-            request_info.uses_connection_auth || response_info.uses_connection_auth;
-        if is_framed && !is_tied_to_caller {
-            AfterResponse::Reuse
+        if !is_framed {
+            return AfterResponse::Close;
+        }
+        if request_info.uses_connection_auth || response_info.uses_connection_auth {
+            return AfterResponse::Close;
+        }
+        AfterResponse::Reuse
+    }
+
+    /// Decides whether the upload continues after a response that preceded its end.
+    ///
+    /// An upstream may respond first and read the request body afterwards. If the request is
+    /// protected and the response is a success, retries will get a replay of that success, so the
+    /// upstream must really receive the whole body. Any other upload is abandoned.
+    fn choose_after_early_response(&self, status: StatusCode) -> AfterResponse {
+        let is_protected = self.tracker().has_permit();
+        let is_error = status.is_client_error() || status.is_server_error();
+        if is_protected && !is_error {
+            AfterResponse::FinishUpload
         } else {
             AfterResponse::Close
         }

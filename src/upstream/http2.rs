@@ -26,7 +26,8 @@ use tokio_util::{io::InspectReader, task::AbortOnDropHandle};
 
 use self::preface::ReadObserver;
 use super::{
-    ConnectError, ConnectionKind, RequestBody, SendError, SendState, UpstreamBody, UpstreamPermit,
+    ConnectError, ConnectionKind, RequestBody, Requirements, Reuse, SendError, SendState,
+    UpstreamBody, UpstreamPermit,
     body::TrackedBody,
     headers::{self, NominatedHeaders},
     http1::IDLE_TIMEOUT,
@@ -92,15 +93,9 @@ impl Drop for Http2Stream {
 }
 
 impl Http2Pool {
-    /// Reserves a stream on the newest connection that has capacity and has received data within
-    /// `max_idle`. If `created_after` is given, the connection must also have been opened after
-    /// that time. Also removes the connections that have closed or expired.
-    pub(super) fn take(
-        &self,
-        now: Instant,
-        max_idle: Duration,
-        created_after: Option<Instant>,
-    ) -> Option<Http2Stream> {
+    /// Reserves a stream on the newest connection that has capacity and meets `requirements`. Also
+    /// removes the connections that have closed or expired.
+    pub(super) fn reserve(&self, requirements: Requirements, now: Instant) -> Option<Http2Stream> {
         let mut connections = self.connections.lock();
         let removed: Vec<_> = connections
             .extract_if(.., |connection| !connection.should_retain(now))
@@ -109,8 +104,7 @@ impl Http2Pool {
         let stream = connections
             .iter()
             .rev()
-            .filter(|connection| connection.time_since_read(now) <= max_idle)
-            .filter(|connection| created_after.is_none_or(|time| connection.created() > time))
+            .filter(|connection| connection.meets(requirements, now))
             .find_map(Http2Connection::reserve_stream);
 
         // The removed connections are closed outside the lock.
@@ -121,7 +115,7 @@ impl Http2Pool {
 
     /// Adds a new connection and reserves its first stream. Also closes all idle connections,
     /// because a new one is opened only when none of them could be used.
-    pub(super) fn put(&self, connection: Http2Connection) -> Http2Stream {
+    pub(super) fn add_and_reserve(&self, connection: Http2Connection) -> Http2Stream {
         connection.active_streams.store(1, Relaxed);
         let connection = Arc::new(connection);
 
@@ -187,6 +181,16 @@ impl Http2Connection {
             scheme,
             _task: task,
         })
+    }
+
+    /// Returns whether a checkout with `requirements` may use this connection.
+    fn meets(&self, requirements: Requirements, now: Instant) -> bool {
+        let idle_for = self.time_since_read(now);
+        match requirements.reuse {
+            Reuse::Allowed { max_http2_idle } => idle_for <= max_http2_idle,
+            // A connection that another task has opened since the checkout began counts as new.
+            Reuse::Forbidden => idle_for <= IDLE_TIMEOUT && self.created() > requirements.started,
+        }
     }
 
     fn created(&self) -> Instant {
@@ -414,7 +418,7 @@ mod tests {
         let connection = Http2Connection::handshake(Box::new(socket), "http")
             .await
             .unwrap();
-        let stream = Http2Pool::default().put(connection);
+        let stream = Http2Pool::default().add_and_reserve(connection);
         (stream, server)
     }
 

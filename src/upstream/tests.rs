@@ -322,7 +322,7 @@ async fn next_data(body: &mut UpstreamBody) -> Bytes {
 
 /// Returns the HTTP/1.1 pool of an upstream that has one address.
 fn pool(upstream: &Upstream) -> Arc<http1::pool::Pool> {
-    Arc::clone(&upstream.endpoints.next(Instant::now()).unwrap().pool)
+    Arc::clone(&upstream.endpoints.take_turn(Instant::now()).unwrap().pool)
 }
 
 fn idle_count(upstream: &Upstream) -> usize {

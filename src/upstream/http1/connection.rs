@@ -63,8 +63,6 @@ pub(in crate::upstream) struct Http1Connection {
     pub(super) tracker: Arc<WriteTracker>,
     /// Maximum idle time: the upstream's `Keep-Alive: timeout=` minus a safety margin.
     pub(super) keep_alive: Duration,
-    /// Decided when the response head arrives.
-    pub(super) after_response: AfterResponse,
     /// Index of the worker thread that runs `task`.
     pub(super) worker: usize,
     uploads: Arc<Uploads>,
@@ -113,7 +111,6 @@ impl Http1Connection {
             task: Some(AbortOnDropHandle::new(task)),
             tracker,
             keep_alive: IDLE_TIMEOUT,
-            after_response: AfterResponse::Close,
             worker: workers::current_index(),
             uploads: Arc::clone(uploads),
         })
@@ -130,15 +127,16 @@ impl Http1Connection {
         !self.is_closed() && self.tracker.is_open_and_idle()
     }
 
-    /// Offers the connection to `pool` after a response. Closes it instead if it is not reusable,
-    /// does not become ready in time, or the pool no longer exists.
-    pub(super) fn recycle(mut self, pool: Weak<Pool>) {
-        match self.after_response {
+    /// Carries out `action` once a response has ended. A connection that is to be reused is closed
+    /// instead if it does not become ready in time, or `pool` no longer exists.
+    pub(super) fn recycle(mut self, action: AfterResponse, pool: Weak<Pool>) {
+        match action {
+            // Dropping `self` closes the connection.
             AfterResponse::Close => {}
             AfterResponse::Reuse if self.sender.is_ready() => self.return_to_pool(&pool),
             // The body can end slightly before the connection task becomes ready, so a task waits
-            // for that. If the connection closes instead, it is still passed to the pool. That is
-            // how the pool learns of a close without notice, and pauses reuse.
+            // for that. If the connection closes instead, it is still passed to the pool, which
+            // thereby learns that the upstream closes connections without announcing it.
             AfterResponse::Reuse => {
                 tokio::spawn(async move {
                     let ready_or_closed = timeout(READY_TIMEOUT, self.sender.ready()).await;

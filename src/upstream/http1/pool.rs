@@ -11,6 +11,14 @@
 //! 2. A connection is then reused only within half of that time.
 //! 3. If the upstream closes a connection earlier and without notice, the evidence is discarded.
 //!    A *pause* follows, in which no connection is reused or watched.
+//!
+//! The pool thus moves through the [`Phase`]s in this order:
+//!
+//! ```text
+//! Unwatched --a response ends--> Watching --it stays open--> Reusing
+//!     ^                             |                           |
+//!     +-------- Paused <------------+--a close without notice---+
+//! ```
 
 use std::{
     collections::VecDeque,
@@ -72,9 +80,30 @@ struct State {
     /// When the latest pause ends or ended.
     resume_at: Option<Instant>,
     /// The length of the latest pause.
-    pause: Duration,
+    pause_length: Duration,
     /// The number of connections that were closed during the latest pause.
     closed_in_pause: usize,
+}
+
+/// What the pool does with a connection whose response has ended. It follows from the [`State`].
+enum Phase {
+    /// There is no evidence, so the connection becomes the watched one.
+    Unwatched,
+    /// Another connection is being watched, so this one is closed.
+    Watching,
+    /// There is evidence, so the connection is kept for reuse.
+    Reusing { stays_open: Duration },
+    /// The connection is closed.
+    Paused,
+}
+
+/// What became of the watched connection.
+#[derive(Clone, Copy)]
+enum WatchResult {
+    /// It was still open and idle after this time.
+    StayedOpen(Duration),
+    /// The upstream closed it, or sent unexpected data.
+    Closed,
 }
 
 #[derive(Debug)]
@@ -105,7 +134,8 @@ impl Pool {
         }
     }
 
-    /// Removes and returns a connection that is safe to reuse.
+    /// Removes and returns a connection that is safe to reuse. Starts a pause instead if the chosen
+    /// one has closed.
     pub(in crate::upstream) fn take(&self, now: Instant) -> Option<Http1Connection> {
         let mut state = self.state.lock();
         let index = select_connection(&state.idle, now)?;
@@ -113,7 +143,7 @@ impl Pool {
 
         // The upstream has closed it early and without notice (rule 3).
         if connection.is_closed() {
-            self.pause(&mut state, now);
+            self.start_pause(&mut state, now);
             return None;
         }
         Some(connection)
@@ -129,74 +159,74 @@ impl Pool {
 
         let mut state = self.state.lock();
         if connection.is_closed() {
-            self.pause(&mut state, now);
+            self.start_pause(&mut state, now);
             return;
         }
 
-        // With evidence, the connection is kept for reuse.
-        if let Some(stays_open) = state.stays_open {
-            if state.idle.len() == MAX_IDLE_CONNECTIONS {
-                state.idle.pop_front();
+        // A connection that is not stored below is dropped, which closes it. One that stays open
+        // carries no request, so it gives up its place in `upstream.max_connections`, its permit.
+        match state.phase(now) {
+            Phase::Unwatched => {
+                connection.tracker.release_permit();
+                let task = tokio::spawn(maintain(Arc::downgrade(self), connection, lifetime));
+                state.task = Some(AbortOnDropHandle::new(task));
             }
-            // Releasing the `upstream.max_connections` permit may wake a waiting request. That
-            // request cannot look into the pool until the lock is released, so it will find this
-            // connection instead of opening another.
-            connection.tracker.release_permit();
-            state.idle.push_back(IdleConnection {
-                connection,
-                since: now,
-                lifetime: lifetime.min(stays_open),
-            });
-            return;
-        }
-
-        if state.is_paused(now) {
-            // During a pause, the connection is dropped, which closes it.
-            state.closed_in_pause += 1;
-            if self.is_remote && state.closed_in_pause >= MAX_CLOSED_PER_PAUSE {
-                state.resume_at = Some(now);
+            Phase::Watching => {}
+            Phase::Reusing { stays_open } => {
+                if state.idle.len() == MAX_IDLE_CONNECTIONS {
+                    state.idle.pop_front();
+                }
+                // Releasing the permit may wake a waiting request. That request cannot look into
+                // the pool until the lock is released, so it will find this connection instead of
+                // opening another.
+                connection.tracker.release_permit();
+                state.idle.push_back(IdleConnection {
+                    connection,
+                    since: now,
+                    lifetime: lifetime.min(stays_open),
+                });
             }
-            return;
-        }
-
-        // The connection becomes the watched one, unless there already is one.
-        if state.task.is_none() {
-            // A watched connection carries no request, so it must not occupy a permit.
-            connection.tracker.release_permit();
-            let task = tokio::spawn(maintain(Arc::downgrade(self), connection, lifetime));
-            state.task = Some(AbortOnDropHandle::new(task));
+            Phase::Paused => {
+                state.closed_in_pause += 1;
+                if self.is_remote && state.closed_in_pause >= MAX_CLOSED_PER_PAUSE {
+                    state.resume_at = Some(now);
+                }
+            }
         }
     }
 
     /// Records that the upstream closed a connection after [`Self::take`] had returned it.
     pub(super) fn record_early_close(&self) {
-        self.pause(&mut self.state.lock(), Instant::now());
+        self.start_pause(&mut self.state.lock(), Instant::now());
     }
 
-    /// Records the evidence, and closes the connections that are too old to reuse.
-    ///
-    /// `stays_open` is how long the watched connection stayed open, or `None` if it did not last.
-    /// In that case, or if an idle connection has closed early, a pause starts instead.
-    fn sweep(&self, stays_open: Option<Duration>) {
+    /// Applies the result of the watch, and closes the connections that are too old to reuse.
+    /// Starts a pause instead if the watched connection or an idle one has closed early.
+    fn sweep(&self, watch: WatchResult) {
         let mut state = self.state.lock();
         let now = tokio::time::Instant::now().into_std();
 
         let has_early_close = state.idle.iter().any(|entry| entry.has_closed_early(now));
-        if stays_open.is_none() || has_early_close {
-            self.pause(&mut state, now);
-            return;
-        }
+        let stays_open = match watch {
+            WatchResult::StayedOpen(duration) if !has_early_close => duration,
+            WatchResult::StayedOpen(_) | WatchResult::Closed => {
+                self.start_pause(&mut state, now);
+                return;
+            }
+        };
 
-        // If `task` is `None`, a pause has just aborted this task, and its evidence is out of date.
-        if state.task.is_some() {
-            state.stays_open = stays_open;
+        // A pause on another thread may just have aborted the task that runs this sweep. Its
+        // evidence is then out of date.
+        let is_aborted = state.task.is_none();
+        if !is_aborted {
+            state.stays_open = Some(stays_open);
             state.idle.retain(|entry| entry.is_fresh(now));
         }
     }
 
     /// Discards the evidence, closes the idle connections and starts a pause. Does nothing during a
     /// pause, so that connections which close together count as one close.
-    fn pause(&self, state: &mut State, now: Instant) {
+    fn start_pause(&self, state: &mut State, now: Instant) {
         if state.is_paused(now) {
             return;
         }
@@ -204,26 +234,39 @@ impl Pool {
         let follows_recent_pause = state
             .resume_at
             .is_some_and(|resume_at| now < resume_at + MAX_PAUSE);
-        let pause = if follows_recent_pause {
-            MAX_PAUSE.min(state.pause * 2)
+        let pause_length = if follows_recent_pause {
+            MAX_PAUSE.min(state.pause_length * 2)
         } else {
             MIN_PAUSE
         };
 
+        // Dropping the old state aborts its task and closes its connections.
         *state = State {
-            resume_at: Some(now + pause),
-            pause,
+            resume_at: Some(now + pause_length),
+            pause_length,
             ..State::default()
         };
         tracing::info!(
             address = self.address,
-            seconds = pause.as_secs(),
+            seconds = pause_length.as_secs(),
             "the upstream closed a connection without notice; pausing connection reuse"
         );
     }
 }
 
 impl State {
+    fn phase(&self, now: Instant) -> Phase {
+        if let Some(stays_open) = self.stays_open {
+            Phase::Reusing { stays_open }
+        } else if self.is_paused(now) {
+            Phase::Paused
+        } else if self.task.is_some() {
+            Phase::Watching
+        } else {
+            Phase::Unwatched
+        }
+    }
+
     fn is_paused(&self, now: Instant) -> bool {
         self.resume_at.is_some_and(|resume_at| now < resume_at)
     }
@@ -233,16 +276,16 @@ impl State {
 /// connections until a pause aborts this task.
 async fn maintain(pool: Weak<Pool>, connection: Http1Connection, duration: Duration) {
     sleep(duration).await;
-    let stays_open = if connection.is_open_and_idle() {
-        Some(duration)
+    let watch = if connection.is_open_and_idle() {
+        WatchResult::StayedOpen(duration)
     } else {
-        None
+        WatchResult::Closed
     };
     drop(connection);
 
     let sweep_interval = MIN_SWEEP_INTERVAL.max(duration / 2);
     while let Some(pool) = pool.upgrade() {
-        pool.sweep(stays_open);
+        pool.sweep(watch);
         // The sleeping task must not keep the pool alive.
         drop(pool);
         sleep(sweep_interval).await;
@@ -433,11 +476,11 @@ mod tests {
         {
             now += Duration::from_secs(quiet_minutes * 60);
             for _simultaneous_close in 0..3 {
-                pool.pause(&mut state, now);
+                pool.start_pause(&mut state, now);
             }
 
-            assert_eq!(state.pause, Duration::from_secs(pause_minutes * 60));
-            now += state.pause;
+            assert_eq!(state.pause_length, Duration::from_secs(pause_minutes * 60));
+            now += state.pause_length;
         }
     }
 

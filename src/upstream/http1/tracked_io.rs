@@ -4,6 +4,12 @@
 //! [`SendState`] of a failed request follows from two facts: whether any byte was written, and
 //! whether that blank line was. Both are final only after the *connection task*, in which hyper
 //! drives the socket, has exited.
+//!
+//! The wrapper also hides some write errors. An upstream may respond early, for example with 413,
+//! and close without reading the rest of the request. The next write then fails, and hyper would
+//! give up without reading that response. After such a failure, all data is therefore reported to
+//! hyper as written, but is discarded and not counted. hyper goes on to read, and gets the
+//! response, or fails promptly if there is none.
 
 use std::{
     io::{self, IoSlice},
@@ -178,25 +184,8 @@ impl WriteTracker {
         }
     }
 
-    /// Records the result of a write.
-    ///
-    /// An upstream may respond early, for example with 413, and close without reading the rest of
-    /// the request. The next write then fails, and hyper would give up without reading that
-    /// response. This function therefore hides the error: it reports the data as written, but does
-    /// not count it. hyper goes on to read, and gets the response, or fails promptly if there is
-    /// none.
-    ///
-    /// If no byte was written before the error, there can be no response, so the error is returned.
-    /// So is any error other than a close by the peer.
-    fn record_write(&self, result: io::Result<usize>, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        let written = match result {
-            Ok(written) => written,
-            Err(error) => {
-                self.record_write_error(error)?;
-                return Ok(total_len(slices));
-            }
-        };
-
+    /// Records that the socket has accepted the first `written` bytes of `slices`.
+    fn record_write(&self, slices: &[IoSlice<'_>], written: usize) {
         self.flushed.store(false, Ordering::Release);
         self.scan_for_head_end(slices, written);
         let written_before = self.written.fetch_add(written as u64, Ordering::AcqRel);
@@ -207,22 +196,20 @@ impl WriteTracker {
         } else {
             self.last_write.touch();
         }
-        Ok(written)
     }
 
-    /// Returns `Ok` if the error is to be hidden from hyper, as [`Self::record_write`] describes.
-    fn record_write_error(&self, error: io::Error) -> io::Result<()> {
+    fn mark_write_failed(&self) {
         self.write_failed.store(true, Ordering::Release);
+    }
 
+    /// Returns whether an early response may precede the write `error`, which must then be hidden
+    /// from hyper. That is so if the peer has closed after part of the request was written.
+    fn may_have_early_response(&self, error: &io::Error) -> bool {
         let peer_closed = matches!(
             error.kind(),
             io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset
         );
-        if peer_closed && self.written.load(Ordering::Acquire) > 0 {
-            Ok(())
-        } else {
-            Err(error)
-        }
+        peer_closed && self.written.load(Ordering::Acquire) > 0
     }
 
     /// Continues the search for [`HEAD_END`] in the first `written` bytes of `slices`.
@@ -287,17 +274,22 @@ impl AsyncWrite for Http1Io {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        // After a failed write, data is discarded but reported as written, so that hyper goes on to
-        // read an early response. See `record_write`.
-        if self.0.write_failed.load(Ordering::Acquire) {
+        let tracker = &self.0;
+        if tracker.write_failed.load(Ordering::Acquire) {
             return Poll::Ready(Ok(total_len(bufs)));
         }
 
-        let result = ready!(
-            self.0
-                .with_socket(|socket| socket.poll_write_vectored(cx, bufs))
-        );
-        Poll::Ready(self.0.record_write(result, bufs))
+        let result = ready!(tracker.with_socket(|socket| socket.poll_write_vectored(cx, bufs)));
+        match &result {
+            Ok(written) => tracker.record_write(bufs, *written),
+            Err(error) => {
+                tracker.mark_write_failed();
+                if tracker.may_have_early_response(error) {
+                    return Poll::Ready(Ok(total_len(bufs)));
+                }
+            }
+        }
+        Poll::Ready(result)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -309,7 +301,10 @@ impl AsyncWrite for Http1Io {
             // TLS may still have held written data, so a failed flush counts as a failed write.
             let result = ready!(self.0.with_socket(|socket| socket.poll_flush(cx)));
             if let Err(error) = result {
-                self.0.record_write_error(error)?;
+                self.0.mark_write_failed();
+                if !self.0.may_have_early_response(&error) {
+                    return Poll::Ready(Err(error));
+                }
             }
         }
 
@@ -524,8 +519,11 @@ mod tests {
             "discarded bytes should not be counted"
         );
 
-        let timed_out = tracker.record_write_error(io::ErrorKind::TimedOut.into());
-        assert!(timed_out.is_err(), "only a close is hidden");
+        let timed_out = io::Error::from(io::ErrorKind::TimedOut);
+        assert!(
+            !tracker.may_have_early_response(&timed_out),
+            "only a close is hidden"
+        );
     }
 
     #[tokio::test]

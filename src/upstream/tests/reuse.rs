@@ -362,7 +362,9 @@ async fn no_address_is_tried_after_the_connect_timeout() {
     let requirements = Requirements {
         purpose: Purpose::Streamed,
         started: Instant::now() - fixture.upstream.settings.connect_timeout,
-        max_idle: Some(http1::IDLE_TIMEOUT),
+        reuse: Reuse::Allowed {
+            max_http2_idle: http1::IDLE_TIMEOUT,
+        },
     };
 
     let result = fixture.upstream.connect_to_any(None, requirements).await;

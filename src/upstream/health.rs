@@ -1,0 +1,153 @@
+//! Tracks whether an upstream address takes requests.
+//!
+//! An address that is *down* is skipped, except for an occasional retry. There are two kinds of
+//! outage, and each has its own proof of recovery:
+//!
+//! | [`Health`] | It begins when | It ends with |
+//! |---|---|---|
+//! | `Unreachable` | An attempt to connect fails. | A successful attempt to connect. |
+//! | `Failing` | Requests keep failing after they were sent. | A response from the application. |
+//!
+//! `endpoints` decides when an address is `Failing`, because that depends on the other addresses.
+
+use std::{
+    sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+
+use super::ConnectError;
+
+/// The bounds of the delay between two retries of an address that is down. The delay equals the
+/// time for which the address has been down, so it doubles: retries come after 1, 2, 4, 8 seconds
+/// and so on.
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// Whether an address takes requests, from best to worst. One that is not `Up` is *down*, and is
+/// skipped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Health {
+    Up,
+    /// It accepts connections, but loses responses or returns gateway errors. Only another response
+    /// shows recovery.
+    Failing,
+    /// The last attempt to connect failed.
+    Unreachable,
+}
+
+/// A period in which an address is down.
+#[derive(Debug)]
+struct Outage {
+    health: Health,
+    started: Instant,
+    /// When one request may next try the address.
+    retry_at: Instant,
+}
+
+/// The health of one address.
+#[derive(Debug)]
+pub(super) struct HealthTracker {
+    /// The address, for log messages.
+    address: String,
+    /// Whether `outage` is set, readable without the lock.
+    is_down: AtomicBool,
+    outage: Mutex<Option<Outage>>,
+    /// The number of consecutive requests that failed after they were sent.
+    failures: AtomicU32,
+}
+
+impl HealthTracker {
+    /// Returns the tracker of an address that is up.
+    pub(super) fn new(address: String) -> Self {
+        Self {
+            address,
+            is_down: AtomicBool::new(false),
+            outage: Mutex::default(),
+            failures: AtomicU32::new(0),
+        }
+    }
+
+    pub(super) fn is_down(&self) -> bool {
+        self.is_down.load(Relaxed)
+    }
+
+    pub(super) fn current(&self) -> Health {
+        match &*self.outage.lock() {
+            Some(outage) => outage.health,
+            None => Health::Up,
+        }
+    }
+
+    /// Returns whether the caller should try this address although it is down. Only one caller gets
+    /// `true` per delay.
+    #[must_use]
+    pub(super) fn claim_retry(&self, now: Instant) -> bool {
+        let mut guard = self.outage.lock();
+        let Some(outage) = guard.as_mut() else {
+            return false;
+        };
+        if now < outage.retry_at {
+            return false;
+        }
+
+        let down_for = now.duration_since(outage.started);
+        outage.retry_at = now + down_for.clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+        true
+    }
+
+    /// Records that an attempt to connect succeeded.
+    pub(super) fn record_reachable(&self) {
+        self.end_outage(Health::Unreachable);
+    }
+
+    /// Records that an attempt to connect failed.
+    pub(super) fn record_unreachable(&self, error: &ConnectError, now: Instant) {
+        let was_up = self.begin_outage(Health::Unreachable, now);
+        if was_up {
+            tracing::warn!(address = %self.address, %error, "skipping an unreachable upstream address");
+        }
+    }
+
+    /// Records a response that shows that the application is running.
+    pub(super) fn record_success(&self) {
+        // Usually nothing changes. The check then avoids writes to memory that all workers share.
+        if self.failures.load(Relaxed) > 0 || self.is_down() {
+            self.failures.store(0, Relaxed);
+            self.end_outage(Health::Failing);
+        }
+    }
+
+    /// Records a lost response or a gateway error, and returns the number of consecutive ones.
+    pub(super) fn record_failure(&self) -> u32 {
+        self.failures.fetch_add(1, Relaxed).saturating_add(1)
+    }
+
+    /// Starts to skip the address, and returns whether it was up until now. An address that is
+    /// already down keeps the `health` with which its outage began.
+    pub(super) fn begin_outage(&self, health: Health, now: Instant) -> bool {
+        let mut outage = self.outage.lock();
+        if outage.is_some() {
+            return false;
+        }
+
+        *outage = Some(Outage {
+            health,
+            started: now,
+            retry_at: now + MIN_RETRY_DELAY,
+        });
+        self.is_down.store(true, Relaxed);
+        true
+    }
+
+    /// Stops skipping the address if its outage is of the kind `health`.
+    fn end_outage(&self, health: Health) {
+        let mut outage = self.outage.lock();
+        let ended = outage.take_if(|outage| outage.health == health);
+        if ended.is_some() {
+            self.is_down.store(false, Relaxed);
+            tracing::info!(address = %self.address, "an upstream address is reachable again");
+        }
+    }
+}
