@@ -1,7 +1,6 @@
 //! Wrappers for the request body sent to the upstream and the response body received from it.
 //!
-//! Both filter their trailers. The *nominated* names are those that the message's `Connection`
-//! header listed. They are hop-by-hop, so they are removed from the trailers too.
+//! Both remove the trailers that are unsafe to forward, with their message's [`TrailerFilter`].
 
 use std::{
     pin::Pin,
@@ -14,9 +13,7 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 
 use super::{
-    ConnectionKind, RequestBody,
-    headers::{NominatedHeaders, trailers},
-    http1::tracked_io::WriteTracker,
+    ConnectionKind, RequestBody, headers::trailers::TrailerFilter, http1::tracked_io::WriteTracker,
 };
 use crate::BoxError;
 
@@ -27,8 +24,7 @@ pub(super) struct TrackedBody {
     inner: RequestBody,
     /// `None` on HTTP/2, where writes are not tracked per request.
     end_guard: Option<EndGuard>,
-    /// The names to remove from the trailers.
-    nominated: NominatedHeaders,
+    trailer_filter: TrailerFilter,
 }
 
 /// Reports the end of the body on drop. Once hyper has read `Content-Length` bytes, it drops the
@@ -46,12 +42,12 @@ impl TrackedBody {
     pub(super) fn new(
         inner: RequestBody,
         tracker: Option<Arc<WriteTracker>>,
-        nominated: NominatedHeaders,
+        trailer_filter: TrailerFilter,
     ) -> Self {
         Self {
             inner,
             end_guard: tracker.map(EndGuard),
-            nominated,
+            trailer_filter,
         }
     }
 
@@ -85,7 +81,7 @@ impl Body for TrackedBody {
         let filtered = match frame.into_trailers() {
             Ok(trailers) => {
                 self.mark_ended();
-                Frame::trailers(trailers::filter_request(trailers, &self.nominated))
+                Frame::trailers(self.trailer_filter.filter_request(trailers))
             }
             // This is no failure: `into_trailers` returns a data frame unchanged as `Err`.
             Err(data) => data,
@@ -127,20 +123,19 @@ pub struct UpstreamBody {
     /// The connection or stream that carries the response. `None` once the body has ended or
     /// failed.
     connection: Option<ConnectionKind>,
-    /// The names that the response's `Connection` header listed, to remove from the trailers.
-    nominated: NominatedHeaders,
+    trailer_filter: TrailerFilter,
 }
 
 impl UpstreamBody {
     pub(super) fn new(
         inner: Incoming,
         connection: ConnectionKind,
-        nominated: NominatedHeaders,
+        trailer_filter: TrailerFilter,
     ) -> Self {
         let mut body = Self {
             inner,
             connection: Some(connection),
-            nominated,
+            trailer_filter,
         };
         if body.inner.is_end_stream() {
             body.finish();
@@ -154,7 +149,7 @@ impl UpstreamBody {
         Self {
             inner,
             connection: None,
-            nominated: NominatedHeaders::default(),
+            trailer_filter: TrailerFilter::default(),
         }
     }
 
@@ -197,9 +192,7 @@ impl Body for UpstreamBody {
                 }
 
                 let filtered = match frame.into_trailers() {
-                    Ok(trailers) => {
-                        Frame::trailers(trailers::filter_response(trailers, &self.nominated))
-                    }
+                    Ok(trailers) => Frame::trailers(self.trailer_filter.filter_response(trailers)),
                     // This is no failure: `into_trailers` returns a data frame unchanged as `Err`.
                     Err(data) => data,
                 };

@@ -13,11 +13,11 @@ pub(super) mod forwarded;
 pub(super) mod framing;
 pub(super) mod trailers;
 
-use std::{borrow::Cow, mem, net::IpAddr, num::IntErrorKind, sync::Arc};
+use std::{borrow::Cow, mem, net::IpAddr, num::IntErrorKind};
 
 use bytes::Bytes;
 use http::{
-    Extensions, HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version,
+    HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version,
     header::{self, Entry, OccupiedEntry},
     request, response,
 };
@@ -26,7 +26,11 @@ use oncegate_core::idempotency::{
     message::request::{is_same_name, remove_headers, trim_ows},
 };
 
-pub(crate) use self::forwarded::{Pseudonym, is_forwarding};
+use self::trailers::TrailerFilter;
+pub(crate) use self::{
+    forwarded::{Pseudonym, is_forwarding},
+    trailers::exclude_from_trailers,
+};
 use super::{HostPolicy, Settings};
 
 /// How a request reached the proxy.
@@ -80,15 +84,9 @@ impl From<header::MaxSizeReached> for RewriteError {
 
 /// The header names listed in `Connection`, in lower case. These headers are hop-by-hop and must
 /// not be forwarded.
-///
-/// [`rewrite_request`] stores them in the request extensions so that they are also removed from the
-/// trailers.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct NominatedHeaders {
+#[derive(Clone, Debug, Default)]
+struct NominatedHeaders {
     names: Vec<Vec<u8>>,
-    /// Names that are not hop-by-hop, but that [`exclude_from_trailers`] has marked for removal
-    /// from the trailers. Hyphens and underscores compare equal.
-    excluded_trailers: Option<Arc<[HeaderName]>>,
 }
 
 /// Headers that are hop-by-hop even if `Connection` does not list them.
@@ -144,14 +142,15 @@ pub(crate) fn rewrite_request(
         }
     }
 
-    // The closure returns `true` for a header to remove. A header that gets a new value later is
-    // kept, so that it keeps its position. `Host` is set below, and the framing headers are set
-    // when the request is sent.
-    remove_headers(headers, |name| match *name {
+    // A header that gets a new value later is kept, so that it keeps its position.
+    let must_remove = |name: &HeaderName| match *name {
+        // `Host` is set below, and the other two are set when the request is sent.
         header::HOST | header::CONTENT_LENGTH | header::TRANSFER_ENCODING => false,
+        // These three stay only if the proxy sends its own value.
         header::CONNECTION => own.connection().is_none(),
         header::TE => !own.accepts_trailers,
         header::UPGRADE => own.upgrade.is_none(),
+        // The body of a protected request has already been read, and its trailers are dropped.
         header::EXPECT | header::TRAILER if kind == RequestKind::Protected => true,
         _ => {
             is_hop_by_hop(name)
@@ -159,7 +158,8 @@ pub(crate) fn rewrite_request(
                 || is_record_id(name)
                 || forwarded::is_spoofed(name, hop)
         }
-    });
+    };
+    remove_headers(headers, must_remove);
     if hop.version == Version::HTTP_2 {
         convert_http2_values(headers)?;
     }
@@ -175,7 +175,7 @@ pub(crate) fn rewrite_request(
     forwarded::add_hop(headers, hop, settings.forwarded)?;
 
     if !nominated.names.is_empty() {
-        parts.extensions.insert(nominated);
+        parts.extensions.insert(TrailerFilter::new(nominated));
     }
     // A target without an authority already has the right form.
     if parts.uri.authority().is_some() {
@@ -220,15 +220,14 @@ impl OwnHopByHop {
     }
 }
 
-/// Rewrites an upstream response head for the client. Returns the names that its `Connection`
-/// listed, which must also be removed from the trailers.
+/// Rewrites an upstream response head for the client. Returns the filter for its trailers.
 ///
 /// Removes hop-by-hop headers (except `Upgrade` on a 101) and a `Content-Length` overridden by
 /// `Transfer-Encoding` (RFC 9112 §6.3). Preserves `Trailer`, the reason phrase and header case, and
 /// does not add `Via`. The version becomes HTTP/1.1, because a truncated HTTP/1.0 response can
 /// appear complete.
 #[must_use]
-pub(super) fn rewrite_response(head: &mut response::Parts) -> NominatedHeaders {
+pub(super) fn rewrite_response(head: &mut response::Parts) -> TrailerFilter {
     let is_switching = head.status == StatusCode::SWITCHING_PROTOCOLS;
     let headers = &mut head.headers;
 
@@ -253,7 +252,7 @@ pub(super) fn rewrite_response(head: &mut response::Parts) -> NominatedHeaders {
     }
 
     head.version = Version::HTTP_11;
-    nominated
+    TrailerFilter::new(nominated)
 }
 
 /// Reduces a repeated `Content-Length`, such as `5, 5`, to its first value, and removes an empty
@@ -272,14 +271,6 @@ fn keep_first_content_length(headers: &mut HeaderMap) {
     }
 }
 
-/// Marks `names`, and their spellings with underscores, for removal from the request's trailers. An
-/// upstream that merges trailers into headers would otherwise trust values that the proxy never
-/// checked.
-pub(crate) fn exclude_from_trailers(head: &mut request::Parts, names: &Arc<[HeaderName]>) {
-    let nominated = head.extensions.get_or_insert_default::<NominatedHeaders>();
-    nominated.excluded_trailers = Some(Arc::clone(names));
-}
-
 impl NominatedHeaders {
     /// Returns the names listed in `Connection`, other than `close` and the standard hop-by-hop and
     /// framing headers.
@@ -288,28 +279,13 @@ impl NominatedHeaders {
             .filter(|member| !is_standard_connection_option(member))
             .map(<[u8]>::to_ascii_lowercase)
             .collect();
-        Self {
-            names,
-            excluded_trailers: None,
-        }
+        Self { names }
     }
 
-    /// Returns the names that are stored in the `extensions` of a rewritten request.
-    pub(super) fn of_request(extensions: &Extensions) -> Self {
-        extensions.get::<Self>().cloned().unwrap_or_default()
-    }
-
-    pub(super) fn contains(&self, name: &HeaderName) -> bool {
+    fn contains(&self, name: &HeaderName) -> bool {
         self.names
             .iter()
             .any(|nominated| nominated == name.as_str().as_bytes())
-    }
-
-    fn is_excluded_trailer(&self, name: &HeaderName) -> bool {
-        let excluded_names = self.excluded_trailers.as_deref().unwrap_or_default();
-        excluded_names
-            .iter()
-            .any(|excluded| is_same_name(excluded.as_str(), name.as_str()))
     }
 }
 

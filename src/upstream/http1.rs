@@ -47,7 +47,7 @@ use self::{
 use super::{
     ConnectionKind, RequestBody, SendError, SendState, UpstreamBody,
     body::TrackedBody,
-    headers::{self, NominatedHeaders, framing},
+    headers::{self, framing, trailers::TrailerFilter},
 };
 use crate::BoxError;
 
@@ -142,8 +142,8 @@ impl Http1Checkout {
             tracker.mark_body_ended();
         }
 
-        let nominated = NominatedHeaders::of_request(request.extensions());
-        request.map(|body| TrackedBody::new(body, Some(Arc::clone(tracker)), nominated))
+        let trailer_filter = TrailerFilter::of_request(request.extensions());
+        request.map(|body| TrackedBody::new(body, Some(Arc::clone(tracker)), trailer_filter))
     }
 
     /// Determines the [`SendState`] of a failed send.
@@ -212,7 +212,7 @@ impl Http1Checkout {
             });
         }
 
-        let nominated = headers::rewrite_response(&mut head);
+        let trailer_filter = headers::rewrite_response(&mut head);
         if head.status == StatusCode::SWITCHING_PROTOCOLS {
             self.connection.detach();
             return Ok(Response::from_parts(head, UpstreamBody::detached(body)));
@@ -222,7 +222,7 @@ impl Http1Checkout {
             self.choose_after_response(request_info, &response_info, head.status, &body);
         self.connection.keep_alive = response_info.keep_alive.unwrap_or(IDLE_TIMEOUT);
 
-        let body = UpstreamBody::new(body, ConnectionKind::Http1(self), nominated);
+        let body = UpstreamBody::new(body, ConnectionKind::Http1(self), trailer_filter);
         Ok(Response::from_parts(head, body))
     }
 

@@ -29,7 +29,7 @@ use super::{
     ConnectError, ConnectionKind, RequestBody, Requirements, Reuse, SendError, SendState,
     UpstreamBody, UpstreamPermit,
     body::TrackedBody,
-    headers::{self, NominatedHeaders},
+    headers::{self, trailers::TrailerFilter},
     http1::IDLE_TIMEOUT,
     socket::Socket,
 };
@@ -237,10 +237,11 @@ impl Http2Stream {
             Ok(head) => head,
             Err(error) => return Err(unsent_error(original_head, body, error.into())),
         };
-        let nominated = NominatedHeaders::of_request(&original_head.extensions);
+        let trailer_filter = TrailerFilter::of_request(&original_head.extensions);
         // Streams share a socket, so their writes are not tracked.
         let write_tracker = None;
-        let request = Request::from_parts(head, TrackedBody::new(body, write_tracker, nominated));
+        let request =
+            Request::from_parts(head, TrackedBody::new(body, write_tracker, trailer_filter));
 
         let mut sender = self.connection.sender.clone();
         let response = match sender.try_send_request(request).await {
@@ -249,8 +250,8 @@ impl Http2Stream {
         };
 
         let (mut head, body) = response.into_parts();
-        let nominated = headers::rewrite_response(&mut head);
-        let body = UpstreamBody::new(body, ConnectionKind::Http2(self), nominated);
+        let trailer_filter = headers::rewrite_response(&mut head);
+        let body = UpstreamBody::new(body, ConnectionKind::Http2(self), trailer_filter);
         Ok(Response::from_parts(head, body))
     }
 }

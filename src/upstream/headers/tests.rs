@@ -119,7 +119,7 @@ fn rewritten_response(status: u16, lines: &[&str]) -> Vec<String> {
     let (mut head, ()) = response.unwrap().into_parts();
     head.headers = header_map(lines);
 
-    let _nominated = rewrite_response(&mut head);
+    let _trailer_filter = rewrite_response(&mut head);
     header_lines(&head.headers)
 }
 

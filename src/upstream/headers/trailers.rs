@@ -1,9 +1,14 @@
-//! Removes trailers that are unsafe to forward. `upstream::body` calls these filters with the
-//! *nominated* names, which are hop-by-hop because the message's `Connection` header listed them.
+//! Removes trailers that are unsafe to forward.
+//!
+//! Some of the unsafe names depend on the message's head, which is gone by the time its trailers
+//! arrive. A [`TrailerFilter`] keeps them until then. That of a request travels in its extensions.
 
-use http::{HeaderMap, HeaderName};
+use std::sync::Arc;
+
+use http::{Extensions, HeaderMap, HeaderName, request};
 use oncegate_core::idempotency::{
-    identity::fingerprint::selects_operation, message::request::filter_headers,
+    identity::fingerprint::selects_operation,
+    message::request::{filter_headers, is_same_name},
 };
 
 use super::{FRAMING, NominatedHeaders, forwarded, is_hop_by_hop, is_one_of, is_record_id};
@@ -40,36 +45,75 @@ const FORBIDDEN_RESPONSE_TRAILERS: [&str; 4] = [
     "content-range",
 ];
 
-/// Removes framing, credential, identity, forwarding and hop-by-hop names from request trailers.
-pub(crate) fn filter_request(trailers: HeaderMap, nominated: &NominatedHeaders) -> HeaderMap {
-    let is_forbidden = |name: &HeaderName| {
-        is_forbidden_in_any_message(name, nominated)
+/// Filters the trailers of one message.
+#[derive(Clone, Debug, Default)]
+pub(in crate::upstream) struct TrailerFilter {
+    /// The names that are hop-by-hop because the message's `Connection` header listed them.
+    nominated: NominatedHeaders,
+    /// The request headers that the configuration uses for keys and in `scope`.
+    configured: Option<Arc<[HeaderName]>>,
+}
+
+/// Marks `names`, and their spellings with underscores, for removal from the request's trailers. An
+/// upstream that merges trailers into headers would otherwise trust values that the proxy never
+/// checked.
+///
+/// `head` must come from [`super::rewrite_request`], which would replace an existing filter.
+pub(crate) fn exclude_from_trailers(head: &mut request::Parts, names: &Arc<[HeaderName]>) {
+    let filter = head.extensions.get_or_insert_default::<TrailerFilter>();
+    filter.configured = Some(Arc::clone(names));
+}
+
+impl TrailerFilter {
+    pub(super) fn new(nominated: NominatedHeaders) -> Self {
+        Self {
+            nominated,
+            configured: None,
+        }
+    }
+
+    /// Returns the filter in the `extensions` of a rewritten request.
+    pub(in crate::upstream) fn of_request(extensions: &Extensions) -> Self {
+        extensions.get::<Self>().cloned().unwrap_or_default()
+    }
+
+    /// Removes framing, credential, identity, forwarding and hop-by-hop names.
+    pub(in crate::upstream) fn filter_request(&self, trailers: HeaderMap) -> HeaderMap {
+        filter_headers(&trailers, |name| self.allows_in_request(name))
+    }
+
+    /// Removes framing, content metadata and hop-by-hop names.
+    pub(in crate::upstream) fn filter_response(&self, trailers: HeaderMap) -> HeaderMap {
+        filter_headers(&trailers, |name| self.allows_in_response(name))
+    }
+
+    fn allows_in_request(&self, name: &HeaderName) -> bool {
+        let is_forbidden = self.is_forbidden_in_any_message(name)
             || is_one_of(name, &FORBIDDEN_REQUEST_TRAILERS)
-            // Besides the nominated names, `nominated` carries the headers that the configuration
-            // uses for keys and in `scope`.
-            || nominated.is_excluded_trailer(name)
+            || self.is_configured(name)
             || forwarded::is_forwarding(name)
             // Only the proxy may set `Idempotency-Record-Id`.
             || is_record_id(name)
             // Method overrides and names such as `SOAPAction` choose the operation. As headers they
             // are part of the fingerprint, which a trailer would bypass.
-            || selects_operation(name.as_str())
-    };
-    // `filter_headers` keeps the names for which the closure returns `true`.
-    filter_headers(&trailers, |name| !is_forbidden(name))
-}
+            || selects_operation(name.as_str());
+        !is_forbidden
+    }
 
-/// Removes framing, content metadata and hop-by-hop names from response trailers.
-pub(crate) fn filter_response(trailers: HeaderMap, nominated: &NominatedHeaders) -> HeaderMap {
-    let is_forbidden = |name: &HeaderName| {
-        is_forbidden_in_any_message(name, nominated)
-            || is_one_of(name, &FORBIDDEN_RESPONSE_TRAILERS)
-    };
-    filter_headers(&trailers, |name| !is_forbidden(name))
-}
+    fn allows_in_response(&self, name: &HeaderName) -> bool {
+        !self.is_forbidden_in_any_message(name) && !is_one_of(name, &FORBIDDEN_RESPONSE_TRAILERS)
+    }
 
-fn is_forbidden_in_any_message(name: &HeaderName, nominated: &NominatedHeaders) -> bool {
-    is_hop_by_hop(name) || nominated.contains(name) || is_one_of(name, &FRAMING)
+    fn is_forbidden_in_any_message(&self, name: &HeaderName) -> bool {
+        is_hop_by_hop(name) || self.nominated.contains(name) || is_one_of(name, &FRAMING)
+    }
+
+    fn is_configured(&self, name: &HeaderName) -> bool {
+        let configured_names = self.configured.as_deref().unwrap_or_default();
+        configured_names
+            .iter()
+            .any(|configured| is_same_name(configured.as_str(), name.as_str()))
+    }
 }
 
 #[cfg(test)]
@@ -95,15 +139,16 @@ mod tests {
             "x-sum: 2",
             "grpc-status: 0",
         ]);
-        let nominated_headers = NominatedHeaders::listed_in(&header_map(&["connection: X-Hop"]));
+        let nominated = NominatedHeaders::listed_in(&header_map(&["connection: X-Hop"]));
+        let filter = TrailerFilter::new(nominated);
 
-        let request_trailers = filter_request(trailers.clone(), &nominated_headers);
+        let request_trailers = filter.filter_request(trailers.clone());
         assert_eq!(
             header_lines(&request_trailers),
             ["x-sum: 1", "x-sum: 2", "grpc-status: 0"]
         );
 
-        let response_trailers = filter_response(trailers, &nominated_headers);
+        let response_trailers = filter.filter_response(trailers);
         assert!(
             response_trailers.contains_key("authorization"),
             "credentials are filtered only from requests"

@@ -226,7 +226,7 @@ mod tests {
     use tokio::net::UnixStream;
 
     use super::*;
-    use crate::upstream::{RequestBody, headers::NominatedHeaders, tests::with_timeout};
+    use crate::upstream::{RequestBody, headers::trailers::TrailerFilter, tests::with_timeout};
 
     /// After an upload has finished, its connection *lingers*: it stays open until the upstream
     /// closes it. At most `MAX_IDLE_CONNECTIONS` connections may linger at once.
@@ -248,7 +248,7 @@ mod tests {
             // The connection sends a whole request. Its empty body has no tracker to report to, so
             // the test marks the end of the body itself.
             connection.tracker.mark_body_ended();
-            let body = TrackedBody::new(RequestBody::default(), None, NominatedHeaders::default());
+            let body = TrackedBody::new(RequestBody::default(), None, TrailerFilter::default());
             let _response = connection.sender.try_send_request(Request::new(body));
             with_timeout(async {
                 while !connection.tracker.is_sent() {
