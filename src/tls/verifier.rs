@@ -3,8 +3,18 @@
 //!
 //! The commands in PostgreSQL's manual create certificates that OpenSSL accepts and rustls does
 //! not: X.509 v1, self-signed and marked as a CA, or with the host only in the common name. This
-//! module accepts them by *laxer rules*: it does not reject those forms, and lets the common name
-//! stand for the host. The *leaf* is the server's own certificate, and `der` is its encoding.
+//! module accepts them if they are *trusted directly*: the certificate is itself in the CA file, or
+//! a CA in that file without name constraints has signed it.
+//!
+//! The *leaf* is the server's own certificate, and `der` is its encoding. Unless verification is
+//! off, the leaf must pass these checks:
+//!
+//! 1. Its issuer: it is trusted directly, or its chain is valid by the rules of the web.
+//! 2. With [`Verification::IssuerAndName`], its name: an alternative name matches the host. If it
+//!    is trusted directly, its common name may match instead.
+//!
+//! The handshake's signatures are verified with the leaf's raw public key, because the usual
+//! functions of rustls would reject a v1 certificate.
 
 use std::net::IpAddr;
 
@@ -95,9 +105,8 @@ impl Verifier {
     /// Returns whether `leaf` is itself trusted, or was signed by a trusted CA that has no name
     /// constraints. It must also be valid at `now`.
     ///
-    /// Only such a certificate gets the laxer rules. A CA's name constraints limit the names for
-    /// which it may issue certificates, and the laxer rules do not check them. Any other
-    /// certificate must therefore pass [`Self::verify_chain`].
+    /// A CA's name constraints limit the names for which it may issue certificates. Such a CA is
+    /// excluded, because nothing here would check a common name or a v1 certificate against them.
     fn is_trusted_directly(
         &self,
         der: &CertificateDer<'_>,
@@ -159,8 +168,8 @@ impl ServerCertVerifier for Verifier {
         }
 
         let leaf = parse(der)?;
-        let is_direct = self.is_trusted_directly(der, &leaf, now);
-        if !is_direct {
+        let is_trusted_directly = self.is_trusted_directly(der, &leaf, now);
+        if !is_trusted_directly {
             self.verify_chain(der, chain, now)?;
         }
         if self.verification == Verification::Issuer {
@@ -168,7 +177,7 @@ impl ServerCertVerifier for Verifier {
         }
 
         let has_name = has_alternative_name(der, host)
-            || (is_direct && has_common_name(&leaf, &host.to_str()));
+            || (is_trusted_directly && has_common_name(&leaf, &host.to_str()));
         if has_name {
             Ok(ServerCertVerified::assertion())
         } else {
