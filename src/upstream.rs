@@ -173,7 +173,8 @@ impl Upstream {
         freshness: Freshness,
         purpose: Purpose,
     ) -> Result<Connection, ConnectError> {
-        // Most requests reuse a connection, so the block and the box keep their future small.
+        // Most requests reuse a connection. The block and the box keep the state for connecting out
+        // of their future.
         let connecting = {
             let requirements = Requirements {
                 purpose,

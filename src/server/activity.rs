@@ -10,12 +10,12 @@
 //! |---|---|---|
 //! | Is *blocked*: a write waits for the client to read | 4 × `idle_timeout` | The wait's start |
 //! | Has an active request | None | |
-//! | Has not started a request | The shorter of the next two | The accept |
+//! | Has not started a request | The shorter of the next two | The last progress |
 //! | Has received part of a head | `header_timeout` | The head's first byte |
 //! | Is between requests | `idle_timeout` | The last progress |
 //!
-//! *Progress* is the start of a head, a read of a request body, the end of a request, or the end of
-//! a blocked write.
+//! *Progress* is the start of the connection or of a head, a read of a request body, the end of a
+//! request, or the end of a blocked write.
 
 use std::{sync::Arc, task::Poll, time::Duration};
 

@@ -81,8 +81,8 @@ impl<I: AsyncRead + Unpin> ActivityIo<I> {
         }
 
         // Fill the rest of `buf` now. A second read would make hyper grow its buffer permanently.
-        // This read is not recorded, because it is part of the one above. If it finds the end of
-        // the input, the next read finds that again.
+        // This read is not recorded, because hyper gets it together with the buffered bytes, which
+        // were. If it finds the end of the input, the next read finds that again.
         match self.poll_read_inner(cx, buf) {
             Poll::Ready(result) => result,
             Poll::Pending => Ok(()),

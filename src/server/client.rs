@@ -1,6 +1,6 @@
 //! The client connection as a request sees it, and the detection of a disconnect.
 //!
-//! hyper does not read while a request is being served, so [`Client`] peeks at the socket. A TCP
+//! hyper does not read beyond a request while serving it, so [`Client`] peeks at the socket. A TCP
 //! reset is certainly a disconnect. A *half-close* (a FIN) ends only the client's input, and the
 //! client may still be reading, so it counts only after a delay. Unread data, such as an upload,
 //! hides a half-close from a peek.

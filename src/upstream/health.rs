@@ -106,7 +106,11 @@ impl HealthTracker {
     pub(super) fn record_unreachable(&self, error: &ConnectError, now: Instant) {
         let was_up = self.begin_outage(Health::Unreachable, now);
         if was_up {
-            tracing::warn!(address = %self.address, %error, "skipping an unreachable upstream address");
+            tracing::warn!(
+                address = %self.address,
+                %error,
+                "skipping an unreachable upstream address"
+            );
         }
     }
 
