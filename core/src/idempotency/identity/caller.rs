@@ -16,24 +16,31 @@
 //! unsafe, because anyone can forge an unverified token for that user.
 
 mod credential;
+mod header_names;
 mod headers;
 mod jwt;
+mod jwt_subject;
+mod on_behalf;
 mod record_id;
 pub mod signed;
+mod trusted_headers;
 mod verified;
 
 use http::{HeaderMap, HeaderName, header};
 
 pub(crate) use self::headers::is_caller_header;
+pub use self::{
+    credential::bearer_token,
+    header_names::{is_credential_header, is_csrf_header},
+    headers::compared_headers,
+    on_behalf::{credential_headers, with_query_credentials},
+    record_id::{ParseRecordIdError, RecordId},
+    trusted_headers::strip_untrusted_headers,
+    verified::{CertificateName, ClaimValue, UpstreamIdentity, VerifiedIdentity, VerifiedToken},
+};
 use self::{
     credential::{Credential, ScopeValue, all_cookies, scope_values},
     jwt::Issuer,
-};
-pub use self::{
-    credential::{bearer_token, credential_headers, with_query_credentials},
-    headers::{compared_headers, is_credential_header, is_csrf_header, strip_untrusted_headers},
-    record_id::{ParseRecordIdError, RecordId},
-    verified::{CertificateName, ClaimValue, UpstreamIdentity, VerifiedIdentity, VerifiedToken},
 };
 use super::{digest::Digest, key::IdempotencyKey, keyring::HashKey};
 use crate::idempotency::{

@@ -1,24 +1,19 @@
 //! Reads the credentials that `scope` lists from a request.
 //!
-//! They identify the [`Caller`](super::Caller). They are also copied into the requests that
-//! oncegate sends on the caller's behalf, such as a probe. The tests of the parent module cover
-//! this file.
+//! They identify the [`Caller`](super::Caller). The tests of the parent module cover this file.
 
 use std::borrow::Cow;
 
-use http::{HeaderMap, HeaderName, HeaderValue, header};
+use http::{HeaderMap, HeaderName, header};
 
 use super::{
-    CallerError, CertificateName, ClaimValue, UpstreamIdentity, VerifiedIdentity, is_caller_header,
+    CallerError, CertificateName, ClaimValue, UpstreamIdentity, VerifiedIdentity,
     jwt::{self, UnverifiedJwt},
     signed::{self, Signer},
 };
 use crate::idempotency::{
-    message::{
-        FieldSource, Message,
-        request::{filter_headers, trim_ows},
-    },
-    policy::{Policy, ScopeRules, ScopeSource},
+    message::{FieldSource, Message, request::trim_ows},
+    policy::{ScopeRules, ScopeSource},
 };
 
 /// An entry of the `scope` setting, and the request's credential for it.
@@ -211,7 +206,10 @@ fn single_header<'a>(
 ///
 /// A name without `=`, or with whitespace before `=`, also matches. Some servers accept those
 /// forms, so a duplicate must not go undetected.
-fn single_cookie<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a [u8]>, CallerError> {
+pub(super) fn single_cookie<'a>(
+    headers: &'a HeaderMap,
+    name: &str,
+) -> Result<Option<&'a [u8]>, CallerError> {
     let cookies = headers
         .get_all(header::COOKIE)
         .iter()
@@ -247,68 +245,4 @@ pub(super) fn all_cookies(headers: &HeaderMap) -> Option<Cow<'_, [u8]>> {
         joined = Cow::Owned([&joined, &b"; "[..], line].concat());
     }
     Some(joined)
-}
-
-/// Returns the request's credential and tenant headers, for sending another request on the caller's
-/// behalf. Cookies are limited to those listed in `scope`, unless the route uses `forward-auth` or
-/// lists the whole `Cookie` header.
-pub fn credential_headers(policy: &Policy, headers: &HeaderMap) -> HeaderMap {
-    // The name of the key's header may look like that of a credential, as `X-Key` does.
-    let carries_key = |name: &HeaderName| policy.key.headers().any(|listed| listed == name);
-
-    // `is_caller_header` accepts the headers that the route lists, and those whose name suggests a
-    // credential or tenant.
-    let mut selected = filter_headers(headers, |name| {
-        is_caller_header(&policy.scope, name) && !carries_key(name)
-    });
-
-    // `Cookie` is already selected, with all of its cookies, if the route uses `forward-auth` or
-    // lists the whole header.
-    if !selected.contains_key(header::COOKIE)
-        && let Some(cookies) = listed_cookies(&policy.scope, headers)
-    {
-        selected.append(header::COOKIE, cookies);
-    }
-    selected
-}
-
-/// Returns a `Cookie` header with the request's cookies that `scope` lists, if it has any.
-fn listed_cookies(rules: &ScopeRules, headers: &HeaderMap) -> Option<HeaderValue> {
-    let mut cookies = Vec::new();
-    for source in &rules.sources {
-        // The error for a duplicate cookie can be ignored, because identifying the caller rejects
-        // such a request.
-        if let ScopeSource::Cookie(name) = source
-            && let Ok(Some(value)) = single_cookie(headers, name)
-        {
-            cookies.push([name.as_bytes(), b"=", value].concat());
-        }
-    }
-    if cookies.is_empty() {
-        return None;
-    }
-
-    let joined = cookies.join(&b"; "[..]);
-    HeaderValue::from_bytes(&joined).ok()
-}
-
-/// Returns `target` with the parameters of `query` that `scope` lists, for sending a request on the
-/// caller's behalf.
-pub fn with_query_credentials(rules: &ScopeRules, target: &str, query: &str) -> String {
-    let mut extended = target.to_owned();
-
-    for parameter in query.split('&') {
-        // The name is compared after decoding, but the parameter is copied as it was sent.
-        let mut decoded = form_urlencoded::parse(parameter.as_bytes());
-        let Some((name, _)) = decoded.next() else {
-            continue;
-        };
-
-        if rules.query_names().any(|listed| listed == name) {
-            let separator = if extended.contains('?') { '&' } else { '?' };
-            extended.push(separator);
-            extended.push_str(parameter);
-        }
-    }
-    extended
 }

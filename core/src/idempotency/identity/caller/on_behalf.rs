@@ -1,0 +1,76 @@
+//! Copies a caller's credentials into a request that oncegate sends on the caller's behalf, such as
+//! a probe.
+//!
+//! The tests of the parent module cover this file.
+
+use http::{HeaderMap, HeaderName, HeaderValue, header};
+
+use super::{credential::single_cookie, is_caller_header};
+use crate::idempotency::{
+    message::request::filter_headers,
+    policy::{Policy, ScopeRules, ScopeSource},
+};
+
+/// Returns the request's credential and tenant headers, for sending another request on the caller's
+/// behalf. Cookies are limited to those listed in `scope`, unless the route uses `forward-auth` or
+/// lists the whole `Cookie` header.
+pub fn credential_headers(policy: &Policy, headers: &HeaderMap) -> HeaderMap {
+    // The name of the key's header may look like that of a credential, as `X-Key` does.
+    let carries_key = |name: &HeaderName| policy.key.headers().any(|listed| listed == name);
+
+    // `is_caller_header` accepts the headers that the route lists, and those whose name suggests a
+    // credential or tenant.
+    let mut selected = filter_headers(headers, |name| {
+        is_caller_header(&policy.scope, name) && !carries_key(name)
+    });
+
+    // `Cookie` is already selected, with all of its cookies, if the route uses `forward-auth` or
+    // lists the whole header.
+    if !selected.contains_key(header::COOKIE)
+        && let Some(cookies) = listed_cookies(&policy.scope, headers)
+    {
+        selected.append(header::COOKIE, cookies);
+    }
+    selected
+}
+
+/// Returns a `Cookie` header with the request's cookies that `scope` lists, if it has any.
+fn listed_cookies(rules: &ScopeRules, headers: &HeaderMap) -> Option<HeaderValue> {
+    let mut cookies = Vec::new();
+    for source in &rules.sources {
+        // The error for a duplicate cookie can be ignored, because identifying the caller rejects
+        // such a request.
+        if let ScopeSource::Cookie(name) = source
+            && let Ok(Some(value)) = single_cookie(headers, name)
+        {
+            cookies.push([name.as_bytes(), b"=", value].concat());
+        }
+    }
+    if cookies.is_empty() {
+        return None;
+    }
+
+    let joined = cookies.join(&b"; "[..]);
+    HeaderValue::from_bytes(&joined).ok()
+}
+
+/// Returns `target` with the parameters of `query` that `scope` lists, for sending a request on the
+/// caller's behalf.
+pub fn with_query_credentials(rules: &ScopeRules, target: &str, query: &str) -> String {
+    let mut extended = target.to_owned();
+
+    for parameter in query.split('&') {
+        // The name is compared after decoding, but the parameter is copied as it was sent.
+        let mut decoded = form_urlencoded::parse(parameter.as_bytes());
+        let Some((name, _)) = decoded.next() else {
+            continue;
+        };
+
+        if rules.query_names().any(|listed| listed == name) {
+            let separator = if extended.contains('?') { '&' } else { '?' };
+            extended.push(separator);
+            extended.push_str(parameter);
+        }
+    }
+    extended
+}
