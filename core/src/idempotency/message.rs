@@ -23,7 +23,6 @@ use std::str::FromStr;
 
 use http::{HeaderMap, HeaderName, header};
 
-pub(super) use self::body::parameter;
 pub use self::{body::Body, pointer::JsonPointer};
 use self::{
     fields::Fields,
@@ -242,12 +241,38 @@ impl<'a> Message<'a> {
         }
     }
 
-    /// Searches the body with `find`, which gets the content and its parsed `Content-Type`, and
-    /// returns `None` if the wanted value is absent. An empty body yields `None` without a search.
+    /// Returns the body together with its parsed `Content-Type`.
     ///
     /// # Errors
-    /// Fails if the body is compressed, if its `Content-Type` is malformed, or if `find` fails.
-    /// Also fails if `find` returns `None` for a body whose charset could hide the value.
+    /// Fails if the body is compressed, or if its `Content-Type` is malformed.
+    pub(super) fn typed_body(&self) -> Result<Body<'a>, ExtractError> {
+        if has_content_encoding(self.headers) {
+            return Err(ExtractError::Encoded);
+        }
+
+        // The first piece is the media type, and the others are its parameters.
+        let content_type = self.content_type()?;
+        let mut pieces = split_unquoted(content_type, b';').ok_or(ExtractError::Malformed)?;
+        if pieces.is_empty() {
+            return Err(ExtractError::Malformed);
+        }
+        let media_type = pieces.remove(0);
+
+        let after_mark = self.body.strip_prefix(UTF8_BYTE_ORDER_MARK);
+        Ok(Body {
+            content: after_mark.unwrap_or(self.body),
+            has_byte_order_mark: after_mark.is_some(),
+            media_type: media_type.to_ascii_lowercase(),
+            parameters: pieces,
+        })
+    }
+
+    /// Searches the body for one value with `find`, which returns `None` if that is absent. An
+    /// empty body yields `None` without a search.
+    ///
+    /// # Errors
+    /// Fails if [`typed_body`](Self::typed_body) or `find` does. Also fails if `find` returns
+    /// `None` for a body whose charset could hide the value.
     pub(super) fn read_body<T>(
         &self,
         find: impl FnOnce(&Body<'_>) -> Result<Option<T>, ExtractError>,
@@ -255,22 +280,8 @@ impl<'a> Message<'a> {
         if self.body.is_empty() {
             return Ok(None);
         }
-        if has_content_encoding(self.headers) {
-            return Err(ExtractError::Encoded);
-        }
 
-        let content_type = self.content_type()?;
-        let pieces = split_unquoted(content_type, b';').ok_or(ExtractError::Malformed)?;
-        let (media_type, parameters) = pieces.split_first().ok_or(ExtractError::Malformed)?;
-
-        let after_mark = self.body.strip_prefix(UTF8_BYTE_ORDER_MARK);
-        let body = Body {
-            content: after_mark.unwrap_or(self.body),
-            has_byte_order_mark: after_mark.is_some(),
-            media_type: media_type.to_ascii_lowercase(),
-            parameters,
-        };
-
+        let body = self.typed_body()?;
         let value = find(&body)?;
         if value.is_none() {
             // In a charset such as UTF-16 or EBCDIC, the name may be present as other bytes.

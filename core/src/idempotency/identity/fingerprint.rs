@@ -3,6 +3,9 @@
 //! Equal fingerprints must mean equivalent requests. If a body cannot be parsed or its content type
 //! is ambiguous, the raw bytes are compared. At worst that rejects an unusual retry with 422,
 //! whereas a false match would replay the response to a different request.
+//!
+//! To *normalize* a body is to remove differences that do not change its meaning, such as the order
+//! of JSON members.
 
 mod body;
 mod content_type;
@@ -12,6 +15,7 @@ mod operation_headers;
 
 use http::{HeaderMap, HeaderName, header};
 
+use self::{body::HashedAs, content_type::ContentType};
 pub use self::{
     body::format_of, content_type::has_json_type, operation_headers::selects_operation,
 };
@@ -19,11 +23,7 @@ pub(crate) use self::{
     body::{MAX_DETECTED_JSON_BYTES, may_detect_json},
     operation_headers::overriding_methods,
 };
-use self::{
-    body::{hash_body, hash_body_without},
-    content_type::ContentType,
-};
-use super::{digest::Digest, echo::Echo, keyring::HashKey};
+use super::{digest::Digest, keyring::HashKey};
 use crate::idempotency::{
     RequestHead,
     message::{
@@ -77,7 +77,7 @@ impl Fingerprint {
         let hashed = hash_request(rules, head, body);
 
         let must_be_normalized = rules.body.names_a_format() && !body.is_empty();
-        if must_be_normalized && !hashed.is_normalized {
+        if must_be_normalized && hashed.body == HashedAs::Raw {
             return None;
         }
         Some(hashed.fingerprint)
@@ -98,8 +98,7 @@ const DOMAIN: &str = "oncegate/fingerprint/v1";
 /// The result of [`hash_request`].
 struct HashedRequest {
     fingerprint: Fingerprint,
-    /// Whether the body was normalized or ignored, as opposed to hashed byte for byte.
-    is_normalized: bool,
+    body: HashedAs,
 }
 
 /// Hashes the parts of a request that [`Fingerprint::compute`] lists.
@@ -122,21 +121,11 @@ fn hash_request(rules: &FingerprintRules, head: &RequestHead<'_>, body: &[u8]) -
     hash_headers(&mut digest, headers, rules.headers.iter());
 
     let request = Message::request(head, body);
-
-    // `replay.echo` names a JSON field, such as the `id` of JSON-RPC, that a client changes in each
-    // attempt. `Echo::find` locates its value, so that the hash can leave it out.
-    let echo = rules
-        .echo
-        .as_ref()
-        .and_then(|pointer| Echo::find(pointer, &request));
-    let is_normalized = match echo {
-        Some(echo) => hash_body_without(&echo, &mut digest, rules, headers, body),
-        None => hash_body(&mut digest, rules, headers, &content_type, body),
-    };
+    let hashed_as = body::hash(&mut digest, rules, &request, &content_type);
 
     HashedRequest {
         fingerprint: Fingerprint(digest.finish()),
-        is_normalized,
+        body: hashed_as,
     }
 }
 

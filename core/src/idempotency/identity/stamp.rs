@@ -2,15 +2,22 @@
 //! an operator can tell its operation from every other one.
 //!
 //! A stamp is only inserted. Every byte of the client's request is forwarded, in its original
-//! order.
+//! order. [`Insertion::find`] decides where the stamp goes, by the first rule that applies:
+//!
+//! 1. A request that seems to be signed gets no stamp.
+//! 2. Neither does a request that already has a field of that name, in its query or body.
+//! 3. A `json:` field becomes the last member of its parent object.
+//! 4. A `form:` field becomes the last field of a URL-encoded or multipart form.
 
 use http::header;
 use uuid::Uuid;
 
 use super::{caller::signed::signer, digest::Digest};
 use crate::idempotency::message::{
-    Body, ExtractError, FieldSource, JsonPointer, Message, parameter, request::RequestHead,
+    ExtractError, FieldSource, JsonPointer, Message, request::RequestHead,
 };
+
+const URL_ENCODED_FORM: &[u8] = b"application/x-www-form-urlencoded";
 
 /// The stamp that a record's request carried. `Display` shows the UUID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, derive_more::Display)]
@@ -96,14 +103,10 @@ impl Insertion {
             return Err(NotStamped::Present);
         }
 
+        // `in_json` looks for an existing value itself, because `extract` takes `null` for absent.
         if let FieldSource::Json(pointer) = field {
-            let attempt = request.read_body(|body| Ok(Some(Self::in_json(pointer, body))))?;
-            // `read_body` does not call the closure for an empty body, and returns `None`. Such a
-            // body has no object to add to. The result of `in_json` is wrapped in `Ok(Some(…))`,
-            // because the closure itself can fail only with an `ExtractError`.
-            return attempt.unwrap_or(Err(NotStamped::NoParent));
+            return Self::in_json(pointer, &request);
         }
-
         if field.extract(&request)?.is_some() {
             return Err(NotStamped::Present);
         }
@@ -112,12 +115,11 @@ impl Insertion {
         let FieldSource::Form(name) = field else {
             return Err(NotStamped::NoParent);
         };
-        let insertion = if body.is_empty() {
+        if body.is_empty() {
             Self::in_empty_form(name, &request)
         } else {
-            request.read_body(|body| Self::in_form(name, body))?
-        };
-        insertion.ok_or(NotStamped::NoParent)
+            Self::in_form(name, &request)
+        }
     }
 
     /// Returns the text to insert: the field's name, `stamp`, and their delimiters.
@@ -126,7 +128,12 @@ impl Insertion {
     }
 
     /// Adds a last member to the object that is the parent of `pointer`.
-    fn in_json(pointer: &JsonPointer, body: &Body<'_>) -> Result<Self, NotStamped> {
+    fn in_json(pointer: &JsonPointer, request: &Message<'_>) -> Result<Self, NotStamped> {
+        if request.body.is_empty() {
+            return Err(NotStamped::NoParent);
+        }
+
+        let body = request.typed_body()?;
         let document = body.json()?;
         if pointer.select(document)?.is_some() {
             return Err(NotStamped::Present);
@@ -155,37 +162,34 @@ impl Insertion {
     }
 
     /// Adds the only field to an empty body, if the headers let it be read as a URL-encoded form.
-    fn in_empty_form(name: &str, request: &Message<'_>) -> Option<Self> {
-        // The headers must allow the field to be read once it has been added: they must not name a
-        // compression, for example. `extract` checks that, but returns early for an empty body. It
-        // is therefore given `&`, which is a form without fields, and only its success matters.
-        let with_body = Message {
-            body: b"&",
-            ..*request
+    fn in_empty_form(name: &str, request: &Message<'_>) -> Result<Self, NotStamped> {
+        let Ok(body) = request.typed_body() else {
+            return Err(NotStamped::NoParent);
         };
-        FieldSource::Form(name.to_owned())
-            .extract(&with_body)
-            .ok()?;
+        if body.media_type != URL_ENCODED_FORM || body.check_charset().is_err() {
+            return Err(NotStamped::NoParent);
+        }
 
-        Some(Self::in_url_encoded("", name))
+        Ok(Self::in_url_encoded("", name))
     }
 
-    /// Adds a last field to a URL-encoded or multipart form. Returns `None` for any other body.
-    fn in_form(name: &str, body: &Body<'_>) -> Result<Option<Self>, ExtractError> {
-        let boundary = parameter(body.parameters, "boundary")?;
+    /// Adds a last field to a URL-encoded or multipart form that is not empty.
+    fn in_form(name: &str, request: &Message<'_>) -> Result<Self, NotStamped> {
+        let body = request.typed_body()?;
+        let boundary = body.parameter("boundary")?;
 
         // Clients such as curl label any body as a form. A body that resembles JSON is therefore
         // left alone, because an appended form field would corrupt it.
-        if body.media_type == b"application/x-www-form-urlencoded" && !body.resembles_json() {
-            return Ok(Some(Self::in_url_encoded("&", name)));
+        if body.media_type == URL_ENCODED_FORM && !body.resembles_json() {
+            return Ok(Self::in_url_encoded("&", name));
         }
 
         if body.media_type == b"multipart/form-data"
             && let Some(boundary) = boundary
         {
-            return Ok(Self::in_multipart(name, &boundary, body.content));
+            return Self::in_multipart(name, &boundary, body.content).ok_or(NotStamped::NoParent);
         }
-        Ok(None)
+        Err(NotStamped::NoParent)
     }
 
     /// Adds `separator` and a field at the end of a URL-encoded form.

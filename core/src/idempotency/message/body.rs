@@ -19,8 +19,8 @@ pub struct Body<'a> {
     pub(crate) has_byte_order_mark: bool,
     /// The media type in lowercase, such as `text/xml`. It is empty if the header is absent.
     pub(crate) media_type: Vec<u8>,
-    /// The parameters of the media type as sent, such as `charset="utf-8"`. See [`parameter`].
-    pub(crate) parameters: &'a [&'a [u8]],
+    /// The parameters of the media type as sent, such as `charset="utf-8"`.
+    pub(super) parameters: Vec<&'a [u8]>,
 }
 
 impl<'a> Body<'a> {
@@ -56,10 +56,15 @@ impl<'a> Body<'a> {
         to_text(trimmed).map(Some)
     }
 
+    /// Returns the [`parameter`] `name` of the `Content-Type`.
+    pub(crate) fn parameter(&self, name: &str) -> Result<Option<String>, ExtractError> {
+        parameter(&self.parameters, name)
+    }
+
     /// Fails if the `charset` parameter is malformed, or names a charset in which ASCII characters
     /// may be other bytes.
-    pub(super) fn check_charset(&self) -> Result<(), ExtractError> {
-        match parameter(self.parameters, "charset")? {
+    pub(crate) fn check_charset(&self) -> Result<(), ExtractError> {
+        match self.parameter("charset")? {
             Some(charset) if !extends_ascii(&charset) => Err(ExtractError::Encoded),
             Some(_) | None => Ok(()),
         }
@@ -96,7 +101,7 @@ impl<'a> Body<'a> {
 ///
 /// # Errors
 /// Fails if the parameter is repeated, has malformed quotes or is not UTF-8.
-pub(crate) fn parameter(parameters: &[&[u8]], name: &str) -> Result<Option<String>, ExtractError> {
+pub(super) fn parameter(parameters: &[&[u8]], name: &str) -> Result<Option<String>, ExtractError> {
     let values = parameters
         .iter()
         .filter_map(|parameter| value_if_named(parameter, name));

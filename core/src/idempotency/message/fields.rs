@@ -28,41 +28,43 @@ pub(crate) struct Reading {
 }
 
 impl Reading {
-    const ABSENT: Self = Self::new(Ok(false), Ok(None));
+    const ABSENT: Self = Self {
+        is_present: Ok(false),
+        scalar: Ok(None),
+        is_member_of_array: false,
+    };
 
-    const fn new(
-        is_present: Result<bool, ExtractError>,
-        scalar: Result<Option<String>, ExtractError>,
-    ) -> Self {
+    const fn unreadable(error: ExtractError) -> Self {
         Self {
-            is_present,
+            is_present: Err(error),
+            scalar: Err(error),
+            is_member_of_array: false,
+        }
+    }
+
+    /// Returns the reading of a field that is certainly present, even if its value is unreadable.
+    fn present(scalar: Result<Option<String>, ExtractError>) -> Self {
+        Self {
+            is_present: Ok(true),
             scalar,
             is_member_of_array: false,
         }
     }
 
-    const fn unreadable(error: ExtractError) -> Self {
-        Self::new(Err(error), Err(error))
-    }
-
     fn from_json(target: Result<Target<'_>, ExtractError>) -> Self {
-        let value = match target {
-            Ok(Target::Value(value)) => value,
-            Ok(Target::Absent) => return Self::ABSENT,
-            Ok(Target::MemberOfArray) => {
-                let mut reading = Self::ABSENT;
-                reading.is_member_of_array = true;
-                return reading;
-            }
-            Err(error) => return Self::unreadable(error),
-        };
-
-        let text = if value.get().starts_with(['{', '[']) {
-            Ok(None)
-        } else {
-            check_length(value.get().as_bytes()).map(|()| scalar(value))
-        };
-        Self::new(Ok(is_set(value)), text)
+        match target {
+            Ok(Target::Value(value)) => Self {
+                is_present: Ok(is_set(value)),
+                scalar: limited_scalar(value),
+                is_member_of_array: false,
+            },
+            Ok(Target::Absent) => Self::ABSENT,
+            Ok(Target::MemberOfArray) => Self {
+                is_member_of_array: true,
+                ..Self::ABSENT
+            },
+            Err(error) => Self::unreadable(error),
+        }
     }
 
     fn from_xml(selection: Result<Selection, ExtractError>) -> Self {
@@ -71,32 +73,32 @@ impl Reading {
             Err(error) => return Self::unreadable(error),
         };
 
+        // The document's DTD, which is not loaded, could add an attribute `a` to an element that
+        // lacks it. If the element has a prefixed `p:a`, which the path selects too, the field is
+        // present either way, and only its value is in doubt.
+        if selection.dtd_may_add_it {
+            return match selection.node {
+                Some(_) => Self::present(Err(ExtractError::DependsOnDtd)),
+                None => Self::unreadable(ExtractError::DependsOnDtd),
+            };
+        }
+
         match selection.node {
-            // `may_have_default` means that the path selects an attribute `a`, that the document
-            // has a DTD, and that the element has no unprefixed `a`. The DTD, which is not loaded,
-            // could then add `a` with a default value.
-            //
-            // In this arm the element has a prefixed `p:a`, which the path selects too. The
-            // attribute is therefore certainly present, but its value is not certain.
-            Some(_) if selection.may_have_default => {
-                Self::new(Ok(true), Err(ExtractError::DependsOnDtd))
-            }
-            Some(node) => Self::new(Ok(true), node.value.map(Some)),
-            None if selection.may_have_default => Self::unreadable(ExtractError::DependsOnDtd),
+            Some(node) => Self::present(node.value.map(Some)),
             None => Self::ABSENT,
         }
     }
 
-    /// Converts a result of [`FieldSource::extract`].
+    /// Converts the value of a query parameter, a form field or the whole body.
     fn from_text(value: Result<Option<String>, ExtractError>) -> Self {
-        let is_present = match &value {
-            Ok(text) => Ok(text.is_some()),
+        match value {
+            Ok(Some(_)) => Self::present(value),
+            Ok(None) => Self::ABSENT,
             // The field was found, but its value is binary or too long, as that of an uploaded file
             // may be.
-            Err(ExtractError::NotText | ExtractError::TooLarge) => Ok(true),
-            Err(error) => Err(*error),
-        };
-        Self::new(is_present, value)
+            Err(ExtractError::NotText | ExtractError::TooLarge) => Self::present(value),
+            Err(error) => Self::unreadable(error),
+        }
     }
 
     /// Turns a result that says "absent" into `error`, for a body in which the field may have been
@@ -119,6 +121,17 @@ fn is_set(value: &RawValue) -> bool {
     }
 }
 
+/// Returns the [`scalar`] text of `value`. Fails if that is too long to be copied.
+fn limited_scalar(value: &RawValue) -> Result<Option<String>, ExtractError> {
+    // An object or array is not copied, so it may have any length.
+    if value.get().starts_with(['{', '[']) {
+        return Ok(None);
+    }
+
+    check_length(value.get().as_bytes())?;
+    Ok(scalar(value))
+}
+
 /// The readings of several fields of one message. Each is the same as if it had been read alone.
 pub(crate) struct Fields<'f> {
     readings: HashMap<&'f FieldSource, Reading>,
@@ -136,12 +149,18 @@ impl<'f> Fields<'f> {
         let mut in_json = Group::new();
         let mut in_xml = Group::new();
 
+        // A header and the whole body are read at once. Each other field joins the group of its
+        // format, so that one search finds them all.
         let distinct: HashSet<&FieldSource> = fields.into_iter().collect();
         for field in distinct {
             match field {
                 FieldSource::Header(name) => {
-                    let is_present = Ok(message.headers.contains_key(name));
-                    readings.insert(field, Reading::new(is_present, field.extract(message)));
+                    let reading = Reading {
+                        is_present: Ok(message.headers.contains_key(name)),
+                        scalar: field.extract(message),
+                        is_member_of_array: false,
+                    };
+                    readings.insert(field, reading);
                 }
                 FieldSource::Body => {
                     readings.insert(field, Reading::from_text(field.extract(message)));
@@ -154,9 +173,9 @@ impl<'f> Fields<'f> {
         }
 
         readings.extend(in_query.read(|names| read_query(message.query, names)));
-        readings.extend(in_form.read_body(message, read_form));
-        readings.extend(in_json.read_body(message, read_json));
-        readings.extend(in_xml.read_body(message, read_xml));
+        readings.extend(in_form.read(|names| read_body(message, names, read_form)));
+        readings.extend(in_json.read(|pointers| read_body(message, pointers, read_json)));
+        readings.extend(in_xml.read(|paths| read_body(message, paths, read_xml)));
         Self { readings }
     }
 
@@ -171,6 +190,36 @@ impl<'f> Fields<'f> {
 fn read_query(query: &str, names: &[&str]) -> Vec<Reading> {
     let values = form::url_encoded(query.as_bytes(), names);
     values.into_iter().map(Reading::from_text).collect()
+}
+
+/// Returns one reading for each of `locations`, which `search` looks for in the body. If the body
+/// cannot be searched, each reading is that error.
+fn read_body<L>(
+    message: &Message<'_>,
+    locations: &[L],
+    search: impl FnOnce(&Body<'_>, &[L]) -> Result<Vec<Reading>, ExtractError>,
+) -> Vec<Reading> {
+    let all = |reading: Reading| vec![reading; locations.len()];
+    if message.body.is_empty() {
+        return all(Reading::ABSENT);
+    }
+
+    let body = match message.typed_body() {
+        Ok(body) => body,
+        Err(error) => return all(Reading::unreadable(error)),
+    };
+    let mut readings = match search(&body, locations) {
+        Ok(readings) => readings,
+        Err(error) => return all(Reading::unreadable(error)),
+    };
+
+    // In a charset such as UTF-16, a field may be present although it was not found.
+    if let Err(error) = body.check_charset() {
+        for reading in &mut readings {
+            reading.doubt_absence(error);
+        }
+    }
+    readings
 }
 
 fn read_form(body: &Body<'_>, names: &[&str]) -> Result<Vec<Reading>, ExtractError> {
@@ -218,34 +267,6 @@ impl<'f, L> Group<'f, L> {
 
         let readings = parse(&self.locations);
         self.fields.into_iter().zip(readings).collect()
-    }
-
-    /// Like [`read`](Self::read), for fields of the body. An error from `parse` applies to all.
-    fn read_body(
-        self,
-        message: &Message<'_>,
-        parse: impl FnOnce(&Body<'_>, &[L]) -> Result<Vec<Reading>, ExtractError>,
-    ) -> Vec<(&'f FieldSource, Reading)> {
-        self.read(|locations| {
-            let parsed = message.read_body(|body| {
-                let mut readings = parse(body, locations)?;
-
-                // In a charset such as UTF-16, a field may be present although it was not found.
-                if let Err(error) = body.check_charset() {
-                    for reading in &mut readings {
-                        reading.doubt_absence(error);
-                    }
-                }
-                Ok(Some(readings))
-            });
-
-            match parsed {
-                Ok(Some(readings)) => readings,
-                // The body is empty.
-                Ok(None) => vec![Reading::ABSENT; locations.len()],
-                Err(error) => vec![Reading::unreadable(error); locations.len()],
-            }
-        })
     }
 }
 

@@ -3,7 +3,7 @@
 use http::{HeaderName, header};
 
 use super::{
-    Body, ExtractError, by_name::ByName, check_length, multipart, parameter,
+    Body, ExtractError, body::parameter, by_name::ByName, check_length, multipart,
     request::split_unquoted, to_text,
 };
 
@@ -26,7 +26,7 @@ pub(super) fn find_all(body: &Body<'_>, names: &[&str]) -> Result<Vec<Value>, Ex
     }
 
     if body.media_type.starts_with(b"multipart/") {
-        let boundary = parameter(body.parameters, "boundary")?.unwrap_or_default();
+        let boundary = body.parameter("boundary")?.unwrap_or_default();
         if boundary.is_empty() || boundary.len() > MAX_BOUNDARY_BYTES {
             return Err(ExtractError::Malformed);
         }

@@ -1,6 +1,11 @@
 //! Follows several JSON Pointers (RFC 6901) at once.
 //!
-//! Each object or array on the way is parsed once, however many pointers lead through it.
+//! Each object or array on the way is parsed once, however many pointers lead through it. For
+//! example, `/a/x`, `/a/y` and `/b` are followed in two passes:
+//!
+//! 1. One pass over the document finds its members `a` and `b`, and leaves them as unparsed text
+//!    ([`RawValue`]). `/b` ends there.
+//! 2. One pass over the text of `a` finds `x` and `y`.
 
 use std::{
     borrow::Cow,
@@ -50,7 +55,10 @@ pub(super) fn select_all<'a>(document: &'a RawValue, pointers: &[&[String]]) -> 
     let cursors = pointers
         .iter()
         .enumerate()
-        .map(|(index, &segments)| Cursor { index, segments })
+        .map(|(result_index, &segments)| Cursor {
+            result_index,
+            segments,
+        })
         .collect();
 
     let mut results = vec![Ok(Target::Absent); pointers.len()];
@@ -60,8 +68,8 @@ pub(super) fn select_all<'a>(document: &'a RawValue, pointers: &[&[String]]) -> 
 
 /// The part of a pointer that has not been followed yet.
 struct Cursor<'p> {
-    /// The position of the pointer's result.
-    index: usize,
+    /// The position of the pointer in the list that [`select_all`] was given.
+    result_index: usize,
     segments: &'p [String],
 }
 
@@ -70,48 +78,53 @@ struct Cursor<'p> {
 /// pointer.
 fn descend<'a>(value: &'a RawValue, cursors: Vec<Cursor<'_>>, results: &mut [Selected<'a>]) {
     // A cursor either ends at `value`, or goes on with the others that have the same next segment.
-    let mut by_segment: BTreeMap<&str, Vec<Cursor<'_>>> = BTreeMap::new();
-    for Cursor { index, segments } in cursors {
-        match segments.split_first() {
-            None => results[index] = Ok(Target::Value(value)),
-            Some((next, rest)) => {
-                let cursor = Cursor {
-                    index,
-                    segments: rest,
-                };
-                by_segment.entry(next).or_default().push(cursor);
-            }
-        }
+    let mut by_next_segment: BTreeMap<&str, Vec<Cursor<'_>>> = BTreeMap::new();
+    for mut cursor in cursors {
+        let Some((next, rest)) = cursor.segments.split_first() else {
+            results[cursor.result_index] = Ok(Target::Value(value));
+            continue;
+        };
+        cursor.segments = rest;
+        by_next_segment.entry(next).or_default().push(cursor);
     }
 
     let has_children = value.get().starts_with(['{', '[']);
-    if by_segment.is_empty() || !has_children {
+    if by_next_segment.is_empty() || !has_children {
         return;
     }
 
-    let segments: Vec<&str> = by_segment.keys().copied().collect();
+    let next_segments: Vec<&str> = by_next_segment.keys().copied().collect();
+    let children = select_children(value, &next_segments);
 
-    // `Children` parses one level of `value`, and returns one result for each segment, in order.
-    // Each child stays unparsed text (`RawValue`) until a cursor descends into it.
-    let children = serde_json::Deserializer::from_str(value.get())
-        .deserialize_any(Children(&segments))
-        .unwrap_or_else(|_| vec![Err(ExtractError::Malformed); segments.len()]);
-
-    for (cursors, child) in by_segment.into_values().zip(children) {
-        if let Ok(Target::Value(child_value)) = child {
-            descend(child_value, cursors, results);
-        } else {
-            for cursor in cursors {
-                results[cursor.index] = child;
+    for (cursors, child) in by_next_segment.into_values().zip(children) {
+        match child {
+            Ok(Target::Value(child_value)) => descend(child_value, cursors, results),
+            Ok(Target::Absent | Target::MemberOfArray) | Err(_) => {
+                for cursor in cursors {
+                    results[cursor.result_index] = child;
+                }
             }
         }
     }
 }
 
-/// Selects the member or element that each of these distinct segments names.
-struct Children<'s>(&'s [&'s str]);
+/// Parses one level of the object or array `parent`. Returns the member or element that each of
+/// `segments` names, in their order.
+fn select_children<'a>(parent: &'a RawValue, segments: &[&str]) -> Vec<Selected<'a>> {
+    let mut parser = serde_json::Deserializer::from_str(parent.get());
 
-impl<'de> Visitor<'de> for Children<'_> {
+    match parser.deserialize_any(ChildSelector { segments }) {
+        Ok(children) => children,
+        Err(_) => vec![Err(ExtractError::Malformed); segments.len()],
+    }
+}
+
+/// The serde visitor of [`select_children`].
+struct ChildSelector<'s> {
+    segments: &'s [&'s str],
+}
+
+impl<'de> Visitor<'de> for ChildSelector<'_> {
     type Value = Vec<Selected<'de>>;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -119,14 +132,18 @@ impl<'de> Visitor<'de> for Children<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Self::Value, A::Error> {
-        let Self(segments) = self;
+        let Self { segments } = self;
         let max_lengths = segments.iter().map(|name| *quoted_lengths(name).end());
         let max_length = max_lengths.max().unwrap_or(0);
 
         // `found` keeps only the members in `segments`, and its `get` fails for one that is
         // repeated.
         let mut found = ByName::new(segments);
+
+        // A name with an unpaired surrogate, such as `"id\ud800"`, cannot be decoded here, but a
+        // lenient parser could read it as one of the segments. Only its length is kept.
         let mut undecodable_lengths = BTreeSet::new();
+
         while let Some((quoted, value)) = members.next_entry::<&'de RawValue, &'de RawValue>()? {
             // Decoding may copy, so skip the names that are too long to match.
             let length = quoted.get().len();
@@ -141,9 +158,8 @@ impl<'de> Visitor<'de> for Children<'_> {
         }
 
         let select = |segment: &&str| {
-            // A name with an unpaired surrogate, such as `"id\ud800"`, cannot be decoded here. A
-            // lenient parser could still read it as this segment. The result is therefore an error
-            // if any such name has a length that a spelling of the segment could have.
+            // An undecodable name could be this segment if a spelling of the segment has its
+            // length.
             let mut similar = undecodable_lengths.range(quoted_lengths(segment));
             let may_be_confused = similar.next().is_some();
             if may_be_confused {
@@ -155,17 +171,17 @@ impl<'de> Visitor<'de> for Children<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Self::Value, A::Error> {
-        let Self(segments) = self;
+        let Self { segments } = self;
         let indices: BTreeSet<usize> = segments.iter().copied().filter_map(array_index).collect();
-        let mut wanted = indices.into_iter();
+        let mut upcoming_indices = indices.into_iter().peekable();
 
+        // The set is sorted, so each element is compared with only the next wanted index.
         let mut found = BTreeMap::new();
-        let mut next_wanted = wanted.next();
         let mut index = 0;
         while let Some(value) = elements.next_element::<&'de RawValue>()? {
-            if next_wanted == Some(index) {
+            if upcoming_indices.peek() == Some(&index) {
+                upcoming_indices.next();
                 found.insert(index, value);
-                next_wanted = wanted.next();
             }
             index += 1;
         }

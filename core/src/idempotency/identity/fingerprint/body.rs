@@ -1,8 +1,17 @@
 //! Adds a request's body to its fingerprint.
 //!
 //! To *normalize* a body is to remove differences that do not change its meaning, such as the order
-//! of JSON members. Each `try_hash_` function adds a normalized body to the hash and returns
-//! `true`, or adds nothing and returns `false` if the body is malformed.
+//! of JSON members. [`hash`] takes these steps:
+//!
+//! 1. If the body has the field that `replay.echo` names, the field's pointer is hashed. A client
+//!    changes its value in each attempt, so the later steps leave that value out.
+//! 2. With `fingerprint.body = "none"`, no byte of the body is hashed.
+//! 3. Otherwise the normalized body is hashed, if there is one.
+//! 4. Otherwise the raw bytes are hashed.
+//!
+//! Each form starts with its own tag, such as `json` or `raw`, so that two forms cannot collide.
+//! The tags are frozen, because records store fingerprints. The tests of the parent module cover
+//! this file.
 
 use http::HeaderMap;
 
@@ -23,93 +32,148 @@ const MAX_FORM_FIELDS: usize = 10_000;
 /// The largest JSON body that `fingerprint.body = "auto"` normalizes, in bytes.
 pub(crate) const MAX_DETECTED_JSON_BYTES: usize = 64 << 10;
 
-/// Hashes the body, tagged with its format so that raw bytes cannot collide with a normalized body.
-/// Returns `false` if it hashed the raw bytes.
-pub(super) fn hash_body(
+/// How a body was added to a fingerprint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum HashedAs {
+    Ignored,
+    Normalized,
+    Raw,
+}
+
+/// The error for a body that has no normalized form. Nothing was added to the hash.
+struct NotNormalized;
+
+/// Adds the body of `request` to `digest`.
+pub(super) fn hash(
     digest: &mut Digest,
     rules: &FingerprintRules,
-    headers: &HeaderMap,
+    request: &Message<'_>,
     content_type: &ContentType<'_>,
-    body: &[u8],
-) -> bool {
-    // Compressed bodies are not decoded, so they cannot be parsed.
-    let can_parse = || !has_content_encoding(headers) && !is_too_large_to_normalize(rules, body);
-
-    // `format_of` has already turned `Auto` into `Json` if the body is detected as JSON. The only
-    // other format that `Auto` recognizes is multipart, so the two share an arm.
-    let is_normalized = match format_of(rules, headers, body) {
-        BodyFormat::None => {
-            digest.part(b"none");
-            true
-        }
-        BodyFormat::Json if can_parse() => try_hash_json(digest, body, &rules.ignore),
-        BodyFormat::Xml if can_parse() => try_hash_xml(digest, headers, body, &rules.ignore),
-        BodyFormat::Form if can_parse() && content_type.may_be_form() => {
-            try_hash_form(digest, body, &rules.ignore)
-        }
-        BodyFormat::Auto | BodyFormat::Multipart if can_parse() => {
-            try_hash_multipart(digest, content_type, body)
-        }
-        BodyFormat::Raw
-        | BodyFormat::Json
-        | BodyFormat::Xml
-        | BodyFormat::Form
-        | BodyFormat::Auto
-        | BodyFormat::Multipart => false,
-    };
-
-    if !is_normalized {
-        hash_raw(digest, content_type, body);
+) -> HashedAs {
+    let echo = rules
+        .echo
+        .as_ref()
+        .and_then(|pointer| Echo::find(pointer, request));
+    if let Some(echo) = &echo {
+        digest.part(b"echo");
+        digest.part(echo.pointer().as_str().as_bytes());
     }
-    is_normalized
+
+    if rules.body == BodyFormat::None {
+        digest.part(b"none");
+        return HashedAs::Ignored;
+    }
+
+    let normalized = match &echo {
+        Some(echo) => hash_json_without_echo(digest, rules, request, echo),
+        None => hash_normalized(digest, rules, request, content_type),
+    };
+    if normalized.is_ok() {
+        return HashedAs::Normalized;
+    }
+
+    match &echo {
+        Some(echo) => hash_raw_without_echo(digest, request.body, echo),
+        None => hash_raw(digest, request.body, content_type),
+    }
+    HashedAs::Raw
+}
+
+/// Hashes the normalized body, in the format that `rules` select.
+fn hash_normalized(
+    digest: &mut Digest,
+    rules: &FingerprintRules,
+    request: &Message<'_>,
+    content_type: &ContentType<'_>,
+) -> Result<(), NotNormalized> {
+    let Message { headers, body, .. } = *request;
+
+    // A compressed body is not decoded, so it cannot be parsed.
+    let must_stay_raw = rules.body == BodyFormat::Raw
+        || has_content_encoding(headers)
+        || is_too_large_to_normalize(rules, body);
+    if must_stay_raw {
+        return Err(NotNormalized);
+    }
+
+    match format_of(rules, headers, body) {
+        BodyFormat::Json => hash_json(digest, body, &rules.ignore),
+        BodyFormat::Xml => hash_xml(digest, request, &rules.ignore),
+        BodyFormat::Form if content_type.may_be_form() => hash_form(digest, body, &rules.ignore),
+        // Besides JSON, `Auto` recognizes only multipart.
+        BodyFormat::Multipart | BodyFormat::Auto => hash_multipart(digest, body, content_type),
+        BodyFormat::Form | BodyFormat::Raw | BodyFormat::None => Err(NotNormalized),
+    }
 }
 
 /// Hashes the canonical form of a JSON body.
-fn try_hash_json(digest: &mut Digest, body: &[u8], ignore: &[String]) -> bool {
-    let Some(canonical) = json::canonical(body, ignore) else {
-        return false;
-    };
+fn hash_json(digest: &mut Digest, body: &[u8], ignore: &[String]) -> Result<(), NotNormalized> {
+    let canonical = json::canonical(body, ignore).ok_or(NotNormalized)?;
 
     digest.part(b"json").part(&canonical);
-    true
+    Ok(())
+}
+
+/// Hashes the canonical form of a JSON body, with a placeholder instead of the value of `echo`.
+fn hash_json_without_echo(
+    digest: &mut Digest,
+    rules: &FingerprintRules,
+    request: &Message<'_>,
+    echo: &Echo,
+) -> Result<(), NotNormalized> {
+    const PLACEHOLDER: &[u8] = b"0";
+
+    let max_bytes = if rules.body == BodyFormat::Json {
+        MAX_NORMALIZED_BYTES
+    } else if may_detect_json(rules, request.headers) {
+        MAX_DETECTED_JSON_BYTES
+    } else {
+        return Err(NotNormalized);
+    };
+
+    // Two attempts may have echoed values of different lengths. If the value counted towards the
+    // limit, one attempt could be normalized and the other hashed raw, and their fingerprints would
+    // differ. The placeholder therefore counts instead.
+    let (before, after) = echo.split(request.body);
+    if before.len() + PLACEHOLDER.len() + after.len() > max_bytes {
+        return Err(NotNormalized);
+    }
+
+    let with_placeholder = [before, PLACEHOLDER, after].concat();
+    hash_json(digest, &with_placeholder, &rules.ignore)
 }
 
 /// Hashes the text of an XML body outside the ignored elements and attributes.
-fn try_hash_xml(digest: &mut Digest, headers: &HeaderMap, body: &[u8], ignore: &[String]) -> bool {
-    let message = Message {
-        headers,
-        query: "",
-        body,
-    };
-
-    // `xml::without` returns the document's text without the nodes in `ignore`. `read_body`
-    // supplies the charset, and returns `None` for an empty body.
-    let Ok(Some(kept)) = message.read_body(|body| xml::without(body, ignore).map(Some)) else {
-        return false;
-    };
+fn hash_xml(
+    digest: &mut Digest,
+    request: &Message<'_>,
+    ignore: &[String],
+) -> Result<(), NotNormalized> {
+    let body = request.typed_body().map_err(|_| NotNormalized)?;
+    let kept = xml::without(&body, ignore).map_err(|_| NotNormalized)?;
 
     digest.part(b"xml").part(kept.as_bytes());
-    true
+    Ok(())
 }
 
 /// Hashes the decoded and sorted fields of a URL-encoded form.
-fn try_hash_form(digest: &mut Digest, body: &[u8], ignore: &[String]) -> bool {
-    let Some(pairs) = form::pairs(body, ignore) else {
-        return false;
-    };
+fn hash_form(digest: &mut Digest, body: &[u8], ignore: &[String]) -> Result<(), NotNormalized> {
+    let pairs = form::pairs(body, ignore).ok_or(NotNormalized)?;
 
     digest.part(b"form").number(pairs.len());
     for pair in &pairs {
         digest.part(&pair.name).optional(pair.value.as_deref());
     }
-    true
+    Ok(())
 }
 
 /// Hashes the parts of a multipart body without its boundary.
-fn try_hash_multipart(digest: &mut Digest, content_type: &ContentType<'_>, body: &[u8]) -> bool {
-    let Some(boundary) = content_type.boundary() else {
-        return false;
-    };
+fn hash_multipart(
+    digest: &mut Digest,
+    body: &[u8],
+    content_type: &ContentType<'_>,
+) -> Result<(), NotNormalized> {
+    let boundary = content_type.boundary().ok_or(NotNormalized)?;
 
     // The parts go into a copy, because a later one may turn out to be malformed.
     let mut with_parts = digest.clone();
@@ -120,21 +184,19 @@ fn try_hash_multipart(digest: &mut Digest, content_type: &ContentType<'_>, body:
     let add_part = |part: &[u8]| {
         with_parts.optional(Some(part));
     };
-    let Some(envelope) = multipart::split(body, boundary, add_part) else {
-        return false;
-    };
-
-    // This ends the list of parts. The preamble and epilogue are the text before and after them.
+    let envelope = multipart::split(body, boundary, add_part).ok_or(NotNormalized)?;
     with_parts.optional(None);
+
+    // The preamble and the epilogue are the text before and after the parts.
     with_parts.optional(envelope.preamble);
     with_parts.part(envelope.epilogue);
 
     *digest = with_parts;
-    true
+    Ok(())
 }
 
 /// Hashes the body byte for byte.
-fn hash_raw(digest: &mut Digest, content_type: &ContentType<'_>, body: &[u8]) {
+fn hash_raw(digest: &mut Digest, body: &[u8], content_type: &ContentType<'_>) {
     // The hash of `Content-Type` leaves a multipart boundary out. If the body contains the
     // boundary, it is hashed here, because it determines how these bytes are split into parts.
     let used_boundary = match content_type.boundary() {
@@ -145,49 +207,11 @@ fn hash_raw(digest: &mut Digest, content_type: &ContentType<'_>, body: &[u8]) {
     digest.part(b"raw").optional(used_boundary).part(body);
 }
 
-/// Like [`hash_body`], for a JSON body in which `echo` was found. The hash covers the presence of
-/// that field, but not its value.
-pub(super) fn hash_body_without(
-    echo: &Echo,
-    digest: &mut Digest,
-    rules: &FingerprintRules,
-    headers: &HeaderMap,
-    body: &[u8],
-) -> bool {
-    digest.part(b"echo");
-    digest.part(echo.pointer().as_str().as_bytes());
-
-    // This is the size up to which the body is normalized as JSON, or `None` if it never is.
-    let max_normalized_bytes = match rules.body {
-        BodyFormat::None => {
-            digest.part(b"none");
-            return true;
-        }
-        BodyFormat::Json => Some(MAX_NORMALIZED_BYTES),
-        BodyFormat::Auto if may_detect_json(rules, headers) => Some(MAX_DETECTED_JSON_BYTES),
-        BodyFormat::Auto
-        | BodyFormat::Raw
-        | BodyFormat::Xml
-        | BodyFormat::Form
-        | BodyFormat::Multipart => None,
-    };
-
-    // Two attempts may have echoed values of different lengths. If the value counted towards the
-    // size limit, one attempt could be normalized and the other hashed raw, and their fingerprints
-    // would differ. The value is therefore replaced with `0`, and the comparison with `<` leaves
-    // room for that one byte.
+/// Hashes the bytes of a JSON body before and after the value of `echo`.
+fn hash_raw_without_echo(digest: &mut Digest, body: &[u8], echo: &Echo) {
     let (before, after) = echo.split(body);
-    let length = before.len() + after.len();
-    if max_normalized_bytes.is_some_and(|limit| length < limit) {
-        let with_fixed_value = [before, b"0", after].concat();
-        let is_normalized = try_hash_json(digest, &with_fixed_value, &rules.ignore);
-        if is_normalized {
-            return true;
-        }
-    }
 
     digest.part(b"raw").part(before).part(after);
-    false
 }
 
 /// Returns the format in which `body` is compared: `Json` if `Auto` detects that, and otherwise the

@@ -145,13 +145,11 @@ impl Canonicalizer<'_> {
     fn sort_members(&mut self, start: usize, mut members: Vec<Member>) -> Option<()> {
         let out = &self.out;
         let name = |member: &Member| out.get(member.start..member.value_start);
-        // If the members are already sorted and none is ignored, the output can stay as it is. The
-        // comparison is `<`, so a duplicate name does not count as sorted.
-        let is_ascending =
-            |members: &[Member]| members.is_sorted_by(|one, next| name(one) < name(next));
 
+        // The output can stay as it is if the members are sorted and none is ignored. The
+        // comparison is `<`, so a duplicate name does not count as sorted.
         let has_ignored = members.iter().any(|member| member.is_ignored);
-        if !has_ignored && is_ascending(&members) {
+        if !has_ignored && members.is_sorted_by(|one, next| name(one) < name(next)) {
             return Some(());
         }
 

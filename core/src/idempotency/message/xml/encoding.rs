@@ -11,7 +11,6 @@ use quick_xml::{Reader, events::Event};
 use crate::idempotency::message::{
     Body,
     ExtractError::{self, Encoded, Malformed, OtherFormat, TooLarge},
-    parameter,
 };
 
 /// The largest document that is converted from ISO-8859-1, which copies it.
@@ -37,17 +36,18 @@ pub(crate) fn decode<'a>(body: &Body<'a>) -> Result<Cow<'a, str>, ExtractError> 
     }
 
     let named = NamedEncodings::of(body)?;
-    match str::from_utf8(body.content) {
-        // The content is valid UTF-8. Either nothing names Latin-1, or the text is ASCII, which is
-        // the same in both encodings.
-        Ok(text) if !named.latin1 || text.is_ascii() => Ok(Cow::Borrowed(text)),
-        // Here Latin-1 is named and the text is not ASCII. If UTF-8 is named too, the body has two
-        // different readings.
-        Ok(_) if named.utf8 => Err(Encoded),
+    let as_utf8 = str::from_utf8(body.content).ok();
+    if !named.latin1 {
+        return as_utf8.map(Cow::Borrowed).ok_or(Encoded);
+    }
+
+    match as_utf8 {
+        // ASCII is the same in both encodings.
+        Some(text) if text.is_ascii() => Ok(Cow::Borrowed(text)),
+        // Both encodings are named and valid, and they give different texts.
+        Some(_) if named.utf8 => Err(Encoded),
         // Latin-1 is the only named encoding, or the only one in which the content is valid.
-        Ok(_) | Err(_) if named.latin1 => from_latin1(body.content).map(Cow::Owned),
-        // The content is not valid UTF-8, and nothing names Latin-1.
-        Ok(_) | Err(_) => Err(Encoded),
+        Some(_) | None => from_latin1(body.content).map(Cow::Owned),
     }
 }
 
@@ -61,7 +61,7 @@ impl NamedEncodings {
     /// Collects the encodings that `body` names. Fails if one is unsupported.
     fn of(body: &Body<'_>) -> Result<Self, ExtractError> {
         let declared = declared_encoding(body.content)?;
-        let charset = parameter(body.parameters, "charset")?;
+        let charset = body.parameter("charset")?;
 
         let mut named = Self {
             utf8: body.has_byte_order_mark,

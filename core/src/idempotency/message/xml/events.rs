@@ -33,7 +33,7 @@ pub(super) fn for_each_event(
     reader.config_mut().check_comments = true;
     reader.config_mut().expand_empty_elements = true;
 
-    let mut checker = Checker::default();
+    let mut progress = Progress::default();
     let mut position = 0;
     loop {
         // The reader's input is replaced before each event, so that the limit applies to each tag
@@ -46,7 +46,8 @@ pub(super) fn for_each_event(
         let range = position..position + consumed_bytes;
         let source = document.get(range.clone()).ok_or(Malformed)?;
 
-        checker.check(&event, source, position)?;
+        progress.check(&event, source, position)?;
+        progress.advance(&event)?;
         if let Event::Eof = event {
             return Ok(());
         }
@@ -69,40 +70,27 @@ fn limit_next_tag(unread: &[u8]) -> &[u8] {
     }
 }
 
-/// Checks each event of a document against the events before it.
+/// What the events so far have contained, which determines the events that may follow.
 #[derive(Default)]
-struct Checker {
-    /// The bytes in which the parser keeps the names of the open elements. This is zero only if no
-    /// element is open.
+struct Progress {
+    /// The bytes in which the parser keeps the names of the open elements.
     open_name_bytes: usize,
     /// Whether the root element has started.
     has_root: bool,
     has_doctype: bool,
 }
 
-impl Checker {
-    /// Checks the next `event`, which was parsed from the text `source` at the offset `position`.
-    fn check(
-        &mut self,
-        event: &Event<'_>,
-        source: &str,
-        position: usize,
-    ) -> Result<(), ExtractError> {
+impl Progress {
+    /// Fails unless `event` is well-formed and may come next. It was parsed from the text `source`
+    /// at the offset `position`.
+    fn check(&self, event: &Event<'_>, source: &str, position: usize) -> Result<(), ExtractError> {
         let is_outside_root = self.open_name_bytes == 0;
+        let is_after_root = self.has_root && is_outside_root;
 
-        // Empty elements are expanded into a start and an end, so `Event::Empty` never occurs.
         let is_valid = match event {
-            Event::Start(tag) | Event::Empty(tag) => {
-                let is_second_root = self.has_root && is_outside_root;
-                self.has_root = true;
-                self.open_name_bytes += memory_for_name(tag.name().0);
-                !is_second_root && is_valid_tag(tag)
-            }
+            Event::Start(tag) | Event::Empty(tag) => !is_after_root && is_valid_tag(tag),
             // The parser has checked that this tag closes the innermost open element.
-            Event::End(tag) => {
-                self.open_name_bytes -= memory_for_name(tag.name().0);
-                true
-            }
+            Event::End(_) => true,
             Event::Text(_) | Event::CData(_) | Event::GeneralRef(_) if is_outside_root => {
                 source.trim_matches(WHITESPACE).is_empty()
             }
@@ -115,16 +103,36 @@ impl Checker {
             Event::CData(_) | Event::Comment(_) | Event::PI(_) => true,
             Event::DocType(_) => {
                 doctype::check(source)?;
-                let is_misplaced = self.has_root || self.has_doctype;
-                self.has_doctype = true;
-                !is_misplaced
+                !self.has_root && !self.has_doctype
             }
-            Event::Eof => self.has_root && is_outside_root,
+            Event::Eof => is_after_root,
         };
 
         if !is_valid || !has_legal_characters(source) {
             return Err(Malformed);
         }
+        Ok(())
+    }
+
+    /// Records `event`, and fails if the open elements now take too much memory.
+    fn advance(&mut self, event: &Event<'_>) -> Result<(), ExtractError> {
+        match event {
+            // Empty elements are expanded into a start and an end, so `Event::Empty` never occurs.
+            Event::Start(tag) | Event::Empty(tag) => {
+                self.has_root = true;
+                self.open_name_bytes += memory_for_name(tag.name().0);
+            }
+            Event::End(tag) => self.open_name_bytes -= memory_for_name(tag.name().0),
+            Event::DocType(_) => self.has_doctype = true,
+            Event::Text(_)
+            | Event::CData(_)
+            | Event::GeneralRef(_)
+            | Event::Decl(_)
+            | Event::Comment(_)
+            | Event::PI(_)
+            | Event::Eof => {}
+        }
+
         if self.open_name_bytes > MAX_MARKUP_BYTES {
             return Err(TooLarge);
         }

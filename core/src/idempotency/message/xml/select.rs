@@ -1,17 +1,26 @@
 //! Selects the nodes of several paths in one pass over a document. A *node* is an element or an
 //! attribute, with its position and its text.
 //!
-//! The paths are merged into a tree of [`Step`]s, which is followed while the document is parsed.
-//! The work for each element therefore does not depend on the number of paths. For example, `/a/b`
-//! and `/a/c/@id` share the step `a`. Its children are `b` and `c`, and `c` has the wanted
-//! attribute `id`.
+//! 1. [`Search::add_path`] merges the paths into a tree of [`Step`]s. For example, `/a/b` and
+//!    `/a/c/@id` share the step `a`. Its children are `b` and `c`, and `c` wants the attribute
+//!    `id`. The work for each element therefore does not depend on the number of paths.
+//! 2. [`Search::visit`] follows that tree while the document is parsed. Each step keeps the first
+//!    element that matches it. Any other element is skipped, with all of its content.
+//! 3. [`Search::selection`] reads the result of each path from the tree.
+//!
+//! A document with a `DOCTYPE` may have an external DTD, which is not loaded. A parser that does
+//! load it can see other attributes, because a DTD can supply a default for a missing attribute,
+//! and can collapse the spaces in a value (XML 1.0 §3.3.2 and §3.3.3). Both doubts are reported.
 
-use std::{borrow::Cow, collections::HashMap, ops::Range};
+use std::{
+    collections::{HashMap, hash_map::Entry},
+    ops::Range,
+};
 
 use quick_xml::{
     XmlVersion,
     escape::unescape,
-    events::{BytesStart, Event},
+    events::{BytesStart, Event, attributes::Attribute},
 };
 
 use super::{Node, WHITESPACE, XmlPath, events::for_each_event};
@@ -26,7 +35,7 @@ pub(in crate::idempotency::message) struct Selection {
     /// The node, or `None` if the document does not have it.
     pub(in crate::idempotency::message) node: Option<Node>,
     /// Whether the path names an attribute that the document's DTD could add to an element.
-    pub(in crate::idempotency::message) may_have_default: bool,
+    pub(in crate::idempotency::message) dtd_may_add_it: bool,
 }
 
 /// Returns what each of `paths` selects in `document`, which is a result of
@@ -39,7 +48,11 @@ pub(in crate::idempotency::message) fn select_all(
     document: &str,
     paths: &[&XmlPath],
 ) -> Result<Vec<Result<Selection, ExtractError>>, ExtractError> {
-    let mut search = Search::new(document, paths);
+    let mut search = Search::new(document);
+    for path in paths {
+        search.add_path(path);
+    }
+
     for_each_event(document, |event, range| search.visit(event, range))?;
 
     Ok(paths.iter().map(|path| search.selection(path)).collect())
@@ -86,66 +99,80 @@ struct Search<'d, 'p> {
 }
 
 impl<'d, 'p> Search<'d, 'p> {
-    /// Merges `paths` into a tree of steps.
-    fn new(document: &'d str, paths: &[&'p XmlPath]) -> Self {
-        let mut steps = vec![Step::default()];
-        for &path in paths {
-            let mut parent = DOCUMENT;
-            for name in &path.elements {
-                let unused_id = steps.len();
-                let child = *steps[parent].children.entry(name).or_insert(unused_id);
-                if child == unused_id {
-                    steps.push(Step {
-                        parent,
-                        ..Step::default()
-                    });
-                }
-                parent = child;
-            }
-            if let Some(name) = &path.attribute {
-                steps[parent].attributes.entry(name).or_default();
-            }
-        }
-
+    fn new(document: &'d str) -> Self {
         Self {
             document,
-            steps,
+            steps: vec![Step::default()],
             current: DOCUMENT,
             skipped_depth: 0,
             has_doctype: false,
         }
     }
 
+    /// Adds the steps of `path` that the tree does not have yet.
+    fn add_path(&mut self, path: &'p XmlPath) {
+        let mut step = DOCUMENT;
+        for name in &path.elements {
+            step = self.find_or_add_child(step, name);
+        }
+
+        if let Some(name) = &path.attribute {
+            self.steps[step].attributes.entry(name).or_default();
+        }
+    }
+
+    fn find_or_add_child(&mut self, parent: StepId, name: &'p str) -> StepId {
+        let new_id = self.steps.len();
+        match self.steps[parent].children.entry(name) {
+            Entry::Occupied(child) => return *child.get(),
+            Entry::Vacant(child) => child.insert(new_id),
+        };
+
+        self.steps.push(Step {
+            parent,
+            ..Step::default()
+        });
+        new_id
+    }
+
     /// Handles the next `event`, which is at `range` in the document.
     fn visit(&mut self, event: &Event<'_>, range: Range<usize>) -> Result<(), ExtractError> {
-        match event {
-            Event::Start(_) if self.skipped_depth > 0 => self.skipped_depth += 1,
-            Event::End(_) if self.skipped_depth > 0 => self.skipped_depth -= 1,
-            _ if self.skipped_depth > 0 => {}
+        if self.skipped_depth > 0 {
+            self.skip(event);
+            return Ok(());
+        }
 
+        match event {
             Event::Start(tag) => self.enter(tag, range)?,
             Event::End(_) => self.leave(range.end),
             Event::Text(_) | Event::CData(_) if range.len() > MAX_VALUE_BYTES => {
-                self.append(Err(TooLarge));
+                self.invalidate_text(TooLarge);
             }
-            Event::Text(text) => self.append(Ok(text.xml10_content())),
-            Event::CData(text) => self.append(Ok(text.xml10_content())),
-            Event::GeneralRef(_) => {
-                let reference = &self.document[range];
-                let text = unescape(reference).map_err(|_| Malformed);
-                self.append(text);
-            }
+            Event::Text(text) => self.append_text(&text.xml10_content()),
+            Event::CData(text) => self.append_text(&text.xml10_content()),
+            Event::GeneralRef(_) => match unescape(&self.document[range]) {
+                Ok(text) => self.append_text(&text),
+                Err(_) => self.invalidate_text(Malformed),
+            },
             Event::DocType(_) => self.has_doctype = true,
             Event::Comment(_) | Event::PI(_) | Event::Decl(_) | Event::Empty(_) | Event::Eof => {}
         }
         Ok(())
     }
 
+    /// Handles an event inside a skipped element, where only the nesting matters.
+    fn skip(&mut self, event: &Event<'_>) {
+        if let Event::Start(_) = event {
+            self.skipped_depth += 1;
+        } else if let Event::End(_) = event {
+            self.skipped_depth -= 1;
+        }
+    }
+
     /// Handles the start of a child of the current element.
     fn enter(&mut self, tag: &BytesStart<'_>, range: Range<usize>) -> Result<(), ExtractError> {
-        // An element with children has no text value. This records `NotText` as the value of the
-        // current element, which is the parent of `tag`. The search continues.
-        self.append(Err(NotText));
+        // An element that has a child has no text value.
+        self.invalidate_text(NotText);
 
         let name = tag.local_name().into_inner();
         let Some(&child) = self.steps[self.current].children.get(name) else {
@@ -160,21 +187,19 @@ impl<'d, 'p> Search<'d, 'p> {
             return Ok(());
         }
 
+        // The text is appended as it is parsed, and `leave` extends the range to the end tag.
         let value = Ok(String::new());
         step.element = Some(Node { range, value });
         self.current = child;
         self.read_attributes(tag)
     }
 
-    /// Records the wanted attributes of the current element. `tag` borrows from the document.
+    /// Records the wanted attributes in the `tag` of the current element.
     fn read_attributes(&mut self, tag: &BytesStart<'_>) -> Result<(), ExtractError> {
         let wanted = &mut self.steps[self.current].attributes;
         if wanted.is_empty() {
             return Ok(());
         }
-
-        // The parser reports no positions of attributes, but returns slices of the document.
-        let offset = |part: &str| part.as_ptr().addr() - self.document.as_ptr().addr();
 
         // `for_each_event` has refused any tag with a malformed attribute, so `flatten` drops none.
         for attribute in tag.attributes().flatten() {
@@ -188,30 +213,24 @@ impl<'d, 'p> Search<'d, 'p> {
                 continue;
             };
 
-            found.is_unprefixed |= key.prefix().is_none();
+            if key.prefix().is_none() {
+                found.is_unprefixed = true;
+            }
             if let Some(earlier) = &mut found.node {
                 earlier.value = Err(Ambiguous);
                 continue;
             }
 
-            // The range includes the space before the name, and the closing quote.
-            let start = offset(key.0) - 1;
-            let end = offset(&attribute.value) + attribute.value.len() + 1;
             let text = attribute
                 .normalized_value(XmlVersion::Implicit1_0)
                 .map_err(|_| Malformed)?;
-
-            // A DTD can give an attribute a type whose spaces are collapsed (XML 1.0 §3.3.3).
-            let may_be_collapsed = self.has_doctype && text.trim_matches(WHITESPACE).contains("  ");
-            let value = if may_be_collapsed {
+            let value = if self.has_doctype && has_collapsible_spaces(&text) {
                 Err(DependsOnDtd)
             } else {
                 Ok(text.into_owned())
             };
-            found.node = Some(Node {
-                range: start..end,
-                value,
-            });
+            let range = attribute_range(self.document, &attribute);
+            found.node = Some(Node { range, value });
         }
         Ok(())
     }
@@ -225,8 +244,8 @@ impl<'d, 'p> Search<'d, 'p> {
         self.current = step.parent;
     }
 
-    /// Adds `text` to the value of the current element. The first error is kept.
-    fn append(&mut self, text: Result<Cow<'_, str>, ExtractError>) {
+    /// Adds `text` to the value of the current element, unless that is an error already.
+    fn append_text(&mut self, text: &str) {
         let Some(element) = &mut self.steps[self.current].element else {
             return;
         };
@@ -234,19 +253,30 @@ impl<'d, 'p> Search<'d, 'p> {
             return;
         };
 
-        match text {
-            Ok(text) if value.len() + text.len() <= MAX_VALUE_BYTES => value.push_str(&text),
-            Ok(_) => element.value = Err(TooLarge),
-            Err(error) => element.value = Err(error),
+        if value.len() + text.len() <= MAX_VALUE_BYTES {
+            value.push_str(text);
+        } else {
+            element.value = Err(TooLarge);
+        }
+    }
+
+    /// Replaces the value of the current element with `error`, unless it is an error already. This
+    /// affects only a path that selects the element itself.
+    fn invalidate_text(&mut self, error: ExtractError) {
+        if let Some(element) = &mut self.steps[self.current].element
+            && element.value.is_ok()
+        {
+            element.value = Err(error);
         }
     }
 
     /// Returns what `path` selects, once the whole document has been visited.
+    ///
+    /// If an element that would contain the node is repeated, the path fails, because only its
+    /// first occurrence was searched. If the node itself is repeated, it is certainly present, and
+    /// only its value is `Ambiguous`.
     fn selection(&self, path: &XmlPath) -> Result<Selection, ExtractError> {
         let mut step = &self.steps[DOCUMENT];
-
-        // A repeated step before the last fails the whole path. If only the selected element is
-        // repeated, it is certainly present, and only its value is ambiguous.
         for name in &path.elements {
             if step.is_repeated {
                 return Err(Ambiguous);
@@ -258,26 +288,42 @@ impl<'d, 'p> Search<'d, 'p> {
             return Ok(Selection::default());
         };
 
-        let Some(attribute_name) = &path.attribute else {
-            let mut node = trimmed(element);
-            if step.is_repeated {
-                node.value = Err(Ambiguous);
+        match &path.attribute {
+            Some(_) if step.is_repeated => Err(Ambiguous),
+            Some(name) => {
+                let found = &step.attributes[name.as_str()];
+                Ok(Selection {
+                    node: found.node.as_ref().map(trimmed),
+                    dtd_may_add_it: self.has_doctype && !found.is_unprefixed,
+                })
             }
-            return Ok(Selection {
-                node: Some(node),
-                may_have_default: false,
-            });
-        };
-
-        if step.is_repeated {
-            return Err(Ambiguous);
+            None => {
+                let mut node = trimmed(element);
+                if step.is_repeated {
+                    node.value = Err(Ambiguous);
+                }
+                Ok(Selection {
+                    node: Some(node),
+                    dtd_may_add_it: false,
+                })
+            }
         }
-        let found = &step.attributes[attribute_name.as_str()];
-        Ok(Selection {
-            node: found.node.as_ref().map(trimmed),
-            may_have_default: self.has_doctype && !found.is_unprefixed,
-        })
     }
+}
+
+/// Returns the position of `attribute`, from the space before its name to its closing quote.
+fn attribute_range(document: &str, attribute: &Attribute<'_>) -> Range<usize> {
+    // The parser reports no positions of attributes, but returns slices of the document.
+    let offset = |part: &str| part.as_ptr().addr() - document.as_ptr().addr();
+
+    let name_start = offset(attribute.key.0);
+    let value_end = offset(&attribute.value) + attribute.value.len();
+    name_start - 1..value_end + 1
+}
+
+/// Returns whether collapsing consecutive spaces would change `value` after it is trimmed.
+fn has_collapsible_spaces(value: &str) -> bool {
+    value.trim_matches(WHITESPACE).contains("  ")
 }
 
 /// Returns a copy of `node` without the whitespace around its value.
