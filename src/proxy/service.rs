@@ -11,7 +11,10 @@ use http::{HeaderName, Request, Response, StatusCode, header, request::Parts};
 use http_body_util::BodyExt as _;
 use hyper::upgrade::OnUpgrade;
 use oncegate_core::{
-    idempotency::{Admission, Rejection, RequestHead, identity::caller::strip_untrusted_headers},
+    idempotency::{
+        Admission, Rejection, RequestHead,
+        identity::caller::{PeerTrust, strip_untrusted_headers},
+    },
     routes::Route,
 };
 
@@ -75,8 +78,12 @@ pub(crate) fn prepare<U: Upload>(
     // may trust them too.
     let trusted_headers = &config.settings.trusted_headers;
     if !trusted_headers.is_empty() {
-        let is_peer_trusted = is_trusted(&config, client.peer());
-        strip_untrusted_headers(&mut parts.headers, trusted_headers, is_peer_trusted);
+        let peer = if is_trusted(&config, client.peer()) {
+            PeerTrust::Trusted
+        } else {
+            PeerTrust::Untrusted
+        };
+        strip_untrusted_headers(&mut parts.headers, trusted_headers, peer);
     }
     identify::warn_if_ntlm(&parts.headers);
 

@@ -35,7 +35,7 @@ pub use self::{
     headers::compared_headers,
     on_behalf::{credential_headers, with_query_credentials},
     record_id::{ParseRecordIdError, RecordId},
-    trusted_headers::strip_untrusted_headers,
+    trusted_headers::{PeerTrust, strip_untrusted_headers},
     verified::{CertificateName, ClaimValue, UpstreamIdentity, VerifiedIdentity, VerifiedToken},
 };
 use self::{

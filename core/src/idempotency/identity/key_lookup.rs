@@ -1,4 +1,15 @@
 //! Finds the idempotency key of a request in the sources listed in `key.sources`.
+//!
+//! The sources are tried in order, and the first one that is present decides:
+//!
+//! | Source | Is present if | Its key is |
+//! |---|---|---|
+//! | One field | The request has the field. | The field's value. |
+//! | A combination | The request has all of its fields. | Their values, joined. |
+//! | `request-hash` | Always. | The request's fingerprint. |
+//!
+//! An invalid value is an error, and the later sources are not tried. A field that needs another
+//! format than the body has, such as `json:/id` with a form, is skipped.
 
 use super::{
     fingerprint::Fingerprint,
@@ -24,8 +35,7 @@ pub enum KeyLookup<'r> {
 
 /// Returns the key from the first source that is present.
 ///
-/// A source is one field, a combination of fields, or `request-hash`, which uses the request's
-/// fingerprint as its key. `body` is `None` if it has not been read yet.
+/// `body` is `None` if it has not been read yet.
 ///
 /// # Errors
 /// Fails if that key is invalid or ambiguous, if the body may contain a key but cannot be parsed,
@@ -40,8 +50,7 @@ pub fn find_key<'r>(
         rules,
         head,
         body,
-        has_parsed_body: false,
-        has_skipped_body: false,
+        body_status: BodyStatus::NotSearched,
     };
 
     for source in &rules.sources {
@@ -59,11 +68,9 @@ pub fn find_key<'r>(
         }
     }
 
-    // A field was skipped because the body has another format, and no other field could parse the
-    // body either. For example, the only source is `json:/id`, and the body is a form. The upstream
-    // may accept that format and find a key in it, so the request is refused instead of being
-    // treated as having no key.
-    if reader.has_skipped_body && !reader.has_parsed_body {
+    // The upstream may accept the format of the body and find a key in it, so the request is
+    // refused instead of being treated as having no key.
+    if reader.body_status == BodyStatus::OnlySkipped {
         return Err(KeyError::Unreadable(ExtractError::OtherFormat));
     }
     Ok(KeyLookup::Absent)
@@ -89,10 +96,18 @@ struct FieldReader<'a> {
     rules: &'a KeyRules,
     head: &'a RequestHead<'a>,
     body: Option<&'a [u8]>,
-    /// Whether the body was in the format that some field needs.
-    has_parsed_body: bool,
-    /// Whether some field was skipped because the body is in another format.
-    has_skipped_body: bool,
+    body_status: BodyStatus,
+}
+
+/// What has become of the fields that were looked for in the body.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BodyStatus {
+    /// There has been no such field.
+    NotSearched,
+    /// Each of them was skipped, because the body has another format.
+    OnlySkipped,
+    /// The body had the format of at least one of them.
+    Understood,
 }
 
 impl FieldReader<'_> {
@@ -137,13 +152,15 @@ impl FieldReader<'_> {
             // The body is not in this field's format, but a later source may be able to read it.
             // `find_key` refuses the request if none can.
             Err(ExtractError::OtherFormat) => {
-                self.has_skipped_body = true;
+                if self.body_status == BodyStatus::NotSearched {
+                    self.body_status = BodyStatus::OnlySkipped;
+                }
                 return Ok(None);
             }
             Err(error) => return Err(KeyError::Unreadable(error)),
         };
         if field.reads_body() {
-            self.has_parsed_body = true;
+            self.body_status = BodyStatus::Understood;
         }
         let Some(value) = found else {
             return Ok(None);

@@ -45,16 +45,19 @@ pub(super) enum Credential<'a> {
 }
 
 impl<'a> Credential<'a> {
-    /// Recognizes the structure of a header, cookie or query value. A Kerberos token counts as
-    /// `Signed`, because it too changes with each request.
-    fn from_text(text: Cow<'a, [u8]>) -> Self {
+    /// Recognizes the structure of a header, cookie or query value, or returns `None` if it is
+    /// empty. A Kerberos token counts as `Signed`, because it too changes with each request.
+    fn from_text(text: Cow<'a, [u8]>) -> Option<Self> {
+        if text.is_empty() {
+            return None;
+        }
         if let Some(signer) = signed::signer_or_kerberos(&text) {
-            return Self::Signed { signer, text };
+            return Some(Self::Signed { signer, text });
         }
         if let Some(claims) = jwt::parse_unverified(&text) {
-            return Self::UnverifiedJwt { claims, text };
+            return Some(Self::UnverifiedJwt { claims, text });
         }
-        Self::Opaque(text)
+        Some(Self::Opaque(text))
     }
 
     /// Returns the HTTP message signature (RFC 9421) in `headers`, if there is one.
@@ -116,52 +119,55 @@ fn read_credential<'a>(
     query: &str,
     verified: &'a VerifiedIdentity,
 ) -> Result<Option<Credential<'a>>, CallerError> {
-    let text = match source {
-        ScopeSource::ClientCert => {
-            return Ok(verified.certificate.as_ref().map(Credential::Certificate));
-        }
-        ScopeSource::ForwardAuth => return Ok(verified.upstream.map(Credential::Upstream)),
+    match source {
+        ScopeSource::ClientCert => Ok(verified.certificate.as_ref().map(Credential::Certificate)),
+        ScopeSource::ForwardAuth => Ok(verified.upstream.map(Credential::Upstream)),
+        // Unlike every other entry, `jwt:CLAIM` must be present.
         ScopeSource::Jwt(name) => {
             let token = verified.token.as_ref().ok_or(CallerError::Unverified)?;
             let value = token.claim(name).ok_or(CallerError::Unverified)?;
             let issuer = &token.issuer;
-            return Ok(Some(Credential::VerifiedClaim { issuer, value }));
+            Ok(Some(Credential::VerifiedClaim { issuer, value }))
         }
         // `header:Cookie` makes all cookies together the credential.
-        ScopeSource::Header(name) if name == header::COOKIE => all_cookies(headers),
+        ScopeSource::Header(name) if name == header::COOKIE => {
+            Ok(all_cookies(headers).and_then(Credential::from_text))
+        }
         ScopeSource::Header(name) | ScopeSource::TrustedHeader(name) => {
-            // If `scope` lists `Signature` or `Signature-Input`, both headers are read as one
-            // credential, whose key ID names the signer.
-            if signed::is_message_signature_header(name)
-                && let Some(signature) = Credential::from_message_signature(headers)
-            {
-                return Ok(Some(signature));
-            }
-            single_header(headers, name)?.map(Cow::Borrowed)
+            header_credential(source, name, headers)
         }
-        ScopeSource::Cookie(name) => single_cookie(headers, name)?.map(Cow::Borrowed),
+        ScopeSource::Cookie(name) => {
+            let value = single_cookie(headers, name)?;
+            Ok(value.map(Cow::Borrowed).and_then(Credential::from_text))
+        }
         ScopeSource::Query(name) => {
-            let request = Message {
-                headers,
-                query,
-                body: &[],
-            };
-            // A value that is not UTF-8 or is too long gets the same error as a repeated one.
-            let value = FieldSource::Query(name.clone())
-                .extract(&request)
-                .map_err(|_| CallerError::DuplicateCredential)?;
-            value.map(|value| Cow::Owned(value.into_bytes()))
+            let value = single_parameter(headers, query, name)?;
+            Ok(value.map(Cow::Owned).and_then(Credential::from_text))
         }
-    };
-    let Some(text) = text else {
+    }
+}
+
+/// Returns the credential in the header `name`, which the entry `source` lists.
+fn header_credential<'a>(
+    source: &ScopeSource,
+    name: &HeaderName,
+    headers: &'a HeaderMap,
+) -> Result<Option<Credential<'a>>, CallerError> {
+    // If `scope` lists `Signature` or `Signature-Input`, both headers are read as one credential,
+    // whose key ID names the signer.
+    if signed::is_message_signature_header(name)
+        && let Some(signature) = Credential::from_message_signature(headers)
+    {
+        return Ok(Some(signature));
+    }
+
+    let Some(value) = single_header(headers, name)? else {
         return Ok(None);
     };
-
-    let is_blank = text.is_empty() || (source.is_authorization() && is_lone_scheme(&text));
-    if is_blank {
+    if source.is_authorization() && is_lone_scheme(value) {
         return Ok(None);
     }
-    Ok(Some(Credential::from_text(text)))
+    Ok(Credential::from_text(Cow::Borrowed(value)))
 }
 
 /// Detects `Bearer` or `Basic` with nothing after it, as sent by a client whose token is unset. Any
@@ -199,6 +205,25 @@ fn single_header<'a>(
         return Err(CallerError::DuplicateCredential);
     }
     Ok(first.map(|value| trim_ows(value.as_bytes())))
+}
+
+/// Returns the decoded value of a query parameter, and fails if it is repeated. A value that is not
+/// UTF-8 or is too long gets the same error.
+fn single_parameter(
+    headers: &HeaderMap,
+    query: &str,
+    name: &str,
+) -> Result<Option<Vec<u8>>, CallerError> {
+    let request = Message {
+        headers,
+        query,
+        body: &[],
+    };
+
+    match FieldSource::Query(name.to_owned()).extract(&request) {
+        Ok(value) => Ok(value.map(String::into_bytes)),
+        Err(_) => Err(CallerError::DuplicateCredential),
+    }
 }
 
 /// Returns the value of a cookie (RFC 6265 §4.2), and fails if it is repeated in any `Cookie`

@@ -1,5 +1,13 @@
 //! Recognizes tenant, credential and CSRF headers by their names.
 //!
+//! [`classify`] reduces a name to its letters and digits, and applies these rules:
+//!
+//! 1. A name that ends in one of the [`TENANT_ENDINGS`] names a tenant. One of the [`QUALIFIERS`]
+//!    may follow the ending, as `id` follows `tenant` in `X-Tenant-Id`.
+//! 2. Any other name is a credential if it ends in one of the [`CREDENTIAL_ENDINGS`] in the same
+//!    way, or if it contains one of the [`CREDENTIAL_WORDS`].
+//! 3. As an exception to both, a name that contains one of the [`PER_REQUEST_WORDS`] is neither.
+//!
 //! The word lists are documented in `docs/reference/callers.md`.
 
 use http::HeaderName;

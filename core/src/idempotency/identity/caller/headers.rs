@@ -5,6 +5,19 @@
 //! which it differs therefore finds the record and is refused: neither replayed nor executed again.
 //! These headers are called *compared* headers.
 //!
+//! The first row that matches a header decides:
+//!
+//! | The header | Compared |
+//! |---|---|
+//! | Is listed in `scope`, and so identifies the caller already. | No |
+//! | Is listed in `caller_headers.include`. | Yes |
+//! | Has a name that suggests neither a tenant nor a credential. | No |
+//! | Is listed in `caller_headers.exclude` or `fingerprint.headers`, or carries the key. | No |
+//! | Is listed in `forward_auth.headers`, so that the endpoint verifies it. | No |
+//! | Names a tenant. | Yes |
+//! | Is a credential, and `scope` is empty or has a verified identity in its place. | No |
+//! | Is any other credential. | Yes |
+//!
 //! The tests of the parent module cover this file.
 
 use http::{HeaderMap, HeaderName, header};
@@ -43,30 +56,47 @@ pub fn compared_headers<'a>(rules: &ScopeRules, headers: &'a HeaderMap) -> Vec<&
     names
 }
 
-/// Returns whether `name` is one of the [`compared_headers`].
+/// Returns whether `name` is one of the [`compared_headers`], by the table in the module's
+/// documentation.
 fn is_compared(rules: &ScopeRules, headers: &HeaderMap, name: &HeaderName) -> bool {
     if is_in_scope(rules, name) {
         return false;
     }
-
-    // The operator can add headers with `caller_headers.include`. The list `exclude`, which is
-    // tested below, has `caller_headers.exclude`, `fingerprint.headers` and the key's headers.
     if rules.caller_headers.include.contains(name) {
         return true;
     }
-
-    // The `forward-auth` request carries `X-Forwarded-Host`. The same user ID can mean different
-    // users on two hosts, so that header is treated like a tenant header.
-    let selects_host = rules.forward_auth.is_some() && name.as_str() == "x-forwarded-host";
-    let kind = if selects_host {
-        Kind::Tenant
-    } else if let Some(kind) = classify(name) {
-        kind
-    } else {
+    let Some(kind) = kind_on_route(rules, name) else {
         return false;
     };
 
-    !rules.caller_headers.exclude.contains(name) && !may_change(rules, headers, name, kind)
+    // This list also has `fingerprint.headers` and the key's headers.
+    if rules.caller_headers.exclude.contains(name) {
+        return false;
+    }
+    if let Some(auth) = &rules.forward_auth
+        && auth.headers.contains(name)
+    {
+        return false;
+    }
+
+    match kind {
+        Kind::Tenant => true,
+        // With an empty `scope`, the route does not tell callers apart by their credentials.
+        Kind::Credential if rules.sources.is_empty() => false,
+        Kind::Credential => {
+            let mut sources = rules.sources.iter();
+            !sources.any(|source| replaces_credential(source, headers, name))
+        }
+    }
+}
+
+/// Like [`classify`], but `X-Forwarded-Host` names a tenant on a route with `forward-auth`. The
+/// endpoint receives that header, and the same user ID can mean different users on two hosts.
+fn kind_on_route(rules: &ScopeRules, name: &HeaderName) -> Option<Kind> {
+    if rules.forward_auth.is_some() && name.as_str() == "x-forwarded-host" {
+        return Some(Kind::Tenant);
+    }
+    classify(name)
 }
 
 /// Returns whether `scope` lists `name` as `header:NAME` or `trusted-header:NAME`.
@@ -79,26 +109,6 @@ fn is_in_scope(rules: &ScopeRules, name: &HeaderName) -> bool {
         | ScopeSource::ClientCert
         | ScopeSource::ForwardAuth => false,
     })
-}
-
-/// Returns whether the tenant or credential header `name` may differ in a retry.
-fn may_change(rules: &ScopeRules, headers: &HeaderMap, name: &HeaderName, kind: Kind) -> bool {
-    // The `forward-auth` endpoint verifies these headers, and reports whom they identify.
-    if let Some(auth) = &rules.forward_auth
-        && auth.headers.contains(name)
-    {
-        return true;
-    }
-
-    match kind {
-        Kind::Tenant => false,
-        // With an empty `scope`, the route does not tell callers apart by their credentials.
-        Kind::Credential if rules.sources.is_empty() => true,
-        Kind::Credential => rules
-            .sources
-            .iter()
-            .any(|source| replaces_credential(source, headers, name)),
-    }
 }
 
 /// Returns whether `source` provides a verified identity in place of the credential header `name`.

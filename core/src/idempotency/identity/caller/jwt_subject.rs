@@ -1,7 +1,12 @@
 //! Finds the user in the payload of an unverified JWT that has no usable `sub`.
 //!
-//! In this file, a *claim* is a member of that payload. The tests of the parent module have
-//! examples.
+//! In this file, a *claim* is a member of that payload. There are three steps, shown here for
+//! `{"user": {"id": 7, "name": "a"}, "org_id": "x"}`:
+//!
+//! 1. [`flatten`] lists the strings and numbers, as `userid`, `username` and `orgid`.
+//! 2. [`preferred_value`] chooses the best claim for the user, `userid`, and for the tenant,
+//!    `orgid`.
+//! 3. [`substitute_subject`] joins their values, `7` and `x`, with a NUL character.
 
 use serde_json::Value;
 

@@ -3,22 +3,49 @@
 //!
 //! The signer is the account name or key ID in the credential. The signature is not verified, so
 //! the signer only determines the record ID. A replay requires the identical credential.
+//!
+//! `signer` recognizes three forms of an `Authorization` value, and tries them in this order:
+//!
+//! | Form | Example with the signer `alice` |
+//! |---|---|
+//! | One of the `PARAMETER_SCHEMES` | `Hawk id="alice", mac="…"` |
+//! | Another scheme with a signature parameter | `Signature keyId="alice", signature="…"` |
+//! | `signer:signature` | `AWS alice:…` |
+//!
+//! `message_signature` reads a signature that has headers of its own.
 
 use http::{HeaderMap, HeaderName};
 
 use crate::idempotency::message::request::{split_unquoted, trim_ows, unquote};
 
-/// Schemes of the form `SCHEME name=value, …`, each with the parameters that together identify the
-/// signer.
-const PARAMETER_SCHEMES: &[(&str, &[&str])] = &[
-    ("digest", &["username", "username*", "realm"]),
-    (
-        "oauth",
-        &["oauth_consumer_key", "oauth_token", "xoauth_requestor_id"],
-    ),
-    ("hawk", &["id"]),
-    ("mac", &["id"]),
-    ("eg1-hmac-sha256", &["client_token", "access_token"]),
+/// A scheme of the form `SCHEME name=value, …`.
+struct ParameterScheme {
+    name: &'static str,
+    /// The parameters that together identify the signer. A missing one counts as empty.
+    signer_parameters: &'static [&'static str],
+}
+
+const PARAMETER_SCHEMES: &[ParameterScheme] = &[
+    ParameterScheme {
+        name: "digest",
+        signer_parameters: &["username", "username*", "realm"],
+    },
+    ParameterScheme {
+        name: "oauth",
+        signer_parameters: &["oauth_consumer_key", "oauth_token", "xoauth_requestor_id"],
+    },
+    ParameterScheme {
+        name: "hawk",
+        signer_parameters: &["id"],
+    },
+    ParameterScheme {
+        name: "mac",
+        signer_parameters: &["id"],
+    },
+    ParameterScheme {
+        name: "eg1-hmac-sha256",
+        signer_parameters: &["client_token", "access_token"],
+    },
 ];
 
 /// Parameters that name the signer in any other scheme that has one of the
@@ -55,7 +82,7 @@ const SIGNATURE_INPUT: HeaderName = HeaderName::from_static("signature-input");
 pub(crate) type Signer = Vec<Vec<u8>>;
 
 /// Returns the signer of a credential in `Authorization` syntax, or `None` if it is not a known
-/// signing scheme or names no signer. For example, the signer of `AWS alice:c2ln` is `alice`.
+/// signing scheme or names no signer.
 pub(crate) fn signer(credential: &[u8]) -> Option<Signer> {
     let scheme_length = credential.iter().position(u8::is_ascii_whitespace)?;
     let (scheme, rest) = credential.split_at(scheme_length);
@@ -65,24 +92,17 @@ pub(crate) fn signer(credential: &[u8]) -> Option<Signer> {
         return None;
     }
 
-    // The credential can have three forms: a scheme with known parameters, another scheme with a
-    // signature parameter, or `signer:signature`. They are tried in that order.
     let parameters = Parameters::parse(rest);
     let known_scheme = PARAMETER_SCHEMES
         .iter()
-        .find(|(name, _)| eq_ignore_case(scheme, name));
-    let has_signature = || {
-        SIGNATURE_PARAMETERS
-            .iter()
-            .any(|name| parameters.get(name).is_some())
-    };
+        .find(|known| eq_ignore_case(scheme, known.name));
 
-    let signer: Signer = if let Some((_, signer_parameters)) = known_scheme {
-        signer_parameters
-            .iter()
+    let signer: Signer = if let Some(known) = known_scheme {
+        let names = known.signer_parameters.iter();
+        names
             .map(|name| parameters.get(name).unwrap_or_default())
             .collect()
-    } else if has_signature() {
+    } else if has_signature_parameter(&parameters) {
         vec![preferred_signer_parameter(&parameters)?]
     } else if is_colon_scheme(scheme) {
         let colon = memchr::memchr(b':', rest)?;
@@ -96,6 +116,12 @@ pub(crate) fn signer(credential: &[u8]) -> Option<Signer> {
         return None;
     }
     Some(signer)
+}
+
+fn has_signature_parameter(parameters: &Parameters<'_>) -> bool {
+    SIGNATURE_PARAMETERS
+        .iter()
+        .any(|name| parameters.get(name).is_some())
 }
 
 /// Returns the value of the first of the [`SIGNER_PARAMETERS`] that is present.

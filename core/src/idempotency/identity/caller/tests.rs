@@ -343,6 +343,25 @@ fn debug_output_shows_no_verified_identity() {
     );
 }
 
+// Query parameters
+
+#[test]
+fn query_parameter_is_a_credential_after_decoding() {
+    let rules = rules([ScopeSource::Query("token".to_owned())]);
+    let unverified = VerifiedIdentity::default();
+    let identify = |query| Caller::identify(&rules, &HeaderMap::new(), query, &unverified);
+
+    let one = identify("token=a").unwrap();
+    assert_eq!(one, identify("x=1&token=%61").unwrap());
+    assert_ne!(one.id(), identify("token=b").unwrap().id());
+
+    assert_eq!(identify("token="), Err(CallerError::Unknown));
+    assert_eq!(
+        identify("token=a&token=a"),
+        Err(CallerError::DuplicateCredential)
+    );
+}
+
 // Signed requests
 
 #[test]

@@ -1,22 +1,27 @@
 //! Removes spoofed values of the headers that `scope` lists as `trusted-header:NAME`.
+//!
+//! Such a header names the caller without proof, so only a trusted proxy may set it. An *alias* of
+//! its name differs only in `_` and `-`. Aliases are removed whatever the peer is: many servers
+//! treat them as the same header, and a trusted proxy may forward them from a client.
 
 use http::{HeaderMap, HeaderName};
 
 use crate::idempotency::message::request::{is_same_name, remove_headers};
 
-/// Removes the identity headers that a peer may not set.
-///
-/// `names` are the headers that `scope` lists as `trusted-header:NAME`. To prevent spoofing, they
-/// are removed unless the peer is in `server.trusted_proxies`. Aliases that differ only in `_` and
-/// `-` are always removed: many servers treat them as the same header, and a trusted proxy may
-/// forward them from a client.
-pub fn strip_untrusted_headers(
-    headers: &mut HeaderMap,
-    names: &[HeaderName],
-    is_trusted_peer: bool,
-) {
+/// Whether the other end of a connection is in `server.trusted_proxies`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerTrust {
+    /// The peer is listed, and may name the caller.
+    Trusted,
+    /// The peer is not listed.
+    Untrusted,
+}
+
+/// Removes the aliases of the trusted headers in `names`, and for an untrusted `peer` also those
+/// headers themselves.
+pub fn strip_untrusted_headers(headers: &mut HeaderMap, names: &[HeaderName], peer: PeerTrust) {
     let is_spoofed = |sent: &HeaderName, listed: &HeaderName| {
-        let is_allowed = is_trusted_peer && sent == listed;
+        let is_allowed = peer == PeerTrust::Trusted && sent == listed;
 
         // `is_same_name` treats `_` and `-` as equal.
         is_same_name(sent.as_str(), listed.as_str()) && !is_allowed
@@ -31,10 +36,10 @@ pub fn strip_untrusted_headers(
 mod tests {
     use http::HeaderValue;
 
-    use super::*;
-
-    const TRUSTED: bool = true;
-    const UNTRUSTED: bool = false;
+    use super::{
+        PeerTrust::{Trusted, Untrusted},
+        *,
+    };
 
     /// A request with three spellings of `X-User-Id`.
     const HEADERS: [(&str, &str); 6] = [
@@ -54,17 +59,17 @@ mod tests {
         headers
     }
 
-    fn stripped(sent: &HeaderMap, listed: &[HeaderName], is_trusted_peer: bool) -> HeaderMap {
+    fn stripped(sent: &HeaderMap, listed: &[HeaderName], peer: PeerTrust) -> HeaderMap {
         let mut headers = sent.clone();
-        strip_untrusted_headers(&mut headers, listed, is_trusted_peer);
+        strip_untrusted_headers(&mut headers, listed, peer);
         headers
     }
 
     /// Returns the lines of [`HEADERS`] that remain if `scope` lists `trusted-header:NAME`.
-    fn remaining(name: &'static str, is_trusted_peer: bool) -> Vec<String> {
+    fn remaining(name: &'static str, peer: PeerTrust) -> Vec<String> {
         let listed = [HeaderName::from_static(name)];
 
-        stripped(&headers(&HEADERS), &listed, is_trusted_peer)
+        stripped(&headers(&HEADERS), &listed, peer)
             .iter()
             .map(|(name, value)| format!("{name}: {}", value.to_str().unwrap()))
             .collect()
@@ -73,17 +78,17 @@ mod tests {
     #[test]
     fn untrusted_header_and_all_aliases_are_removed() {
         assert_eq!(
-            remaining("x-user-id", UNTRUSTED),
+            remaining("x-user-id", Untrusted),
             ["host: a", "accept: c", "x-user-id2: e"]
         );
         assert_eq!(
-            remaining("x-user-id", TRUSTED),
+            remaining("x-user-id", Trusted),
             ["host: a", "x-user-id: alice", "accept: c", "x-user-id2: e"]
         );
 
         // If the configured name has underscores, the hyphenated spelling is the alias.
         assert_eq!(
-            remaining("x_user_id", TRUSTED),
+            remaining("x_user_id", Trusted),
             ["host: a", "accept: c", "x_user_id: d", "x-user-id2: e"]
         );
     }
@@ -93,11 +98,11 @@ mod tests {
         let listed = [HeaderName::from_static("x-user")];
 
         let unrelated = headers(&HEADERS);
-        assert_eq!(stripped(&unrelated, &listed, UNTRUSTED), unrelated);
-        assert_eq!(stripped(&unrelated, &[], UNTRUSTED), unrelated);
+        assert_eq!(stripped(&unrelated, &listed, Untrusted), unrelated);
+        assert_eq!(stripped(&unrelated, &[], Untrusted), unrelated);
 
         let repeated = headers(&[("x-user", "alice"), ("x-user", "bob")]);
-        assert_eq!(stripped(&repeated, &listed, TRUSTED), repeated);
-        assert_eq!(stripped(&repeated, &listed, UNTRUSTED), HeaderMap::new());
+        assert_eq!(stripped(&repeated, &listed, Trusted), repeated);
+        assert_eq!(stripped(&repeated, &listed, Untrusted), HeaderMap::new());
     }
 }
