@@ -10,7 +10,13 @@
 //!
 //! The retry with the new key often ends before the first attempt, and a correct retry with the
 //! original key can arrive at any time. [`RecentKeys`] therefore keeps the evidence, and counts the
-//! cases only when the report asks for them.
+//! cases only when the report asks for them:
+//!
+//! 1. [`RecentKeys::begin`] adds an entry for each request with a new key. If the key has an entry
+//!    already, its client retries correctly, and that entry can no longer be a case.
+//! 2. [`RecentKeys::end`] notes a success as a retry of each earlier identical request. It
+//!    keeps the request's own entry only if the client has missed a possible execution.
+//! 3. [`RecentKeys::cases`] counts the entries that have both a missed result and a retry.
 
 use std::time::Duration;
 
@@ -137,7 +143,7 @@ impl Cases {
 
     /// Counts `entry` if it is a case.
     fn add(&mut self, entry: &Entry) {
-        let (Some(missed), Some(retry)) = (entry.missed, entry.retry) else {
+        let (Progress::Missed { ending, .. }, Some(retry)) = (entry.progress, entry.retry) else {
             return;
         };
 
@@ -146,7 +152,7 @@ impl Cases {
         // ruled out if the first had the same credentials as the retry, or succeeded too.
         let is_certain = match retry {
             Retry::PossibleSuccess => false,
-            Retry::OtherCredentials => missed.ending == Ending::Success,
+            Retry::OtherCredentials => ending == Ending::Success,
             Retry::SameCredentials => true,
         };
 
@@ -161,19 +167,23 @@ impl Cases {
 #[derive(Debug)]
 struct Entry {
     request: KeyedRequest,
-    /// The result that the client has missed, or `None` while the request is running.
-    missed: Option<Missed>,
-    /// Whether the key was sent again while the request was running.
-    is_repeated: bool,
-    /// The strongest evidence of a retry so far.
+    progress: Progress,
+    /// The strongest evidence of a retry with a new key so far.
     retry: Option<Retry>,
 }
 
-/// A result that did not reach its client.
-#[derive(Clone, Copy, Debug)]
-struct Missed {
-    ending: Ending,
-    ended_at: WallMillis,
+/// What has become of the request of an [`Entry`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Progress {
+    /// The request is running.
+    Running,
+    /// The request is running, and its key has been sent again, so it cannot become a case.
+    RunningWithRepeatedKey,
+    /// The request has ended, and its result did not reach the client.
+    Missed {
+        ending: Ending,
+        ended_at: WallMillis,
+    },
 }
 
 /// A later, identical request of the same caller, from the weakest evidence to the strongest.
@@ -188,16 +198,23 @@ enum Retry {
 }
 
 impl Entry {
+    fn is_running(&self) -> bool {
+        match self.progress {
+            Progress::Running | Progress::RunningWithRepeatedKey => true,
+            Progress::Missed { .. } => false,
+        }
+    }
+
     /// Returns whether an identical request would still count as a retry of this one.
     fn awaits_retry(&self, now: WallMillis) -> bool {
-        match self.missed {
-            Some(missed) => now.since(missed.ended_at) <= RETRY_WINDOW,
-            None => true,
+        match self.progress {
+            Progress::Running | Progress::RunningWithRepeatedKey => true,
+            Progress::Missed { ended_at, .. } => now.since(ended_at) <= RETRY_WINDOW,
         }
     }
 
     /// Returns what `later`, which ended with `ending`, shows about this request.
-    fn retry_by(&self, later: &KeyedRequest, ending: Ending) -> Option<Retry> {
+    fn retry_evidence(&self, later: &KeyedRequest, ending: Ending) -> Option<Retry> {
         if later.caller != self.request.caller || later.fingerprint != self.request.fingerprint {
             return None;
         }
@@ -243,8 +260,7 @@ impl RecentKeys {
 
         self.entries.push(Entry {
             request,
-            missed: None,
-            is_repeated: false,
+            progress: Progress::Running,
             retry: None,
         });
         true
@@ -255,11 +271,11 @@ impl RecentKeys {
         self.has_repeated_key = true;
 
         let entry = &mut self.entries[index];
-        if entry.missed.is_some() {
-            self.entries.remove(index);
+        if entry.is_running() {
+            // `end` still needs the entry, and removes it.
+            entry.progress = Progress::RunningWithRepeatedKey;
         } else {
-            // The request is still running, and `end` needs its entry.
-            entry.is_repeated = true;
+            self.entries.remove(index);
         }
     }
 
@@ -273,7 +289,7 @@ impl RecentKeys {
             return;
         }
 
-        let oldest_missed = self.entries.iter().position(|entry| entry.missed.is_some());
+        let oldest_missed = self.entries.iter().position(|entry| !entry.is_running());
         if let Some(index) = oldest_missed {
             let entry = self.entries.remove(index);
             self.evicted.add(&entry);
@@ -295,7 +311,7 @@ impl RecentKeys {
         // This request may be the retry of any request that arrived before it.
         for earlier in &mut self.entries[..index] {
             if earlier.awaits_retry(now) {
-                let evidence = earlier.retry_by(request, ending);
+                let evidence = earlier.retry_evidence(request, ending);
                 // `None` is less than any `Retry`, so this keeps the strongest evidence.
                 earlier.retry = earlier.retry.max(evidence);
             }
@@ -303,13 +319,14 @@ impl RecentKeys {
 
         // This request can itself become a case only if its client missed a possible execution.
         let entry = &mut self.entries[index];
-        if conclusion.is_delivered || entry.is_repeated || ending == Ending::NoSuccess {
+        let is_repeated = entry.progress == Progress::RunningWithRepeatedKey;
+        if conclusion.is_delivered || is_repeated || ending == Ending::NoSuccess {
             self.entries.remove(index);
         } else {
-            entry.missed = Some(Missed {
+            entry.progress = Progress::Missed {
                 ending,
                 ended_at: now,
-            });
+            };
         }
     }
 
