@@ -45,25 +45,30 @@ pub struct Deletion {
     pub since_purge: Option<Duration>,
 }
 
+/// Whether a missing record may have been completed, and when.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Completed {
+    /// The record was not completed.
+    Never,
+    /// If the record was completed, that was at most this long ago.
+    Within(Duration),
+}
+
 impl Deletion {
     /// Returns whether a deletion explains why the record is missing.
-    ///
-    /// `max_completed_age` says how long ago the record was completed, at most. A caller that does
-    /// not know passes the age of the claim, because a completion follows its claim. `None` means
-    /// that the record was not completed.
     ///
     /// A purge deletes only completed records, so it explains nothing if it came before the
     /// completion. For example, if the record was completed at most 10 seconds ago, a purge 9
     /// seconds ago may have deleted it, but a purge 11 seconds ago cannot have.
     #[must_use]
-    pub fn explains(self, max_completed_age: Option<Duration>) -> bool {
+    pub fn explains(self, completed: Completed) -> bool {
         if self.has_tombstone {
             return true;
         }
 
-        match (self.since_purge, max_completed_age) {
-            (Some(since_purge), Some(max_completed_age)) => since_purge <= max_completed_age,
-            (None, _) | (_, None) => false,
+        match (self.since_purge, completed) {
+            (Some(since_purge), Completed::Within(max_age)) => since_purge <= max_age,
+            (None, _) | (_, Completed::Never) => false,
         }
     }
 }
@@ -79,31 +84,30 @@ mod tests {
             since_purge: None,
         };
 
-        assert!(deletion.explains(None));
-        assert!(deletion.explains(Some(Duration::ZERO)));
+        assert!(deletion.explains(Completed::Never));
+        assert!(deletion.explains(Completed::Within(Duration::ZERO)));
     }
 
     #[test]
     fn purge_explains_only_a_record_that_may_have_been_completed_before_it() {
-        for (secs_since_purge, max_completed_secs, expected) in [
-            (Some(9), Some(10), true),
-            (Some(10), Some(10), true),
-            (Some(11), Some(10), false),
-            (Some(0), None, false),
-            (None, Some(10), false),
-            (None, None, false),
+        let within_ten_secs = Completed::Within(Duration::from_secs(10));
+
+        for (secs_since_purge, completed, expected) in [
+            (Some(9), within_ten_secs, true),
+            (Some(10), within_ten_secs, true),
+            (Some(11), within_ten_secs, false),
+            (Some(0), Completed::Never, false),
+            (None, within_ten_secs, false),
+            (None, Completed::Never, false),
         ] {
             let deletion = Deletion {
                 has_tombstone: false,
                 since_purge: secs_since_purge.map(Duration::from_secs),
             };
 
-            let is_explained = deletion.explains(max_completed_secs.map(Duration::from_secs));
+            let is_explained = deletion.explains(completed);
 
-            assert_eq!(
-                is_explained, expected,
-                "{deletion:?}, {max_completed_secs:?}"
-            );
+            assert_eq!(is_explained, expected, "{deletion:?}, {completed:?}");
         }
     }
 

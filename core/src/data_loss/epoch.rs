@@ -116,7 +116,7 @@ impl LossKeys {
     /// Returns the loss that the keys reveal, unless an instance has reported it already. `known`
     /// is the epoch that this instance read last.
     #[must_use]
-    pub(crate) fn unreported_loss(&self, known: Option<Epoch>) -> Option<LossCause> {
+    pub(crate) fn loss_to_report(&self, known: Option<Epoch>) -> Option<LossCause> {
         let Some(epochs) = &self.epochs else {
             return Some(LossCause::EpochMissing);
         };
@@ -182,7 +182,7 @@ mod tests {
         ] {
             let keys = LossKeys { epochs, quarantine };
 
-            assert_eq!(keys.unreported_loss(known), expected, "{keys:?}, {known:?}");
+            assert_eq!(keys.loss_to_report(known), expected, "{keys:?}, {known:?}");
         }
     }
 

@@ -14,6 +14,18 @@
 //! unchanged](PartitionState::is_unchanged). For the others, it reads the Redis keys `epoch` and
 //! `quarantine` ([`LossKeys`]), and follows [`PartitionState::next_step`] until it can adopt an
 //! epoch. To *report* a loss is to write those two keys, so that the other instances learn of it.
+//!
+//! A quarantine starts in one of three ways, which differ in who reports the loss:
+//!
+//! | Method | Evidence | Report |
+//! |---|---|---|
+//! | [`record_loss`] | A check found a loss. | By the next poll. |
+//! | [`record_unsafe_claim`] | A claim found the epoch gone. | By the next poll, if needed. |
+//! | [`adopt`] | Redis has a stored quarantine. | It exists already. |
+//!
+//! [`record_loss`]: PartitionState::record_loss
+//! [`record_unsafe_claim`]: PartitionState::record_unsafe_claim
+//! [`adopt`]: PartitionState::adopt
 
 use std::time::Duration;
 
@@ -115,7 +127,9 @@ impl PartitionState {
     /// # Errors
     /// Returns the most severe reason for which the partition accepts no claim.
     pub fn preconditions(&self, now: impl FnOnce() -> Duration) -> Result<Preconditions, Refusal> {
-        let is_quarantined = self.quarantine.is_some() && self.active_quarantine(now()).is_some();
+        let is_quarantined = self
+            .quarantine
+            .is_some_and(|quarantine| quarantine.is_active(now()));
         if is_quarantined || self.is_split {
             return Err(Refusal::DataLoss);
         }
@@ -135,7 +149,8 @@ impl PartitionState {
 
     /// Returns the quarantine, unless it is over.
     pub fn active_quarantine(&self, now: Duration) -> Option<Quarantine> {
-        self.quarantine.filter(|quarantine| now < quarantine.until)
+        self.quarantine
+            .filter(|quarantine| quarantine.is_active(now))
     }
 
     /// Starts a quarantine of the given `length`. The next poll stores it for the other instances.
@@ -159,7 +174,10 @@ impl PartitionState {
     }
 
     /// Returns whether the whole partition has lost data: it is quarantined, or no longer has the
-    /// known epoch. `stored` is `None` if the read of the epoch failed.
+    /// known epoch. `stored` is the reply to a read of the epoch, or `None` if that read failed.
+    ///
+    /// This is asked after a record was found missing, which starts a quarantine either way. `true`
+    /// limits that to this partition, and `false` extends it to all partitions of the primary.
     #[must_use]
     pub fn is_lost(&self, stored: Option<EpochReply>, now: Duration) -> bool {
         if self.active_quarantine(now).is_some() {
@@ -208,7 +226,7 @@ impl PartitionState {
     pub fn next_step(&self, keys: &LossKeys) -> NextStep {
         // The keys themselves can reveal a loss, if the known epoch is gone and no instance has
         // reported that. Otherwise another check may have found a loss that awaits its report.
-        if let Some(cause) = keys.unreported_loss(self.epoch) {
+        if let Some(cause) = keys.loss_to_report(self.epoch) {
             return NextStep::ReportLoss(cause);
         }
         if let Some(cause) = self.unreported_loss {

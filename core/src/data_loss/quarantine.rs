@@ -27,6 +27,13 @@ pub struct Quarantine {
     pub cause: LossCause,
 }
 
+impl Quarantine {
+    /// Returns whether the quarantine has not ended yet.
+    pub(super) fn is_active(self, now: Duration) -> bool {
+        now < self.until
+    }
+}
+
 /// A quarantine as it was read from Redis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoredQuarantine {

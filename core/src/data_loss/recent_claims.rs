@@ -15,7 +15,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use super::{
     ConnectionId,
-    deletion::{Deletion, PURGE_MARKER_TTL},
+    deletion::{Completed, Deletion, PURGE_MARKER_TTL},
 };
 use crate::idempotency::RecordId;
 
@@ -139,7 +139,7 @@ impl RecentClaims {
         // A tombstone always explains the missing record. A purge explains it only if it may have
         // followed the record's completion, which may have been at any time since the claim.
         let age = now.saturating_sub(claim.acknowledged_at);
-        !deletion.explains(Some(age))
+        !deletion.explains(Completed::Within(age))
     }
 
     fn unverified_claims(

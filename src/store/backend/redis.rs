@@ -41,7 +41,7 @@ use std::{pin::pin, sync::Arc};
 use async_trait::async_trait;
 use bytes::Bytes;
 use oncegate_core::{
-    data_loss::partition::Preconditions,
+    data_loss::{deletion::Completed, partition::Preconditions},
     idempotency::{Record, RecordId, State, WriteKind, protocol::swap::Predicate, record::codec},
 };
 use redis::Cmd;
@@ -309,14 +309,13 @@ impl RedisBackend {
 
         // `deletion` explains the missing record if it shows a tombstone, or a purge that came
         // after the record was completed. The latter is possible if this write repeats a completion
-        // that was applied and then purged. `completed_for` is the longest that the record can have
-        // been completed, which is since the start of the execution.
-        let completed_for = if is_completed(record) {
-            Some(timestamp::now().since(record.started_at))
+        // that was applied and then purged. A completion follows the start of its execution.
+        let completed = if is_completed(record) {
+            Completed::Within(timestamp::now().since(record.started_at))
         } else {
-            None
+            Completed::Never
         };
-        if !deletion.explains(completed_for) {
+        if !deletion.explains(completed) {
             self.monitor.report_missing_record(key.partition).await;
         }
     }
