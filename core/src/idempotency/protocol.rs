@@ -39,6 +39,7 @@ pub mod acquire;
 pub mod cancel;
 pub mod claim;
 pub mod decide;
+pub mod late_outcome;
 pub mod operator;
 pub mod rejection;
 pub mod swap;

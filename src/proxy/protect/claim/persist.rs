@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use oncegate_core::idempotency::{
     Claim, Expect, Record, State, StoredRecord, SwapResult, Write,
-    protocol::operator::{LateOutcome, classify_late_outcome},
+    protocol::late_outcome::{LateOutcome, classify_late_outcome},
 };
 use tokio::time::Instant;
 

@@ -1,0 +1,188 @@
+//! Decides whether a request is protected, rejected or only forwarded.
+
+use http::{HeaderMap, HeaderName, header};
+
+use crate::idempotency::{
+    RequestHead,
+    identity::{
+        caller::is_caller_header,
+        fingerprint::selects_operation,
+        key::{IdempotencyKey, KeyError},
+        key_lookup::{KeyLookup, find_key},
+    },
+    message::{
+        ExtractError,
+        request::{connection_lists, connection_may_list, is_grpc, is_preflight, is_same_name},
+    },
+    policy::{Mode, Policy, ScopeSource},
+    protocol::rejection::{InvalidRequest, Rejection},
+};
+
+/// How to handle a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use]
+pub enum Admission {
+    /// Forward the request without idempotency protection.
+    Passthrough(PassthroughReason),
+    /// Protect the request with this key.
+    Protect(IdempotencyKey),
+    /// Reject the request.
+    Reject(Rejection),
+    /// Forward the request unprotected, in shadow mode. Contains the key or rejection that enforce
+    /// mode would produce.
+    Shadow(Result<IdempotencyKey, Rejection>),
+    /// The key depends on the body. Call [`admit`] again with the body.
+    NeedsBody,
+}
+
+/// The reason a request is forwarded without protection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PassthroughReason {
+    /// The route has `mode = "off"`.
+    Off,
+    /// The method is not in the route's `methods`.
+    Method,
+    /// A CORS preflight (Fetch §3.2.2), which browsers send without credentials or custom headers.
+    Preflight,
+    /// A gRPC request. gRPC streams its bodies and reports the outcome in trailers, so it is not
+    /// supported.
+    Grpc,
+    /// The request has no key and the route does not require one.
+    NoKey,
+    /// Like `NoKey`, but the route is not known, because a field in `when` cannot be read.
+    Undecided,
+    /// A shadow route might apply, but the proxy stopped waiting for the body that `when` needs.
+    NotObserved,
+}
+
+/// Decides whether a request is protected. `body` is `None` if the body has not been read yet.
+pub(crate) fn admit(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
+    match policy.mode {
+        Mode::Off => Admission::Passthrough(PassthroughReason::Off),
+        Mode::Enforce => admit_enforcing(policy, head, body),
+        Mode::Shadow => admit_shadowing(policy, head, body),
+    }
+}
+
+/// Reports what enforce mode would do, without protecting or rejecting the request.
+fn admit_shadowing(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
+    let admission = admit_enforcing(policy, head, body);
+    match admission {
+        Admission::Protect(key) => Admission::Shadow(Ok(key)),
+        Admission::Reject(rejection) => Admission::Shadow(Err(rejection)),
+        Admission::Passthrough(_) | Admission::Shadow(_) | Admission::NeedsBody => admission,
+    }
+}
+
+fn admit_enforcing(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
+    let headers = head.headers;
+
+    if !policy.has_method(head.method) {
+        return Admission::Passthrough(PassthroughReason::Method);
+    }
+    if is_preflight(head.method, headers) {
+        return Admission::Passthrough(PassthroughReason::Preflight);
+    }
+
+    // Headers listed in `Connection` are not forwarded. This is checked first, so that the code
+    // below never relies on a header that the upstream will not receive. A `Connection` header that
+    // is too long to be searched is rejected too.
+    if connection_may_list(headers, |name| is_essential_header(policy, name)) {
+        return reject_as_invalid(InvalidRequest::HopByHopAbuse);
+    }
+
+    let lookup = find_key(&policy.key, &policy.fingerprint, head, body);
+
+    // With two `Content-Type` headers the upstream could use either, so the meaning of the body is
+    // ambiguous. That matters unless the request is certain to be unprotected.
+    let content_types = headers.get_all(header::CONTENT_TYPE).iter().count();
+    if content_types > 1 {
+        let may_be_protected = policy.key.required || lookup != Ok(KeyLookup::Absent);
+        if may_be_protected {
+            return reject_as_invalid(InvalidRequest::Http("more than one Content-Type header"));
+        }
+    }
+
+    if is_grpc(headers) {
+        return admit_grpc(policy);
+    }
+
+    match lookup {
+        // The check of `Connection` above omits tenant and credential headers that are not listed
+        // in `scope`. Those matter only if the request has a key, so they are checked here.
+        Ok(KeyLookup::Found(..)) if hides_caller_header(policy, headers) => {
+            reject_as_invalid(InvalidRequest::HopByHopAbuse)
+        }
+        Ok(KeyLookup::Found(key, _)) => Admission::Protect(key),
+        Ok(KeyLookup::NeedsBody) => Admission::NeedsBody,
+        Ok(KeyLookup::Absent) if policy.key.required => Admission::Reject(Rejection::KeyMissing),
+        Ok(KeyLookup::Absent) => Admission::Passthrough(PassthroughReason::NoKey),
+        Err(error) => Admission::Reject(Rejection::KeyInvalid(error)),
+    }
+}
+
+/// A gRPC request cannot be protected, so it is either forwarded as it is or rejected.
+fn admit_grpc(policy: &Policy) -> Admission {
+    if policy.key.required {
+        return reject_as_invalid(InvalidRequest::Grpc);
+    }
+
+    // The route reads keys from the body. An upstream that ignores `Content-Type` could find one
+    // there, so a client could avoid protection by labelling its request as gRPC.
+    if policy.key.has_body_field() {
+        let error = KeyError::Unreadable(ExtractError::OtherFormat);
+        return Admission::Reject(Rejection::KeyInvalid(error));
+    }
+
+    Admission::Passthrough(PassthroughReason::Grpc)
+}
+
+fn reject_as_invalid(reason: InvalidRequest) -> Admission {
+    Admission::Reject(Rejection::RequestInvalid(reason))
+}
+
+/// Returns whether the header `name`, in any spelling with underscores, affects the key, caller,
+/// fingerprint, routing or framing. A client must not be able to strip such a header by declaring
+/// it hop-by-hop.
+fn is_essential_header(policy: &Policy, name: &str) -> bool {
+    const ALWAYS: [&str; 5] = [
+        "host",
+        "content-length",
+        "transfer-encoding",
+        "content-type",
+        "content-encoding",
+    ];
+    let is_named = |essential: &str| is_same_name(essential, name);
+
+    let mut configured = policy.key.headers().chain(&policy.fingerprint.headers);
+    let is_in_scope = |source: &ScopeSource| match source {
+        ScopeSource::Header(header) | ScopeSource::TrustedHeader(header) => {
+            is_named(header.as_str())
+        }
+        ScopeSource::Cookie(_) => is_named("cookie"),
+        ScopeSource::Jwt(_) => is_named("authorization"),
+        ScopeSource::Query(_) | ScopeSource::ClientCert | ScopeSource::ForwardAuth => false,
+    };
+
+    // `selects_operation` covers method overrides, and headers such as `SOAPAction`.
+    ALWAYS.into_iter().any(is_named)
+        || selects_operation(name)
+        || configured.any(|header| is_named(header.as_str()))
+        || policy.scope.sources.iter().any(is_in_scope)
+}
+
+/// Returns whether a tenant or credential header is declared hop-by-hop. It would count towards the
+/// caller without reaching the upstream.
+fn hides_caller_header(policy: &Policy, headers: &HeaderMap) -> bool {
+    let identifies_caller = |name: &str| match name.parse::<HeaderName>() {
+        Ok(name) => is_caller_header(&policy.scope, &name),
+        Err(_) => false,
+    };
+
+    connection_lists(headers, |name| {
+        headers.contains_key(name) && identifies_caller(name)
+    })
+}
+
+#[cfg(test)]
+mod tests;
