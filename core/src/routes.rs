@@ -10,244 +10,35 @@
 //! Paths are [canonicalized](canonical) for matching, so that an alternative spelling cannot bypass
 //! a route. The upstream still receives the path exactly as the client sent it.
 //!
-//! The table also keeps `%2F` and method override headers from bypassing `key.required`, and finds
-//! unreachable routes.
+//! The table also keeps `%2F` ([`RouteTable::admit`]) and [override headers](method_override) from
+//! bypassing `key.required`.
 //!
 //! To *admit* a request is to decide whether it is protected, rejected or only forwarded. The
 //! result is an [`Admission`].
 
 mod host;
 pub mod id_settings;
+mod method_override;
 pub mod near_miss;
 mod path;
+mod reachability;
 mod reload;
+mod route;
 pub mod samples;
 mod template;
 mod when;
 
-use std::{cell::OnceCell, cmp::Ordering, sync::Arc};
+use std::{cell::OnceCell, sync::Arc};
 
 pub use host::HostPattern;
 use http::Method;
 pub use path::canonical;
+pub use route::{Matcher, OwnFields, Route};
 use template::Case;
 pub use template::PathTemplate;
 use when::FailedCondition;
 
-use crate::idempotency::{
-    Admission, IdempotencyKey, InvalidRequest, PassthroughReason, Policy, Rejection, RequestHead,
-    RouteName,
-    identity::fingerprint::overriding_methods,
-    policy::{Mode, condition::Condition},
-    protocol::decide,
-};
-
-/// The rejection of a path that cannot be part of a record ID. See [`path::is_ambiguous`].
-const AMBIGUOUS_PATH: Rejection = Rejection::RequestInvalid(InvalidRequest::Http(
-    "the path must not contain a dot segment or %2F",
-));
-
-/// One `[[route]]`, or the `[defaults]`.
-#[derive(Clone, Debug)]
-pub struct Route {
-    /// The name used in logs, metrics and records.
-    pub name: RouteName,
-    /// The path, host and conditions to match.
-    pub matcher: Matcher,
-    /// The idempotency settings, including the methods to match.
-    pub policy: Policy,
-    /// The index in [`RouteTable::routes`]. For `[defaults]`, this is `routes.len()`.
-    pub index: usize,
-    /// The fields that the route names itself.
-    pub own_fields: OwnFields,
-}
-
-/// The `reference` and `stamp` that are set on a route itself instead of inherited, in
-/// configuration syntax. A route's requests are expected to supply the fields that it names itself.
-/// A field that it inherits from `[defaults]` may be meant for other routes.
-#[derive(Clone, Debug, Default)]
-pub struct OwnFields {
-    /// The entries of `reference`.
-    pub references: Vec<String>,
-    /// The value of `stamp`.
-    pub stamp: Option<String>,
-}
-
-/// What a route requires of a request, besides its method.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Matcher {
-    /// The path template.
-    pub path: PathTemplate,
-    /// The host pattern, or `None` for any host.
-    pub host: Option<HostPattern>,
-    /// Whether the path is matched case-insensitively.
-    pub ignore_case: bool,
-    /// The conditions that must all hold.
-    pub when: Vec<Condition>,
-}
-
-impl Matcher {
-    /// Returns a matcher for every path on every host.
-    pub fn any() -> Self {
-        Self {
-            path: PathTemplate::any(),
-            host: None,
-            ignore_case: false,
-            when: Vec::new(),
-        }
-    }
-
-    fn case(&self) -> Case {
-        if self.ignore_case {
-            Case::Ignored
-        } else {
-            Case::Sensitive
-        }
-    }
-
-    /// Returns whether `self` matches every request that `other` does. The two templates must match
-    /// the same paths: a broader one is less specific, so it is tried later and cannot hide
-    /// `other`.
-    fn covers(&self, other: &Self) -> bool {
-        let covers_hosts = match (&self.host, &other.host) {
-            (None, _) => true,
-            (Some(_), None) => false,
-            (Some(ours), Some(theirs)) => ours.covers(theirs),
-        };
-
-        // If `other` ignores case, `self` must too, or it would miss some of the paths that `other`
-        // matches.
-        let covers_case = self.ignore_case || !other.ignore_case;
-        let covers_paths = covers_case && self.path.is_equivalent(&other.path, self.case());
-
-        let is_implied = |ours| other.when.iter().any(|theirs| theirs.implies(ours));
-        let covers_conditions = self.when.iter().all(is_implied);
-
-        covers_hosts && covers_paths && covers_conditions
-    }
-
-    /// Returns whether one request could match both `self` and `other`.
-    fn overlaps(&self, other: &Self) -> bool {
-        let hosts_overlap = match (&self.host, &other.host) {
-            (Some(ours), Some(theirs)) => ours.covers(theirs) || theirs.covers(ours),
-            (None, _) | (_, None) => true,
-        };
-
-        let is_contradicted =
-            |ours: &Condition| other.when.iter().any(|theirs| ours.contradicts(theirs));
-
-        hosts_overlap && self.path.overlaps(&other.path) && !self.when.iter().any(is_contradicted)
-    }
-}
-
-impl Route {
-    /// Returns the path template, or `None` for the defaults. Unlike a request path, it contains no
-    /// client data.
-    pub fn template(&self) -> Option<&str> {
-        if &*self.name.0 == RouteName::DEFAULTS {
-            return None;
-        }
-        Some(self.matcher.path.as_str())
-    }
-
-    /// Returns whether the route enforces idempotency for at least one method.
-    pub fn is_enforcing(&self) -> bool {
-        self.policy.mode == Mode::Enforce && !self.policy.methods.is_empty()
-    }
-
-    /// Decides whether a request on this route is protected. [`decide::admit`] finds the key and
-    /// applies the policy. With `key.per_path`, the key is then tied to the request's path, so that
-    /// the same key on another path has another record.
-    pub fn admit(&self, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
-        let admission = decide::admit(&self.policy, head, body);
-        if self.policy.key.per_path {
-            self.apply_per_path(admission, head.target)
-        } else {
-            admission
-        }
-    }
-
-    /// Ties the key in `admission` to the path of `target`, or rejects an ambiguous path.
-    fn apply_per_path(&self, admission: Admission, target: &str) -> Admission {
-        // A request that is forwarded for another reason than a missing key, such as its method,
-        // would not be protected even if it had a key. Its path does not matter.
-        if let Admission::Passthrough(reason) = admission
-            && reason != PassthroughReason::NoKey
-        {
-            return admission;
-        }
-
-        // A path is ambiguous if it has a dot segment or `%2F`. The upstream may give such a path
-        // to another handler, whose response would then be stored under the key of the canonical
-        // path. It is rejected even if the request has no key. `Admission::Shadow` holds the key or
-        // the rejection that enforce mode would produce.
-        if path::is_ambiguous(target) {
-            return match self.policy.mode {
-                Mode::Shadow => Admission::Shadow(Err(AMBIGUOUS_PATH)),
-                Mode::Enforce | Mode::Off => Admission::Reject(AMBIGUOUS_PATH),
-            };
-        }
-
-        match admission {
-            Admission::Protect(key) => Admission::Protect(self.key_on_path(key, target)),
-            Admission::Shadow(Ok(key)) => Admission::Shadow(Ok(self.key_on_path(key, target))),
-            Admission::Passthrough(_)
-            | Admission::Reject(_)
-            | Admission::Shadow(Err(_))
-            | Admission::NeedsBody => admission,
-        }
-    }
-
-    /// Ties `key` to the canonical form of `path`, for a route with `key.per_path`.
-    pub fn key_on_path(&self, key: IdempotencyKey, path: &str) -> IdempotencyKey {
-        let canonical_path = canonical(path);
-        let path_in_key = match self.matcher.case() {
-            Case::Sensitive => canonical_path.into_owned(),
-            Case::Ignored => path::fold_case(&canonical_path),
-        };
-        key.on_path(path_in_key)
-    }
-
-    /// Returns whether this route is selected for some requests that also match `other`.
-    pub fn takes_requests_from(&self, other: &Self) -> bool {
-        self.matcher.overlaps(&other.matcher)
-            && self.shares_method_with(other)
-            && self.precedes(other)
-    }
-
-    /// Returns whether this route is tried before `other`.
-    fn precedes(&self, other: &Self) -> bool {
-        self.compare_order(other).is_lt()
-    }
-
-    /// Compares routes by the order in which they are tried. The lesser is tried first.
-    fn compare_order(&self, other: &Self) -> Ordering {
-        let more_specific_first = other.matcher.path.compare_specificity(&self.matcher.path);
-
-        // `true` is greater than `false`, so the operands are swapped to put a route with `when`
-        // first.
-        let conditional_first = other.is_conditional().cmp(&self.is_conditional());
-        let file_order = self.index.cmp(&other.index);
-
-        more_specific_first.then(conditional_first).then(file_order)
-    }
-
-    /// Returns whether the route has `when`.
-    fn is_conditional(&self) -> bool {
-        !self.matcher.when.is_empty()
-    }
-
-    fn shares_method_with(&self, other: &Self) -> bool {
-        let mut methods = self.policy.methods.iter();
-        methods.any(|method| other.policy.methods.contains(method))
-    }
-
-    /// Returns whether the route rejects a request with `method` that has no key.
-    fn requires_key(&self, method: &Method) -> bool {
-        let policy = &self.policy;
-        policy.mode == Mode::Enforce && policy.key.required && policy.has_method(method)
-    }
-}
+use crate::idempotency::{Admission, RequestHead, policy::Mode};
 
 /// All routes of a configuration.
 #[derive(Clone, Debug)]
@@ -471,76 +262,6 @@ impl RouteTable {
         } else {
             host::from_authority(authority)
         }
-    }
-
-    /// Rejects a request whose method override header would bypass `key.required`, whether or not
-    /// the request is protected. An earlier rejection takes precedence. Call this with the final
-    /// result of [`admit`](Self::admit).
-    pub fn check_method_override(&self, head: &RequestHead<'_>, admission: Admission) -> Admission {
-        if let Admission::Reject(_) = admission {
-            return admission;
-        }
-
-        let bypasses_key = |overridden| {
-            self.override_bypasses_key(head.method, head.authority, head.target, &overridden)
-        };
-        if overriding_methods(head.headers).any(bypasses_key) {
-            return Admission::Reject(Rejection::RequestInvalid(InvalidRequest::MethodOverride));
-        }
-        admission
-    }
-
-    /// Returns whether a method override, such as `X-HTTP-Method-Override`, would bypass a route
-    /// that requires an idempotency key for the `overridden` method.
-    ///
-    /// The proxy selects a route by the actual method, whereas the upstream may act on the
-    /// override.
-    fn override_bypasses_key(
-        &self,
-        method: &Method,
-        authority: &str,
-        path: &str,
-        overridden: &Method,
-    ) -> bool {
-        let actual_routes = self.candidates(method, authority, path);
-        let overridden_routes = self.candidates(overridden, authority, path);
-
-        let actual_indices = actual_routes.iter().map(|route| route.index);
-        let overridden_indices = overridden_routes.iter().map(|route| route.index);
-        let has_same_routes = actual_indices.eq(overridden_indices);
-
-        // The override bypasses a route that requires a key for the overridden method. There is one
-        // exception: both methods lead to the same routes, and the route requires a key for the
-        // actual method too. The request must then have a key anyway.
-        overridden_routes.iter().any(|route| {
-            let is_required_anyway = has_same_routes && route.requires_key(method);
-            route.requires_key(overridden) && !is_required_anyway
-        })
-    }
-
-    /// Checks whether `route` is unreachable. If so, returns the routes that are tried before it
-    /// and together match all of its requests. That list is empty if `route` has no methods.
-    /// Returns `None` if `route` can be selected.
-    pub fn covering_routes(&self, route: &Route) -> Option<Vec<&Route>> {
-        let mut covering: Vec<&Route> = Vec::new();
-        for other in &self.routes {
-            if other.precedes(route)
-                && other.matcher.covers(&route.matcher)
-                && other.shares_method_with(route)
-            {
-                covering.push(other);
-            }
-        }
-
-        for method in &route.policy.methods {
-            let is_covered = covering
-                .iter()
-                .any(|other| other.policy.methods.contains(method));
-            if !is_covered {
-                return None;
-            }
-        }
-        Some(covering)
     }
 }
 

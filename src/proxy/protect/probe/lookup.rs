@@ -25,7 +25,8 @@ use oncegate_core::{
             response_conditions::{PossibleFailure, ResponseFields},
         },
         probe::{
-            control::{self, Control},
+            control::Control,
+            decoy::decoy,
             verdict::{InconclusiveReason, ProbeResponse, Verdict},
         },
         record::response::{is_replayable, replayable_headers},
@@ -357,7 +358,7 @@ impl Lookup<'_> {
         let values = &|placeholder: &Placeholder| {
             let value = subject.values.get(placeholder)?;
             if placeholder.identifies_operation(key_rules) {
-                Some(control::decoy(value, random))
+                Some(decoy(value, random))
             } else {
                 Some(value.clone())
             }

@@ -1,0 +1,53 @@
+//! Finds the routes that can never be selected, so that the operator can be warned about them.
+
+use super::{Matcher, Route, RouteTable};
+
+impl RouteTable {
+    /// Checks whether `route` is unreachable. If so, returns the routes that are tried before it
+    /// and together match all of its requests. That list is empty if `route` has no methods.
+    /// Returns `None` if `route` can be selected.
+    pub fn covering_routes(&self, route: &Route) -> Option<Vec<&Route>> {
+        let mut covering: Vec<&Route> = Vec::new();
+        for other in &self.routes {
+            if other.precedes(route)
+                && other.matcher.covers(&route.matcher)
+                && other.shares_method_with(route)
+            {
+                covering.push(other);
+            }
+        }
+
+        for method in &route.policy.methods {
+            let is_covered = covering
+                .iter()
+                .any(|other| other.policy.methods.contains(method));
+            if !is_covered {
+                return None;
+            }
+        }
+        Some(covering)
+    }
+}
+
+impl Matcher {
+    /// Returns whether `self` matches every request that `other` does. The two templates must match
+    /// the same paths: a broader one is less specific, so it is tried later and cannot hide
+    /// `other`.
+    fn covers(&self, other: &Self) -> bool {
+        let covers_hosts = match (&self.host, &other.host) {
+            (None, _) => true,
+            (Some(_), None) => false,
+            (Some(ours), Some(theirs)) => ours.covers(theirs),
+        };
+
+        // If `other` ignores case, `self` must too, or it would miss some of the paths that `other`
+        // matches.
+        let covers_case = self.ignore_case || !other.ignore_case;
+        let covers_paths = covers_case && self.path.is_equivalent(&other.path, self.case());
+
+        let is_implied = |ours| other.when.iter().any(|theirs| theirs.implies(ours));
+        let covers_conditions = self.when.iter().all(is_implied);
+
+        covers_hosts && covers_paths && covers_conditions
+    }
+}
