@@ -53,8 +53,7 @@ impl ShadowDecision {
     /// Converts the result of [`on_existing`](super::protocol::decide::on_existing).
     pub fn from_decision(decision: &Decision) -> Self {
         match decision {
-            // The first outcome is unknown, and the route allows executing again.
-            Decision::TryClaim(_) => Self::Execute,
+            Decision::TakeOver(_) => Self::Execute,
             Decision::Wait | Decision::Reject(Rejection::InProgress { .. }) => Self::Block,
             Decision::Replay(stored) => Self::Replay {
                 first_status: stored.status,
@@ -67,7 +66,7 @@ impl ShadowDecision {
             Decision::Reject(rejection) => Self::Reject(rejection.label()),
             // Both mean that the first outcome is unknown. Shadow mode sends no probe, so it
             // predicts the rejection that enforce mode gives if the outcome stays unknown.
-            Decision::MarkUnknown | Decision::Probe { .. } => Self::Reject(OUTCOME_UNKNOWN),
+            Decision::MarkUnknown | Decision::Probe(_) => Self::Reject(OUTCOME_UNKNOWN),
         }
     }
 

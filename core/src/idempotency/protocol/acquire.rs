@@ -2,8 +2,24 @@
 //! or rejected.
 //!
 //! [`Acquire`] performs no I/O. Its driver performs each [`Step`] and reports the result as an
-//! [`Event`]. The proxy and the model checker are both drivers. A new key takes the steps `Claim`,
-//! `Execute`; a retry takes `Claim`, `Replay`.
+//! [`Event`]. The proxy and the model checker are both drivers. These are the usual sequences:
+//!
+//! | The request finds | Steps |
+//! |---|---|
+//! | No record | `Claim`, `Execute` |
+//! | A completed record | `Claim`, `Replay` |
+//! | A live claim | `Claim`, `Reject`; or `Claim`, `Wait`, and then from the start |
+//! | An unknown outcome, with `"hold"` | `Claim`, `MarkExpired` for an expired claim, `Reject` |
+//! | An unknown outcome, with `"retry"` | `Claim`, `Claim` as a takeover, `Execute` |
+//! | By a probe, that the operation ran | `Claim`, `Probe`, `Resolve`, `Read`, `Replay` |
+//! | By a probe, that it did not | `Claim`, `Probe`, `Claim` as a takeover, `Execute` |
+//!
+//! A refused `Claim` returns the existing record, so it also serves as a read. A request uses
+//! `Read` instead if it must not create a record, which is so in three cases ([`IfAbsent`]):
+//!
+//! 1. This process is already executing the key.
+//! 2. A new execution would exceed a limit.
+//! 3. The request has seen an outcome whose record should still exist.
 //!
 //! A [cancellation](super::cancel) takes the steps of a retry, but never replaces an outcome that
 //! may have been an execution.
@@ -20,7 +36,7 @@ use std::{mem, time::Duration};
 use super::{
     cancel::Intent,
     claim::{Claim, ClaimRequest},
-    decide::{self, Decision, LocalExecution, StoreFailure},
+    decide::{self, Decision, LocalExecution, Settlement, StoreFailure},
     rejection::{Overload, Rejection},
     swap::{Expect, SwapResult},
 };
@@ -177,7 +193,7 @@ pub struct Acquire {
     outcome_ttl: Duration,
     /// Whether a probe has confirmed that the operation was executed. If so, this request never
     /// executes it.
-    is_executed: bool,
+    is_execution_confirmed: bool,
 
     // Each of these counts is limited by the `MAX_` constant of the same name.
     starts: u8,
@@ -205,9 +221,8 @@ enum Pending {
     },
     Probe {
         record: Box<Record>,
-        /// How long the outcome had been unknown when the probe was sent, or `None` if
-        /// `probe.settle` had not passed.
-        unknown_for: Option<Duration>,
+        /// As it was when the probe was sent.
+        settlement: Settlement,
     },
     Resolve,
     Execute,
@@ -228,14 +243,14 @@ enum AfterRelease {
 /// How to continue if a [`Step::Read`] finds no record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum IfAbsent {
-    /// Claim the key, provided that the outcome which this request saw earlier may have expired by
-    /// now.
-    Claim,
     /// This process is executing the key: have that request recreate its record, or else reject
     /// this one.
     InProgress,
     /// Reject the request, because a new execution would exceed this limit.
     Overloaded(Overload),
+    /// Claim the key, provided that the outcome which this request saw earlier may have expired by
+    /// now.
+    Claim,
 }
 
 impl Acquire {
@@ -308,13 +323,9 @@ impl Acquire {
             }
             (Pending::MarkExpired { .. }, Event::Conflict) => self.retry(situation),
 
-            (
-                Pending::Probe {
-                    record,
-                    unknown_for,
-                },
-                Event::Probed(outcome),
-            ) => self.on_probe(outcome, record, unknown_for, situation),
+            (Pending::Probe { record, settlement }, Event::Probed(outcome)) => {
+                self.on_probe(outcome, record, settlement, situation)
+            }
             (Pending::Probe { .. }, Event::Conflict) => self.retry(situation),
 
             // The record is read again, so that only a stored response is replayed.
@@ -413,11 +424,11 @@ impl Acquire {
         }
 
         match if_absent {
-            IfAbsent::Claim => self.retry(situation),
             IfAbsent::InProgress => Step::Reject(Rejection::InProgress {
                 started_at: situation.request.started_at,
             }),
             IfAbsent::Overloaded(limit) => Step::Reject(Rejection::Overloaded(limit)),
+            IfAbsent::Claim => self.retry(situation),
         }
     }
 
@@ -429,28 +440,20 @@ impl Acquire {
 
         let mut decision =
             decide::on_existing(policy, request.caller, request.fingerprint, &current);
-        match situation.local {
-            // This process is still running the original request, so even an expired claim must not
-            // be taken over.
-            Some(local @ (LocalExecution::Executing | LocalExecution::Persisting)) => {
-                // This turns a takeover into a wait or an "in progress" rejection. While the
-                // original is storing its outcome, it does so for every decision about an unknown
-                // outcome.
-                decision = decision.with_local_execution(policy, &current, local);
-            }
-            Some(LocalExecution::ClaimLost) | None => {}
+        if let Some(local) = situation.local {
+            decision = decision.with_local_execution(policy, &current, local);
         }
 
-        self.observe(&current, situation);
+        self.remember_record(&current, situation);
 
         let record = current.record;
         match decision {
             Decision::Replay(response) => Step::Replay(response),
             Decision::Reject(rejection) => Step::Reject(rejection),
             Decision::Wait => self.wait(record.started_at, request),
-            Decision::TryClaim(expect) => self.take_over_by_policy(expect, record, request),
+            Decision::TakeOver(expect) => self.take_over_by_policy(expect, record, request),
             Decision::MarkUnknown => self.mark_expired(record),
-            Decision::Probe { unknown_for } => self.probe(record, unknown_for),
+            Decision::Probe(settlement) => self.probe(record, settlement),
         }
     }
 
@@ -490,7 +493,7 @@ impl Acquire {
         request: &ClaimRequest,
     ) -> Step {
         // A webhook route may take over the record of a different request (see
-        // `decide::on_mismatch`). But a record ID does not include the route, so this record may
+        // `decide::existing`). But a record ID does not include the route, so this record may
         // come from another route, which may not allow executing again. A record of another route
         // is therefore taken over only by the same request.
         if record.route != request.route && record.fingerprint != request.fingerprint {
@@ -531,7 +534,7 @@ impl Acquire {
         self.issue(pending, Step::MarkExpired(Box::new(record)))
     }
 
-    fn probe(&mut self, record: Record, unknown_for: Option<Duration>) -> Step {
+    fn probe(&mut self, record: Record, settlement: Settlement) -> Step {
         if self.probes >= MAX_PROBES {
             return outcome_unknown(record.started_at);
         }
@@ -540,7 +543,7 @@ impl Acquire {
         let step = Step::Probe(record.first_attempt());
         let pending = Pending::Probe {
             record: Box::new(record),
-            unknown_for,
+            settlement,
         };
         self.issue(pending, step)
     }
@@ -549,15 +552,15 @@ impl Acquire {
         &mut self,
         outcome: ProbeOutcome,
         record: Box<Record>,
-        unknown_for: Option<Duration>,
+        settlement: Settlement,
         situation: &Situation<'_>,
     ) -> Step {
         match outcome {
             ProbeOutcome::Executed(response) => {
-                self.is_executed = true;
+                self.is_execution_confirmed = true;
                 self.issue(Pending::Resolve, Step::Resolve(record, response))
             }
-            ProbeOutcome::NotExecuted => self.on_not_executed(record, unknown_for, situation),
+            ProbeOutcome::NotExecuted => self.on_not_executed(record, settlement, situation),
             ProbeOutcome::Inconclusive => outcome_unknown(record.started_at),
             ProbeOutcome::Overloaded(limit) => Step::Reject(Rejection::Overloaded(limit)),
         }
@@ -570,16 +573,16 @@ impl Acquire {
     fn on_not_executed(
         &mut self,
         record: Box<Record>,
-        unknown_for: Option<Duration>,
+        settlement: Settlement,
         situation: &Situation<'_>,
     ) -> Step {
         // Until `probe.settle` has passed, the upstream may still be processing the request.
-        let Some(unknown_for) = unknown_for else {
+        let Settlement::Settled { unknown_for } = settlement else {
             return outcome_unknown(record.started_at);
         };
 
         // This process may still be sending the request, or an earlier probe has found it.
-        if situation.local.is_some() || self.is_executed {
+        if situation.local.is_some() || self.is_execution_confirmed {
             return outcome_unknown(record.started_at);
         }
 
@@ -609,12 +612,12 @@ impl Acquire {
     /// Returns whether this request knows of an earlier outcome whose record should still exist.
     /// Unlike `has_seen_record`, this ignores claims, and a stored outcome that may have expired.
     fn has_seen_outcome(&self) -> bool {
-        self.is_executed || !self.outcome_ttl.is_zero()
+        self.is_execution_confirmed || !self.outcome_ttl.is_zero()
     }
 
     /// Notes that the key has a record, and how long it must still exist. For a claim that is zero,
     /// because its holder may release it at any time.
-    fn observe(&mut self, current: &StoredRecord, situation: &Situation<'_>) {
+    fn remember_record(&mut self, current: &StoredRecord, situation: &Situation<'_>) {
         self.has_seen_record = true;
 
         let ttl_when_read = if current.record.has_recorded_outcome() {

@@ -13,7 +13,7 @@ mod store_failure;
 pub(crate) use self::admission::admit;
 pub use self::{
     admission::{Admission, PassthroughReason},
-    existing::{Decision, LocalExecution, on_existing},
+    existing::{Decision, LocalExecution, Settlement, on_existing},
     outcome::{Outcome, on_outcome},
     store_failure::StoreFailure,
 };

@@ -4,6 +4,14 @@
 //! transition table. It reduces each swap to a [`Predicate`], which is all that a backend
 //! evaluates. [`RecordSlot`] is the reference implementation of a backend.
 //!
+//! A backend performs a swap in three steps:
+//!
+//! 1. It determines the record's [`RecordPhase`] by its own clock, and evaluates the predicate.
+//! 2. If the predicate holds, it writes or deletes the record.
+//! 3. If that ends someone else's claim, it also keeps a *tombstone* for that claim's token. A
+//!    former holder that finds no record can then tell whether the store has lost it (`Absent`) or
+//!    someone has ended the claim on purpose (`Released`).
+//!
 //! Nothing here depends on a route's policy, which [`decide`](super::decide) applies.
 
 use std::time::Duration;

@@ -1,4 +1,18 @@
 //! Decides whether a request is protected, rejected or only forwarded.
+//!
+//! On an enforcing route, the first of these rules that applies decides:
+//!
+//! 1. A method that the route does not list, or a CORS preflight, is forwarded.
+//! 2. A request whose `Connection` lists a header that its protection depends on is rejected. Such
+//!    a header is *hop-by-hop*, so the upstream would not receive it.
+//! 3. A request with several `Content-Type` headers is rejected, unless it has no key and needs
+//!    none.
+//! 4. A gRPC request is never protected ([`admit_grpc`]).
+//! 5. A request with a valid key is protected, unless `Connection` lists one of its tenant or
+//!    credential headers. One with an invalid key is rejected. One without a key is rejected if the
+//!    route has `key.required`, and is otherwise forwarded.
+//!
+//! A shadow route applies the same rules, but only reports their result.
 
 use http::{HeaderMap, HeaderName, header};
 

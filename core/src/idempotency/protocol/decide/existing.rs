@@ -1,4 +1,19 @@
 //! Decides what happens to a request whose key already has a record.
+//!
+//! A *retry* has the same caller tag and fingerprint as the record. The state of the record decides
+//! what it gets:
+//!
+//! | Record | Setting | Decision |
+//! |---|---|---|
+//! | Completed | | Replay. Reject if it is cancelled or its response was not stored. |
+//! | Live claim | `in_flight` | Wait, or reject as in progress. |
+//! | Unknown outcome | `unknown = "hold"` | Reject. An expired claim is first marked unknown. |
+//! | Unknown outcome | `unknown = "retry"` | Take over. |
+//! | Unknown outcome | `unknown = "probe"` | Probe. |
+//!
+//! Any other request is rejected, with one exception for webhooks ([`on_mismatch`]).
+//! [`Decision::with_local_execution`] then adjusts the decision if this process is still running
+//! the original request.
 
 use std::time::Duration;
 
@@ -18,7 +33,7 @@ use crate::idempotency::{
 pub enum Decision {
     /// Take over the record with this precondition. Its outcome is unknown, and the route allows
     /// executing again.
-    TryClaim(Expect),
+    TakeOver(Expect),
     /// Wait for the execution in progress (`in_flight = "wait"`).
     Wait,
     /// Replay the stored response.
@@ -29,18 +44,24 @@ pub enum Decision {
     /// then reject the request.
     MarkUnknown,
     /// The outcome is unknown. Query the upstream with the route's probe.
-    Probe {
-        /// How long the outcome has been unknown, or `None` unless `probe.settle` has passed. Until
-        /// then the upstream may still be processing the request, so a "not executed" result cannot
-        /// be trusted.
-        unknown_for: Option<Duration>,
+    Probe(Settlement),
+}
+
+/// Whether an outcome has been unknown for at least `probe.settle`. That is the time after which
+/// the upstream is assumed to have finished the request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Settlement {
+    /// The time has not passed, or the route does not set it. The upstream may still be processing
+    /// the request, so a probe's "not executed" cannot be trusted.
+    Unsettled,
+    /// The time has passed.
+    Settled {
+        /// How long the outcome had been unknown when the record was read.
+        unknown_for: Duration,
     },
 }
 
 /// Decides the next step for a request that found another request's record.
-///
-/// The caller tag, a hash of the credentials, is compared first, then the fingerprint. The record's
-/// state matters only if both match, except with `outcome = "webhook"`.
 pub fn on_existing(
     policy: &Policy,
     caller: CallerTag,
@@ -83,7 +104,7 @@ fn on_mismatch(policy: &Policy, current: &StoredRecord, rejection: Rejection) ->
         } => Decision::Reject(rejection),
         State::Claimed if !current.is_outcome_unknown() => on_in_flight(policy, record.started_at),
         State::Claimed | State::Unknown { response: None, .. } => match policy.unknown {
-            OnUnknown::Retry => Decision::TryClaim(Expect::OutcomeUnknown(record.token)),
+            OnUnknown::Retry => Decision::TakeOver(Expect::OutcomeUnknown(record.token)),
             OnUnknown::Hold | OnUnknown::Probe(_) => Decision::Reject(rejection),
         },
     }
@@ -117,27 +138,22 @@ fn on_unknown_outcome(policy: &Policy, current: &StoredRecord) -> Decision {
         OnUnknown::Hold => Decision::Reject(Rejection::OutcomeUnknown {
             since: Some(record.started_at),
         }),
-        OnUnknown::Retry => Decision::TryClaim(Expect::OutcomeUnknown(record.token)),
+        OnUnknown::Retry => Decision::TakeOver(Expect::OutcomeUnknown(record.token)),
         // An expired lease is not marked unknown here, because that write would restart the
         // `probe.settle` period.
-        OnUnknown::Probe(plan) => Decision::Probe {
-            unknown_for: unknown_for_if_settled(plan, current),
-        },
+        OnUnknown::Probe(plan) => Decision::Probe(settlement(plan, current)),
     }
 }
 
-/// Returns how long the outcome has been unknown, provided that `probe.settle` has passed.
-///
-/// `probe.settle` is the time after which the upstream is assumed to have finished a request whose
-/// outcome is unknown. Without that setting, a probe's "not executed" is never trusted.
-fn unknown_for_if_settled(plan: &ProbePlan, current: &StoredRecord) -> Option<Duration> {
-    let settle = plan.settle?;
-    let unknown_for = current.unknown_for()?;
-
-    if unknown_for >= settle {
-        Some(unknown_for)
+/// Compares the time for which the outcome of `current` has been unknown with `probe.settle`.
+fn settlement(plan: &ProbePlan, current: &StoredRecord) -> Settlement {
+    if let Some(settle) = plan.settle
+        && let Some(unknown_for) = current.unknown_for()
+        && unknown_for >= settle
+    {
+        Settlement::Settled { unknown_for }
     } else {
-        None
+        Settlement::Unsettled
     }
 }
 
@@ -161,11 +177,12 @@ pub enum LocalExecution {
 }
 
 impl Decision {
-    /// Adjusts how a duplicate is handled while this instance is still executing the original
-    /// request, whose lease may have expired during a store outage.
+    /// Adjusts the decision about a duplicate while this process is still running the original
+    /// request, whose lease may have expired during a store outage. In two cases, the duplicate is
+    /// handled as if the claim were live:
     ///
-    /// The duplicate never takes over the original's claim. If the original only has to store its
-    /// result, it is reported as in progress rather than unknown.
+    /// - It would take over a claim that the original still holds.
+    /// - It would treat the outcome as unknown, although the original is already storing it.
     pub(crate) fn with_local_execution(
         self,
         policy: &Policy,
@@ -173,10 +190,13 @@ impl Decision {
         local: LocalExecution,
     ) -> Self {
         let is_in_progress = match &self {
-            Self::TryClaim(_) => true,
-            Self::MarkUnknown
-            | Self::Probe { .. }
-            | Self::Reject(Rejection::OutcomeUnknown { .. }) => local == LocalExecution::Persisting,
+            Self::TakeOver(_) => match local {
+                LocalExecution::Executing | LocalExecution::Persisting => true,
+                LocalExecution::ClaimLost => false,
+            },
+            Self::MarkUnknown | Self::Probe(_) | Self::Reject(Rejection::OutcomeUnknown { .. }) => {
+                local == LocalExecution::Persisting
+            }
             Self::Wait | Self::Replay(_) | Self::Reject(_) => false,
         };
 
@@ -192,8 +212,9 @@ impl Decision {
 mod tests {
     use bytes::Bytes;
     use http::StatusCode;
+    use strum::VariantArray as _;
 
-    use super::*;
+    use super::{Settlement::Unsettled, *};
     use crate::idempotency::{
         NotStored, Record, SwapResult, UnknownReason, policy::Preset, protocol::acquire::Event,
         samples,
@@ -205,8 +226,7 @@ mod tests {
 
     /// The smallest step of time, for testing boundaries.
     const TICK: Duration = Duration::from_nanos(1);
-    /// The `probe.settle` of the tests: how long an outcome must have been unknown before a probe's
-    /// "not executed", also called a *miss*, is trusted.
+    /// The `probe.settle` of the tests. A probe's "not executed" is also called a *miss*.
     const SETTLE: Duration = Duration::from_secs(60);
     const STARTED_AT: WallMillis = WallMillis(1_600_000_000_000);
     const OTHER_CALLER: CallerTag = CallerTag([0xEE; 32]);
@@ -255,79 +275,88 @@ mod tests {
         on_existing(policy, record.caller, record.fingerprint, current)
     }
 
-    /// Returns a named record in each state.
-    fn records() -> Vec<(&'static str, StoredRecord)> {
-        let lease = samples::policy().lease;
-        let fresh = |state| stored(state, Duration::ZERO);
-        let completed = |code, body| State::Completed(response(code, body));
-        let not_stored = |code, reason| completed(code, StoredBody::NotStored(reason));
+    /// The kinds of record that a request can find.
+    #[derive(Clone, Copy, Debug, strum::VariantArray)]
+    enum Found {
+        FreshClaim,
+        ClaimAtEndOfLease,
+        ExpiredClaim,
+        FreshUnknown,
+        SettledUnknownWithResponse,
+        Completed,
+        CompletedWithEmptyBody,
+        BodyTooLarge,
+        BodyBroken,
+        ResolvedWithoutResponse,
+        ResolvedWithoutStatus,
+    }
 
-        let bad_gateway = State::Unknown {
-            reason: UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY),
-            response: Some(response(Some(502), full_body(b"bad gateway"))),
-        };
-        let paid = completed(Some(201), full_body(b"paid"));
-        let empty = completed(Some(204), full_body(b""));
-        let too_large = not_stored(Some(200), NotStored::TooLarge);
-        let body_alone = completed(None, full_body(b"?"));
+    impl Found {
+        fn record(self) -> StoredRecord {
+            let lease = samples::policy().lease;
+            let fresh = |state| stored(state, Duration::ZERO);
+            let completed = |code, body| State::Completed(response(code, body));
+            let not_stored = |code, reason| completed(code, StoredBody::NotStored(reason));
+            let bad_gateway = State::Unknown {
+                reason: UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY),
+                response: Some(response(Some(502), full_body(b"bad gateway"))),
+            };
 
-        vec![
-            ("claimed", fresh(State::Claimed)),
-            ("claimed, at end of lease", stored(State::Claimed, lease)),
-            ("lease expired", stored(State::Claimed, lease + TICK)),
-            ("unknown", fresh(RESPONSE_LOST)),
-            ("unknown with response", stored(bad_gateway, SETTLE)),
-            ("completed", stored(paid, lease * 2)),
-            ("completed, empty", fresh(empty)),
-            ("too large", fresh(too_large)),
-            ("broken", fresh(not_stored(Some(200), NotStored::Broken))),
-            ("resolved", fresh(not_stored(None, NotStored::Resolved))),
-            ("resolved with a body alone", fresh(body_alone)),
-        ]
+            match self {
+                Self::FreshClaim => fresh(State::Claimed),
+                Self::ClaimAtEndOfLease => stored(State::Claimed, lease),
+                Self::ExpiredClaim => stored(State::Claimed, lease + TICK),
+                Self::FreshUnknown => fresh(RESPONSE_LOST),
+                Self::SettledUnknownWithResponse => stored(bad_gateway, SETTLE),
+                Self::Completed => stored(completed(Some(201), full_body(b"paid")), lease * 2),
+                Self::CompletedWithEmptyBody => fresh(completed(Some(204), full_body(b""))),
+                Self::BodyTooLarge => fresh(not_stored(Some(200), NotStored::TooLarge)),
+                Self::BodyBroken => fresh(not_stored(Some(200), NotStored::Broken)),
+                Self::ResolvedWithoutResponse => fresh(not_stored(None, NotStored::Resolved)),
+                Self::ResolvedWithoutStatus => fresh(completed(None, full_body(b"?"))),
+            }
+        }
+    }
+
+    fn settled(unknown_for: Duration) -> Settlement {
+        Settlement::Settled { unknown_for }
     }
 
     fn probe() -> OnUnknown {
         OnUnknown::Probe(samples::probe_plan(Some(SETTLE)))
     }
 
-    /// Returns policies that are named after their `in_flight` and `unknown` settings.
-    fn policies() -> Vec<(&'static str, Policy)> {
-        let policy = |in_flight, unknown| Policy {
-            in_flight,
-            unknown,
-            ..samples::policy()
-        };
-        let wait = InFlight::Wait {
-            timeout: Duration::from_secs(10),
-        };
-
-        vec![
-            ("reject, hold", policy(InFlight::Reject, OnUnknown::Hold)),
-            ("reject, retry", policy(InFlight::Reject, OnUnknown::Retry)),
-            ("reject, probe", policy(InFlight::Reject, probe())),
-            ("wait, hold", policy(wait, OnUnknown::Hold)),
-            ("wait, retry", policy(wait, OnUnknown::Retry)),
-        ]
-    }
-
-    /// One of the [`records`], found under one of the [`policies`].
+    /// One kind of record, found under one combination of `in_flight` and `unknown`.
     struct Case {
-        policy_name: &'static str,
         policy: Policy,
-        record_name: &'static str,
+        found: Found,
         current: StoredRecord,
     }
 
     impl Case {
         fn all() -> Vec<Self> {
+            let wait = InFlight::Wait {
+                timeout: Duration::from_secs(10),
+            };
+
             let mut cases = Vec::new();
-            for (policy_name, policy) in policies() {
-                for (record_name, current) in records() {
+            for (in_flight, unknown) in [
+                (InFlight::Reject, OnUnknown::Hold),
+                (InFlight::Reject, OnUnknown::Retry),
+                (InFlight::Reject, probe()),
+                (wait, OnUnknown::Hold),
+                (wait, OnUnknown::Retry),
+            ] {
+                let policy = Policy {
+                    in_flight,
+                    unknown,
+                    ..samples::policy()
+                };
+                for &found in Found::VARIANTS {
                     cases.push(Self {
-                        policy_name,
                         policy: policy.clone(),
-                        record_name,
-                        current,
+                        found,
+                        current: found.record(),
                     });
                 }
             }
@@ -335,7 +364,10 @@ mod tests {
         }
 
         fn name(&self) -> String {
-            format!("{} under {}", self.record_name, self.policy_name)
+            let Policy {
+                in_flight, unknown, ..
+            } = &self.policy;
+            format!("{:?} under {in_flight:?} and {unknown:?}", self.found)
         }
 
         fn decide(&self, caller: CallerTag, fingerprint: Fingerprint) -> Decision {
@@ -344,7 +376,7 @@ mod tests {
 
         /// Returns the decision that a retry must get.
         fn expected(&self) -> Decision {
-            let takeover = Decision::TryClaim(Expect::OutcomeUnknown(self.current.record.token));
+            let takeover = Decision::TakeOver(Expect::OutcomeUnknown(self.current.record.token));
             let still_unknown = Decision::Reject(Rejection::OutcomeUnknown {
                 since: Some(STARTED_AT),
             });
@@ -352,25 +384,34 @@ mod tests {
                 Decision::Reject(Rejection::ResponseNotStored { original_status })
             };
 
-            let (in_flight, unknown) = self.policy_name.split_once(", ").unwrap();
-            match (self.record_name, in_flight, unknown) {
-                ("claimed" | "claimed, at end of lease", "reject", _) => IN_PROGRESS,
-                ("claimed" | "claimed, at end of lease", "wait", _) => Decision::Wait,
-
-                ("lease expired", _, "hold") => Decision::MarkUnknown,
-                ("unknown" | "unknown with response", _, "hold") => still_unknown,
-                ("lease expired" | "unknown" | "unknown with response", _, "retry") => takeover,
-                ("lease expired" | "unknown", _, "probe") => Decision::Probe { unknown_for: None },
-                ("unknown with response", _, "probe") => Decision::Probe {
-                    unknown_for: Some(SETTLE),
+            match self.found {
+                Found::FreshClaim | Found::ClaimAtEndOfLease => match self.policy.in_flight {
+                    InFlight::Reject => IN_PROGRESS,
+                    InFlight::Wait { .. } => Decision::Wait,
                 },
 
-                ("completed", ..) => Decision::Replay(response(Some(201), full_body(b"paid"))),
-                ("completed, empty", ..) => Decision::Replay(response(Some(204), full_body(b""))),
-                ("too large" | "broken", ..) => not_stored(Some(StatusCode::OK)),
-                ("resolved" | "resolved with a body alone", ..) => not_stored(None),
+                Found::ExpiredClaim => match self.policy.unknown {
+                    OnUnknown::Hold => Decision::MarkUnknown,
+                    OnUnknown::Retry => takeover,
+                    OnUnknown::Probe(_) => Decision::Probe(Unsettled),
+                },
+                Found::FreshUnknown => match self.policy.unknown {
+                    OnUnknown::Hold => still_unknown,
+                    OnUnknown::Retry => takeover,
+                    OnUnknown::Probe(_) => Decision::Probe(Unsettled),
+                },
+                Found::SettledUnknownWithResponse => match self.policy.unknown {
+                    OnUnknown::Hold => still_unknown,
+                    OnUnknown::Retry => takeover,
+                    OnUnknown::Probe(_) => Decision::Probe(settled(SETTLE)),
+                },
 
-                other => panic!("{other:?} is not in the table"),
+                Found::Completed => Decision::Replay(response(Some(201), full_body(b"paid"))),
+                Found::CompletedWithEmptyBody => {
+                    Decision::Replay(response(Some(204), full_body(b"")))
+                }
+                Found::BodyTooLarge | Found::BodyBroken => not_stored(Some(StatusCode::OK)),
+                Found::ResolvedWithoutResponse | Found::ResolvedWithoutStatus => not_stored(None),
             }
         }
     }
@@ -432,10 +473,18 @@ mod tests {
             case.policy.outcome = Preset::Webhook.into();
             assert_eq!(on_retry(&case.policy, &case.current), case.expected());
 
-            let is_like_retry = match case.record_name {
-                "claimed" | "claimed, at end of lease" => true,
-                "lease expired" | "unknown" => case.policy.unknown == OnUnknown::Retry,
-                _ => false,
+            let is_like_retry = match case.found {
+                Found::FreshClaim | Found::ClaimAtEndOfLease => true,
+                Found::ExpiredClaim | Found::FreshUnknown => {
+                    case.policy.unknown == OnUnknown::Retry
+                }
+                Found::SettledUnknownWithResponse
+                | Found::Completed
+                | Found::CompletedWithEmptyBody
+                | Found::BodyTooLarge
+                | Found::BodyBroken
+                | Found::ResolvedWithoutResponse
+                | Found::ResolvedWithoutStatus => false,
             };
             let first = &case.current.record;
 
@@ -474,17 +523,17 @@ mod tests {
             ..samples::policy()
         };
 
-        for (state, idle, unknown_for) in [
-            (State::Claimed, policy.lease + SETTLE - TICK, None),
-            (State::Claimed, policy.lease + SETTLE, Some(SETTLE)),
-            (RESPONSE_LOST, SETTLE - TICK, None),
-            (RESPONSE_LOST, SETTLE, Some(SETTLE)),
-            (RESPONSE_LOST, SETTLE * 2, Some(SETTLE * 2)),
+        for (state, idle, expected) in [
+            (State::Claimed, policy.lease + SETTLE - TICK, Unsettled),
+            (State::Claimed, policy.lease + SETTLE, settled(SETTLE)),
+            (RESPONSE_LOST, SETTLE - TICK, Unsettled),
+            (RESPONSE_LOST, SETTLE, settled(SETTLE)),
+            (RESPONSE_LOST, SETTLE * 2, settled(SETTLE * 2)),
         ] {
             let current = stored(state, idle);
 
             let decision = on_retry(&policy, &current);
-            assert_eq!(decision, Decision::Probe { unknown_for }, "{current:?}");
+            assert_eq!(decision, Decision::Probe(expected), "{current:?}");
         }
     }
 
@@ -493,7 +542,7 @@ mod tests {
         for case in Case::all() {
             let decision = on_retry(&case.policy, &case.current);
 
-            let takes_over = matches!(decision, Decision::TryClaim(_));
+            let takes_over = matches!(decision, Decision::TakeOver(_));
             let may_take_over =
                 case.policy.unknown == OnUnknown::Retry && case.current.is_outcome_unknown();
             assert_eq!(takes_over, may_take_over, "{}", case.name());
@@ -502,7 +551,7 @@ mod tests {
 
     #[test]
     fn local_execution_is_never_taken_over() {
-        use LocalExecution::{Executing, Persisting};
+        use LocalExecution::{ClaimLost, Executing, Persisting};
 
         let policy = samples::policy();
         let expired = stored(State::Claimed, policy.lease + Duration::from_secs(1));
@@ -512,15 +561,18 @@ mod tests {
                 .with_local_execution(&policy, &expired, local)
         };
 
-        let takeover = Decision::TryClaim(Expect::OutcomeUnknown(expired.record.token));
+        let takeover = Decision::TakeOver(Expect::OutcomeUnknown(expired.record.token));
         assert_eq!(adjust(&takeover, Executing), IN_PROGRESS);
+        assert_eq!(adjust(&takeover, Persisting), IN_PROGRESS);
+        assert_eq!(adjust(&takeover, ClaimLost), takeover);
 
         for unknown in [
             Decision::Reject(Rejection::OutcomeUnknown { since: None }),
             Decision::MarkUnknown,
-            Decision::Probe { unknown_for: None },
+            Decision::Probe(Unsettled),
         ] {
             assert_eq!(adjust(&unknown, Executing), unknown);
+            assert_eq!(adjust(&unknown, ClaimLost), unknown);
             assert_eq!(adjust(&unknown, Persisting), IN_PROGRESS);
         }
 

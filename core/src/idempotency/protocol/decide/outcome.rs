@@ -1,4 +1,13 @@
 //! Decides how the result of an upstream call changes the record.
+//!
+//! A request that was not sent releases its key, and a lost response makes the outcome unknown. For
+//! a response, the first of these rules that applies decides:
+//!
+//! 1. The route's `outcome` releases the key for the status, or treats the status as unknown.
+//! 2. A condition in `outcome.release_if` or `outcome.unknown_if` holds.
+//! 3. The body of a webhook handler's response may hide a failure, so the outcome is unknown.
+//! 4. The response only corrects a trailing slash, so the key is released.
+//! 5. The response is stored.
 
 use http::{HeaderMap, StatusCode};
 
@@ -60,9 +69,8 @@ pub fn on_outcome(policy: &Policy, request: &RequestHead<'_>, outcome: Outcome<'
     }
 }
 
-/// Classifies a response by its status, even if its body is too large, streamed or incomplete.
-///
-/// Three rules can override a status that is stored, and the first that applies wins.
+/// Applies the module's five rules. A body that is too large, streamed or incomplete does not
+/// change the class of a status.
 fn classify_response(
     policy: &Policy,
     request: &RequestHead<'_>,

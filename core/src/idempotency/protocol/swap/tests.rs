@@ -478,34 +478,34 @@ fn cancellation_completes_only_its_own_existing_claim() {
 
 /// The expected result for each initial state (rows), precondition (columns) and write.
 ///
-/// In a row's name, "expired" before a state means that the record's retention has ended, whereas
-/// "expired lease" is a claim that still exists. "Mine" and "other" name the owner of its token.
+/// An "old" record is one whose retention has ended. "Mine" and "other" name the owner of the
+/// record's token. All preconditions use the token `MINE`.
 ///
-/// The six writes in a column are Claim (`L`), Renew (`R`), Complete (`C`), MarkUnknown (`U`),
-/// Delete (`D`) and Restore (`S`). All preconditions use the token `MINE`. The results are:
+/// Each cell has one character for each of six writes: 1 is `Claim`, 2 `Renew`, 3 `Complete`,
+/// 4 `MarkUnknown`, 5 `Delete` and 6 `Restore`. The character is the result:
 ///
-/// - `P`: applied.
-/// - `R`: recreated.
-/// - `K`: reported as applied, but the record is kept as it is.
-/// - `.`: a conflict.
+/// - `A`: the write is applied.
+/// - `+`: the record is recreated.
+/// - `=`: the write is reported as applied, but the record is kept as it is.
+/// - `.`: the write conflicts.
 ///
-/// For example, `.RRR..` under `HeldBy` says that Renew, Complete and MarkUnknown recreate the
-/// record, and that the other three writes conflict. `Unknown` is `Expect::OutcomeUnknown`.
+/// For example, `.+++..` under `HeldBy` says that `Renew`, `Complete` and `MarkUnknown` recreate
+/// the record, and that the other three writes conflict. `Unknown` is `Expect::OutcomeUnknown`.
 #[rustfmt::skip]
 const TABLE: [(&str, [&str; 4]); 15] = [
     //                             Absent    HeldBy    Unknown   AnyState
-    //                             LRCUDS    LRCUDS    LRCUDS    LRCUDS
-    ("absent",                   ["P.....", ".RRR..", "......", "......"]),
-    ("expired claim, mine",      ["P.....", ".RRR..", "......", "......"]),
-    ("expired unknown, mine",    ["P.....", ".RRR..", "......", "......"]),
-    ("expired completed, mine",  ["P.....", ".RRR..", "......", "......"]),
-    ("live lease, mine",         ["......", ".PPPPP", "......", "....P."]),
-    ("expired lease, mine",      ["......", "..PPPP", "P.PPP.", "....P."]),
-    ("unknown, mine",            ["......", "..PPPP", "P.P.P.", "....P."]),
-    ("completed, mine",          ["......", "..K...", "......", "....P."]),
-    ("expired claim, other",     ["P.....", ".RRR..", "......", "......"]),
-    ("expired unknown, other",   ["P.....", ".RRR..", "......", "......"]),
-    ("expired completed, other", ["P.....", ".RRR..", "......", "......"]),
+    //                             123456    123456    123456    123456
+    ("absent",                   ["A.....", ".+++..", "......", "......"]),
+    ("old claim, mine",          ["A.....", ".+++..", "......", "......"]),
+    ("old unknown, mine",        ["A.....", ".+++..", "......", "......"]),
+    ("old completed, mine",      ["A.....", ".+++..", "......", "......"]),
+    ("live lease, mine",         ["......", ".AAAAA", "......", "....A."]),
+    ("expired lease, mine",      ["......", "..AAAA", "A.AAA.", "....A."]),
+    ("unknown, mine",            ["......", "..AAAA", "A.A.A.", "....A."]),
+    ("completed, mine",          ["......", "..=...", "......", "....A."]),
+    ("old claim, other",         ["A.....", ".+++..", "......", "......"]),
+    ("old unknown, other",       ["A.....", ".+++..", "......", "......"]),
+    ("old completed, other",     ["A.....", ".+++..", "......", "......"]),
     ("live lease, other",        ["......", "......", "......", "......"]),
     ("expired lease, other",     ["......", "......", "......", "......"]),
     ("unknown, other",           ["......", "......", "......", "......"]),
@@ -529,9 +529,9 @@ fn table_rows() -> Vec<Row> {
 
     for (owner_name, owner) in [("mine", MINE), ("other", OTHER)] {
         for (state_name, slot, now) in [
-            ("expired claim", claimed(owner), after(RETENTION)),
-            ("expired unknown", unknown(owner), after(RETENTION)),
-            ("expired completed", completed(owner), after(RETENTION)),
+            ("old claim", claimed(owner), after(RETENTION)),
+            ("old unknown", unknown(owner), after(RETENTION)),
+            ("old completed", completed(owner), after(RETENTION)),
             ("live lease", claimed(owner), after(LEASE)),
             ("expired lease", claimed(owner), after(LEASE + TICK)),
             ("unknown", unknown(owner), after(LEASE)),
@@ -564,9 +564,9 @@ fn check_cell(row: &Row, expect: Expect, write: &Write, code: char) {
     let current = row.slot.get(row.now);
 
     let (expected_result, expected_entry) = match code {
-        'P' => (SwapResult::Applied, written),
-        'R' => (SwapResult::Recreated, written),
-        'K' => (SwapResult::Applied, unchanged),
+        'A' => (SwapResult::Applied, written),
+        '+' => (SwapResult::Recreated, written),
+        '=' => (SwapResult::Applied, unchanged),
         '.' => (SwapResult::Conflict { current }, unchanged),
         other => panic!("invalid result code {other} in TABLE"),
     };
@@ -576,7 +576,7 @@ fn check_cell(row: &Row, expect: Expect, write: &Write, code: char) {
     let is_by_holder = matches!(expect, Expect::Absent | Expect::HeldBy(_));
     let stays_unknown = matches!(write, Write::MarkUnknown(_));
     let mut expected_tombstones = Vec::new();
-    if code == 'P' && !is_by_holder && !stays_unknown {
+    if code == 'A' && !is_by_holder && !stays_unknown {
         expected_tombstones.push(token(MINE));
     }
 
