@@ -7,8 +7,20 @@
 //!
 //! An element *matches* if it satisfies `probe.match`. It is *recent* if the operation's first
 //! attempt may have created or changed it, and *old* if it certainly predates that attempt. Without
-//! `probe.timestamp`, every element is recent. Exactly one recent match proves an execution. To
-//! prove absence, the response must also show that no element was left out.
+//! `probe.timestamp`, every element is recent.
+//!
+//! The first of these rules that applies decides:
+//!
+//! | Rule | Response | Verdict |
+//! |---|---|---|
+//! | 1 | Its status is in neither `probe.executed` nor `probe.not_executed`. | None |
+//! | 2 | The probe depends on time, and `Date` does not show that the clocks agree. | None |
+//! | 3 | The probe is by status. | That of the status |
+//! | 4 | Its elements cannot be read, or a matching one is neither recent nor old. | None |
+//! | 5 | Exactly one element matches and is recent. | Executed |
+//! | 6 | Several do, or an element that is not old nearly matches. | None |
+//! | 7 | It shows that no element was left out ([`Search::prove_absence`]). | Not executed |
+//! | 8 | Anything else. | None |
 //!
 //! Times are compared in whole seconds, which is the resolution of `Date` and of many APIs.
 
@@ -143,26 +155,27 @@ impl ProbePlan {
             return Err(InconclusiveReason::UnlistedStatus(status));
         }
 
-        // A probe with `probe.timestamp` or `{since}` compares our clock with the upstream's, so an
-        // unusable `Date` prevents every verdict. A status that says "executed" gets its own error,
-        // because a control must not treat it as merely inconclusive.
-        let date = self.date_if_needed(response);
+        // An unusable `Date` prevents every verdict. If the status alone would have said
+        // "executed", the reason shows that, because a control must not pass in that case.
+        let status_says_executed = self.search.is_none() && is_executed_status;
+        let date = match self.date_if_needed(response) {
+            Ok(date) => date,
+            Err(error) if status_says_executed => {
+                return Err(InconclusiveReason::ExecutedWithoutDate(error));
+            }
+            Err(error) => return Err(InconclusiveReason::Date(error)),
+        };
+
         match &self.search {
+            None if is_executed_status => Ok(Verdict::Executed(None)),
+            None => Ok(Verdict::NotExecuted),
             Some(search) => {
                 let clock = ElementClock {
                     timestamp: search.timestamp.as_ref(),
                     attempt: unix_seconds(started_at),
-                    date: date?,
+                    date,
                 };
                 search.verdict(&clock, values, response)
-            }
-            None if is_executed_status => {
-                date.map_err(InconclusiveReason::ExecutedWithoutDate)?;
-                Ok(Verdict::Executed(None))
-            }
-            None => {
-                date?;
-                Ok(Verdict::NotExecuted)
             }
         }
     }
@@ -230,21 +243,25 @@ impl Search {
         clock: &ElementClock<'_>,
         response: &Message<'_>,
     ) -> Result<(), InconclusiveReason> {
-        let is_proven = match (&self.results, &self.total) {
-            // The body is the one object that the operation would change. It shows that the
-            // operation did not run only if its last change predates the attempt.
-            (None, _) => elements.iter().all(|object| clock.age(object) == Age::Old),
-            // Without a total, only an empty array proves absence. If it has other elements, the
-            // API may have ignored the filter, and the operation's element may be on a later page.
-            (Some(_), None) => elements.is_empty(),
-            (Some(_), Some(total)) => return check_total(total, response, counts),
-        };
-
-        if is_proven {
-            Ok(())
-        } else {
-            Err(InconclusiveReason::AbsenceUnproven(counts))
+        // Without `probe.results`, the body is the one object that the operation would change. It
+        // shows that the operation did not run only if its last change predates the attempt.
+        if self.results.is_none() {
+            if elements.iter().all(|object| clock.age(object) == Age::Old) {
+                return Ok(());
+            }
+            return Err(InconclusiveReason::AbsenceUnproven(counts));
         }
+
+        if let Some(total) = &self.total {
+            return check_total(total, response, counts);
+        }
+
+        // Without a total, only an empty array proves absence. If it has other elements, the API
+        // may have ignored the filter, and the operation's element may be on a later page.
+        if elements.is_empty() {
+            return Ok(());
+        }
+        Err(InconclusiveReason::AbsenceUnproven(counts))
     }
 
     /// Describes how the element that is closest to satisfying `probe.match` differs from it, and
@@ -422,7 +439,8 @@ struct ElementClock<'s> {
     timestamp: Option<&'s JsonPointer>,
     /// When the first attempt arrived, in Unix seconds.
     attempt: i64,
-    /// The response's `Date` in Unix seconds, if the probe depends on time.
+    /// The response's `Date` in Unix seconds, if the probe depends on time. It always does if
+    /// it has a `timestamp`.
     date: Option<i64>,
 }
 
@@ -765,6 +783,26 @@ mod tests {
                 body: "[]",
             };
             assert_conclusion(&plan, &response, expected);
+        }
+    }
+
+    #[test]
+    fn missing_date_has_its_own_reason_if_the_status_says_executed() {
+        use InconclusiveReason::{Date, ExecutedWithoutDate};
+        let missing = DateError::Missing;
+
+        for (plan, status, expected) in [
+            (by_status(&[Since]), 200, ExecutedWithoutDate(missing)),
+            (by_status(&[Since]), 404, Date(missing)),
+            (search(&[Results, Since]), 200, Date(missing)),
+        ] {
+            let response = Response {
+                status,
+                date: None,
+                total: "",
+                body: "[]",
+            };
+            assert_eq!(response.verdict(&plan), Err(expected));
         }
     }
 

@@ -69,18 +69,16 @@ impl Paths {
             Err(_) => return Err(Incomplete),
         }
 
-        // `read_body` calls the closure unless the body is empty or compressed. The closure's
-        // result is nested: the outer error is about decoding, and the inner one about the listing.
-        let listing = message.read_body(|body| {
+        // `read_body` does not call the closure for an empty body, which has no paths.
+        let mut listing = Ok(());
+        let decoding = message.read_body(|body| {
             let document = xml::decode(body)?;
-            Ok(Some(self.add_xml(&document)))
+            listing = self.add_xml(&document);
+            Ok(Some(()))
         });
-        match listing {
-            Ok(Some(result)) => result,
-            // The body is empty, so it has no paths.
-            Ok(None) => Ok(()),
-            Err(_) => Err(Incomplete),
-        }
+
+        decoding.map_err(|_| Incomplete)?;
+        listing
     }
 
     fn add_json(&mut self, json: &[u8]) -> Result<(), Incomplete> {
