@@ -577,9 +577,9 @@ mod tests {
             ("411-415", StatusPattern::Range(411, 415)),
             ("600-999", StatusPattern::Range(600, 999)),
             ("500-500", StatusPattern::Range(500, 500)),
-            ("4xx", StatusPattern::Class(4)),
-            ("5XX", StatusPattern::Class(5)),
-            ("9xx", StatusPattern::Class(9)),
+            ("4xx", StatusPattern::FirstDigit(4)),
+            ("5XX", StatusPattern::FirstDigit(5)),
+            ("9xx", StatusPattern::FirstDigit(9)),
         ] {
             assert_eq!(parse::<StatusPattern>(text).unwrap(), pattern, "{text}");
         }

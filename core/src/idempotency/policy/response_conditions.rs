@@ -7,7 +7,17 @@
 //! unreadable field never releases a key, and never lets a probe prove anything.
 //!
 //! In this file, a status *is stored* if the route's `outcome` puts it in [`StatusClass::Store`],
-//! as it does with 200 by default. The conditions can change only the class of such a response.
+//! as it does with 200 by default. The conditions can change only the class of such a response:
+//!
+//! | `release_if` | `unknown_if` | Class |
+//! |---|---|---|
+//! | One holds. | Every `FIELD=VALUE` is certainly false. | Release |
+//! | One holds. | Some `FIELD=VALUE` may hold. | Unknown |
+//! | None holds. | One holds. | Unknown |
+//! | None holds. | None holds. | Unchanged |
+//!
+//! The API can report the same failures in a response to a probe. Such a response therefore counts
+//! only if every condition on the body is false ([`Policy::rule_out_probe_failure`]).
 
 use std::sync::LazyLock;
 
@@ -207,9 +217,10 @@ impl ResponseFields<'_> {
 
     /// Returns whether `condition` is false, and no array can hide its field.
     fn is_certainly_false(self, condition: &Condition) -> bool {
-        self.test(condition) == Truth::False && !self.has_array_for(condition)
+        self.test(condition) == Truth::False && !self.array_may_hide_field(condition)
     }
 
+    /// Evaluates `condition` on this response.
     fn test(self, condition: &Condition) -> Truth {
         if !condition.field.reads_body() {
             let head = Message {
@@ -241,7 +252,7 @@ impl ResponseFields<'_> {
     /// then counts as absent, but may be inside the array. For example, an API may send one error
     /// as `{"error": {"code": 1}}` and several as `{"error": [{"code": 1}, …]}`, where
     /// `json:/error/code` finds nothing.
-    fn has_array_for(self, condition: &Condition) -> bool {
+    fn array_may_hide_field(self, condition: &Condition) -> bool {
         let headers = HeaderMap::new();
         let message = Message {
             headers: &headers,

@@ -17,9 +17,8 @@ pub(crate) fn is_slash_redirect(
     status: StatusCode,
     headers: &HeaderMap,
 ) -> bool {
-    // `is_default_redirect` is true only for a 301, and only if the route's `outcome` has no preset
-    // or list that classifies 301. The operator's own choice takes precedence.
-    if !policy.outcome.is_default_redirect(status) {
+    // If the operator has classified 301, that choice takes precedence.
+    if status != StatusCode::MOVED_PERMANENTLY || !policy.outcome.uses_default_for(status) {
         return false;
     }
     let Some(location) = single_location(headers) else {

@@ -70,10 +70,9 @@ pub enum StatusPattern {
     /// An inclusive range, such as `411-415`.
     #[display("{_0}-{_1}")]
     Range(u16, u16),
-    /// All statuses with this first digit, such as `4xx`. HTTP calls this a class of statuses. It
-    /// is unrelated to [`StatusClass`], which "class" means elsewhere in this file.
+    /// All statuses with this first digit, such as `4xx`.
     #[display("{_0}xx")]
-    Class(u8),
+    FirstDigit(u8),
 }
 
 impl StatusPattern {
@@ -82,14 +81,14 @@ impl StatusPattern {
         match self {
             Self::Exact(exact) => status == exact,
             Self::Range(first, last) => (first..=last).contains(&status),
-            Self::Class(digit) => status / 100 == u16::from(digit),
+            Self::FirstDigit(digit) => status / 100 == u16::from(digit),
         }
     }
 
     /// Returns the pattern's precedence. Higher values win.
     pub fn specificity(self) -> u8 {
         match self {
-            Self::Class(_) => 1,
+            Self::FirstDigit(_) => 1,
             Self::Range(..) => 2,
             Self::Exact(_) => 3,
         }
@@ -114,7 +113,7 @@ impl FromStr for StatusPattern {
         }
 
         match text.as_bytes() {
-            [digit @ b'2'..=b'9', b'x' | b'X', b'x' | b'X'] => Ok(Self::Class(digit - b'0')),
+            [digit @ b'2'..=b'9', b'x' | b'X', b'x' | b'X'] => Ok(Self::FirstDigit(digit - b'0')),
             [b'1', b'x' | b'X', b'x' | b'X'] => Err(not_a_status(text, OUT_OF_BOUNDS_HINT)),
             _ => parse_status(text, text).map(Self::Exact),
         }
@@ -205,11 +204,9 @@ impl StatusClasses {
         self.class(status, &HeaderMap::new()) == StatusClass::Release
     }
 
-    /// Returns whether `status` is 301 and the route leaves its class to the default. Only such a
-    /// response is examined by `slash_redirect`, which releases the key if the redirect merely
-    /// corrects a trailing slash.
-    pub(crate) fn is_default_redirect(&self, status: StatusCode) -> bool {
-        status == StatusCode::MOVED_PERMANENTLY && self.chosen_class(status).is_none()
+    /// Returns whether neither a preset nor one of the route's lists classifies `status`.
+    pub(crate) fn uses_default_for(&self, status: StatusCode) -> bool {
+        self.chosen_class(status).is_none()
     }
 
     /// Returns the class that the route's preset or lists give `status`, or `None` if the default
@@ -296,7 +293,7 @@ mod tests {
         Preset,
         StatusClass::{self, Release, Store, Unknown},
         StatusClasses, StatusConflict,
-        StatusPattern::{self, Class, Exact, Range},
+        StatusPattern::{self, Exact, FirstDigit, Range},
     };
 
     /// Returns the class of a response without headers.
@@ -374,7 +371,7 @@ mod tests {
         for (pattern, listed) in [
             (Exact(503), Unknown),
             (Range(500, 510), Store),
-            (Class(5), Store),
+            (FirstDigit(5), Store),
             (Exact(503), Release),
         ] {
             let classes = StatusClasses::new(&[(pattern, listed)]).unwrap();
@@ -387,7 +384,7 @@ mod tests {
     fn unrelated_patterns_preserve_503_rule() {
         let classes = StatusClasses::new(&[
             (Exact(500), Release),
-            (Class(4), Store),
+            (FirstDigit(4), Store),
             (Range(504, 599), Store),
         ])
         .unwrap();
@@ -398,7 +395,7 @@ mod tests {
 
     #[test]
     fn most_specific_pattern_wins() {
-        let broad = (Class(4), Release);
+        let broad = (FirstDigit(4), Release);
         let narrow = (Range(402, 410), Unknown);
         let exact = (Exact(404), Store);
 
@@ -425,7 +422,7 @@ mod tests {
     #[test]
     fn pattern_bounds_are_inclusive() {
         let classes =
-            StatusClasses::new(&[(Range(500, 501), Release), (Class(2), Release)]).unwrap();
+            StatusClasses::new(&[(Range(500, 501), Release), (FirstDigit(2), Release)]).unwrap();
         for (status, expected) in [
             (499, Store),
             (500, Release),
@@ -444,7 +441,7 @@ mod tests {
         for (stored, other, other_class, status) in [
             (Exact(404), Exact(404), Release, 404),
             (Range(400, 410), Range(410, 420), Unknown, 410),
-            (Class(5), Class(5), Unknown, 500),
+            (FirstDigit(5), FirstDigit(5), Unknown, 500),
         ] {
             let result = StatusClasses::new(&[(stored, Store), (other, other_class)]);
 
@@ -478,6 +475,16 @@ mod tests {
             lists.rotate_left(1);
             assert_eq!(class(&StatusClasses::new(&lists).unwrap(), 404), Unknown);
         }
+    }
+
+    #[test]
+    fn default_applies_only_to_a_status_that_nothing_classifies() {
+        let listed = StatusClasses::new(&[(Exact(301), Store)]).unwrap();
+        assert!(listed.uses_default_for(StatusCode::FOUND));
+        assert!(!listed.uses_default_for(StatusCode::MOVED_PERMANENTLY));
+
+        let preset = StatusClasses::from(Preset::Stripe);
+        assert!(!preset.uses_default_for(StatusCode::FOUND));
     }
 
     #[test]
@@ -527,7 +534,7 @@ mod tests {
         for (text, pattern) in [
             ("200", Exact(200)),
             ("404", Exact(404)),
-            ("4xx", Class(4)),
+            ("4xx", FirstDigit(4)),
             ("411-415", Range(411, 415)),
             ("404-404", Range(404, 404)),
         ] {
@@ -553,7 +560,7 @@ mod tests {
             let lists = [
                 (Exact(exact), Store),
                 (Range(first, last), Release),
-                (Class(digit), Unknown),
+                (FirstDigit(digit), Unknown),
             ];
 
             // The three patterns differ in specificity, so they can never conflict.

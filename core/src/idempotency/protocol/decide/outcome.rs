@@ -420,7 +420,7 @@ mod tests {
         check("success-only", Preset::SuccessOnly.into(), &expected);
 
         let listed = [
-            (StatusPattern::Class(4), Store),
+            (StatusPattern::FirstDigit(4), Store),
             (StatusPattern::Range(411, 415), Unknown),
             (StatusPattern::Exact(413), Release),
             (StatusPattern::Exact(503), Store),
