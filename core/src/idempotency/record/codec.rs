@@ -25,6 +25,15 @@
 //! LEB128. Each plain record has exactly one representation. The time of the last write is not
 //! encoded: each backend tracks it separately.
 //!
+//! A store reads no more of a record than it needs, so there are four decoders:
+//!
+//! | Function | Input | Use |
+//! |---|---|---|
+//! | [`decode_header`] | The fixed-size header. | Evaluating a predicate. |
+//! | [`decode_summary`] | The bytes before the response. | Listing records. |
+//! | [`decode_without_response`] | The same bytes. | A record whose response is not needed. |
+//! | [`decode`] | The whole record. | Everything else. |
+//!
 //! The format is frozen. A later release may append fields to the request details, which this one
 //! keeps without reading them. Any other change needs a higher first byte. See `docs/upgrading.md`.
 
@@ -326,7 +335,7 @@ pub fn decode(id: &RecordId, bytes: &Bytes) -> Result<Record, DecodeError> {
         return Err(INVALID_ENCODING);
     }
 
-    let has_response = reader.has_response(metadata.state)?;
+    let has_response = reader.response_flag(metadata.state)?;
     let response = if has_response {
         Some(reader.response()?)
     } else {
@@ -350,7 +359,7 @@ pub fn decode(id: &RecordId, bytes: &Bytes) -> Result<Record, DecodeError> {
 pub fn decode_without_response(id: &RecordId, prefix: &Bytes) -> Result<Record, DecodeError> {
     let (metadata, mut reader) = decode_metadata(id, prefix)?;
 
-    let has_response = reader.has_response(metadata.state)?;
+    let has_response = reader.response_flag(metadata.state)?;
     if !has_response {
         return Err(TRAILING_BYTES);
     }
@@ -371,7 +380,7 @@ pub fn decode_without_response(id: &RecordId, prefix: &Bytes) -> Result<Record, 
 pub fn response_offset(id: &RecordId, bytes: &Bytes) -> Result<Option<usize>, DecodeError> {
     let (metadata, mut reader) = decode_metadata(id, bytes)?;
 
-    let has_response = reader.has_response(metadata.state)?;
+    let has_response = reader.response_flag(metadata.state)?;
     if !has_response {
         return Ok(None);
     }
@@ -625,8 +634,9 @@ impl Reader {
         }
     }
 
-    /// Returns whether a response follows. Only an unknown outcome has a flag byte for this.
-    fn has_response(&mut self, kind: StateKind) -> Result<bool, DecodeError> {
+    /// Reads whether a response follows. Only an unknown outcome has a flag byte for this, so
+    /// nothing is consumed in the other states.
+    fn response_flag(&mut self, kind: StateKind) -> Result<bool, DecodeError> {
         match kind {
             StateKind::Claimed => Ok(false),
             StateKind::Completed => Ok(true),
