@@ -33,10 +33,12 @@ use std::{cell::OnceCell, sync::Arc};
 pub use host::HostPattern;
 use http::Method;
 pub use path::canonical;
+pub use reachability::Reachability;
 pub use route::{Matcher, OwnFields, Route};
 use template::Case;
 pub use template::PathTemplate;
 use when::FailedCondition;
+pub use when::FailureCause;
 
 use crate::idempotency::{Admission, RequestHead, policy::Mode};
 

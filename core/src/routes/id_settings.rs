@@ -4,17 +4,24 @@
 //! that reaches another instance finds no record and executes again.
 //!
 //! A route has two kinds of such settings. Its *rules*, such as `scope`, say how it derives an ID.
-//! Its *matcher*, such as `path`, says which requests those rules apply to. In the code, a route
-//! that does not enforce is *unprotected*, and it is *disabled* if it enforced in the older of two
-//! compared settings.
+//! Its *matcher*, such as `path`, says which requests those rules apply to.
 //!
-//! A route is in one of three groups:
+//! | Kind of route | Meaning | What is kept |
+//! |---|---|---|
+//! | *Custom* | It enforces with its own rules. | Its rules and its matcher. |
+//! | *Like the defaults* | It enforces with the rules of `[defaults]`. | Its name. |
+//! | *Unprotected* | It is off, is in shadow mode or has no methods. | Its matcher. |
 //!
-//! - It enforces with its own rules. Both its rules and its matcher are compared.
-//! - It enforces with the rules of `[defaults]`. Only its name is kept, because a request gets the
-//!   same ID from it as from `[defaults]`.
-//! - It does not enforce, because it is off, is in shadow mode or has no methods. Only its matcher
-//!   is kept.
+//! What can change a record ID depends on the kind of a route in the old and the new settings:
+//!
+//! | Old | New | What is compared |
+//! |---|---|---|
+//! | Custom | Custom | The rules and the matcher. |
+//! | Custom | Like the defaults, or absent | Its old rules with those of `[defaults]`. |
+//! | Like the defaults, or absent | Custom | The rules of `[defaults]` with its new ones. |
+//! | Custom | Unprotected | The matcher. Such a route is called *disabled*. |
+//!
+//! In every other case, nothing about the route itself is compared.
 //!
 //! `store::checks::id_settings`, in the `oncegate` crate, stores the result and acts on
 //! differences.
@@ -42,7 +49,7 @@ pub struct IdSettings {
     store: Values,
     /// The rules of `[defaults]`.
     defaults: Values,
-    /// The enforcing routes that derive IDs differently from `[defaults]`, by name.
+    /// The custom routes, by name.
     routes: BTreeMap<String, RouteSettings>,
     /// The names of the enforcing routes that derive IDs like `[defaults]`. [`Self::replacing`]
     /// needs the names to remember that such a route has enforced.
@@ -54,7 +61,7 @@ pub struct IdSettings {
     is_enforcing: bool,
 }
 
-/// The settings of a route that has its own rules.
+/// The settings of a custom route.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct RouteSettings {
     /// Which requests `rules` apply to.
@@ -144,11 +151,14 @@ impl IdSettings {
         let mut changes = compare("[store]", &old.store, &self.store);
         changes.extend(compare("[defaults]", &old.defaults, &self.defaults));
 
-        let names: BTreeSet<&String> = old.routes.keys().chain(self.routes.keys()).collect();
-        for name in names {
-            // The route enforces on only one side, so there are no two sets of rules to compare. A
-            // route that starts to enforce yields no changes.
-            if old.unprotected.contains_key(name) || self.unprotected.contains_key(name) {
+        let custom_names: BTreeSet<&String> = old.routes.keys().chain(self.routes.keys()).collect();
+        for name in custom_names {
+            // A route that starts to enforce has derived no IDs so far.
+            if old.unprotected.contains_key(name) {
+                continue;
+            }
+
+            if self.unprotected.contains_key(name) {
                 changes.extend(self.changes_of_disabled_route(old, name));
             } else {
                 changes.extend(self.changes_of_enforcing_route(old, name));
@@ -206,7 +216,7 @@ impl IdSettings {
     /// instances may still enforce it. If it later enforces again, its rules are compared with that
     /// entry.
     ///
-    /// A route with its own rules keeps its entry only if its matcher is unchanged.
+    /// A custom route keeps its entry only if its matcher is unchanged.
     #[must_use]
     pub fn replacing(&self, old: &Self) -> Self {
         let mut next = self.clone();
@@ -228,11 +238,10 @@ impl IdSettings {
         next
     }
 
-    /// Returns a copy without the names of the routes that do not enforce or that derive IDs like
-    /// `[defaults]`. What remains can be compared with `==`, without counting such a route as a
-    /// difference.
+    /// Returns a copy without the routes that are unprotected or like the defaults. If two such
+    /// copies are compared with `==`, those routes do not count as a difference.
     #[must_use]
-    pub fn enforced(&self) -> Self {
+    pub fn with_custom_routes_only(&self) -> Self {
         Self {
             like_defaults: BTreeSet::new(),
             unprotected: BTreeMap::new(),

@@ -2,11 +2,24 @@
 
 use super::{Matcher, Route, RouteTable};
 
+/// Whether any request can get a route.
+#[derive(Debug)]
+pub enum Reachability<'t> {
+    /// The route is not known to be unreachable.
+    Reachable,
+    /// The route's `methods` list is empty.
+    NoMethods,
+    /// These routes are tried earlier, and together match all of the route's requests.
+    HiddenBy(Vec<&'t Route>),
+}
+
 impl RouteTable {
-    /// Checks whether `route` is unreachable. If so, returns the routes that are tried before it
-    /// and together match all of its requests. That list is empty if `route` has no methods.
-    /// Returns `None` if `route` can be selected.
-    pub fn covering_routes(&self, route: &Route) -> Option<Vec<&Route>> {
+    /// Returns whether `route` can be selected.
+    pub fn reachability(&self, route: &Route) -> Reachability<'_> {
+        if route.policy.methods.is_empty() {
+            return Reachability::NoMethods;
+        }
+
         let mut covering: Vec<&Route> = Vec::new();
         for other in &self.routes {
             if other.precedes(route)
@@ -22,10 +35,10 @@ impl RouteTable {
                 .iter()
                 .any(|other| other.policy.methods.contains(method));
             if !is_covered {
-                return None;
+                return Reachability::Reachable;
             }
         }
-        Some(covering)
+        Reachability::HiddenBy(covering)
     }
 }
 

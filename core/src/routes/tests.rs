@@ -317,10 +317,13 @@ fn route_hidden_by_earlier_routes_is_unreachable() {
     // Each entry has the name of a route, and the indices of the routes that hide it.
     let mut unreachable = Vec::new();
     for route in &table.routes {
-        if let Some(covering) = table.covering_routes(route) {
-            let indices: Vec<usize> = covering.iter().map(|other| other.index).collect();
-            unreachable.push(format!("{} {indices:?}", route.name));
-        }
+        let covering = match table.reachability(route) {
+            Reachability::Reachable => continue,
+            Reachability::NoMethods => Vec::new(),
+            Reachability::HiddenBy(covering) => covering,
+        };
+        let indices: Vec<usize> = covering.iter().map(|other| other.index).collect();
+        unreachable.push(format!("{} {indices:?}", route.name));
     }
 
     assert_eq!(
@@ -338,10 +341,9 @@ fn partners(path: &str, methods: &[Method]) -> Route {
 }
 
 /// Returns the ID settings of a table with `routes`. If they differ between two tables, a request
-/// may have different record IDs under the two. `enforced` drops the names of the routes that
-/// derive IDs like the defaults, so that such a name alone is not a difference.
+/// may have different record IDs under the two.
 fn id_settings(routes: Vec<Route>) -> IdSettings {
-    IdSettings::new(&table(routes), "ns", &HashKey::PLAIN).enforced()
+    IdSettings::new(&table(routes), "ns", &HashKey::PLAIN).with_custom_routes_only()
 }
 
 /// Each `orders` route derives IDs like the defaults. It changes IDs only if it takes requests from

@@ -5,10 +5,18 @@
 //! execute the operation that it names. If oncegate guessed the route, the request could get the
 //! stamp, probe or record ID of another operation.
 //!
-//! An undecided condition therefore selects no route. The request is rejected if any route that
-//! could match would protect it, and is otherwise forwarded unprotected.
+//! An undecided condition therefore selects no route. The candidates are tried in order, up to the
+//! first whose conditions all hold. That route, and each undecided route before it, is *possible*.
+//!
+//! | Possible routes | Result |
+//! |---|---|
+//! | One. | That route admits the request. |
+//! | Several, and one might protect or reject the request. | It is rejected. |
+//! | Several, and all would only forward it. | It is forwarded unprotected. |
+//!
+//! If only shadow routes might protect the request, its rejection is only reported.
 
-use std::sync::Arc;
+use std::{cmp::Reverse, sync::Arc};
 
 use super::{Candidates, Route, Routed};
 use crate::idempotency::{
@@ -33,8 +41,27 @@ pub struct FailedCondition<'t> {
     pub route: &'t Route,
     /// The first condition that is false or, if there is none, the first that is undecided.
     pub condition: &'t Condition,
-    /// Why the condition is undecided, or `None` if it is false.
-    pub error: Option<ExtractError>,
+    /// Whether the condition is false or undecided.
+    pub cause: FailureCause,
+}
+
+/// Why a condition did not hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FailureCause {
+    /// The condition is certainly false.
+    False,
+    /// The condition's field cannot be read, for this reason.
+    Undecided(ExtractError),
+}
+
+impl FailedCondition<'_> {
+    /// Returns whether the route may be the request's after all.
+    pub fn is_undecided(&self) -> bool {
+        match self.cause {
+            FailureCause::False => false,
+            FailureCause::Undecided(_) => true,
+        }
+    }
 }
 
 /// Selects the first of the `candidates` whose conditions hold, and admits the request.
@@ -48,8 +75,6 @@ pub(super) fn select<'t>(
 ) -> Routed<'t> {
     let evaluator = Evaluator::new(&candidates.conditional, head, body);
 
-    // `possible` collects the routes that could be the request's: each undecided route, and then
-    // the first whose conditions all hold. A failure has an `error` only if it is undecided.
     let mut possible = Vec::new();
     let mut failed = Vec::new();
     for route in candidates.iter() {
@@ -57,7 +82,7 @@ pub(super) fn select<'t>(
             possible.push(route);
             break;
         };
-        if failure.error.is_some() {
+        if failure.is_undecided() {
             possible.push(route);
         }
         failed.push(failure);
@@ -78,7 +103,7 @@ pub(super) fn select<'t>(
     // that it needs, the client gets the more specific error for that.
     let is_hop_by_hop = failed
         .iter()
-        .any(|failure| failure.error == Some(ExtractError::HopByHop));
+        .any(|failure| failure.cause == FailureCause::Undecided(ExtractError::HopByHop));
     let rejection = if is_hop_by_hop {
         Rejection::RequestInvalid(InvalidRequest::HopByHopAbuse)
     } else {
@@ -142,11 +167,12 @@ fn admit_undecided<'t>(
         }
     }
 
-    // The strictest route is the first that enforces, preferably one that also requires a key.
-    // `false` sorts before `true`, so both tests are negated.
-    let strictest = protecting
-        .into_iter()
-        .min_by_key(|route| (!route.is_enforcing(), !route.policy.key.required));
+    // A route that enforces is stricter than one that does not. After that, a route that requires
+    // a key is stricter. Unlike `max_by_key`, `min_by_key` chooses the first of equal routes.
+    let strictest = protecting.into_iter().min_by_key(|route| {
+        let strictness = (route.is_enforcing(), route.policy.key.required);
+        Reverse(strictness)
+    });
     if let Some(route) = strictest {
         let admission = if route.is_enforcing() {
             Admission::Reject(rejection)
@@ -216,16 +242,16 @@ impl<'t, 'r> Evaluator<'t, 'r> {
     fn failure(&self, route: &'t Route) -> Option<FailedCondition<'t>> {
         let mut first_undecided = None;
         for condition in &route.matcher.when {
-            let failure = |error| FailedCondition {
+            let failure = |cause| FailedCondition {
                 route,
                 condition,
-                error,
+                cause,
             };
             match self.holds(route, condition) {
                 Ok(true) => {}
-                Ok(false) => return Some(failure(None)),
+                Ok(false) => return Some(failure(FailureCause::False)),
                 Err(error) => {
-                    first_undecided.get_or_insert(failure(Some(error)));
+                    first_undecided.get_or_insert(failure(FailureCause::Undecided(error)));
                 }
             }
         }
@@ -233,6 +259,9 @@ impl<'t, 'r> Evaluator<'t, 'r> {
     }
 
     /// Returns whether `condition`, which belongs to `route`, holds.
+    ///
+    /// # Errors
+    /// Fails if the condition is undecided.
     fn holds(&self, route: &Route, condition: &Condition) -> Result<bool, ExtractError> {
         let field = &condition.field;
         check_headers(field, self.head)?;

@@ -22,7 +22,7 @@ use oncegate_core::{
         protocol::rejection::Rejection,
         record::reference,
     },
-    routes::{Route, Routed},
+    routes::{FailureCause, Route, Routed},
 };
 
 use super::{
@@ -125,8 +125,7 @@ impl Report<'_, '_> {
 
     /// Adds the selected route, and the `when` conditions that kept others from being selected.
     fn add_route(&mut self, routed: &Routed<'_>) {
-        // A condition with an error is neither true nor false, because its field cannot be read.
-        let is_undecided = routed.failed.iter().any(|failure| failure.error.is_some());
+        let is_undecided = routed.failed.iter().any(|failure| failure.is_undecided());
         if is_undecided {
             self.line(
                 "route",
@@ -137,9 +136,9 @@ impl Report<'_, '_> {
         }
 
         for failure in &routed.failed {
-            let result = match failure.error {
-                Some(error) => format!("cannot be read: {error}"),
-                None => "is false".to_owned(),
+            let result = match failure.cause {
+                FailureCause::Undecided(error) => format!("cannot be read: {error}"),
+                FailureCause::False => "is false".to_owned(),
             };
             let text = format!("{}: {} {result}", failure.route.name, failure.condition);
             self.line("when", text);

@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use oncegate_core::{
     idempotency::{FieldSource, policy::risk::Risk},
-    routes::Route,
+    routes::{Reachability, Route},
 };
 
 use super::fields::is_within;
@@ -118,23 +118,19 @@ fn check_unreachable_routes(file: &ConfigFile, settings: &Settings, report: &mut
     // The two lists have the same routes in the same order, because `settings` is built only if no
     // route was skipped.
     for (route, section) in settings.routes.routes.iter().zip(&file.routes) {
-        // The covering routes are tried before `route`, and together match all of its requests.
-        // `None` means that `route` can be selected. The list is empty if `route` has no methods.
-        let Some(covering) = settings.routes.covering_routes(route) else {
-            continue;
-        };
-
-        let names: Vec<_> = covering
-            .iter()
-            .map(|other| format!("`{}`", other.name))
-            .collect();
-        let hint = if names.is_empty() {
-            "its `methods` list is empty".to_owned()
-        } else {
-            format!(
-                "all its requests are matched first by {}",
-                names.join(" and ")
-            )
+        let hint = match settings.routes.reachability(route) {
+            Reachability::Reachable => continue,
+            Reachability::NoMethods => "its `methods` list is empty".to_owned(),
+            Reachability::HiddenBy(covering) => {
+                let names: Vec<_> = covering
+                    .iter()
+                    .map(|other| format!("`{}`", other.name))
+                    .collect();
+                format!(
+                    "all its requests are matched first by {}",
+                    names.join(" and ")
+                )
+            }
         };
 
         let path = section.selector.path.as_ref();

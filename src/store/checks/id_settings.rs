@@ -274,8 +274,8 @@ impl Stored {
         // those that derive IDs like `[defaults]`. Neither kind has rules of its own in the stored
         // settings. If only such entries differ, for example because a shadow route was added, the
         // previous settings stay, so that a rollback to them remains possible.
-        let enforced_before = self.accepted.enforced();
-        let previous = if accepted.enforced() == enforced_before {
+        let enforced_before = self.accepted.with_custom_routes_only();
+        let previous = if accepted.with_custom_routes_only() == enforced_before {
             self.previous
         } else {
             Some(enforced_before)
