@@ -163,10 +163,10 @@ impl RouteReport {
         });
 
         // These are the repeated requests that reached the upstream, and that it did not refuse.
-        if stats.accepted_duplicates > 0 {
+        if stats.accepted_repeats > 0 {
             let message = format!(
                 "{} repeated an earlier one and reached the API",
-                requests(stats.accepted_duplicates)
+                requests(stats.accepted_repeats)
             );
             let remedy = "check the API for duplicates, and set mode = 'enforce' \
                  (docs/guides/shadow-rollout.md)";

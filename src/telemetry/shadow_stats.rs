@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 use http::StatusCode;
 use oncegate_core::idempotency::{
     RecordId, RouteName,
-    shadow::{LOG_TARGET, NOT_OBSERVED, ShadowDecision, ShadowStats, UnmatchedPaths},
+    shadow::{
+        LOG_TARGET, LoggedRequest, NOT_OBSERVED, ShadowDecision, ShadowStats, UnmatchedPaths,
+    },
 };
 use parking_lot::{Mutex, MutexGuard};
 
@@ -38,7 +40,12 @@ impl ShadowRegistry {
         // is empty.
         let (label, reason, first) = (verdict.label(), verdict.reason(), verdict.first_outcome());
         self.update(route, |stats| {
-            stats.add(label, reason, &first, status);
+            stats.add(LoggedRequest {
+                decision: label,
+                reason,
+                first_outcome: &first,
+                status,
+            });
         });
         let record_id = record_id.map(tracing::field::display);
         tracing::info!(

@@ -14,7 +14,10 @@ use std::time::Duration;
 use http::{HeaderMap, StatusCode};
 use sha2::{Digest as _, Sha256};
 
-pub use self::{stats::ShadowStats, unmatched_paths::UnmatchedPaths};
+pub use self::{
+    stats::{LoggedRequest, ShadowStats},
+    unmatched_paths::UnmatchedPaths,
+};
 use super::{
     RequestHead,
     identity::{
@@ -119,16 +122,32 @@ pub fn record_id(namespace: &str, caller: &Caller, key: &IdempotencyKey) -> Reco
     RecordId::derive(&shadow_namespace, caller, key)
 }
 
-/// The [`buffer_limit`] with which a body is buffered whatever its length.
-const ANY_LENGTH: u64 = u64::MAX;
+/// How much of a request body shadow mode keeps in memory. A body that is not buffered is hashed
+/// while it streams, by a [`BodyHasher`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Buffering {
+    /// The body is buffered whatever its length.
+    Always,
+    /// The body is buffered unless it has more than this many bytes.
+    UpTo(u64),
+    /// The body is only hashed.
+    Never,
+}
 
-/// Returns how many bytes of a request body shadow mode buffers to compute the fingerprint. A body
-/// that is not buffered is hashed while it streams, by a [`BodyHasher`].
-///
-/// - `Some(ANY_LENGTH)`: the fingerprint parses the body, so it needs all of it.
-/// - `Some(limit)`: the body may be detected as JSON, which happens only up to that length.
-/// - `None`: the body is never parsed, so nothing is buffered.
-pub fn buffer_limit(rules: &FingerprintRules, headers: &HeaderMap) -> Option<u64> {
+impl Buffering {
+    /// Returns whether a body is buffered once `length` bytes of it have arrived.
+    pub fn applies_to(self, length: u64) -> bool {
+        match self {
+            Self::Always => true,
+            Self::UpTo(limit) => length <= limit,
+            Self::Never => false,
+        }
+    }
+}
+
+/// Returns the buffering that the fingerprint of a request needs. A body is buffered only if the
+/// fingerprint may parse it.
+pub fn buffering_for_fingerprint(rules: &FingerprintRules, headers: &HeaderMap) -> Buffering {
     // The route says that its bodies are JSON, XML, a form or multipart.
     let has_fixed_format = rules.body.names_a_format();
     let detects_multipart = rules.body == BodyFormat::Auto && is_multipart(headers);
@@ -137,11 +156,11 @@ pub fn buffer_limit(rules: &FingerprintRules, headers: &HeaderMap) -> Option<u64
     let omits_a_field = rules.echo.is_some();
 
     if has_fixed_format || detects_multipart || omits_a_field {
-        Some(ANY_LENGTH)
+        Buffering::Always
     } else if may_detect_json(rules, headers) {
-        Some(MAX_DETECTED_JSON_BYTES as u64)
+        Buffering::UpTo(MAX_DETECTED_JSON_BYTES as u64)
     } else {
-        None
+        Buffering::Never
     }
 }
 
@@ -305,19 +324,16 @@ mod tests {
 
     #[test]
     fn body_is_buffered_only_as_far_as_it_is_normalized() {
-        // The columns are the route's body format, the request's `Content-Type`, and the limit.
+        use Buffering::{Always, Never, UpTo};
+
         // 65,536 is `MAX_DETECTED_JSON_BYTES`.
         for (body, content_type, expected) in [
-            (BodyFormat::Auto, "application/json", Some(65_536)),
-            (
-                BodyFormat::Auto,
-                "multipart/x; boundary=b",
-                Some(ANY_LENGTH),
-            ),
-            (BodyFormat::Auto, "text/plain", None),
-            (BodyFormat::Json, "text/plain", Some(ANY_LENGTH)),
-            (BodyFormat::Raw, "application/json", None),
-            (BodyFormat::Raw, "multipart/x; boundary=b", None),
+            (BodyFormat::Auto, "application/json", UpTo(65_536)),
+            (BodyFormat::Auto, "multipart/x; boundary=b", Always),
+            (BodyFormat::Auto, "text/plain", Never),
+            (BodyFormat::Json, "text/plain", Always),
+            (BodyFormat::Raw, "application/json", Never),
+            (BodyFormat::Raw, "multipart/x; boundary=b", Never),
         ] {
             let rules = FingerprintRules {
                 body,
@@ -326,9 +342,17 @@ mod tests {
             let mut headers = HeaderMap::new();
             headers.insert(header::CONTENT_TYPE, content_type.parse().unwrap());
 
-            let limit = buffer_limit(&rules, &headers);
-            assert_eq!(limit, expected, "{body} {content_type}");
+            let buffering = buffering_for_fingerprint(&rules, &headers);
+            assert_eq!(buffering, expected, "{body} {content_type}");
         }
+    }
+
+    #[test]
+    fn buffering_ends_only_beyond_its_limit() {
+        assert!(Buffering::Always.applies_to(u64::MAX));
+        assert!(Buffering::UpTo(5).applies_to(5));
+        assert!(!Buffering::UpTo(5).applies_to(6));
+        assert!(!Buffering::Never.applies_to(0));
     }
 
     #[test]

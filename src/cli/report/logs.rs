@@ -20,7 +20,7 @@ use std::{
 use oncegate_core::idempotency::{
     RouteName,
     policy::Mode,
-    shadow::{LOG_TARGET as SHADOW_LOG_TARGET, ShadowStats, UnmatchedPaths},
+    shadow::{LOG_TARGET as SHADOW_LOG_TARGET, LoggedRequest, ShadowStats, UnmatchedPaths},
 };
 use serde::Deserialize;
 
@@ -157,7 +157,12 @@ impl LogTotals {
 
             let stats = route.shadow.get_or_insert_default();
             // Unrecognized verdicts, which other oncegate versions may write, are ignored.
-            stats.add(line.verdict, &line.reason, line.first, line.status);
+            stats.add(LoggedRequest {
+                decision: line.verdict,
+                reason: &line.reason,
+                first_outcome: line.first,
+                status: line.status,
+            });
         } else if line.target == SUSPECTED_LOG_TARGET {
             // A doubtful one is not counted, because the API may have refused the request, for
             // example with a redirect to a login page.

@@ -9,7 +9,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use http_body::{Frame, SizeHint};
 use oncegate_core::{
-    idempotency::shadow::{self, BodyHasher},
+    idempotency::shadow::{self, BodyHasher, Buffering},
     routes::Route,
 };
 use tokio::sync::oneshot;
@@ -21,9 +21,6 @@ use crate::{
         request::RequestContext,
     },
 };
-
-/// A `buffer_limit` that no body exceeds, so that buffering never changes to hashing.
-const ANY_LENGTH: u64 = u64::MAX;
 
 /// What has been observed of a request body.
 pub(super) enum ObservedBody {
@@ -44,9 +41,7 @@ pub(super) struct ObservedUpload<U> {
     length: u64,
     /// The route's `max_request_body`.
     limit: u64,
-    /// The length beyond which a buffered body is only hashed. It is unused, and 0, if the body is
-    /// hashed from the start.
-    buffer_limit: u64,
+    buffering: Buffering,
     /// `None` once the body has ended or failed.
     observation: Option<Observation>,
 }
@@ -68,14 +63,13 @@ impl<U: Upload> ObservedUpload<U> {
         let (sender, receiver) = oneshot::channel();
         let policy = &route.policy;
 
-        // The body is buffered up to this length. `None` means that its hash is always enough.
         let key_needs_body = policy.key.has_body_field() || policy.key.has_request_hash();
-        let buffer_limit = if key_needs_body {
-            Some(ANY_LENGTH)
+        let buffering = if key_needs_body {
+            Buffering::Always
         } else {
-            shadow::buffer_limit(&policy.fingerprint, &context.inbound.parts.headers)
+            shadow::buffering_for_fingerprint(&policy.fingerprint, &context.inbound.parts.headers)
         };
-        let state = if buffer_limit.is_some() {
+        let state = if buffering.applies_to(0) {
             ObservedBody::Buffered(BytesMut::new(), context.proxy.shadow.memory.reserve())
         } else {
             ObservedBody::Hashed(BodyHasher::default())
@@ -85,7 +79,7 @@ impl<U: Upload> ObservedUpload<U> {
             body,
             length: 0,
             limit: policy.max_request_body,
-            buffer_limit: buffer_limit.unwrap_or(0),
+            buffering,
             observation: Some(Observation { state, sender }),
         };
 
@@ -109,7 +103,7 @@ impl<U: Upload> ObservedUpload<U> {
 
         match state {
             ObservedBody::Hashed(hasher) => hasher.update(data),
-            ObservedBody::Buffered(bytes, _) if self.length > self.buffer_limit => {
+            ObservedBody::Buffered(bytes, _) if !self.buffering.applies_to(self.length) => {
                 let mut hasher = BodyHasher::default();
                 hasher.update(bytes);
                 hasher.update(data);

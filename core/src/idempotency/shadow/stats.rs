@@ -1,11 +1,12 @@
 //! Counts the decisions of a shadow route, and the duplicates that reached the upstream.
 //!
 //! A *duplicate* is a request that enforce mode would have replayed, blocked, or rejected because
-//! the first outcome is unknown. Shadow mode forwards it anyway. A *repeated* request is a
-//! duplicate, or a request that reuses a key with other credentials.
+//! the first outcome is unknown. Shadow mode forwards it anyway. A *repeat* is a duplicate, or
+//! a request that reuses a key with other credentials.
 
 use std::collections::BTreeMap;
 
+use http::StatusCode;
 use serde::{Deserialize, Serialize};
 
 use super::NOT_OBSERVED;
@@ -31,53 +32,72 @@ pub struct ShadowStats {
     /// Counts of duplicates that reached the upstream. Each map key is the first request's outcome
     /// followed by the duplicate's status, such as `201 -> 201`.
     pub duplicates: BTreeMap<String, u64>,
-    /// Repeated requests that reached the upstream, and that it did not [refuse](is_refused).
-    /// Despite the name, this counts not only duplicates but also retries with a changed
-    /// credential. The report shows even one as a problem, and its JSON omits the count itself.
+    /// Repeats that the upstream did not [refuse](LoggedRequest::is_refused). The report shows even
+    /// one as a problem, and its JSON omits the count itself.
     #[serde(skip)]
-    pub accepted_duplicates: u64,
+    pub accepted_repeats: u64,
 }
 
 /// Bounds the size of `duplicates`, since the upstream chooses the statuses. Further pairs are
 /// counted as `other`.
 const MAX_STATUS_PAIRS: usize = 64;
 
+/// One request on a shadow route, as its log line describes it. The fields are text, so that
+/// `oncegate report` can also count the requests in a log.
+#[derive(Clone, Copy, Debug)]
+pub struct LoggedRequest<'a> {
+    /// The [label](super::ShadowDecision::label) of the decision, or [`NOT_OBSERVED`].
+    pub decision: &'a str,
+    /// For a rejection, its [reason](super::ShadowDecision::reason), such as `key-reused`.
+    pub reason: &'a str,
+    /// For a duplicate, the [outcome](super::ShadowDecision::first_outcome) of the first request
+    /// with its key: a status, `running` or `unknown`. It is empty for any other request.
+    pub first_outcome: &'a str,
+    /// The status of the upstream's response, if there was one.
+    pub status: Option<u16>,
+}
+
+impl LoggedRequest<'_> {
+    fn is_duplicate(&self) -> bool {
+        !self.first_outcome.is_empty()
+    }
+
+    fn is_repeat(&self) -> bool {
+        self.is_duplicate() || self.reason == Rejection::CallerChanged.label()
+    }
+
+    /// Returns whether the upstream answered this request with a 4xx, and is not known to have
+    /// answered the first one with a 2xx or 3xx.
+    ///
+    /// Anyone can cause that by sending a request twice with invented credentials, so it is not
+    /// reported as a problem.
+    fn is_refused(&self) -> bool {
+        let first_status = self.first_outcome.parse::<StatusCode>();
+        let first_has_succeeded = first_status.is_ok_and(is_success);
+        !first_has_succeeded && matches!(self.status, Some(400..500))
+    }
+}
+
 impl ShadowStats {
-    /// Counts one request. The arguments are the fields of its log line, so that `oncegate report`
-    /// can also count the requests in a log:
-    ///
-    /// - `decision` is a decision's [label](super::ShadowDecision::label) or [`NOT_OBSERVED`].
-    /// - `reason` is a decision's [reason](super::ShadowDecision::reason).
-    /// - `first_outcome` is a decision's [first outcome](super::ShadowDecision::first_outcome).
-    /// - `status` is that of the upstream's response, if there was one.
-    ///
-    /// Returns `false` and counts nothing if `decision` is not recognized.
-    pub fn add(
-        &mut self,
-        decision: &str,
-        reason: &str,
-        first_outcome: &str,
-        status: Option<u16>,
-    ) -> bool {
-        match decision {
+    /// Counts `request`. Returns `false` and counts nothing if its decision is not recognized.
+    pub fn add(&mut self, request: LoggedRequest<'_>) -> bool {
+        match request.decision {
             "would_execute" => self.would_execute += 1,
             "would_replay" => self.would_replay += 1,
             "would_block" => self.would_block += 1,
-            "would_reject" => *self.would_reject.entry(reason.to_owned()).or_default() += 1,
+            "would_reject" => {
+                let reason = request.reason.to_owned();
+                *self.would_reject.entry(reason).or_default() += 1;
+            }
             NOT_OBSERVED => self.not_observed += 1,
             _ => return false,
         }
 
-        // `first_outcome` is the earlier request's status, `running` or `unknown` for a duplicate,
-        // and empty for any other request.
-        let is_duplicate = !first_outcome.is_empty();
-        if is_duplicate {
-            self.count_duplicate(first_outcome, status);
+        if request.is_duplicate() {
+            self.count_duplicate(request.first_outcome, request.status);
         }
-
-        let is_repeated = is_duplicate || reason == Rejection::CallerChanged.label();
-        if is_repeated && !is_refused(first_outcome, status) {
-            self.accepted_duplicates += 1;
+        if request.is_repeat() && !request.is_refused() {
+            self.accepted_repeats += 1;
         }
         true
     }
@@ -107,17 +127,6 @@ impl ShadowStats {
     }
 }
 
-/// Returns whether the upstream answered a repeated request with a 4xx, and is not known to have
-/// accepted the first one.
-///
-/// Anyone can cause that by sending a request twice with invented credentials, so it is not
-/// reported as a problem.
-fn is_refused(first_outcome: &str, status: Option<u16>) -> bool {
-    // A success is a 2xx or 3xx. `running`, `unknown` and an empty string do not parse as a status.
-    let first_has_succeeded = first_outcome.parse().is_ok_and(is_success);
-    !first_has_succeeded && matches!(status, Some(400..500))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -133,7 +142,12 @@ mod tests {
             ("would_reject", "key-reused", "", Some(201), true),
             ("something", "", "201", Some(201), false),
         ] {
-            let result = stats.add(decision, reason, first_outcome, status);
+            let result = stats.add(LoggedRequest {
+                decision,
+                reason,
+                first_outcome,
+                status,
+            });
             assert_eq!(result, is_counted, "{decision}");
         }
 
@@ -146,8 +160,8 @@ mod tests {
         ]);
         assert_eq!(stats.duplicates, expected_pairs);
 
-        // `accepted_duplicates` is not serialized, so it would not survive the round trip.
-        stats.accepted_duplicates = 0;
+        // `accepted_repeats` is not serialized, so it would not survive the round trip.
+        stats.accepted_repeats = 0;
         let text = serde_json::to_string(&stats).unwrap();
         assert_eq!(serde_json::from_str::<ShadowStats>(&text).unwrap(), stats);
     }
@@ -156,7 +170,12 @@ mod tests {
     fn status_pairs_are_bounded() {
         let mut stats = ShadowStats::default();
         for status in 100..900 {
-            stats.add("would_replay", "", "201", Some(status));
+            stats.add(LoggedRequest {
+                decision: "would_replay",
+                reason: "",
+                first_outcome: "201",
+                status: Some(status),
+            });
         }
 
         // The additional entry is `other`.
@@ -166,8 +185,8 @@ mod tests {
 
     #[test]
     fn duplicate_that_only_ever_got_refusals_is_not_accepted() {
-        // The last column is the number of accepted duplicates.
-        for (decision, reason, first, status, expected) in [
+        // The last column is the number of accepted repeats.
+        for (decision, reason, first_outcome, status, expected) in [
             ("would_execute", "", "", Some(201), 0),
             ("would_replay", "", "201", Some(201), 1),
             ("would_replay", "", "201", Some(409), 1),
@@ -180,9 +199,14 @@ mod tests {
             ("would_reject", "caller-changed", "", Some(403), 0),
         ] {
             let mut stats = ShadowStats::default();
-            stats.add(decision, reason, first, status);
+            stats.add(LoggedRequest {
+                decision,
+                reason,
+                first_outcome,
+                status,
+            });
 
-            assert_eq!(stats.accepted_duplicates, expected, "{stats:?}");
+            assert_eq!(stats.accepted_repeats, expected, "{stats:?}");
         }
     }
 }
