@@ -270,10 +270,8 @@ impl Stored {
         // requests as before.
         let accepted = own.replacing(&self.accepted);
 
-        // `enforced` removes the entries of two kinds of routes: those listed as not enforcing, and
-        // those that derive IDs like `[defaults]`. Neither kind has rules of its own in the stored
-        // settings. If only such entries differ, for example because a shadow route was added, the
-        // previous settings stay, so that a rollback to them remains possible.
+        // If only routes without rules of their own differ, for example because a shadow route was
+        // added, the previous settings stay, so that a rollback to them remains possible.
         let enforced_before = self.accepted.with_custom_routes_only();
         let previous = if accepted.with_custom_routes_only() == enforced_before {
             self.previous
