@@ -4,26 +4,23 @@
 //! A record's *head* is its first [`HEAD_LEN`] bytes, or all of it if it is shorter. A record that
 //! is longer than its head is *large*. In this file, "key" means a Redis key.
 //!
-//! Two more keys keep a deliberate deletion from being taken for data loss. A record's *tombstone*
-//! lists the tokens of claims that someone other than their holder ended. A partition's *purge
-//! marker* shows when a record in it was last purged. [`oncegate_core::data_loss::deletion`]
-//! explains both.
+//! A *tombstone* is a second key, which shows that a record was deleted deliberately. See
+//! [`deletion`].
 //!
 //! Futures on rare paths are boxed with `Box::pin`, so that they do not enlarge the future of every
 //! request.
+
+mod deletion;
 
 use std::{
     sync::{Arc, LazyLock},
     time::Duration,
 };
 
-use oncegate_core::{
-    data_loss::deletion::{Deletion, PURGE_MARKER_TTL},
-    idempotency::{
-        ClaimToken, RecordId, RecordPhase,
-        protocol::swap::Predicate,
-        record::codec::{self, DecodeError},
-    },
+use oncegate_core::idempotency::{
+    ClaimToken, RecordId, RecordPhase,
+    protocol::swap::Predicate,
+    record::codec::{self, DecodeError},
 };
 use redis::{Cmd, Pipeline, ToRedisArgs, Value, pipe};
 
@@ -31,7 +28,7 @@ use super::{
     conn::{NodeConnections, Size, errors},
     partition::Partition,
     router::{Route, Router},
-    scripts::{self, Script},
+    scripts::Script,
 };
 use crate::store::{
     StoreError,
@@ -332,39 +329,6 @@ impl<'a> RecordKey<'a> {
             .await?;
         parse_written(&self.id, replies.take_last()?)
     }
-
-    /// Creates a tombstone unless there is one. `write.lua` cannot create it while the partition
-    /// moves to another node.
-    async fn ensure_tombstone(&self, token: &[u8]) {
-        let arguments = (token, "NX", "PX", codec::millis(PURGE_MARKER_TTL));
-        // At worst, a failure makes the deletion look like data loss.
-        let _ = scripts::allow_oom(self.route(), "SET", &self.tombstone_key(), arguments).await;
-    }
-
-    /// Rewrites the purge marker. Call this before the deletion.
-    pub(super) async fn mark_purge(&self) -> Result<(), StoreError> {
-        let arguments = ("", "PX", codec::millis(PURGE_MARKER_TTL));
-        scripts::allow_oom(self.route(), "SET", &self.purge_marker_key(), arguments).await
-    }
-
-    /// Reads the evidence that the record was deleted deliberately.
-    pub(super) async fn read_deletion(&self, route: Route<'_>) -> Result<Deletion, StoreError> {
-        let mut commands = pipe();
-        commands
-            .pttl(self.tombstone_key())
-            .pttl(self.purge_marker_key());
-
-        let (tombstone_pttl, marker_pttl) = route.query(&commands).await?;
-        Ok(parse_deletion(tombstone_pttl, marker_pttl))
-    }
-
-    fn tombstone_key(&self) -> String {
-        format!("{}:tombstone", self.name)
-    }
-
-    fn purge_marker_key(&self) -> String {
-        self.partition.key("purged")
-    }
 }
 
 /// Returns the token of the claim that `replace_claim.lua` may replace, if it can make the write.
@@ -445,26 +409,9 @@ fn parse_written(id: &RecordId, reply: Value) -> Result<Written, StoreError> {
     Ok(Written::Conflict(Some(current)))
 }
 
-/// Parses the `PTTL` of a record's tombstone and of its partition's purge marker.
-fn parse_deletion(tombstone_pttl: i64, marker_pttl: i64) -> Deletion {
-    let since_purge = u64::try_from(marker_pttl).ok().map(|remaining_ms| {
-        // Redis rounds to milliseconds, so the marker may be up to one newer than it seems.
-        let remaining = Duration::from_millis(remaining_ms + 1);
-        PURGE_MARKER_TTL.saturating_sub(remaining)
-    });
-
-    Deletion {
-        has_tombstone: tombstone_pttl != PTTL_MISSING,
-        since_purge,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// The `PTTL` of a key that never expires.
-    const PTTL_NO_EXPIRY: i64 = -1;
 
     #[test]
     fn unexpected_replies_are_indeterminate() {
@@ -484,42 +431,6 @@ mod tests {
             assert!(
                 matches!(parsed, Err(StoreError::Indeterminate(_))),
                 "{reply:?}: {parsed:?}"
-            );
-        }
-    }
-
-    #[test]
-    fn tombstone_counts_with_or_without_a_ttl() {
-        for (pttl, expected) in [
-            (PTTL_MISSING, false),
-            (PTTL_NO_EXPIRY, true),
-            (0, true),
-            (1, true),
-        ] {
-            let deletion = parse_deletion(pttl, PTTL_MISSING);
-
-            assert_eq!(deletion.has_tombstone, expected, "{pttl}");
-        }
-    }
-
-    #[test]
-    fn ttl_of_the_purge_marker_gives_its_age() {
-        let full_ttl = i64::try_from(PURGE_MARKER_TTL.as_millis()).unwrap();
-
-        for (pttl, age_ms) in [
-            (PTTL_MISSING, None),
-            (PTTL_NO_EXPIRY, None),
-            // One millisecond is subtracted to allow for rounding in Redis.
-            (full_ttl - 1000, Some(999)),
-            (full_ttl, Some(0)),
-            (i64::MAX, Some(0)),
-        ] {
-            let deletion = parse_deletion(PTTL_MISSING, pttl);
-
-            assert_eq!(
-                deletion.since_purge,
-                age_ms.map(Duration::from_millis),
-                "{pttl}"
             );
         }
     }
