@@ -1,0 +1,145 @@
+//! Decides whether an instance may use its ID settings, given how they relate to the stored ones.
+
+use super::stored::FORMAT_VERSION;
+use crate::store::checks::identity::Mark;
+
+/// The last sentence of the message of [`Mismatch::Changed`].
+const CONSEQUENCE: &str = "A retry of an earlier request whose record ID changes can execute again";
+
+/// The warning about an `--accept-config-change` that had no effect.
+const NEEDLESS_FLAG: &str =
+    "the store already has these settings; omit --accept-config-change on the next deploy";
+
+/// The warning about a store that has no settings yet. `oncegate doctor` reports this text and the
+/// remedy separately. [`decide`] joins them into one log line, which reads "initialising a new
+/// namespace: the store is new, …; unless this is a first deployment, …".
+pub(super) const NEW_STORE: &str =
+    "new namespace: the store is new, so retries of requests that used another one execute again";
+pub(super) const NEW_STORE_REMEDY: &str = "unless this is a first deployment, check `store.url` and \
+     `store.namespace`, or copy the old store's records with `oncegate migrate --from URL`";
+
+/// The permission that a check has to let an instance use settings that differ from the accepted
+/// ones. It does not say whether they do differ, which is the [`Verdict`]. [`decide`] combines the
+/// two.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ConfigChange {
+    /// No difference is permitted. This applies to a reload that protects more requests.
+    Refused,
+    /// Only the previous settings are permitted. This applies to any other reload, and to a normal
+    /// start.
+    RollbackOnly,
+    /// Any settings are permitted, because the operator has passed `--accept-config-change`. The
+    /// variant is named after that flag, and not after the store's accepted settings.
+    Accepted,
+}
+
+/// Why this instance's settings cannot be used with those in the store.
+#[derive(Debug, thiserror::Error)]
+pub enum Mismatch {
+    /// The settings derive different record IDs, or the stored ones are damaged. The text lists the
+    /// differences, or reports the damage.
+    #[error("the configuration changes record IDs: {0}. {CONSEQUENCE}")]
+    Changed(String),
+    /// Only a release that supports this format version can use the stored settings.
+    /// `--accept-config-change` does not replace them, because this release may derive other record
+    /// IDs from the same configuration.
+    #[error(
+        "the store's settings need a newer release of oncegate: minimum reader {0}, but this is \
+         {FORMAT_VERSION}"
+    )]
+    NewerRelease(u32),
+    /// The store has a mark that is not final.
+    #[error("the store is marked as moved by an `oncegate migrate` that has not succeeded yet")]
+    Moving,
+    /// The store has a final mark.
+    #[error(
+        "the store was moved by `oncegate migrate`, and lacks the records written since, so their \
+         retries would execute again"
+    )]
+    Moved,
+}
+
+impl Mismatch {
+    /// Returns what an operator can do about the mismatch.
+    pub fn remedy(&self) -> &'static str {
+        match self {
+            Self::Changed(_) => {
+                "restore these settings, or start once with `oncegate run --accept-config-change`"
+            }
+            Self::NewerRelease(_) => "run the release that last used this store",
+            Self::Moving => {
+                "finish the move and use the new store, or run `oncegate migrate --abort --from \
+                 URL`"
+            }
+            Self::Moved => "set store.url to the new store",
+        }
+    }
+
+    /// Describes `changes`, each of which is a phrase about one setting.
+    pub(super) fn of_changes(changes: &[String]) -> Self {
+        Self::Changed(changes.join("; "))
+    }
+
+    /// Returns the message with which a reload is refused.
+    pub(super) fn reload_error(&self) -> String {
+        let remedy = match self {
+            Self::Changed(_) => "restart with --accept-config-change",
+            Self::NewerRelease(_) | Self::Moving | Self::Moved => self.remedy(),
+        };
+        format!("{self}. To apply the change, {remedy}")
+    }
+
+    pub(super) fn of_mark(mark: &Mark) -> Self {
+        if mark.is_final() {
+            Self::Moved
+        } else {
+            Self::Moving
+        }
+    }
+}
+
+/// How an instance's settings relate to the stored ones.
+#[must_use]
+pub(super) enum Verdict {
+    /// The store has no settings yet.
+    New,
+    /// They derive the same record IDs as the accepted settings.
+    Same,
+    /// They differ from the accepted settings, but derive the same record IDs as the previous ones.
+    Rollback(Mismatch),
+    /// They match neither the accepted nor the previous settings, or the stored value cannot be
+    /// used. The [`Mismatch`] says which.
+    Incompatible(Mismatch),
+}
+
+/// Decides whether an instance may use its settings. `Ok` means that it may, and holds the warning
+/// to log, if there is one.
+pub(super) fn decide(
+    verdict: Verdict,
+    permission: ConfigChange,
+) -> Result<Option<String>, Mismatch> {
+    use ConfigChange::{Accepted, Refused, RollbackOnly};
+
+    let warning = match (verdict, permission) {
+        (Verdict::New, Refused | RollbackOnly | Accepted) => {
+            format!("initialising a {NEW_STORE}; {NEW_STORE_REMEDY}")
+        }
+
+        (Verdict::Same, Refused | RollbackOnly) => return Ok(None),
+        (Verdict::Same, Accepted) => NEEDLESS_FLAG.to_owned(),
+
+        (Verdict::Rollback(mismatch), Refused) => return Err(mismatch),
+        (Verdict::Rollback(mismatch), RollbackOnly | Accepted) => {
+            format!("returning to the previous settings: {mismatch}")
+        }
+
+        (Verdict::Incompatible(mismatch), Refused | RollbackOnly) => return Err(mismatch),
+        (Verdict::Incompatible(mismatch @ Mismatch::NewerRelease(_)), Accepted) => {
+            return Err(mismatch);
+        }
+        (Verdict::Incompatible(mismatch), Accepted) => {
+            format!("accepted by --accept-config-change: {mismatch}")
+        }
+    };
+    Ok(Some(warning))
+}
