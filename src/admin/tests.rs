@@ -175,7 +175,7 @@ async fn readiness_hides_store_error_details() {
             "store: unreachable",
         ),
         (
-            || StoreError::Refused("WRONGPASS hunter2".to_owned()),
+            || StoreError::Refused("WRONGPASS hunter2".into()),
             "store: refused",
         ),
         (
@@ -406,7 +406,7 @@ async fn incomplete_requests_do_not_block_health_probe() {
 async fn all_readiness_reasons_are_documented() {
     let errors: [PingError; _] = [
         || StoreError::Unreachable("".into()),
-        || StoreError::Refused(String::new()),
+        || StoreError::Refused("".into()),
         || StoreError::Frozen(String::new()),
         || StoreError::Indeterminate("".into()),
         || StoreError::Busy,

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use oncegate_core::idempotency::{protocol::decide::StoreFailure, record::codec::DecodeError};
 
-use super::checks::suspension::SuspendReason;
+use super::{checks::suspension::SuspendReason, refusal::Refusal};
 use crate::{BoxError, telemetry::metrics::StoreErrorKind};
 
 /// A failed store operation. Only `Indeterminate` and `UnsafeClaim` can have changed a record.
@@ -15,7 +15,7 @@ pub enum StoreError {
     Unreachable(#[source] BoxError),
     /// The store replied with an error, to the operation or to the login.
     #[error("the store rejected the operation: {0}")]
-    Refused(String),
+    Refused(Refusal),
     /// PostgreSQL rejected a write because the database is read-only (SQLSTATE 25006). This is a
     /// refusal like [`Self::Refused`], except that it does not end by itself.
     #[error("the store rejected the operation: {0}")]

@@ -136,10 +136,10 @@ impl PostgresBackend {
         }
 
         if let Some(refusal) = refusal {
-            return Err(StoreError::Refused(refusal));
+            return Err(StoreError::Refused(refusal.into()));
         }
         if let Some(obstacle) = server.write_obstacle() {
-            return Err(StoreError::Refused(obstacle));
+            return Err(StoreError::Refused(obstacle.into()));
         }
         Ok(())
     }
@@ -169,7 +169,7 @@ impl Backend for PostgresBackend {
             // `Suspended` means that new claims are refused, so another write needs another error.
             if !is_claim {
                 let message = "PostgreSQL has run out of disk space";
-                return Err(StoreError::Refused(message.to_owned()));
+                return Err(StoreError::Refused(message.into()));
             }
         }
         written

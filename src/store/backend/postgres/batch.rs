@@ -341,7 +341,7 @@ impl Columns {
 fn copy_error(error: &StoreError) -> StoreError {
     match error {
         StoreError::Unreachable(source) => StoreError::Unreachable(with_sources(&**source).into()),
-        StoreError::Refused(message) => StoreError::Refused(message.clone()),
+        StoreError::Refused(refusal) => StoreError::Refused(refusal.clone()),
         StoreError::ReadOnly(message) => StoreError::ReadOnly(message.clone()),
         StoreError::Suspended(reason) => StoreError::Suspended(*reason),
         StoreError::Busy => StoreError::Busy,

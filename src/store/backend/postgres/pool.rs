@@ -150,7 +150,7 @@ impl Pool {
         } else if connect_error.cause == Cause::Unreachable {
             StoreError::Unreachable(connect_error.message.clone().into())
         } else {
-            StoreError::Refused(connect_error.message.clone())
+            StoreError::Refused(connect_error.message.clone().into())
         }
     }
 
@@ -192,7 +192,7 @@ impl Pool {
                 | INVALID_SCHEMA_NAME
                 | MISSING_OBJECT_OR_PRIVILEGE
                 | INSUFFICIENT_RESOURCES,
-            ) => StoreError::Refused(message.to_owned()),
+            ) => StoreError::Refused(message.into()),
             // This includes class 08, with which a pooler reports a lost server connection.
             Some(_) | None => StoreError::Indeterminate(message.into()),
         }

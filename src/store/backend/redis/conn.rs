@@ -50,7 +50,7 @@ use self::{
 use super::info::info_field;
 use crate::{
     runtime::workers,
-    store::{RedisEndpoint, StoreError},
+    store::{RedisEndpoint, StoreError, refusal::Refusal},
 };
 
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -201,8 +201,8 @@ impl NodeConnections {
         self.replicas.is_some()
     }
 
-    /// Returns the error of the last replica wait, if it failed.
-    pub(super) fn replica_error(&self) -> Option<String> {
+    /// Returns why claims must be refused, if the last replica wait failed.
+    pub(super) fn replica_error(&self) -> Option<Refusal> {
         self.replicas.as_ref()?.last_error()
     }
 

@@ -225,12 +225,12 @@ fn first_view(
 
 /// Returns the finding for a node that could not be inspected.
 fn unreachable_finding(check: &str, error: NodeError) -> Finding {
-    match error {
-        NodeError::Unreachable(message) | NodeError::NotReady(message) => {
-            let remedy = "check store.url, the network, and that Redis is running and replies \
-                 within store.timeout";
-            Finding::unreachable(check, message, remedy)
+    let remedy = match error {
+        NodeError::Unreachable(_) | NodeError::NotReady(_) => {
+            "check store.url, the network, and that Redis is running and replies within \
+             store.timeout"
         }
-        NodeError::Unusable(message) => Finding::unreachable(check, message, "check store.url"),
-    }
+        NodeError::Unusable(_) => "check store.url",
+    };
+    Finding::unreachable(check, error.to_string(), remedy)
 }

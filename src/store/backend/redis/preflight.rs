@@ -19,7 +19,10 @@ use super::{
     },
     info::info_field,
 };
-use crate::{store::StoreError, tls};
+use crate::{
+    store::{StoreError, refusal::Refusal},
+    tls,
+};
 
 /// The oldest major version of Redis that supports script flags.
 const MIN_MAJOR_VERSION: u32 = 7;
@@ -32,10 +35,10 @@ pub(super) enum NodeError {
     Unreachable(String),
     /// The node replies, but is loading, demoted, paused or at `maxclients`. Retrying may help.
     #[error("{0}")]
-    NotReady(String),
+    NotReady(Refusal),
     /// The node is reachable but misconfigured. The message names the setting to change.
     #[error("{0}")]
-    Unusable(String),
+    Unusable(Refusal),
 }
 
 impl NodeError {
@@ -47,12 +50,16 @@ impl NodeError {
         }
     }
 
-    /// Puts `context` before the message.
+    /// Returns the same variant with `context` before the message. Only the message of a refusal
+    /// is kept.
     #[must_use]
-    pub(super) fn context(mut self, context: &str) -> Self {
-        let (Self::Unreachable(text) | Self::NotReady(text) | Self::Unusable(text)) = &mut self;
-        *text = format!("{context}: {text}");
-        self
+    pub(super) fn context(self, context: &str) -> Self {
+        let text = format!("{context}: {self}");
+        match self {
+            Self::Unreachable(_) => Self::Unreachable(text),
+            Self::NotReady(_) => Self::NotReady(text.into()),
+            Self::Unusable(_) => Self::Unusable(text.into()),
+        }
     }
 }
 
@@ -60,7 +67,7 @@ impl From<NodeError> for StoreError {
     fn from(error: NodeError) -> Self {
         match error {
             NodeError::Unreachable(text) => Self::Unreachable(text.into()),
-            NodeError::NotReady(text) | NodeError::Unusable(text) => Self::Refused(text),
+            NodeError::NotReady(refusal) | NodeError::Unusable(refusal) => Self::Refused(refusal),
         }
     }
 }
@@ -68,24 +75,27 @@ impl From<NodeError> for StoreError {
 /// Classifies an error from connecting to a node or querying its settings.
 pub(super) fn classify_error(error: &RedisError, options: &ConnectOptions) -> NodeError {
     if let Some(text) = tls::explain_error(error, "store.tls") {
-        return NodeError::Unusable(text);
+        return NodeError::Unusable(text.into());
     }
 
-    let text = errors::rejection_message(error).unwrap_or_else(|| error.to_string());
+    let refusal = errors::to_refusal(error).unwrap_or_else(|| error.to_string().into());
     if error.code() == Some("NOPERM") {
-        missing_permission(&text, options)
+        missing_permission(&refusal, options)
     } else if errors::is_misconfiguration(error) {
-        NodeError::Unusable(text)
+        NodeError::Unusable(refusal)
     } else if error.code().is_some() {
-        NodeError::NotReady(text)
+        NodeError::NotReady(refusal)
     } else {
-        NodeError::Unreachable(text)
+        NodeError::Unreachable(refusal.message)
     }
 }
 
 /// Returns the error for a forbidden command, with the command that grants all permissions.
-fn missing_permission(text: &str, options: &ConnectOptions) -> NodeError {
-    NodeError::Unusable(format!("{text}. {}", setuser_hint(options)))
+fn missing_permission(refusal: &Refusal, options: &ConnectOptions) -> NodeError {
+    NodeError::Unusable(Refusal {
+        kind: refusal.kind,
+        message: format!("{refusal}. {}", setuser_hint(options)),
+    })
 }
 
 /// A server setting that is allowed but risky. The message names the risk and its remedy.
@@ -187,7 +197,7 @@ pub(super) fn check_replica_info(
 fn check_version_and_mode(info: &str, options: &ConnectOptions) -> Result<(), NodeError> {
     if info_field(info, "loading") == Some("1") {
         let text = "Redis is still loading its data";
-        return Err(NodeError::NotReady(text.to_owned()));
+        return Err(NodeError::NotReady(text.into()));
     }
 
     check_version(info)?;
@@ -197,15 +207,17 @@ fn check_version_and_mode(info: &str, options: &ConnectOptions) -> Result<(), No
 fn check_version(info: &str) -> Result<(), NodeError> {
     let Some(version) = info_field(info, "redis_version") else {
         let text = "the server is not Redis: INFO has no redis_version";
-        return Err(NodeError::Unusable(text.to_owned()));
+        return Err(NodeError::Unusable(text.into()));
     };
 
     let major = version.split('.').next().unwrap_or_default();
     match major.parse::<u32>() {
         Ok(MIN_MAJOR_VERSION..) => Ok(()),
-        Ok(_) | Err(_) => Err(NodeError::Unusable(format!(
-            "Redis {version} is too old: 7.0 or later is required for script flags"
-        ))),
+        Ok(_) | Err(_) => {
+            let text =
+                format!("Redis {version} is too old: 7.0 or later is required for script flags");
+            Err(NodeError::Unusable(text.into()))
+        }
     }
 }
 
@@ -222,7 +234,7 @@ fn check_cluster_mode(info: &str, options: &ConnectOptions) -> Result<(), NodeEr
         }
         TopologyKind::Standalone | TopologyKind::Sentinel | TopologyKind::Cluster => return Ok(()),
     };
-    Err(NodeError::Unusable(text.to_owned()))
+    Err(NodeError::Unusable(text.into()))
 }
 
 /// Fails if the server reports any role other than primary.
@@ -235,12 +247,12 @@ fn check_is_primary(info: &str, options: &ConnectOptions) -> Result<(), NodeErro
     match options.kind {
         TopologyKind::Standalone => {
             let text = format!("this Redis is a {role}: point store.url at the primary");
-            Err(NodeError::Unusable(text))
+            Err(NodeError::Unusable(text.into()))
         }
         // A failover is in progress, and discovery has not caught up yet.
         TopologyKind::Sentinel | TopologyKind::Cluster => {
             let text = format!("the node is now a {role}, not the primary");
-            Err(NodeError::NotReady(text))
+            Err(NodeError::NotReady(text.into()))
         }
     }
 }
@@ -304,14 +316,15 @@ fn eviction_error(policy: Option<&str>) -> NodeError {
                     maxmemory-policy. If Redis evicts records, their retries execute again. Check \
                     in your provider's settings that the policy is noeviction, then confirm it \
                     with store.assume_noeviction = true";
-        return NodeError::Unusable(text.to_owned());
+        return NodeError::Unusable(text.into());
     };
 
-    NodeError::Unusable(format!(
+    let text = format!(
         "maxmemory-policy is {policy}: Redis may evict records, and their retries would execute \
          again. Set maxmemory-policy noeviction (with CONFIG SET and in redis.conf), use a \
          dedicated Redis, or accept the risk with store.allow_eviction = true"
-    ))
+    );
+    NodeError::Unusable(text.into())
 }
 
 /// Returns `maxmemory-policy`. Some proxies and managed services omit it from `INFO`.
@@ -332,7 +345,7 @@ pub(super) async fn check_commands(
     let tested = acl::test(&mut conns.connection(), options, permissions).await;
     let result = tested.map_err(|error| classify_error(&error, options))?;
     if let Some(denial) = result.denied.first() {
-        return Err(missing_permission(&denial.message, options));
+        return Err(missing_permission(&denial.refusal, options));
     }
 
     // The connection for large records must work too.
@@ -342,8 +355,8 @@ pub(super) async fn check_commands(
 
     // This wait tells the first claim whether replicas are missing. Their absence does not fail the
     // check, because it is transient and is logged separately.
-    if let Err(StoreError::Refused(text)) = conns.wait_for_replicas().await {
-        return Err(missing_permission(&text, options));
+    if let Err(StoreError::Refused(refusal)) = conns.wait_for_replicas().await {
+        return Err(missing_permission(&refusal, options));
     }
 
     Ok(result.write_error)
@@ -380,7 +393,9 @@ mod tests {
     #[track_caller]
     fn assert_unusable(info: &str, expected: &str) {
         match check_primary_info(info, &standalone()) {
-            Err(NodeError::Unusable(text)) => assert!(text.contains(expected), "{text}"),
+            Err(NodeError::Unusable(refusal)) => {
+                assert!(refusal.message.contains(expected), "{refusal}");
+            }
             other => panic!("{other:?}"),
         }
     }
@@ -437,7 +452,9 @@ mod tests {
     fn loading_server_is_not_ready() {
         let loading = info_with("loading:0", "loading:1");
         match check_primary_info(&loading, &standalone()) {
-            Err(NodeError::NotReady(text)) => assert!(text.contains("loading"), "{text}"),
+            Err(NodeError::NotReady(refusal)) => {
+                assert!(refusal.message.contains("loading"), "{refusal}");
+            }
             other => panic!("{other:?}"),
         }
 

@@ -189,7 +189,7 @@ impl Router {
                 route.size = size;
                 let replies = route.send(pipe().ping()).await?;
                 if let Some(text) = replies.conns.write_error() {
-                    return Err(StoreError::Refused(text));
+                    return Err(StoreError::Refused(text.into()));
                 }
             }
         }

@@ -11,7 +11,6 @@ use oncegate_core::idempotency::{RecordId, record::codec};
 use tokio::time::Instant;
 
 use super::{
-    conn::errors,
     record::RecordKey,
     router::{Purpose, Route, Router},
 };
@@ -21,6 +20,7 @@ use crate::store::{
         Row, RowPage,
         listing::{Cursor, MAX_PENDING_IDS, Page, ScanPosition},
     },
+    refusal::RefusalKind,
 };
 
 const MAX_SCANS_PER_PAGE: usize = 16;
@@ -96,12 +96,12 @@ fn record_id(router: &Router, key: &[u8]) -> Option<RecordId> {
 
 /// Replaces a `NOPERM` error with its remedy.
 fn explain_missing_permission(error: StoreError) -> StoreError {
-    if let StoreError::Refused(message) = &error
-        && errors::is_denied_by_acl(message)
+    if let StoreError::Refused(refusal) = &error
+        && refusal.kind == RefusalKind::DeniedByAcl
     {
         let text =
             "the Redis user in store.url is not allowed to list keys: run ACL SETUSER <user> +scan";
-        return StoreError::Refused(text.to_owned());
+        return StoreError::Refused(text.into());
     }
     error
 }

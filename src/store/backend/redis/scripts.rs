@@ -8,11 +8,8 @@ use std::{sync::LazyLock, time::Duration};
 use oncegate_core::idempotency::record::codec;
 use redis::{Cmd, Pipeline, ToRedisArgs};
 
-use super::{
-    conn::errors,
-    router::{Replies, Route},
-};
-use crate::store::StoreError;
+use super::router::{Replies, Route};
+use crate::store::{StoreError, refusal::RefusalKind};
 
 static ALLOW_OOM: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("scripts/allow_oom.lua")));
@@ -48,7 +45,7 @@ impl Script {
             .send(&call("EVALSHA", &self.hash, key, arguments))
             .await
         {
-            Err(StoreError::Refused(text)) if errors::is_unknown_script(&text) => {}
+            Err(StoreError::Refused(refusal)) if refusal.kind == RefusalKind::UnknownScript => {}
             replies => return replies,
         }
 

@@ -20,6 +20,7 @@ use crate::{
         StoreError,
         backend::{Change, NewRow, Written},
         checks::suspension::SuspendReason,
+        refusal::RefusalKind,
     },
     telemetry::timestamp,
 };
@@ -133,7 +134,7 @@ impl RedisBackend {
             mut values, conns, ..
         } = match route.send(&commands).await {
             Ok(replies) => replies,
-            Err(StoreError::Refused(text)) if errors::is_out_of_memory(&text) => {
+            Err(StoreError::Refused(refusal)) if refusal.kind == RefusalKind::OutOfMemory => {
                 self.monitor.report_full(partition);
                 return Err(StoreError::Suspended(SuspendReason::Full));
             }

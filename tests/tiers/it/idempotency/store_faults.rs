@@ -488,7 +488,7 @@ fn outcome_write_is_repeated_after_every_transient_error() {
     let replies = [
         unreachable(),
         Err(StoreError::Busy),
-        Err(StoreError::Refused("a test".to_owned())),
+        Err(StoreError::Refused("a test".into())),
         Err(LoadError::MemoryLimit.into()),
         indeterminate(),
     ];

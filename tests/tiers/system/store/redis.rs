@@ -434,10 +434,12 @@ async fn missing_scan_permission_affects_only_listing() {
     .await
     .unwrap();
     for number in 0..20 {
-        let Err(StoreError::Refused(text)) = store.list(Selection::All, &Cursor::Start, 10).await
+        let Err(StoreError::Refused(refusal)) =
+            store.list(Selection::All, &Cursor::Start, 10).await
         else {
             panic!("listing succeeded unexpectedly")
         };
+        let text = refusal.message;
         assert!(text.contains("+scan"), "{text}");
         // Claims keep working.
         let mine = claim(number, 1);
@@ -500,9 +502,10 @@ async fn revoked_permission_stops_claims_until_restored() {
         );
         for _ in 0..3 {
             let swapped = store.swap(&new.id, Expect::Absent, &new.acquire()).await;
-            let Err(StoreError::Refused(text)) = swapped else {
+            let Err(StoreError::Refused(refusal)) = swapped else {
                 panic!("{lost}: {swapped:?}")
             };
+            let text = refusal.message;
             assert!(
                 text.contains("lacks a permission") && text.contains("ACL SETUSER"),
                 "{lost}: {text}"
@@ -548,9 +551,10 @@ async fn revoked_ping_permission_stops_claims_immediately() {
     assert!(matches!(store.ping().await, Err(StoreError::Refused(_))));
     let mine = claim(1, 1);
     let swapped = store.swap(&mine.id, Expect::Absent, &mine.acquire()).await;
-    let Err(StoreError::Refused(text)) = swapped else {
+    let Err(StoreError::Refused(refusal)) = swapped else {
         panic!("{swapped:?}")
     };
+    let text = refusal.message;
     assert!(
         text.contains("ping") && text.contains("ACL SETUSER"),
         "{text}"
@@ -805,7 +809,7 @@ async fn unsafe_setting_at_runtime_suspends_the_store() {
     server.command(&["CONFIG", "SET", "maxmemory-policy", "volatile-ttl"]);
     server.command(&["CLIENT", "KILL", "TYPE", "normal"]);
     let message = poll_until(async || match store.ping().await {
-        Err(StoreError::Refused(text)) => Some(text),
+        Err(StoreError::Refused(refusal)) => Some(refusal.message),
         Ok(()) | Err(_) => None,
     })
     .await;
@@ -838,15 +842,19 @@ async fn primary_demoted_to_replica_is_rejected() {
     );
     server.command(&["REPLICAOF", "127.0.0.1", "1"]);
     let swapped = store.swap(&new.id, Expect::Absent, &new.acquire()).await;
-    let Err(StoreError::Refused(text)) = swapped else {
+    let Err(StoreError::Refused(refusal)) = swapped else {
         panic!("{swapped:?}")
     };
+    let text = refusal.message;
     assert!(
         text.contains("READONLY") && text.contains("primary"),
         "{text}"
     );
     poll_until(async || match store.ping().await {
-        Err(StoreError::Refused(text)) => text.contains("this Redis is a slave").then_some(()),
+        Err(StoreError::Refused(refusal)) => {
+            let is_replica = refusal.message.contains("this Redis is a slave");
+            is_replica.then_some(())
+        }
         Ok(()) | Err(_) => None,
     })
     .await;

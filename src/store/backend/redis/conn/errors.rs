@@ -7,12 +7,15 @@
 //! result is *indeterminate*: the command may or may not have been applied.
 //!
 //! An error that proves that a command was not applied is a *rejection*. It becomes a
-//! [`StoreError::Refused`], whose message starts with the Redis error code.
+//! [`StoreError::Refused`], with a [`RefusalKind`] that follows from the Redis error code.
 
 use oncegate_core::idempotency::record::codec::DecodeError;
 use redis::{ErrorKind, FromRedisValue, RedisError, Value};
 
-use crate::store::StoreError;
+use crate::store::{
+    StoreError,
+    refusal::{Refusal, RefusalKind},
+};
 
 /// The type of Redis deployment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -152,14 +155,15 @@ pub(crate) fn to_store_error(error: RedisError) -> StoreError {
         return StoreError::Corrupt(cause);
     }
 
-    match rejection_message(&error) {
-        Some(text) => StoreError::Refused(text),
+    match to_refusal(&error) {
+        Some(refusal) => StoreError::Refused(refusal),
         None => StoreError::Indeterminate(error.into()),
     }
 }
 
-/// Returns `CODE: remedy (detail)` if the error proves that the command was not applied.
-pub(crate) fn rejection_message(error: &RedisError) -> Option<String> {
+/// Returns a refusal if the error proves that the command was not applied. Its message is
+/// `CODE: remedy (detail)`.
+pub(in crate::store) fn to_refusal(error: &RedisError) -> Option<Refusal> {
     // The library replaces the server's error code on authentication failures.
     let code = if error.kind() == ErrorKind::AuthenticationFailed {
         "WRONGPASS"
@@ -174,10 +178,29 @@ pub(crate) fn rejection_message(error: &RedisError) -> Option<String> {
         remedy_for_code(code)?
     };
 
-    if detail.is_empty() {
-        Some(format!("{code}: {remedy}"))
+    let message = if detail.is_empty() {
+        format!("{code}: {remedy}")
     } else {
-        Some(format!("{code}: {remedy} ({detail})"))
+        format!("{code}: {remedy} ({detail})")
+    };
+    Some(Refusal {
+        kind: refusal_kind(code),
+        message,
+    })
+}
+
+/// Classifies the error code of a rejection.
+fn refusal_kind(code: &str) -> RefusalKind {
+    match code {
+        "NOPERM" => RefusalKind::DeniedByAcl,
+        // Every `ERR` in `REJECTION_PREFIXES` counts, because a script's missing permission and an
+        // unsupported command have no code of their own.
+        "NOAUTH" | "ERR" => RefusalKind::NotAllowed,
+        "OOM" => RefusalKind::OutOfMemory,
+        "NOREPLICAS" | "MISCONF" => RefusalKind::WritesBlocked,
+        "READONLY" | "MASTERDOWN" => RefusalKind::Demoted,
+        "NOSCRIPT" => RefusalKind::UnknownScript,
+        _ => RefusalKind::Other,
     }
 }
 
@@ -227,50 +250,6 @@ pub(crate) fn is_misconfiguration(error: &RedisError) -> bool {
     }
 }
 
-/// Returns whether a [`rejection_message`] reports a forbidden or unsupported command, which
-/// affects all records.
-///
-/// Every `ERR` in [`REJECTION_PREFIXES`] counts, because a script's missing permission and an
-/// unsupported command have no code of their own.
-pub(crate) fn is_permission_error(message: &str) -> bool {
-    matches!(code_of(message), Some("NOPERM" | "NOAUTH" | "ERR"))
-}
-
-/// Returns whether a [`rejection_message`] reports that the user's ACL rules forbid the command.
-pub(crate) fn is_denied_by_acl(message: &str) -> bool {
-    code_of(message) == Some("NOPERM")
-}
-
-/// Returns whether a [`rejection_message`] reports that `maxmemory` is reached.
-pub(crate) fn is_out_of_memory(message: &str) -> bool {
-    code_of(message) == Some("OOM")
-}
-
-/// Returns whether a [`rejection_message`] reports that Redis temporarily accepts only reads.
-pub(crate) fn is_write_blocked(message: &str) -> bool {
-    matches!(code_of(message), Some("NOREPLICAS" | "MISCONF"))
-}
-
-/// Returns whether a [`rejection_message`] reports a lost permission or a demotion to replica. Both
-/// require a new preflight check, which verifies the node's role and permissions, before the next
-/// claim.
-pub(crate) fn needs_immediate_recheck(message: &str) -> bool {
-    let is_demoted = matches!(code_of(message), Some("READONLY" | "MASTERDOWN"));
-    is_demoted || is_permission_error(message)
-}
-
-/// Returns whether a [`rejection_message`] reports that `EVALSHA` failed because the script is not
-/// cached.
-pub(crate) fn is_unknown_script(message: &str) -> bool {
-    code_of(message) == Some("NOSCRIPT")
-}
-
-/// Returns the error code at the start of a [`rejection_message`].
-fn code_of(message: &str) -> Option<&str> {
-    let (code, _) = message.split_once(':')?;
-    Some(code)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -286,10 +265,10 @@ mod tests {
     /// Returns the message for a RESP error line, which must be classified as refused.
     #[track_caller]
     fn refusal(line: &str) -> String {
-        let StoreError::Refused(text) = to_store_error(error(line)) else {
+        let StoreError::Refused(refusal) = to_store_error(error(line)) else {
             panic!("{line} was not classified as refused")
         };
-        text
+        refusal.message
     }
 
     #[test]
@@ -383,7 +362,7 @@ mod tests {
     fn missing_detail_is_omitted() {
         let error = RedisError::from((ErrorKind::AuthenticationFailed, "authentication failed"));
 
-        let message = rejection_message(&error).unwrap();
+        let message = to_refusal(&error).unwrap().message;
 
         assert!(message.starts_with("WRONGPASS: "), "{message}");
         assert!(!message.ends_with("()"), "{message}");

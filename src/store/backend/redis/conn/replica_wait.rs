@@ -34,6 +34,7 @@ use crate::{
             info::info_field,
             partition::{PARTITIONS, Partition},
         },
+        refusal::Refusal,
     },
     telemetry::LogLimiter,
 };
@@ -60,7 +61,10 @@ enum WaitError {
     Unconfirmed(String),
     /// The Redis user lacks a required permission.
     #[error("{0}")]
-    Forbidden(String),
+    Forbidden(Refusal),
+    /// Redis answered a command of the wait with another error.
+    #[error("{0}")]
+    ErrorReply(Refusal),
     /// The server's role or replication ID changed since connecting.
     #[error("Redis changed role during a replica wait")]
     RoleChanged,
@@ -71,11 +75,24 @@ enum WaitError {
     TimedOut,
 }
 
+impl WaitError {
+    /// Returns the refusal that claims get until a later wait succeeds.
+    fn refusal_of_claims(&self) -> Refusal {
+        match self {
+            Self::Forbidden(refusal) | Self::ErrorReply(refusal) => refusal.clone(),
+            Self::Unconfirmed(_) | Self::RoleChanged | Self::WrongNode | Self::TimedOut => {
+                self.to_string().into()
+            }
+        }
+    }
+}
+
 impl From<WaitError> for StoreError {
     fn from(error: WaitError) -> Self {
         match error {
-            WaitError::Forbidden(text) => Self::Refused(text),
+            WaitError::Forbidden(refusal) => Self::Refused(refusal),
             WaitError::Unconfirmed(_)
+            | WaitError::ErrorReply(_)
             | WaitError::RoleChanged
             | WaitError::WrongNode
             | WaitError::TimedOut => Self::Indeterminate(error.into()),
@@ -92,7 +109,7 @@ type WaitRequest = oneshot::Sender<Confirmation>;
 #[derive(Clone, Debug)]
 pub(crate) struct ReplicaWaitQueue {
     queue: mpsc::UnboundedSender<WaitRequest>,
-    last_error: Arc<Mutex<Option<String>>>,
+    last_error: Arc<Mutex<Option<Refusal>>>,
 }
 
 impl ReplicaWaitQueue {
@@ -110,7 +127,7 @@ impl ReplicaWaitQueue {
     }
 
     /// Returns the error of the last wait, if it failed.
-    pub(crate) fn last_error(&self) -> Option<String> {
+    pub(super) fn last_error(&self) -> Option<Refusal> {
         self.last_error.lock().clone()
     }
 }
@@ -147,7 +164,7 @@ struct Waiter {
     key_index: usize,
     /// Whether the key selected by `key_index` is known to be in one of this node's slots.
     key_is_local: bool,
-    last_error: Arc<Mutex<Option<String>>>,
+    last_error: Arc<Mutex<Option<Refusal>>>,
     /// Allows one line about a failure every 60 seconds.
     error_log: LogLimiter<60>,
 }
@@ -328,7 +345,7 @@ impl Waiter {
                 self.log_recovery();
             }
             Err(error) => {
-                *last_error = Some(error.to_string());
+                *last_error = Some(error.refusal_of_claims());
                 self.log_failure(error);
             }
         }
@@ -382,12 +399,12 @@ fn check_reply(reply: Value) -> Result<Value, WaitError> {
         Err(error) => error,
     };
 
-    let text = errors::rejection_message(&error).unwrap_or_else(|| error.to_string());
+    let refusal = errors::to_refusal(&error).unwrap_or_else(|| error.to_string().into());
     match error.code() {
         Some("MOVED" | "ASK" | "TRYAGAIN") => Err(WaitError::WrongNode),
-        Some("NOPERM") => Err(WaitError::Forbidden(text)),
+        Some("NOPERM") => Err(WaitError::Forbidden(refusal)),
         // `UNBLOCKED` means that the role changed during `WAIT`.
         Some("READONLY" | "MASTERDOWN" | "UNBLOCKED") => Err(WaitError::RoleChanged),
-        Some(_) | None => Err(WaitError::Unconfirmed(text)),
+        Some(_) | None => Err(WaitError::ErrorReply(refusal)),
     }
 }

@@ -22,7 +22,7 @@ use crate::store::{
     backend::{
         Row, RowPage,
         listing::{Cursor, Page},
-        redis::{conn::errors, partition::Partition, scan},
+        redis::{partition::Partition, scan},
     },
 };
 
@@ -248,8 +248,8 @@ impl Index {
         let removal = Cmd::zrem(&partition.index_key, members);
         let removed = route.command::<()>(removal).await;
 
-        if let Err(StoreError::Refused(text)) = removed
-            && errors::is_permission_error(&text)
+        if let Err(StoreError::Refused(refusal)) = removed
+            && refusal.is_permission_error()
         {
             // Without the permission to remove members, the set would grow without limit.
             let _ = route.command::<()>(Cmd::del(&partition.index_key)).await;

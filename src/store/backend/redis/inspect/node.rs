@@ -140,9 +140,9 @@ impl<'a> NodeInspector<'a> {
         };
         let warnings = match checked {
             Ok(warnings) => warnings,
-            Err(NodeError::Unusable(text)) => {
+            Err(NodeError::Unusable(refusal)) => {
                 let remedy = "edit redis.conf or the [store] settings";
-                return vec![Finding::error(check, text, remedy)];
+                return vec![Finding::error(check, refusal.message, remedy)];
             }
             Err(error @ (NodeError::Unreachable(_) | NodeError::NotReady(_))) => {
                 return vec![unreachable_finding(&self.name, error)];

@@ -5,7 +5,6 @@ use redis::cmd;
 use crate::store::{
     StoreError,
     backend::redis::{
-        conn::errors,
         info::{info_field, info_number},
         partition::Partition,
         router::Router,
@@ -15,6 +14,7 @@ use crate::store::{
         suspension::SuspendReason,
         usage::{Space, format_mib},
     },
+    refusal::RefusalKind,
 };
 
 /// Claims are suspended above this percentage of `maxmemory`, until usage falls to
@@ -64,7 +64,7 @@ async fn test_write(
     write.arg(&key).arg("").arg("XX");
 
     match router.route(&key).command(write).await {
-        Err(StoreError::Refused(text)) if errors::is_out_of_memory(&text) => {
+        Err(StoreError::Refused(refusal)) if refusal.kind == RefusalKind::OutOfMemory => {
             let message = "Redis rejected a write because it is out of memory: raise maxmemory";
             Ok(Some(LowCapacity {
                 reason: SuspendReason::Full,

@@ -214,6 +214,6 @@ fn quarantine_key(partition: &Partition) -> String {
 
 fn random_epoch() -> Result<Epoch, StoreError> {
     let mut bytes = [0; size_of::<Epoch>()];
-    getrandom::fill(&mut bytes).map_err(|error| StoreError::Refused(error.to_string()))?;
+    getrandom::fill(&mut bytes).map_err(|error| StoreError::Refused(error.to_string().into()))?;
     Ok(Epoch(bytes))
 }

@@ -2,12 +2,15 @@
 
 use redis::{Cmd, Pipeline, RedisError, Value, aio::MultiplexedConnection, pipe};
 
-use crate::store::backend::redis::{
-    conn::{
-        connect::ConnectOptions,
-        errors::{self, TopologyKind},
+use crate::store::{
+    backend::redis::{
+        conn::{
+            connect::ConnectOptions,
+            errors::{self, TopologyKind},
+        },
+        partition::Partition,
     },
-    partition::Partition,
+    refusal::{Refusal, RefusalKind},
 };
 
 /// A Redis command that oncegate uses.
@@ -95,7 +98,7 @@ pub(crate) struct TestResult {
 pub(crate) struct Denial {
     pub(crate) permission: &'static Permission,
     /// The server's error, with a remedy.
-    pub(crate) message: String,
+    pub(super) refusal: Refusal,
 }
 
 /// Returns the permissions required with these settings.
@@ -130,19 +133,19 @@ pub(crate) async fn test(
         let Value::ServerError(error) = reply else {
             continue;
         };
-        let Some(message) = errors::rejection_message(&error.into()) else {
+        let Some(refusal) = errors::to_refusal(&error.into()) else {
             continue;
         };
 
         // Other rejections, such as redirects or a full memory, are unrelated to permissions.
-        if errors::is_write_blocked(&message) {
-            result.write_error = Some(message);
-        } else if errors::is_permission_error(&message)
+        if refusal.kind == RefusalKind::WritesBlocked {
+            result.write_error = Some(refusal.message);
+        } else if refusal.is_permission_error()
             && let Some(permission) = testable.get(index)
         {
             result.denied.push(Denial {
                 permission,
-                message,
+                refusal,
             });
         }
     }

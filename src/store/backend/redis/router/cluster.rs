@@ -130,8 +130,8 @@ impl Cluster {
             return Ok(Vec::new());
         };
 
-        if let Some(NodeError::Unusable(text)) = &map.error {
-            return Err(format!("the cluster cannot be used: {text}"));
+        if let Some(NodeError::Unusable(refusal)) = &map.error {
+            return Err(format!("the cluster cannot be used: {refusal}"));
         }
         Ok(map.nodes.clone())
     }
@@ -412,7 +412,7 @@ fn log_failure(error_log: &LogLimiter<60, NodeError>, error: &NodeError) {
     }
 
     match error {
-        NodeError::Unusable(text) => tracing::error!("the cluster cannot be used: {text}"),
+        NodeError::Unusable(refusal) => tracing::error!("the cluster cannot be used: {refusal}"),
         NodeError::Unreachable(_) | NodeError::NotReady(_) => {
             tracing::error!("the cluster cannot be reached: {error}");
         }
@@ -491,7 +491,7 @@ fn classify_error(error: &RedisError, options: &ConnectOptions) -> NodeError {
     if is_cluster_disabled(error) {
         let text =
             "the server is not a cluster node: use redis:// in store.url for standalone Redis";
-        return NodeError::Unusable(text.to_owned());
+        return NodeError::Unusable(text.into());
     }
     preflight::classify_error(error, options)
 }

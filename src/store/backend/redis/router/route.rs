@@ -27,6 +27,7 @@ use crate::store::{
         with_deadline,
     },
     checks::suspension::SuspendReason,
+    refusal::RefusalKind,
 };
 
 /// Delay before resending a command whose key is temporarily unserved.
@@ -204,7 +205,7 @@ impl Route<'_> {
             }
 
             if Instant::now() + RETRY_DELAY >= self.deadline {
-                return Err(StoreError::Refused(redirect.timeout_message().to_owned()));
+                return Err(StoreError::Refused(redirect.timeout_message().into()));
             }
             redirect_count += 1;
             if redirect_count > MAX_IMMEDIATE_REDIRECTS || !redirect.names_node() {
@@ -258,9 +259,9 @@ impl Route<'_> {
         }
         // If the last wait for replicas failed, a claim could not be confirmed, so it is not sent.
         if self.purpose == Purpose::Claim
-            && let Some(text) = conns.replica_error()
+            && let Some(refusal) = conns.replica_error()
         {
-            return Err(StoreError::Refused(text));
+            return Err(StoreError::Refused(refusal));
         }
 
         let received = with_deadline(self.deadline, pin!(conns.send(self.size, commands))).await;
@@ -302,11 +303,11 @@ impl Route<'_> {
     fn report_failure(self, node: &SupervisedNode, error: &ServerError) -> StoreError {
         let failure = to_store_error(error.clone().into());
 
-        if let StoreError::Refused(text) = &failure
+        if let StoreError::Refused(refusal) = &failure
             && self.purpose != Purpose::Listing
-            && !errors::is_unknown_script(text)
+            && refusal.kind != RefusalKind::UnknownScript
         {
-            node.report_rejection(text);
+            node.report_rejection(refusal);
         }
         failure
     }

@@ -169,10 +169,11 @@ pub(crate) fn select_primary(
         return Ok(primary.endpoint);
     }
     if is_name_unknown {
-        return Err(NodeError::Unusable(format!(
+        let text = format!(
             "the Sentinels have no primary called `{master}`: use a name from SENTINEL MASTERS in \
              store.url (redis+sentinel://HOST:PORT,…/NAME/DB)"
-        )));
+        );
+        return Err(NodeError::Unusable(text.into()));
     }
     Err(most_actionable_error(&failures))
 }
@@ -196,8 +197,7 @@ fn most_actionable_error(failures: &[FailedSentinel]) -> NodeError {
 /// primary.
 fn parse_reply(reply: PeerReply) -> Result<Option<ReportedPrimary>, NodeError> {
     let classify = |error| classify_error(&error);
-    let unexpected_reply =
-        || NodeError::Unusable("unexpected reply to SENTINEL command".to_owned());
+    let unexpected_reply = || NodeError::Unusable("unexpected reply to SENTINEL command".into());
 
     let mut results = reply.map_err(classify)?.into_iter();
     let (Some(address), Some(details)) = (results.next(), results.next()) else {
@@ -237,7 +237,7 @@ pub(crate) fn detail<'a>(details: &'a [String], name: &str) -> Option<&'a str> {
 /// change the configuration, and `Unreachable` otherwise.
 fn classify_error(error: &RedisError) -> NodeError {
     if let Some(text) = tls::explain_error(error, "store.tls") {
-        return NodeError::Unusable(text);
+        return NodeError::Unusable(text.into());
     }
 
     let error_text = error.detail().unwrap_or_default();
@@ -259,7 +259,7 @@ fn classify_error(error: &RedisError) -> NodeError {
         }
         Some(_) | None => return NodeError::Unreachable(error.to_string()),
     };
-    NodeError::Unusable(remedy.to_owned())
+    NodeError::Unusable(remedy.into())
 }
 
 #[cfg(test)]
@@ -323,7 +323,9 @@ mod tests {
     #[track_caller]
     fn assert_unusable(replies: Vec<PeerReply>, expected: &str) {
         match selected_port(replies) {
-            Err(NodeError::Unusable(text)) => assert!(text.contains(expected), "{text}"),
+            Err(NodeError::Unusable(refusal)) => {
+                assert!(refusal.message.contains(expected), "{refusal}");
+            }
             other => panic!("{other:?}"),
         }
     }

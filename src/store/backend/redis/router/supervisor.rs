@@ -31,10 +31,11 @@ use crate::{
             conn::{
                 HEARTBEAT_INTERVAL, MAX_MISSED_HEARTBEATS, NodeConnections,
                 connect::{self, ConnectOptions, Drivers},
-                errors::{self, TopologyKind},
+                errors::TopologyKind,
             },
             preflight::{self, NodeError, SettingWarning},
         },
+        refusal::{Refusal, RefusalKind},
     },
     telemetry::LogLimiter,
 };
@@ -80,8 +81,8 @@ enum ConnectionState {
 /// The rejected commands that triggered a new check of the node's role and permissions.
 #[derive(Clone, Debug)]
 struct Rejections {
-    /// The first error message.
-    text: String,
+    /// The first rejection, which is the error of a claim that cannot wait for the check.
+    first: Refusal,
     /// Lets a preflight check detect rejections that arrived while it was running.
     count: u64,
 }
@@ -122,8 +123,8 @@ impl SupervisedNode {
         };
 
         match &*state {
-            ConnectionState::Down(NodeError::Unusable(text)) => {
-                Err(format!("{} cannot be used: {text}", self.description))
+            ConnectionState::Down(NodeError::Unusable(refusal)) => {
+                Err(format!("{} cannot be used: {refusal}", self.description))
             }
             ConnectionState::Down(NodeError::Unreachable(_) | NodeError::NotReady(_))
             | ConnectionState::Up(_)
@@ -184,35 +185,39 @@ impl SupervisedNode {
         self.state.borrow().clone()
     }
 
-    /// Schedules a preflight check after a rejected command. Permission and role errors trigger it
-    /// immediately and block claims until it passes. Other errors defer it to the next heartbeat.
-    pub(crate) fn report_rejection(&self, message: &str) {
-        if errors::needs_immediate_recheck(message) {
-            self.recheck_now(message);
-        } else {
-            self.recheck_at_next_heartbeat(message);
+    /// Schedules a preflight check after a rejected command.
+    pub(super) fn report_rejection(&self, refusal: &Refusal) {
+        match refusal.kind {
+            // The node may have lost a permission or its role, so claims wait for the check.
+            RefusalKind::DeniedByAcl | RefusalKind::NotAllowed | RefusalKind::Demoted => {
+                self.recheck_now(refusal);
+            }
+            RefusalKind::OutOfMemory
+            | RefusalKind::WritesBlocked
+            | RefusalKind::UnknownScript
+            | RefusalKind::Other => self.recheck_at_next_heartbeat(refusal),
         }
     }
 
-    fn recheck_at_next_heartbeat(&self, message: &str) {
+    fn recheck_at_next_heartbeat(&self, refusal: &Refusal) {
         let was_requested = self.recheck_requested.swap(true, Ordering::Relaxed);
         // Only the first rejection per heartbeat takes the logging lock.
         if was_requested {
             return;
         }
 
-        if errors::is_write_blocked(message) && self.write_error_log.allow() {
-            tracing::error!("the store is rejecting new keys: {message}");
+        if refusal.kind == RefusalKind::WritesBlocked && self.write_error_log.allow() {
+            tracing::error!("the store is rejecting new keys: {refusal}");
         }
     }
 
-    fn recheck_now(&self, message: &str) {
+    fn recheck_now(&self, refusal: &Refusal) {
         // The closure returns whether it changed the state, which wakes the supervisor.
         self.state.send_if_modified(|state| {
             match state {
                 ConnectionState::Up(conns) => {
                     let rejections = Rejections {
-                        text: message.to_owned(),
+                        first: refusal.clone(),
                         count: 1,
                     };
                     *state = ConnectionState::Rechecking(Arc::clone(conns), rejections);
@@ -245,7 +250,7 @@ impl ConnectionState {
     fn into_verified_connections(self) -> Result<Arc<NodeConnections>, StoreError> {
         match self {
             Self::Up(conns) => Ok(conns),
-            Self::Rechecking(_, rejections) => Err(StoreError::Refused(rejections.text)),
+            Self::Rechecking(_, rejections) => Err(StoreError::Refused(rejections.first)),
             Self::Down(error) => Err(error.into()),
             // `Unreachable` can let a request bypass the store, so it needs a failed attempt as
             // proof. This attempt is still in progress.
@@ -391,7 +396,7 @@ impl Supervisor {
             Ok(checked) => checked?,
             Err(_) => {
                 let text = "Redis replies to INFO, but not to writes";
-                return Err(NodeError::NotReady(text.to_owned()));
+                return Err(NodeError::NotReady(text.into()));
             }
         };
         // The node stays up while Redis temporarily rejects writes, because replays still work.
@@ -526,10 +531,10 @@ impl Supervisor {
 
         let redis = self.describe();
         match failure {
-            NodeError::Unreachable(text) | NodeError::NotReady(text) => {
-                tracing::error!(redis, "the store (store.url) cannot be reached: {text}")
+            NodeError::Unreachable(_) | NodeError::NotReady(_) => {
+                tracing::error!(redis, "the store (store.url) cannot be reached: {failure}")
             }
-            NodeError::Unusable(text) => tracing::error!(redis, "the store cannot be used: {text}"),
+            NodeError::Unusable(_) => tracing::error!(redis, "the store cannot be used: {failure}"),
         }
     }
 
