@@ -44,7 +44,7 @@ use redis::Cmd;
 use tokio::runtime::Handle;
 
 pub(in crate::store) use self::inspect::{check_credentials, inspect};
-use self::{index::Index, monitor::Monitor, record::RecordKey, router::Router};
+use self::{index::Index, monitor::Monitor, record::RecordKey, router::Router, scripts::Expiry};
 use super::{
     Backend, Change, HEAD_LEN, Part, Row, RowPage, Selection, When, Written,
     listing::{Cursor, IndexProgress},
@@ -140,9 +140,8 @@ impl Backend for RedisBackend {
             // A read uses no script, so that it also works while Redis refuses writes.
             None => route.command(Cmd::get(&key)).await?,
             Some(new) => {
-                let no_ttl = None;
-                let mut replies = scripts::swap(route, &key, expected, new, no_ttl).await?;
-                replies.take_last()?
+                let swapped = scripts::swap(route, &key, expected, new, Expiry::Never).await?;
+                swapped.stored
             }
         };
         Ok(stored.map(Bytes::from))
@@ -172,7 +171,7 @@ impl Backend for RedisBackend {
         self.router
             .partitions
             .iter()
-            .any(|partition| self.monitor.preconditions(partition) == Err(reason))
+            .any(|partition| self.monitor.suspension(partition) == Some(reason))
     }
 
     async fn invalidate_index(&self) -> Result<IndexProgress, StoreError> {

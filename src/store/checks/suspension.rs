@@ -179,3 +179,20 @@ impl Suspensions {
         self.reasons.lock().contains_key(&reason)
     }
 }
+
+/// Logs the start, continuation and end of suspensions that a backend enforces itself. It writes
+/// the same lines as [`Suspensions`], but no claim depends on it.
+#[derive(Debug, Default)]
+pub(in crate::store) struct SuspensionLog(Suspensions);
+
+impl SuspensionLog {
+    /// Logs `message` on the first call for `reason`, and periodically on repeated calls.
+    pub(in crate::store) fn log_active(&self, reason: SuspendReason, message: &str) {
+        self.0.suspend(reason, message);
+    }
+
+    /// Logs that the suspension for `reason` has ended, if its start was logged.
+    pub(in crate::store) fn log_inactive(&self, reason: SuspendReason) {
+        self.0.resume(reason);
+    }
+}

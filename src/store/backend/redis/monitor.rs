@@ -43,10 +43,7 @@ use oncegate_core::data_loss::{
 };
 use parking_lot::{Mutex, MutexGuard};
 
-use self::{
-    migration::Migrations,
-    poll::{Server, Verification},
-};
+use self::{migration::Migrations, poll::Server};
 use super::{
     conn::{errors, with_deadline},
     partition::{PARTITIONS, Partition},
@@ -54,10 +51,7 @@ use super::{
 };
 use crate::store::{
     Health, StoreError,
-    checks::{
-        suspension::{SuspendReason, Suspensions},
-        usage::Space,
-    },
+    checks::{suspension::SuspendReason, usage::Space},
 };
 
 /// Polls the primaries, and admits claims based on the results.
@@ -78,9 +72,6 @@ pub(super) struct Monitor {
     recent_claims: Mutex<RecentClaims>,
     losses: Mutex<LossCounter>,
     migrations: tokio::sync::Mutex<Migrations>,
-    /// Logs the partitions that an interrupted migration has split between two nodes. It only logs;
-    /// claims are refused because of the state in `partitions`.
-    migration_log: Suspensions,
 }
 
 impl Monitor {
@@ -100,11 +91,11 @@ impl Monitor {
             recent_claims: Mutex::default(),
             losses: Mutex::default(),
             migrations: tokio::sync::Mutex::new(migrations),
-            migration_log: Suspensions::default(),
         })
     }
 
-    /// Polls all primaries and returns the store's health.
+    /// Polls all primaries and returns the store's health. The first call that reaches the store
+    /// also starts the monitor.
     ///
     /// # Errors
     /// Fails only if no poll succeeds. An unreachable primary blocks only its own partitions.
@@ -115,8 +106,12 @@ impl Monitor {
         primaries.retain(|primary| !primary.partitions.is_empty());
         self.forget_servers_except(&primaries);
 
-        let polls = join_all(primaries.iter().map(|primary| self.check_primary(primary)));
-        let (results, ()) = join(polls, self.check_migrations()).await;
+        let polls = join_all(
+            primaries
+                .iter()
+                .map(|primary| self.run_periodic_poll(primary)),
+        );
+        let (results, ()) = join(polls, self.refresh_migrations()).await;
         if results.iter().all(Result::is_err) {
             let first_error = results.into_iter().find_map(Result::err);
             return Err(
@@ -128,7 +123,7 @@ impl Monitor {
         Ok(Health {
             grace_period: starts_at.saturating_duration_since(Instant::now()),
             space: fullest(capacities.filter_map(|capacity| capacity.space)),
-            data_losses: self.count_losses(),
+            data_losses: self.update_loss_count(),
             // A report here would suspend claims in the whole store. A full primary instead
             // suspends only its own partitions, through their `is_full`.
             low_capacity: None,
@@ -157,9 +152,16 @@ impl Monitor {
         }
     }
 
-    /// Polls the partition's primary, unless that has been done on its current connection. The
-    /// caller must then ask for the preconditions again.
-    pub(super) async fn verify(
+    /// Returns the reason for which `partition` accepts no claim, if there is one.
+    pub(super) fn suspension(&self, partition: &Partition) -> Option<SuspendReason> {
+        self.preconditions(partition).err()
+    }
+
+    /// Polls the partition's primary, unless that has been done on its current connection.
+    ///
+    /// `Ok` admits no claim, because the poll may have found a loss or ended early. The caller must
+    /// ask for the [`preconditions`](Self::preconditions) again.
+    pub(super) async fn poll_for_claim(
         &self,
         partition: &Partition,
         deadline: tokio::time::Instant,
@@ -172,9 +174,7 @@ impl Monitor {
 
         let poll = pin!(self.poll_unless_verified(&primary, partition));
         match with_deadline(deadline, poll).await {
-            // An incomplete poll verifies nothing, which the caller's next attempt will find.
-            Some(Ok(Verification::Complete | Verification::Incomplete)) => Ok(()),
-            Some(Err(error)) => Err(error),
+            Some(result) => result,
             None => Err(errors::timed_out()),
         }
     }
@@ -203,8 +203,9 @@ impl Monitor {
         });
     }
 
-    /// Returns the number of losses since startup.
-    fn count_losses(&self) -> u64 {
+    /// Counts the latest quarantine as a loss if it is a new one, and returns the number of losses
+    /// since startup.
+    fn update_loss_count(&self) -> u64 {
         let latest = self
             .partitions
             .iter()
@@ -231,7 +232,7 @@ impl Monitor {
     /// Returns a route that fails if the partition is no longer served through `connection`.
     fn route_on<'a>(&'a self, partition: &'a Partition, connection: ConnectionId) -> Route<'a> {
         Route {
-            connection: Some(connection),
+            required_connection: Some(connection),
             ..self.router.route(&partition.prefix)
         }
     }

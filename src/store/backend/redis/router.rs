@@ -93,6 +93,14 @@ pub(super) struct Primary<'a> {
     pub(super) partitions: Vec<&'a Partition>,
 }
 
+/// The result of one `SCAN` command.
+pub(super) struct ScanStep {
+    /// The visited keys that are in the namespace.
+    pub(super) keys: Vec<Vec<u8>>,
+    /// The position of the next step, or `None` after the last primary.
+    pub(super) next: Option<ScanPosition>,
+}
+
 impl Router {
     /// Connects to the configured deployment, with an additional connection for each runtime in
     /// `workers`. Fails only if a node is misconfigured.
@@ -126,7 +134,7 @@ impl Router {
     }
 
     /// Returns a route for commands that concern one server. It follows no redirects.
-    pub(super) fn server<'a>(&'a self, node: &'a Arc<SupervisedNode>) -> Route<'a> {
+    pub(super) fn route_to_node<'a>(&'a self, node: &'a Arc<SupervisedNode>) -> Route<'a> {
         self.route_to(Destination::Node(node))
     }
 
@@ -138,7 +146,7 @@ impl Router {
             deadline,
             purpose: Purpose::Other,
             size: Size::Small,
-            connection: None,
+            required_connection: None,
         }
     }
 
@@ -181,7 +189,7 @@ impl Router {
     /// Checks that every primary is reachable and accepts writes.
     pub(super) async fn ping(&self) -> Result<(), StoreError> {
         for primary in self.all_primaries()? {
-            let mut route = self.server(&primary.node);
+            let mut route = self.route_to_node(&primary.node);
             // With this purpose, the ping fails whenever the node's state would refuse a claim.
             route.purpose = Purpose::Claim;
 
@@ -198,13 +206,12 @@ impl Router {
 
     /// Runs one step of a `SCAN` over each primary in turn. A step visits about `count` keys.
     ///
-    /// Returns the visited keys that are in the namespace, and the position of the next step, if
-    /// any. Returns `None` if `position` names no primary.
+    /// Returns `None` if `position` names no primary.
     pub(super) async fn scan(
         &self,
         position: ScanPosition,
         count: usize,
-    ) -> Result<Option<(Vec<Vec<u8>>, Option<ScanPosition>)>, StoreError> {
+    ) -> Result<Option<ScanStep>, StoreError> {
         let primaries = self.all_primaries()?;
         let Some(primary) = primaries.get(usize::from(position.node)) else {
             return Ok(None);
@@ -219,7 +226,7 @@ impl Router {
 
         let route = Route {
             purpose: Purpose::Listing,
-            ..self.server(&primary.node)
+            ..self.route_to_node(&primary.node)
         };
         let (cursor, keys) = route.command(scan).await?;
 
@@ -229,11 +236,11 @@ impl Router {
             next.node += 1;
         }
 
-        if usize::from(next.node) < primaries.len() {
-            Ok(Some((keys, Some(next))))
-        } else {
-            Ok(Some((keys, None)))
-        }
+        let has_next = usize::from(next.node) < primaries.len();
+        Ok(Some(ScanStep {
+            keys,
+            next: has_next.then_some(next),
+        }))
     }
 
     /// Returns a hash of which server process has which partitions. A scan can miss keys if the
@@ -242,7 +249,7 @@ impl Router {
         let mut hash = Sha256::new();
         for Primary { node, partitions } in self.all_primaries()? {
             let deadline = Instant::now() + self.settings.timeout;
-            let conns = node.get(deadline).await?;
+            let conns = node.wait_for_connections(deadline).await?;
 
             hash.update(conns.run_id.as_bytes());
             for partition in partitions {
@@ -254,7 +261,7 @@ impl Router {
     }
 
     /// Requests an immediate refresh of a cluster's slot map, which may be stale after a failure.
-    fn refresh(&self) {
+    fn refresh_slot_map(&self) {
         if let Nodes::Cluster(cluster) = &self.nodes {
             cluster.refresh();
         }

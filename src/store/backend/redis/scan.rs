@@ -52,14 +52,13 @@ pub(super) async fn page(
             break;
         }
 
-        // The result is the keys of one `SCAN` call and the position after it, or `None` if
-        // `position` names a primary that this store does not have.
-        let step = router.scan(position, limit - ids.len()).await;
-        let Some((keys, following)) = step.map_err(explain_missing_permission)? else {
+        let scanned = router.scan(position, limit - ids.len()).await;
+        let Some(step) = scanned.map_err(explain_missing_permission)? else {
+            // The cursor names a primary that this store does not have.
             return Ok(None);
         };
-        ids.extend(keys.iter().filter_map(|key| record_id(router, key)));
-        next = following;
+        ids.extend(step.keys.iter().filter_map(|key| record_id(router, key)));
+        next = step.next;
     }
 
     // `SCAN` can return a key more than once.

@@ -3,12 +3,18 @@
 //! Scripts are called with `EVALSHA`, falling back to `EVAL`. Unlike `SCRIPT LOAD`, this needs no
 //! extra permission and recovers from a restart or cache flush at any time.
 
-use std::{sync::LazyLock, time::Duration};
+use std::{
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 
 use oncegate_core::idempotency::record::codec;
-use redis::{Cmd, Pipeline, ToRedisArgs};
+use redis::{Cmd, FromRedisValue, Pipeline, ToRedisArgs};
 
-use super::router::{Replies, Route};
+use super::{
+    conn::NodeConnections,
+    router::{Replies, Route},
+};
 use crate::store::{StoreError, refusal::RefusalKind};
 
 static ALLOW_OOM: LazyLock<Script> =
@@ -82,24 +88,43 @@ pub(super) async fn allow_oom(
     Ok(())
 }
 
-/// Replaces the value of `key` with `new` if it is `expected`, even if Redis is full. The reply is
-/// the value afterwards.
-///
-/// If `expected` is `None`, the key must be missing. If `ttl` is `None`, the new value never
-/// expires.
-pub(super) async fn swap(
+/// When the value that a [`swap`] writes expires.
+#[derive(Clone, Copy)]
+pub(super) enum Expiry {
+    Never,
+    After(Duration),
+}
+
+/// The result of a [`swap`], whether or not it replaced the value.
+pub(super) struct Swapped<T> {
+    /// The value that the key has afterwards, or `None` if it is missing.
+    pub(super) stored: Option<T>,
+    /// The connections to the node that ran the swap.
+    pub(super) conns: Arc<NodeConnections>,
+}
+
+/// Replaces the value of `key` with `new` if it is `expected`, even if Redis is full. If `expected`
+/// is `None`, the key must be missing.
+pub(super) async fn swap<T: FromRedisValue>(
     route: Route<'_>,
     key: &str,
     expected: Option<&[u8]>,
     new: &[u8],
-    ttl: Option<Duration>,
-) -> Result<Replies, StoreError> {
+    expiry: Expiry,
+) -> Result<Swapped<T>, StoreError> {
     let (comparison, expected_value) = match expected {
         Some(value) => ("equal", value),
         None => ("absent", &[][..]),
     };
-    let set_options = ttl.map(|ttl| ("PX", codec::millis(ttl)));
+    let set_options = match expiry {
+        Expiry::Never => None,
+        Expiry::After(ttl) => Some(("PX", codec::millis(ttl))),
+    };
 
     let arguments = (comparison, expected_value, new, set_options);
-    SWAP.run(route, key, &arguments).await
+    let mut replies = SWAP.run(route, key, &arguments).await?;
+    Ok(Swapped {
+        stored: replies.take_last()?,
+        conns: replies.conns,
+    })
 }

@@ -167,7 +167,7 @@ impl RedisBackend {
             // claim did not reach. This check then suspends the partition, and `start_execution`
             // rejects the claim.
             if preconditions.is_migrating {
-                Box::pin(self.monitor.check_migrations()).await;
+                Box::pin(self.monitor.refresh_migrations()).await;
             }
         }
         Ok(WrittenOn { written, conns })

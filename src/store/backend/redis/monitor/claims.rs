@@ -118,11 +118,12 @@ impl Monitor {
     }
 
     /// Returns whether Redis has lost the latest claim that was written to `partitions` through an
-    /// earlier connection. Claims that were deleted deliberately are skipped.
+    /// earlier connection. Claims that were deleted deliberately are skipped and forgotten. If the
+    /// claim exists, it and all older ones are marked as verified on `connection`.
     ///
     /// With `store.allow_eviction`, the result is always `false`, because a missing claim may have
     /// been evicted.
-    pub(super) async fn has_lost_claim(
+    pub(super) async fn search_for_lost_claim(
         &self,
         partitions: &[&Partition],
         connection: ConnectionId,

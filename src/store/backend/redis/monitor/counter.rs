@@ -12,7 +12,11 @@ use crate::{
     runtime::boot_time::since_boot,
     store::{
         StoreError,
-        backend::redis::{conn::NodeConnections, partition::Partition, scripts},
+        backend::redis::{
+            conn::NodeConnections,
+            partition::Partition,
+            scripts::{self, Expiry},
+        },
     },
 };
 
@@ -35,27 +39,19 @@ impl Monitor {
         let key = self.counter_key(partition);
         let route = self.router.route(&key);
         let expected = old_text.as_deref().map(str::as_bytes);
-        let mut replies = scripts::swap(
-            route,
-            &key,
-            expected,
-            new_text.as_bytes(),
-            Some(COUNTER_TTL),
-        )
-        .await?;
+        let expiry = Expiry::After(COUNTER_TTL);
+        let swapped = scripts::swap(route, &key, expected, new_text.as_bytes(), expiry).await?;
 
-        // The swap replies with the value that is stored afterwards.
-        let stored: Option<u64> = replies.take_last()?;
         // Any other value means that the counter has changed since the reading, so the swap did not
         // apply. The next poll reads it again.
-        if stored != Some(count) {
+        if swapped.stored != Some(count) {
             return Ok(());
         }
 
         // A failover can lose an unreplicated value without losing any claim that was used, because
         // claims wait for the replicas. Only the loss of a replicated value proves a rollback, so
         // no other value is remembered.
-        let is_replicated = self.try_wait_for_replicas(&replies.conns).await;
+        let is_replicated = self.try_wait_for_replicas(&swapped.conns).await;
         if is_replicated {
             self.state(partition).counter = Some(WrittenCounter {
                 epoch: reading.epoch,

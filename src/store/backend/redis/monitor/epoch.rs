@@ -29,7 +29,10 @@ use crate::{
     runtime::boot_time::since_boot,
     store::{
         StoreError,
-        backend::redis::{partition::Partition, scripts},
+        backend::redis::{
+            partition::Partition,
+            scripts::{self, Expiry},
+        },
         checks::suspension::SuspendReason,
     },
 };
@@ -63,15 +66,17 @@ impl Monitor {
         join_all(checks).await.into_iter().collect()
     }
 
-    /// Reads the partition's keys on `connection`. Reports a loss that they reveal or that this
-    /// instance has detected, and adopts one that another instance has reported. If the epoch is
-    /// new, it also forgets the partition's recent claims.
+    /// Reads the partition's keys on `connection`, and makes them agree with this instance's state:
+    ///
+    /// - If the keys reveal a loss that nobody has reported, or this instance has detected one
+    ///   earlier, it reports that loss and reads again.
+    /// - If the store is new and has no epoch yet, it writes the first one and reads again.
+    /// - Otherwise it adopts the stored epoch and quarantine, and returns.
     async fn reconcile_partition(
         &self,
         partition: &Partition,
         connection: ConnectionId,
     ) -> Result<PartitionReading, StoreError> {
-        // Each write below is followed by another read, until there is an epoch to adopt.
         for _ in 0..MAX_READS {
             // The reply must be compared with what was known before the read. The state is copied,
             // because a poll of the partition's previous node may change it during the read.
@@ -79,9 +84,6 @@ impl Monitor {
             let reply = self.read_keys(partition, connection).await?;
             let stored = reply.keys.epochs.as_ref();
 
-            // A loss needs a report if these keys reveal one that nobody has reported, or if this
-            // instance has detected one earlier. Otherwise the stored epoch is adopted. A new store
-            // has none yet.
             match known.next_step(&reply.keys) {
                 NextStep::Adopt(epoch) => return Ok(self.adopt(partition, epoch, &known, &reply)),
                 NextStep::StartFirstEpoch => {
@@ -131,7 +133,8 @@ impl Monitor {
     }
 
     /// Adopts `epoch` and the quarantine in `reply`, and checks the counter in `reply` for a
-    /// rollback. `known` is the state before that read.
+    /// rollback. A new epoch also ends the tracking of the partition's recent claims. `known` is
+    /// the state before the read that gave `reply`.
     fn adopt(
         &self,
         partition: &Partition,
@@ -199,12 +202,9 @@ impl Monitor {
 
         let route = self.route_on(partition, connection);
         let expected = stored.map(|epochs| epochs.0.as_slice());
-        let no_ttl = None;
-        let mut replies =
-            scripts::swap(route, &partition.epoch_key, expected, &new.0, no_ttl).await?;
-
-        let afterwards: Option<Vec<u8>> = replies.take_last()?;
-        Ok(EpochList(afterwards.unwrap_or_default()))
+        let key = &partition.epoch_key;
+        let swapped = scripts::swap(route, key, expected, &new.0, Expiry::Never).await?;
+        Ok(EpochList(swapped.stored.unwrap_or_default()))
     }
 }
 

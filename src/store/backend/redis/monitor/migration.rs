@@ -19,7 +19,7 @@ use crate::store::{
         partition::Partition,
         router::{Router, discovery::Discovery, slots::slot},
     },
-    checks::suspension::SuspendReason,
+    checks::suspension::{SuspendReason, SuspensionLog},
 };
 
 /// The most queries to all nodes in one check. The first finds the primaries, the second finds the
@@ -37,6 +37,7 @@ pub(super) struct Migrations {
     watched: Vec<Slot>,
     /// The start of the last check that was completed.
     checked_at: Instant,
+    log: SuspensionLog,
 }
 
 /// The result of one query to all nodes.
@@ -49,7 +50,7 @@ struct Round {
 impl Monitor {
     /// Updates which partitions of a cluster are split. Callers that wait at the same time share
     /// one check.
-    pub(crate) async fn check_migrations(&self) {
+    pub(crate) async fn refresh_migrations(&self) {
         let called_at = Instant::now();
         let mut migrations = self.migrations.lock().await;
         // A check that started while this call waited for the lock is recent enough.
@@ -69,22 +70,7 @@ impl Monitor {
             state.is_migrating = migrations.watched.contains(&slot);
             state.is_split = split.contains(&slot);
         }
-        self.log_split_slots(&split);
-    }
-
-    fn log_split_slots(&self, slots: &[Slot]) {
-        if slots.is_empty() {
-            self.migration_log.resume(SuspendReason::DataLoss);
-            return;
-        }
-
-        let message = format!(
-            "the migration of slots {slots:?} was interrupted, so records may be on a node that \
-             requests do not reach: once all primaries are up, run `redis-cli --cluster fix \
-             HOST:PORT --cluster-replace`; see the Redis guide"
-        );
-        self.migration_log
-            .suspend(SuspendReason::DataLoss, &message);
+        migrations.log_split_slots(&split);
     }
 }
 
@@ -95,6 +81,7 @@ impl Migrations {
             primaries: HashMap::new(),
             watched: Vec::new(),
             checked_at: opened_at,
+            log: SuspensionLog::default(),
         }
     }
 
@@ -128,12 +115,26 @@ impl Migrations {
         split
     }
 
+    fn log_split_slots(&self, slots: &[Slot]) {
+        if slots.is_empty() {
+            self.log.log_inactive(SuspendReason::DataLoss);
+            return;
+        }
+
+        let message = format!(
+            "the migration of slots {slots:?} was interrupted, so records may be on a node that \
+             requests do not reach: once all primaries are up, run `redis-cli --cluster fix \
+             HOST:PORT --cluster-replace`; see the Redis guide"
+        );
+        self.log.log_active(SuspendReason::DataLoss, &message);
+    }
+
     /// Selects the nodes to ask: those to which the router is connected, and the listed primaries.
     fn update_peers(&mut self, router: &Router) {
         let connected = router
             .primaries()
             .into_iter()
-            .filter_map(|primary| primary.node.try_get())
+            .filter_map(|primary| primary.node.connections_if_up())
             .map(|conns| conns.endpoint.clone());
         let listed = self.primaries.values().cloned();
         self.discovery.set_discovered(connected.chain(listed));

@@ -67,7 +67,7 @@ impl Monitor {
     /// Returns the primary's number of connections, and how many of them this instance has opened
     /// for its workers and for cluster discovery.
     async fn read_clients(&self, primary: &Primary<'_>) -> Result<Clients, StoreError> {
-        let route = self.router.server(&primary.node);
+        let route = self.router.route_to_node(&primary.node);
         let mut replies = route.send(pipe().add_command(cmd("INFO"))).await?;
         let info: String = replies.take_last()?;
 

@@ -65,18 +65,6 @@ struct History {
     capacity: Capacity,
 }
 
-/// How an attempt to verify a connection ended. Neither value admits a claim: only
-/// [`Monitor::preconditions`] does.
-#[must_use]
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Verification {
-    /// A poll has completed on the connection. It may have found a loss.
-    Complete,
-    /// The poll stopped before it verified the connection, because a partition moved or a key of
-    /// the monitor holds the wrong type.
-    Incomplete,
-}
-
 /// How the first reply of a poll differs from what this instance knows.
 struct Changes<'a> {
     /// The partitions that must be reconciled.
@@ -95,7 +83,7 @@ enum Counter {
 
 impl Monitor {
     /// Runs the periodic poll, which also logs suspensions and raises the counter.
-    pub(super) async fn check_primary(
+    pub(super) async fn run_periodic_poll(
         &self,
         primary: &Primary<'_>,
     ) -> Result<Capacity, StoreError> {
@@ -122,18 +110,20 @@ impl Monitor {
         &self,
         primary: &Primary<'_>,
         partition: &Partition,
-    ) -> Result<Verification, StoreError> {
+    ) -> Result<(), StoreError> {
         let server = self.server(primary);
         let mut history = server.history.lock().await;
-        if let Some(conns) = primary.node.try_get()
+        if let Some(conns) = primary.node.connections_if_up()
             && self.is_verified_on(partition, conns.id)
         {
-            return Ok(Verification::Complete);
+            return Ok(());
         }
 
         match self.poll(primary, &mut history).await {
-            Ok(_) => Ok(Verification::Complete),
-            Err(StoreError::Suspended(_) | StoreError::Corrupt(_)) => Ok(Verification::Incomplete),
+            Ok(_) => Ok(()),
+            // The poll ended early, because a partition moved or a key of the monitor holds the
+            // wrong type. The connection stays unverified, which the claim's next attempt finds.
+            Err(StoreError::Suspended(_) | StoreError::Corrupt(_)) => Ok(()),
             Err(error) => Err(error),
         }
     }
@@ -151,8 +141,11 @@ impl Monitor {
         //    round trip.
         let sent_at = since_boot();
         let commands = self.poll_commands(counter_partition, partitions);
-        let Replies { values, conns, .. } =
-            self.router.server(&primary.node).send(&commands).await?;
+        let Replies { values, conns, .. } = self
+            .router
+            .route_to_node(&primary.node)
+            .send(&commands)
+            .await?;
         let connection = conns.id;
         let reply = PollReply::parse(values, partitions.len())?;
 
@@ -187,10 +180,10 @@ impl Monitor {
         };
 
         // 5. Look for a rollback, and report it in all partitions.
-        let is_counter_lower = readings.iter().any(|reading| reading.is_rolled_back);
-        // A rollback also shows in the absence of a recent claim. Step 4 has forgotten the claims
-        // of any partition with a new epoch, so its loss is not mistaken for a rollback.
-        if is_counter_lower || self.has_lost_claim(partitions, connection).await? {
+        let has_rolled_back = self
+            .detect_rollback(partitions, &readings, connection)
+            .await?;
+        if has_rolled_back {
             self.quarantine_locally(partitions, LossCause::RolledBack);
             let after_report = self.reconcile_partitions(partitions, connection).await?;
             counter = counter_in(counter_partition, &after_report)?;
@@ -205,7 +198,7 @@ impl Monitor {
         if is_new_connection {
             // This returns no error. While a primary does not reply, it refuses claims in every
             // partition that is known to be moving.
-            self.check_migrations().await;
+            self.refresh_migrations().await;
         }
 
         // 7. Mark the connection as verified.
@@ -213,6 +206,24 @@ impl Monitor {
             self.state(partition).verified_on = Some(connection);
         }
         Ok(counter)
+    }
+
+    /// Returns whether the primary has rolled back: its counter is lower than this instance left
+    /// it, or a recent claim is missing.
+    ///
+    /// `readings` come from reconciling the changed partitions. That has also forgotten the claims
+    /// of each partition with a new epoch, so its loss is not mistaken for a rollback.
+    async fn detect_rollback(
+        &self,
+        partitions: &[&Partition],
+        readings: &[PartitionReading],
+        connection: ConnectionId,
+    ) -> Result<bool, StoreError> {
+        let is_counter_lower = readings.iter().any(|reading| reading.is_rolled_back);
+        if is_counter_lower {
+            return Ok(true);
+        }
+        self.search_for_lost_claim(partitions, connection).await
     }
 
     /// Returns the commands whose replies are a [`PollReply`].

@@ -5,23 +5,21 @@ use oncegate_core::data_loss::quarantine::Quarantine;
 use super::capacity::Capacity;
 use crate::store::{
     backend::redis::{partition::PARTITIONS, router::Primary},
-    checks::suspension::{SuspendReason, Suspensions},
+    checks::suspension::{SuspendReason, SuspensionLog},
 };
 
 /// The log of one primary's suspensions. It has no effect on claims, which depend on the state of
 /// each partition.
 #[derive(Debug, Default)]
 pub(super) struct PrimaryLog {
-    /// The suspensions that have been logged. This limits how often each is repeated, and logs its
-    /// end.
-    logged: Suspensions,
+    suspensions: SuspensionLog,
 }
 
 impl PrimaryLog {
     /// Logs the active `quarantines` of the primary's partitions, or that the last one has ended.
     pub(super) fn log_quarantines(&self, primary: &Primary<'_>, quarantines: &[Quarantine]) {
         let Some(first) = quarantines.first() else {
-            self.logged.resume(SuspendReason::DataLoss);
+            self.suspensions.log_inactive(SuspendReason::DataLoss);
             return;
         };
 
@@ -31,7 +29,8 @@ impl PrimaryLog {
             quarantines.len(),
             first.cause
         );
-        self.logged.suspend(SuspendReason::DataLoss, &message);
+        self.suspensions
+            .log_active(SuspendReason::DataLoss, &message);
     }
 
     /// Logs that the primary is low on memory, or that it no longer is.
@@ -39,9 +38,9 @@ impl PrimaryLog {
         match &capacity.low {
             Some(low) => {
                 let message = format!("{}: {}", primary.node.description, low.message);
-                self.logged.suspend(SuspendReason::Full, &message);
+                self.suspensions.log_active(SuspendReason::Full, &message);
             }
-            None => self.logged.resume(SuspendReason::Full),
+            None => self.suspensions.log_inactive(SuspendReason::Full),
         }
     }
 }

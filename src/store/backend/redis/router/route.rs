@@ -4,7 +4,17 @@
 //! the configuration. A *rejection* is an error reply that proves that a command was not applied.
 //!
 //! A command is sent again only after a [`Redirect`], which proves that it was not applied, or if
-//! it follows a redirected command in its pipeline.
+//! it follows a redirected command in its pipeline. Each redirect is followed like this, until the
+//! route's deadline:
+//!
+//! | Redirect | Cluster | Sentinel |
+//! |---|---|---|
+//! | `Moved` | Update the slot map, and send to the new owner. | Fail. |
+//! | `Ask` | Send once to the node that is *importing* the slot. | Fail. |
+//! | `TryAgain` | Refresh the slot map, wait, and send again. | Fail. |
+//! | `Demoted` | As for `TryAgain`, and check the node's role. | Check the role, wait, send again. |
+//!
+//! On standalone Redis, every redirect is an ordinary error.
 //!
 //! Futures on rare paths are boxed with `Box::pin`, so that they do not enlarge the future of every
 //! request.
@@ -50,7 +60,7 @@ pub(crate) struct Route<'a> {
     /// connection](NodeConnections::id). After a reconnect, the error is
     /// [`SuspendReason::DataUnverified`]. This keeps a claim off a connection that has not been
     /// checked for data loss.
-    pub(crate) connection: Option<u64>,
+    pub(crate) required_connection: Option<u64>,
 }
 
 /// Determines the node that gets a command.
@@ -151,7 +161,7 @@ impl Route<'_> {
 
             // Only the first command must use the required connection.
             let on_any_connection = Route {
-                connection: None,
+                required_connection: None,
                 ..self
             };
             let result = on_any_connection.follow_redirects(command).await;
@@ -241,19 +251,21 @@ impl Route<'_> {
         importing: Option<&RedisEndpoint>,
     ) -> Result<Replies, StoreError> {
         let node = self.select_node(importing)?;
-        // `try_get` succeeds if the node is up. Otherwise `get` waits for a reconnect that is in
-        // progress, and `get_verified` also for a check of the node's role and permissions.
-        let connected = match node.try_get() {
+        let connected = match node.connections_if_up() {
             Some(conns) => Ok(conns),
             None => match self.purpose {
-                Purpose::Claim => Box::pin(node.get_verified(self.deadline)).await,
-                Purpose::Listing | Purpose::Other => Box::pin(node.get(self.deadline)).await,
+                Purpose::Claim => Box::pin(node.wait_until_up(self.deadline)).await,
+                Purpose::Listing | Purpose::Other => {
+                    Box::pin(node.wait_for_connections(self.deadline)).await
+                }
             },
         };
-        let conns = connected.inspect_err(|_| self.router.refresh())?;
+        let conns = connected.inspect_err(|_| self.router.refresh_slot_map())?;
 
         // The required connection is that of the slot's owner, so an importing node is exempt.
-        let is_other_connection = self.connection.is_some_and(|required| required != conns.id);
+        let is_other_connection = self
+            .required_connection
+            .is_some_and(|required| required != conns.id);
         if is_other_connection && importing.is_none() {
             return Err(StoreError::Suspended(SuspendReason::DataUnverified));
         }
@@ -266,7 +278,7 @@ impl Route<'_> {
 
         let received = with_deadline(self.deadline, pin!(conns.send(self.size, commands))).await;
         let Some(result) = received else {
-            self.router.refresh();
+            self.router.refresh_slot_map();
             return Err(errors::timed_out());
         };
 

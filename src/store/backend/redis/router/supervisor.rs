@@ -5,8 +5,16 @@
 //! permissions: after connecting, periodically, and after a rejected command. It publishes a
 //! [`ConnectionState`], which operations read through their handle, the [`SupervisedNode`].
 //!
-//! Operations wait for the first reconnect attempt, up to their own deadline. Once that attempt has
-//! failed, they fail immediately until the node is back.
+//! What an operation does depends on that state:
+//!
+//! | State | Entered when | A claim | Any other operation |
+//! |---|---|---|---|
+//! | `Reconnecting` | The task starts, or the connection is lost. | Waits | Waits |
+//! | `Up` | The preflight checks pass. | Is sent | Is sent |
+//! | `Rechecking` | Redis denies a permission, or says that it is a replica. | Waits | Is sent |
+//! | `Down` | An attempt to connect fails, or the node proves unusable. | Fails | Fails |
+//!
+//! An operation waits only until its own deadline. In `Down`, the task keeps trying to connect.
 
 use std::{
     sync::{
@@ -101,7 +109,7 @@ impl SupervisedNode {
             recheck_requested: Arc::clone(&recheck_requested),
             error_log: LogLimiter::new(),
             logged_warnings: Vec::new(),
-            current: None,
+            last_endpoint: None,
         };
         let task = AbortOnDropHandle::new(tokio::spawn(supervisor.run()));
 
@@ -133,13 +141,13 @@ impl SupervisedNode {
         }
     }
 
-    /// Returns whether the node is connected and its role and permissions are verified.
+    /// Returns whether the node is connected and has passed the preflight checks.
     pub(super) fn is_up(&self) -> bool {
-        self.try_get().is_some()
+        self.connections_if_up().is_some()
     }
 
-    /// Returns the connections if the node is connected and its role and permissions are verified.
-    pub(crate) fn try_get(&self) -> Option<Arc<NodeConnections>> {
+    /// Returns the connections if the node is connected and has passed the preflight checks.
+    pub(crate) fn connections_if_up(&self) -> Option<Arc<NodeConnections>> {
         match &*self.state.borrow() {
             ConnectionState::Up(conns) => Some(Arc::clone(conns)),
             ConnectionState::Rechecking(..)
@@ -148,29 +156,31 @@ impl SupervisedNode {
         }
     }
 
-    /// Returns the connections, waiting until `deadline` if a reconnect is in progress. It does not
-    /// wait while the node's role and permissions are being checked again, because only claims
-    /// must.
-    pub(crate) async fn get(&self, deadline: Instant) -> Result<Arc<NodeConnections>, StoreError> {
+    /// Returns the connections for any operation but a claim. Waits until `deadline` if a reconnect
+    /// is in progress.
+    pub(crate) async fn wait_for_connections(
+        &self,
+        deadline: Instant,
+    ) -> Result<Arc<NodeConnections>, StoreError> {
         let state = self
             .wait_while(deadline, ConnectionState::is_connecting)
             .await;
         if let ConnectionState::Rechecking(conns, _) = state {
             return Ok(conns);
         }
-        state.into_verified_connections()
+        state.into_connections_if_up()
     }
 
-    /// Like [`get`](Self::get), but also waits for any pending check of the node's role and
-    /// permissions.
-    pub(super) async fn get_verified(
+    /// Returns the connections for a claim. Waits until `deadline` if a reconnect, or a new check
+    /// of the node's role and permissions, is in progress.
+    pub(super) async fn wait_until_up(
         &self,
         deadline: Instant,
     ) -> Result<Arc<NodeConnections>, StoreError> {
         let state = self
-            .wait_while(deadline, ConnectionState::is_being_verified)
+            .wait_while(deadline, ConnectionState::awaits_preflight)
             .await;
-        state.into_verified_connections()
+        state.into_connections_if_up()
     }
 
     /// Returns the state once it no longer satisfies `is_pending`, or when the deadline passes.
@@ -240,14 +250,14 @@ impl ConnectionState {
     }
 
     /// Returns whether the result of a preflight check is awaited.
-    fn is_being_verified(&self) -> bool {
+    fn awaits_preflight(&self) -> bool {
         match self {
             Self::Reconnecting | Self::Rechecking(..) => true,
             Self::Up(_) | Self::Down(_) => false,
         }
     }
 
-    fn into_verified_connections(self) -> Result<Arc<NodeConnections>, StoreError> {
+    fn into_connections_if_up(self) -> Result<Arc<NodeConnections>, StoreError> {
         match self {
             Self::Up(conns) => Ok(conns),
             Self::Rechecking(_, rejections) => Err(StoreError::Refused(rejections.first)),
@@ -276,8 +286,8 @@ struct Supervisor {
     error_log: LogLimiter<60, NodeError>,
     /// The warnings that have been logged, so that each is logged only once.
     logged_warnings: Vec<SettingWarning>,
-    /// The endpoint of the latest connection attempt.
-    current: Option<RedisEndpoint>,
+    /// The endpoint of the latest connection attempt, for logs.
+    last_endpoint: Option<RedisEndpoint>,
 }
 
 /// How the supervisor tests a connected node.
@@ -334,7 +344,7 @@ impl Supervisor {
     /// Connects and runs the preflight checks.
     async fn connect(&mut self) -> Result<(NodeConnections, Drivers), NodeError> {
         let endpoint = self.target.endpoint(self.options.timeout).await?;
-        self.current = Some(endpoint.clone());
+        self.last_endpoint = Some(endpoint.clone());
 
         let (conns, drivers) = match NodeConnections::connect(&endpoint, &self.options).await {
             Ok(established) => established,
@@ -412,7 +422,12 @@ impl Supervisor {
     }
 
     /// Sends heartbeats and repeats the preflight checks until the connections must be replaced.
-    /// Returns the cause.
+    /// Returns the cause, which is one of these:
+    ///
+    /// - The Sentinels report another primary.
+    /// - A connection has closed.
+    /// - A check finds the node unusable.
+    /// - [`MAX_MISSED_HEARTBEATS`] checks in a row fail for a transient reason.
     async fn wait_for_failure(
         &mut self,
         conns: &NodeConnections,
@@ -431,7 +446,7 @@ impl Supervisor {
         let mut missed = 0;
         loop {
             let check = tokio::select! {
-                failure = self.target.wait_for_change(self.current.as_ref()) => return failure,
+                failure = self.target.wait_for_change(&conns.endpoint) => return failure,
                 _ = drivers.join_next() => {
                     return NodeError::Unreachable("the connection was closed".to_owned());
                 }
@@ -455,7 +470,6 @@ impl Supervisor {
                 Check::Preflight => self.recheck(conns).await,
             };
             match result {
-                // `missed` counts the consecutive checks that failed for a transient reason.
                 Ok(()) => missed = 0,
                 Err(NodeError::Unreachable(_) | NodeError::NotReady(_)) => missed += 1,
                 Err(failure @ NodeError::Unusable(_)) => return failure,
@@ -548,7 +562,7 @@ impl Supervisor {
 
     /// Returns the node's address for logs, without credentials.
     fn describe(&self) -> String {
-        match &self.current {
+        match &self.last_endpoint {
             Some(endpoint) => format!("Redis at {endpoint}"),
             None => self.target.describe(),
         }
@@ -594,9 +608,9 @@ impl Target {
     }
 
     /// Waits until the primary differs from `current`, and returns the reason to reconnect. Never
-    /// completes for a fixed address, or if `current` is `None`.
-    async fn wait_for_change(&self, current: Option<&RedisEndpoint>) -> NodeError {
-        let (Self::Sentinels(sentinels), Some(current)) = (self, current) else {
+    /// completes for a fixed address.
+    async fn wait_for_change(&self, current: &RedisEndpoint) -> NodeError {
+        let Self::Sentinels(sentinels) = self else {
             return std::future::pending().await;
         };
 
