@@ -58,6 +58,27 @@ pub(super) struct WrittenOn {
     pub(super) conns: Arc<NodeConnections>,
 }
 
+/// The replies to [`RecordKey::claim_commands`].
+pub(super) struct ClaimReplies<'a> {
+    /// `OK` if `SET NX` wrote the claim, and nil if the key existed.
+    set: &'a Value,
+    /// The head of the record that existed after the `SET`.
+    head: &'a mut Value,
+    /// That record's remaining TTL.
+    pttl: &'a Value,
+}
+
+impl<'a> ClaimReplies<'a> {
+    /// Splits the replies to a pipeline that starts with the commands of a claim. Also returns the
+    /// replies to the commands that follow those.
+    pub(super) fn split_from(values: &'a mut [Value]) -> Result<(Self, &'a [Value]), StoreError> {
+        let [set, head, pttl, later @ ..] = values else {
+            return Err(errors::unexpected_reply());
+        };
+        Ok((Self { set, head, pttl }, later))
+    }
+}
+
 /// The Redis key of one record.
 pub(super) struct RecordKey<'a> {
     router: &'a Router,
@@ -98,24 +119,28 @@ impl<'a> RecordKey<'a> {
             .pttl(&self.name)
             .strlen(&self.name);
 
-        match route.query::<(Vec<u8>, i64, usize)>(&commands).await {
-            // `GETRANGE` returns an empty string both for a missing key and for an empty value. The
-            // key was missing if `PTTL` says so, or if `STRLEN` finds a record, which must have
-            // been written after the `GETRANGE`. An empty value is left to the next arm, and is
-            // unreadable.
-            Ok((head, pttl, length)) if head.is_empty() && (pttl == PTTL_MISSING || length > 0) => {
-                Ok(None)
-            }
-            Ok((head, pttl, length)) => Ok(Some(to_row(&self.id, head, pttl, length))),
+        let (head, pttl, strlen): (Vec<u8>, i64, usize) = match route.query(&commands).await {
+            Ok(replies) => replies,
             // Redis replied `WRONGTYPE`, so the key holds something other than a string. That is an
             // unreadable row, and not an absent one.
-            Err(StoreError::Corrupt(error)) => Ok(Some(Row {
-                bytes: bytes::Bytes::new(),
-                length: 0,
-                idle: Err(error),
-            })),
-            Err(error) => Err(error),
+            Err(StoreError::Corrupt(error)) => {
+                return Ok(Some(Row {
+                    bytes: bytes::Bytes::new(),
+                    length: 0,
+                    idle: Err(error),
+                }));
+            }
+            Err(error) => return Err(error),
+        };
+
+        // `GETRANGE` returns an empty string both for a missing key and for an empty value, which
+        // is an unreadable row. The key was missing if `PTTL` says so, or if `STRLEN` finds a
+        // record, which must then have been written after the `GETRANGE`.
+        let was_missing = head.is_empty() && (pttl == PTTL_MISSING || strlen > 0);
+        if was_missing {
+            return Ok(None);
         }
+        Ok(Some(to_row(&self.id, head, pttl, strlen)))
     }
 
     /// Reads the rest of the record that starts with `head`. It is read in chunks over a separate
@@ -124,12 +149,12 @@ impl<'a> RecordKey<'a> {
     /// Returns `None` if the record was deleted meanwhile. If it was replaced, the result has only
     /// the first bytes of the new record.
     ///
-    /// A record can change between chunks, so its first bytes, which include its state and token,
-    /// are read again *after* each chunk. They cannot have changed and then changed back, because a
-    /// stored outcome is final and a token is never reused after deletion. If they are unchanged,
-    /// the chunk therefore belongs to the same record.
+    /// A record can change between chunks, so its *summary*, the first bytes that include its state
+    /// and token, is read again after each chunk. It cannot have changed and then changed back,
+    /// because a stored outcome is final and a token is never reused after deletion. If it is
+    /// unchanged, the chunk therefore belongs to the same record.
     pub(super) async fn read_full(&self, head: &Row) -> Result<Option<Row>, StoreError> {
-        let start = &head.bytes[..head.bytes.len().min(codec::SUMMARY_LEN)];
+        let summary = &head.bytes[..head.bytes.len().min(codec::SUMMARY_LEN)];
         let mut bytes = Vec::with_capacity(head.length);
         bytes.extend_from_slice(&head.bytes);
 
@@ -138,23 +163,23 @@ impl<'a> RecordKey<'a> {
             let mut commands = pipe();
             commands
                 .getrange(&self.name, offset, offset + CHUNK_SIZE - 1)
-                .getrange(&self.name, 0, start.len().cast_signed() - 1)
+                .getrange(&self.name, 0, summary.len().cast_signed() - 1)
                 .strlen(&self.name);
 
             let route = Route {
                 size: Size::Large,
                 ..self.route()
             };
-            let (chunk, new_start, length): (Vec<u8>, Vec<u8>, usize) =
+            let (chunk, new_summary, length): (Vec<u8>, Vec<u8>, usize) =
                 route.query(&commands).await?;
 
-            let has_changed = new_start != start || length != head.length || chunk.is_empty();
-            if has_changed && new_start.is_empty() {
+            let has_changed = new_summary != summary || length != head.length || chunk.is_empty();
+            if has_changed && new_summary.is_empty() {
                 return Ok(None);
             }
             if has_changed {
                 return Ok(Some(Row {
-                    bytes: new_start.into(),
+                    bytes: new_summary.into(),
                     length,
                     idle: head.idle,
                 }));
@@ -202,16 +227,13 @@ impl<'a> RecordKey<'a> {
         command
     }
 
-    /// Interprets the replies to [`claim_commands`](Self::claim_commands). It may take the bytes
-    /// out of `head`.
+    /// Returns the result of a claim. If `replies` do not describe the existing record completely,
+    /// this takes another round trip.
     pub(super) async fn claim_result(
         &self,
-        set: &Value,
-        head: &mut Value,
-        pttl: &Value,
+        replies: ClaimReplies<'_>,
     ) -> Result<Written, StoreError> {
-        // `SET NX` replies `OK` if it wrote the claim, and nil if the key existed.
-        let existing = match (set, head, pttl) {
+        let existing = match (replies.set, replies.head, replies.pttl) {
             (Value::Okay, ..) => return Ok(Written::Created),
             (Value::Nil, Value::BulkString(head), Value::Int(pttl)) if !head.is_empty() => {
                 // If `GETRANGE` returned as much as was asked for, the record may be longer.
@@ -235,6 +257,10 @@ impl<'a> RecordKey<'a> {
     }
 
     /// Applies `change` if `when` holds.
+    ///
+    /// Most writes replace the writer's own claim, so the cheap `replace_claim.lua` is tried first
+    /// if it can make the write. If it does not find that claim, it writes nothing, and the general
+    /// `write.lua` decides.
     pub(super) async fn write(
         &self,
         route: Route<'_>,
@@ -253,13 +279,9 @@ impl<'a> RecordKey<'a> {
         };
         let route = Route { size, ..route };
 
-        // Most writes replace the writer's own claim, so the cheaper script for that goes first. It
-        // compares the stored state and token with these bytes. If they differ, it writes nothing,
-        // and the general script decides.
         if let Some(token) = replaceable_claim(when, change) {
-            let mut state_and_token = [codec::STATE_CLAIMED; STATE_AND_TOKEN_LEN];
-            state_and_token[1..].copy_from_slice(&token.0);
-            let arguments = (&state_and_token[..], row, retention_ms);
+            let expected = claimed_state_and_token(token);
+            let arguments = (&expected[..], row, retention_ms);
 
             let replies = REPLACE_CLAIM.run(route, &self.name, &arguments).await?;
             let is_replaced = replies.values == [Value::Int(1)];
@@ -293,9 +315,7 @@ impl<'a> RecordKey<'a> {
         })
     }
 
-    /// Returns the first four arguments of `write.lua`: the allowed phases, the required token, the
-    /// part of the ID that the record's header must contain, and the least time in milliseconds for
-    /// which the outcome must have been unknown.
+    /// Returns the first four arguments of `write.lua`, which are the condition of the write.
     fn predicate_arguments(&self, when: &Predicate) -> impl ToRedisArgs {
         let phase_names: Vec<&str> = when.phases.iter().map(<&str>::from).collect();
 
@@ -306,12 +326,10 @@ impl<'a> RecordKey<'a> {
             codec::millis(when.min_unknown_for)
         };
 
-        (
-            phase_names.join(","),
-            token_bytes(when),
-            codec::id_prefix(&self.id),
-            min_unknown_ms,
-        )
+        let phases = phase_names.join(",");
+        let token = token_bytes(when);
+        let id_prefix = codec::id_prefix(&self.id);
+        (phases, token, id_prefix, min_unknown_ms)
     }
 
     /// Deletes the value if it still has `expected_head`.
@@ -344,6 +362,14 @@ fn replaceable_claim(when: &Predicate, change: &Change<'_>) -> Option<ClaimToken
     } else {
         None
     }
+}
+
+/// Returns the bytes by which `replace_claim.lua` recognizes the header of the claim `token`.
+fn claimed_state_and_token(token: ClaimToken) -> [u8; STATE_AND_TOKEN_LEN] {
+    let mut bytes = [0; STATE_AND_TOKEN_LEN];
+    bytes[0] = codec::STATE_CLAIMED;
+    bytes[1..].copy_from_slice(&token.0);
+    bytes
 }
 
 /// Returns the token that a record must have, or an empty string for any.

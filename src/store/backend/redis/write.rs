@@ -1,4 +1,22 @@
 //! Writes a record, together with what the monitor, the index and the replicas require.
+//!
+//! A claim or a takeover starts an execution, so it must not be used if Redis may have lost an
+//! earlier record of the operation. [`RedisBackend::start_execution`] takes these steps:
+//!
+//! 1. It asks the monitor for the partition's [`Preconditions`]. They name the *verified*
+//!    connection, on which the monitor has polled the server for signs of data loss, and the epoch
+//!    that the poll found. If the current connection is not verified, it is polled first.
+//! 2. It writes on that connection. A new claim also reads the epoch, which must be unchanged.
+//! 3. It waits for the replicas.
+//! 4. It rejects the claim if the monitor has detected a loss in the meantime.
+//!
+//! A command-line tool may not have started the monitor. There are then no preconditions, and only
+//! the write and the wait remain.
+//!
+//! Every other write, and steps 2 and 3 of a takeover, are made by [`RedisBackend::update`].
+//!
+//! Futures on rare paths are boxed with `Box::pin`, so that they do not enlarge the future of every
+//! request.
 
 use std::pin::pin;
 
@@ -12,7 +30,7 @@ use super::{
     RedisBackend,
     conn::{errors, with_deadline},
     index::Member,
-    record::{RecordKey, WrittenOn},
+    record::{ClaimReplies, RecordKey, WrittenOn},
     router::{Purpose, Replies, Route},
 };
 use crate::{
@@ -46,14 +64,14 @@ impl RedisBackend {
                     // lost data could include an earlier record of the same operation, so the claim
                     // must not be used.
                     let has_lost_data =
-                        self.monitor.preconditions(key.partition) == Err(SuspendReason::DataLoss);
+                        self.monitor.suspension(key.partition) == Some(SuspendReason::DataLoss);
                     if has_lost_data && is_change_stored(&key.id, &written, change) {
                         return Err(StoreError::UnsafeClaim(SuspendReason::DataLoss));
                     }
                     return Ok(written);
                 }
                 Err(StoreError::Suspended(SuspendReason::DataUnverified)) => {
-                    Box::pin(self.monitor.verify(key.partition, route.deadline)).await?;
+                    Box::pin(self.monitor.poll_for_claim(key.partition, route.deadline)).await?;
                 }
                 Err(error) => return Err(error),
             }
@@ -80,7 +98,7 @@ impl RedisBackend {
             .map_err(StoreError::Suspended)?;
         let route = Route {
             purpose: Purpose::Claim,
-            connection: preconditions.map(|preconditions| preconditions.connection),
+            required_connection: preconditions.map(|preconditions| preconditions.connection),
             ..*route
         };
 
@@ -94,7 +112,7 @@ impl RedisBackend {
         // The monitor remembers a *tracked* claim, and reports data loss if that claim disappears.
         // Tracking therefore starts only after replication. Before that, a failover may lose the
         // claim harmlessly, because its request has not been sent.
-        if let Some(connection) = route.connection
+        if let Some(connection) = route.required_connection
             && is_row_stored(&key.id, &written, row)
         {
             self.monitor
@@ -105,11 +123,8 @@ impl RedisBackend {
 
     /// Writes the claim if no record exists, and returns the existing record otherwise, in one
     /// round trip. The pipeline also updates the index, on which no decision depends, and ends with
-    /// a read of the partition's epoch.
-    ///
-    /// `preconditions` holds what the monitor's last poll found: the verified connection, the
-    /// epoch, and whether the partition's slot is migrating. It is `None` if the monitor has not
-    /// started, as in a command-line tool. The epoch is then neither read nor checked.
+    /// a read of the partition's epoch. Without `preconditions`, the epoch is neither read nor
+    /// checked.
     async fn claim(
         &self,
         key: &RecordKey<'_>,
@@ -140,31 +155,29 @@ impl RedisBackend {
             }
             Err(error) => return Err(error),
         };
-        // The first three replies are those to `claim_commands`: the `SET NX`, and the first bytes
-        // and TTL of the record that then exists. They are followed by the replies to the index
-        // commands, if any, and last by the epoch, if it was read.
-        let [set, head, pttl, index_and_epoch @ ..] = &mut values[..] else {
-            return Err(errors::unexpected_reply());
-        };
+        let (claim_replies, later_replies) = ClaimReplies::split_from(&mut values)?;
 
-        let written = key.claim_result(set, head, pttl).await?;
+        let written = key.claim_result(claim_replies).await?;
         if !is_row_stored(&key.id, &written, row) {
             // The pipeline indexed this attempt although it lost to an existing record.
             self.index.queue_removal(partition, member);
             return Ok(WrittenOn { written, conns });
         }
 
-        if is_indexed && let Some(addition) = index_and_epoch.first() {
+        // The first command after those of the claim adds it to the index.
+        if is_indexed && let Some(addition) = later_replies.first() {
             self.index.confirm_addition(key, addition).await;
         }
+
         if let Some(preconditions) = preconditions {
-            // `confirm_claim` fails unless this is the epoch that the poll found. A different or
-            // missing epoch also quarantines the partition.
-            let epoch = index_and_epoch.last();
+            // The last command reads the epoch. Unless it is the one that the poll found, the claim
+            // fails, and a different or missing epoch also quarantines the partition.
+            let epoch = later_replies.last();
             self.monitor
                 .confirm_claim(partition, preconditions, epoch)?;
+
             // If the slot's migration was interrupted, an earlier record may be on a node that the
-            // claim did not reach. This check then suspends the partition, and `start_execution`
+            // claim did not reach. The refresh then suspends the partition, and `start_execution`
             // rejects the claim.
             if preconditions.is_migrating {
                 Box::pin(self.monitor.refresh_migrations()).await;
@@ -182,20 +195,14 @@ impl RedisBackend {
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
         let record = change.row.as_ref().map(|row| row.record);
+        // A record that is completed or deleted no longer belongs in the index.
         let is_resolved = record.is_none_or(is_completed);
         let is_purge = change.kind == WriteKind::Purge;
 
         // A monitor could mistake a record for a lost one if it was deleted, or if it expired early
         // after its completion. The write may be applied even if no reply arrives, so it is
-        // announced first. This instance's monitor is told in memory. A purge also leaves a marker
-        // in Redis, for the monitors of other instances.
-        match record {
-            None => self.monitor.expect_deletion(&key.id),
-            Some(record) if is_completed(record) => {
-                self.monitor.expect_completion(&key.id, record.retention);
-            }
-            Some(_) => {}
-        }
+        // announced first: to this instance's monitor, and for a purge also to all others.
+        self.announce_to_monitor(&key.id, record);
         if is_purge {
             Box::pin(key.mark_purge()).await?;
         }
@@ -216,7 +223,7 @@ impl RedisBackend {
             // The record was missing, and its holder's write has recreated it.
             Written::Created => {
                 if let Some(record) = record {
-                    Box::pin(self.check_recreated(key, record)).await;
+                    Box::pin(self.report_unexplained_absence(key, record)).await;
                 }
                 // The index entry may have been pruned while the record was missing.
                 if !is_resolved {
@@ -229,9 +236,21 @@ impl RedisBackend {
         replicate(key, written_on, change, route.deadline).await
     }
 
+    /// Tells the monitor of a write that may end the record `id` early. `new` is the record that
+    /// will be written, or `None` for a deletion.
+    fn announce_to_monitor(&self, id: &RecordId, new: Option<&Record>) {
+        match new {
+            None => self.monitor.expect_deletion(id),
+            Some(record) if is_completed(record) => {
+                self.monitor.expect_completion(id, record.retention);
+            }
+            Some(_) => {}
+        }
+    }
+
     /// Reports data loss after a holder found its record missing, unless the record was deleted
     /// deliberately or has expired.
-    async fn check_recreated(&self, key: &RecordKey<'_>, record: &Record) {
+    async fn report_unexplained_absence(&self, key: &RecordKey<'_>, record: &Record) {
         if self.monitor.may_have_expired(&key.id) {
             return;
         }
