@@ -62,10 +62,10 @@ pub(super) struct Index {
     /// Whether the index may lack one of this instance's claims, even though it is marked complete.
     /// That causes a rebuild. Retrying the addition instead would cost every request a round trip
     /// while the failure lasts.
-    missed_write: AtomicBool,
+    has_missed_claim: AtomicBool,
     /// Whether the last listing was complete and fit on one page. Only then does the next one read
     /// all sets with a single `ZUNION`, whose reply cannot be limited.
-    is_small: AtomicBool,
+    was_last_listing_small: AtomicBool,
 }
 
 impl Index {
@@ -73,8 +73,8 @@ impl Index {
         Self {
             router,
             removals: std::array::from_fn(|_| Mutex::default()),
-            missed_write: AtomicBool::new(false),
-            is_small: AtomicBool::new(false),
+            has_missed_claim: AtomicBool::new(false),
+            was_last_listing_small: AtomicBool::new(false),
         }
     }
 
@@ -112,7 +112,7 @@ impl Index {
             // it. A second, random member keeps the record listed.
             Box::pin(self.add(key)).await;
         } else if *reply != Value::Int(1) {
-            self.missed_write.store(true, Relaxed);
+            self.has_missed_claim.store(true, Relaxed);
         }
     }
 
@@ -127,7 +127,7 @@ impl Index {
 
         let added = add_member(route, key.partition, &key.id).await;
         if added.is_err() {
-            self.missed_write.store(true, Relaxed);
+            self.has_missed_claim.store(true, Relaxed);
         }
     }
 
@@ -186,10 +186,23 @@ async fn add_member(
     scripts::allow_oom(route, "ZADD", &partition.index_key, (score, member)).await
 }
 
-/// Returns whether a record is completed, or `None` if it is unreadable.
-fn is_completed(id: &RecordId, row: &Row) -> Option<bool> {
-    let header = codec::decode_header(id, &row.bytes).ok()?;
-    Some(header.phase == RecordPhase::Completed)
+/// The state of a record, as far as the index depends on it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RowState {
+    Unresolved,
+    Completed,
+    /// A rebuild does not add such a record, but a listing keeps one that has a member.
+    Unreadable,
+}
+
+impl RowState {
+    fn of(id: &RecordId, row: &Row) -> Self {
+        match codec::decode_header(id, &row.bytes) {
+            Ok(header) if header.phase == RecordPhase::Completed => Self::Completed,
+            Ok(_) => Self::Unresolved,
+            Err(_) => Self::Unreadable,
+        }
+    }
 }
 
 /// Returns whether `reply` consists of the marker of a complete set.

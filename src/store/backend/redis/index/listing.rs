@@ -4,8 +4,12 @@
 //! lists all unresolved records of its partition, which a special member, the *marker*, shows. The
 //! parent module describes the format.
 //!
-//! A member is *stale* if its record is completed or gone. A listing checks every member against
-//! its record, and removes the stale ones.
+//! A page is made in three steps:
+//!
+//! 1. Read the members that follow the cursor, and delete any set that turns out to be corrupt.
+//! 2. Cut them off at the page's limit.
+//! 3. Read each member's record. A member whose record is completed or gone is *stale*, and is
+//!    removed from its set.
 
 use std::{mem, sync::atomic::Ordering::Relaxed};
 
@@ -14,8 +18,8 @@ use oncegate_core::idempotency::RecordId;
 use redis::{Cmd, ToRedisArgs, pipe};
 
 use super::{
-    COMPLETE, Index, RawMembers, is_complete_marker, is_completed, member::StoredMember,
-    read_marker, zrange,
+    COMPLETE, Index, RawMembers, RowState, is_complete_marker, member::StoredMember, read_marker,
+    zrange,
 };
 use crate::store::{
     StoreError,
@@ -38,14 +42,23 @@ struct Found {
     is_complete: bool,
 }
 
+/// What one round trip has read from a set.
+struct SetContents {
+    /// The requested range of members, which has not been validated.
+    raw_members: RawMembers,
+    /// Whether the set was marked as complete both before and after that range was read.
+    is_complete: bool,
+    /// Whether any member's score is not 0. The range may then lack members.
+    has_other_score: bool,
+}
+
 impl Index {
     /// Returns up to `limit` unresolved records that follow `after`, in ID order. A partition that
     /// fails only makes the page incomplete, so that the records in the others are still counted.
     pub(crate) async fn page(&self, after: Option<RecordId>, limit: usize) -> RowPage {
-        // This is set if this instance has failed to index one of its claims.
-        let has_missed_write = self.missed_write.load(Relaxed);
+        let has_missed_claim = self.has_missed_claim.load(Relaxed);
         let found = self.find_members(after, limit).await;
-        let mut is_complete = found.is_complete && !has_missed_write;
+        let mut is_complete = found.is_complete && !has_missed_claim;
         let mut members = found.members;
 
         // The page ends at the `limit`th member. A record can have several, so the page may hold
@@ -57,7 +70,8 @@ impl Index {
             next = Some(Cursor::After(last_id));
         }
         let is_only_page = after.is_none() && next.is_none();
-        self.is_small.store(is_complete && is_only_page, Relaxed);
+        self.was_last_listing_small
+            .store(is_complete && is_only_page, Relaxed);
 
         let by_partition = members.chunk_by(|one, other| {
             Partition::number_of(&one.id) == Partition::number_of(&other.id)
@@ -81,9 +95,9 @@ impl Index {
     /// Returns the members that follow `after`. It finds more than `limit` of them if there are
     /// more, which shows that there is a next page.
     async fn find_members(&self, after: Option<RecordId>, limit: usize) -> Found {
-        // `is_small` means that the previous listing was complete and fit on one page. All sets can
-        // then be read with one command, whose reply has no limit.
-        let may_read_all = after.is_none() && self.is_small.load(Relaxed);
+        // One command can read all sets, but its reply has no limit. It is therefore used only if
+        // the previous listing was complete and fit on one page.
+        let may_read_all = after.is_none() && self.was_last_listing_small.load(Relaxed);
         if may_read_all && let Some(members) = self.read_all_members().await {
             return Found {
                 members,
@@ -144,7 +158,8 @@ impl Index {
     }
 
     /// Returns up to `limit` of the partition's members that follow the record `after`. It first
-    /// removes the members that writes have queued for removal.
+    /// removes the members that writes have queued for removal, and deletes the set if it is
+    /// corrupt.
     async fn read_members(
         &self,
         partition: &Partition,
@@ -154,6 +169,36 @@ impl Index {
         let queued = mem::take(&mut *self.removals[partition.number].lock());
         self.remove(partition, &queued).await;
 
+        let contents = self.read_set(partition, after, limit).await?;
+        let members: Vec<_> = contents
+            .raw_members
+            .iter()
+            .filter_map(|member| StoredMember::parse(member))
+            .filter(|member| Partition::number_of(&member.id) == partition.number)
+            .collect();
+
+        let has_invalid_member = members.len() != contents.raw_members.len();
+        if has_invalid_member || contents.has_other_score {
+            self.delete_corrupt_set(partition).await?;
+            return Ok(Found {
+                members,
+                is_complete: false,
+            });
+        }
+
+        Ok(Found {
+            members,
+            is_complete: contents.is_complete,
+        })
+    }
+
+    /// Reads up to `limit` members that follow the record `after`, and the state of their set.
+    async fn read_set(
+        &self,
+        partition: &Partition,
+        after: Option<RecordId>,
+        limit: usize,
+    ) -> Result<SetContents, StoreError> {
         // A member is an ID followed by more hex digits, and `~` sorts after every hex digit. The
         // range therefore starts after all members of the record `after`. It ends before `~`, which
         // excludes the marker.
@@ -176,25 +221,10 @@ impl Index {
             self.route(partition).query(&commands).await?;
         let (marker_before, raw_members, marker_after, below_zero, above_zero) = replies;
 
-        let members: Vec<_> = raw_members
-            .iter()
-            .filter_map(|member| StoredMember::parse(member))
-            .filter(|member| Partition::number_of(&member.id) == partition.number)
-            .collect();
-
-        let has_invalid_member = members.len() != raw_members.len();
-        let has_other_score = !below_zero.is_empty() || !above_zero.is_empty();
-        if has_invalid_member || has_other_score {
-            self.delete_corrupt_set(partition).await?;
-            return Ok(Found {
-                members,
-                is_complete: false,
-            });
-        }
-
-        Ok(Found {
-            members,
+        Ok(SetContents {
+            raw_members,
             is_complete: is_complete_marker(&marker_before) && is_complete_marker(&marker_after),
+            has_other_score: !below_zero.is_empty() || !above_zero.is_empty(),
         })
     }
 
@@ -220,8 +250,7 @@ impl Index {
         ids.dedup();
 
         let mut records = scan::read_summaries(&self.router, &ids).await?;
-        // An unreadable record, for which `is_completed` returns `None`, stays in the listing.
-        records.retain(|(id, row)| is_completed(id, row) != Some(true));
+        records.retain(|(id, row)| RowState::of(id, row) != RowState::Completed);
 
         let mut stale = Vec::new();
         for member in members {

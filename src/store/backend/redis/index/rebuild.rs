@@ -22,8 +22,7 @@ use futures_util::future::{join_all, try_join_all};
 use redis::Cmd;
 
 use super::{
-    BUILDING, COMPLETE, Index, RawMembers, add_member, is_complete_marker, is_completed,
-    read_marker,
+    BUILDING, COMPLETE, Index, RawMembers, RowState, add_member, is_complete_marker, read_marker,
 };
 use crate::store::{
     StoreError,
@@ -32,7 +31,7 @@ use crate::store::{
         redis::{
             partition::Partition,
             scan,
-            scripts::{self, Script},
+            scripts::{self, Expiry, Script},
         },
     },
 };
@@ -54,9 +53,9 @@ impl Index {
     /// even if the index is still incomplete.
     pub(crate) async fn maintain(&self) -> Result<IndexProgress, StoreError> {
         // A claim of this instance may be missing from a set that is marked complete.
-        if self.missed_write.load(Relaxed) {
+        if self.has_missed_claim.load(Relaxed) {
             self.invalidate().await?;
-            self.missed_write.store(false, Relaxed);
+            self.has_missed_claim.store(false, Relaxed);
             // The pause keeps a failure that persists from causing continuous scanning.
             return Ok(IndexProgress::Idle);
         }
@@ -66,31 +65,29 @@ impl Index {
         let key = first_partition.key("reindex");
         let stored: Option<Vec<u8>> = self.route(first_partition).command(Cmd::get(&key)).await?;
 
-        // `next` is the page for the next step, or `None` if the scan has just ended.
-        let next = match parse_progress(stored.as_deref(), &layout) {
-            Some(cursor) => self.index_page(&cursor).await?,
-            None => {
+        let progress = match Progress::parse(stored.as_deref(), &layout) {
+            Progress::At(cursor) => self.index_page(&cursor).await?,
+            Progress::NotScanning => {
                 let needs_rebuild = self.mark_incomplete_sets().await?;
                 if !needs_rebuild {
                     return Ok(IndexProgress::Idle);
                 }
-                Some(Cursor::Start)
+                Progress::At(Cursor::Start)
             }
         };
 
-        // The swap replaces the progress only if it is still the one that was read above, and
-        // replies with the value that is stored afterwards.
-        let progress = format_progress(next.as_ref(), &layout).into_bytes();
+        // The swap replaces the progress only if it is still the one that was read above.
+        let encoded = progress.encode(&layout).into_bytes();
         let route = self.route(first_partition);
-        let no_ttl = None;
-        let mut replies = scripts::swap(route, &key, stored.as_deref(), &progress, no_ttl).await?;
-        let stored_afterwards: Option<Vec<u8>> = replies.take_last()?;
-        let has_won_swap = stored_afterwards == Some(progress);
+        let swapped =
+            scripts::swap(route, &key, stored.as_deref(), &encoded, Expiry::Never).await?;
+        let has_won_swap = swapped.stored == Some(encoded);
         if !has_won_swap {
             return Ok(IndexProgress::Idle);
         }
 
-        if next.is_none() {
+        let has_scan_ended = progress == Progress::NotScanning;
+        if has_scan_ended {
             // A set that was deleted during the scan has lost its marker, so it waits for the next
             // rebuild.
             self.swap_markers(&self.router.partitions, BUILDING, COMPLETE)
@@ -137,24 +134,23 @@ impl Index {
         Ok(true)
     }
 
-    /// Adds the unresolved records on one page of a scan, and returns the next page's cursor.
-    async fn index_page(&self, cursor: &Cursor) -> Result<Option<Cursor>, StoreError> {
+    /// Adds the unresolved records on one page of a scan, and returns the progress after it.
+    async fn index_page(&self, cursor: &Cursor) -> Result<Progress, StoreError> {
         let Some(page) = scan::page(&self.router, cursor, RECORDS_PER_STEP).await? else {
             // The cursor is not from this store.
-            return Ok(Some(Cursor::Start));
+            return Ok(Progress::At(Cursor::Start));
         };
 
         let mut additions = Vec::new();
         for (id, row) in &page.records {
-            // An unreadable record, for which `is_completed` returns `None`, is not added.
-            if is_completed(id, row) == Some(false) {
+            if RowState::of(id, row) == RowState::Unresolved {
                 let partition = self.router.partition_of(id);
                 additions.push(add_member(self.route(partition), partition, id));
             }
         }
         try_join_all(additions).await?;
 
-        Ok(page.next)
+        Ok(page.next.map_or(Progress::NotScanning, Progress::At))
     }
 
     /// Replaces the marker of each set in which it is `expected`.
@@ -177,20 +173,37 @@ impl Index {
     }
 }
 
-/// Returns the cursor in the stored `progress`, if a scan of this `layout` is running.
-fn parse_progress(progress: Option<&[u8]>, layout: &str) -> Option<Cursor> {
-    let progress = str::from_utf8(progress?).ok()?;
-    let (cursor, _nonce) = progress.strip_prefix(layout)?.split_once(' ')?;
-    cursor.parse().ok()
+/// How far the scan of a rebuild has got.
+#[derive(Debug, PartialEq, Eq)]
+enum Progress {
+    /// No scan is running, or the scan has just ended.
+    NotScanning,
+    /// The scan continues at this page.
+    At(Cursor),
 }
 
-/// Returns the progress of a scan that continues at `next`, or that has ended.
-fn format_progress(next: Option<&Cursor>, layout: &str) -> String {
-    let Some(cursor) = next else {
-        return String::new();
-    };
+impl Progress {
+    /// Parses the `stored` progress. One that is malformed, or from another `layout`, is ignored.
+    fn parse(stored: Option<&[u8]>, layout: &str) -> Self {
+        let cursor = stored.and_then(|bytes| parse_cursor(bytes, layout));
+        cursor.map_or(Self::NotScanning, Self::At)
+    }
 
-    // If this fails, two instances may both believe that they won a swap, and scan the same page.
-    let nonce = getrandom::u32().unwrap_or_default();
-    format!("{layout}{cursor} {nonce}")
+    /// Returns the value to store, with a new nonce.
+    fn encode(&self, layout: &str) -> String {
+        let Self::At(cursor) = self else {
+            return String::new();
+        };
+
+        // If this fails, two instances may both believe that they won a swap, and scan the same
+        // page.
+        let nonce = getrandom::u32().unwrap_or_default();
+        format!("{layout}{cursor} {nonce}")
+    }
+}
+
+fn parse_cursor(progress: &[u8], layout: &str) -> Option<Cursor> {
+    let progress = str::from_utf8(progress).ok()?;
+    let (cursor, _nonce) = progress.strip_prefix(layout)?.split_once(' ')?;
+    cursor.parse().ok()
 }
