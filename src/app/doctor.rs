@@ -194,8 +194,8 @@ pub(crate) async fn check_unknown_in_store(settings: &store::Settings) -> Option
     };
     let store = open(&without_replicas).await.ok()?;
 
-    let (totals, is_complete) = unresolved::count(&store).await;
-    Some(describe_unknown_totals(totals, is_complete))
+    let counted = unresolved::count(&store).await;
+    Some(describe_unknown_totals(counted.totals, counted.is_complete))
 }
 
 /// Describes `totals`. `is_complete` states whether they include every unknown record.

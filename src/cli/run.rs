@@ -77,7 +77,7 @@ pub(super) fn execute(args: Args) -> Result<Exit, CliError> {
     // With `RollbackOnly`, the ID settings must be those that the store accepted last, or those
     // that it accepted before them.
     let change = if args.accept_config_change {
-        ConfigChange::Accepted
+        ConfigChange::Allowed
     } else {
         ConfigChange::RollbackOnly
     };

@@ -57,8 +57,15 @@ pub(crate) struct IdCheck {
     store: Arc<Store>,
     /// The settings with which this instance is running.
     own: IdSettings,
-    /// The permission for the check at startup, or `None` once that check has passed.
-    pending: Option<ConfigChange>,
+    startup: StartupCheck,
+}
+
+/// The state of the check at startup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum StartupCheck {
+    /// The store has not answered yet, so the check must be repeated with this permission.
+    Pending(ConfigChange),
+    Passed,
 }
 
 impl IdCheck {
@@ -77,9 +84,9 @@ impl IdCheck {
         let mut check = Self {
             store,
             own,
-            pending: Some(permission),
+            startup: StartupCheck::Pending(permission),
         };
-        check.check_pending().await?;
+        check.try_startup_check().await?;
 
         check.store.watch_identity();
         Ok(check)
@@ -88,9 +95,9 @@ impl IdCheck {
     /// Repeats the check at startup until it passes, and then waits forever. Returns only if the
     /// check finds a mismatch. Cancel-safe.
     pub(crate) async fn watch(&mut self) -> Mismatch {
-        while self.pending.is_some() {
+        while self.startup != StartupCheck::Passed {
             tokio::time::sleep(POLL_INTERVAL).await;
-            if let Err(mismatch) = self.check_pending().await {
+            if let Err(mismatch) = self.try_startup_check().await {
                 return mismatch;
             }
         }
@@ -124,15 +131,15 @@ impl IdCheck {
         // route. They are saved too, provided that at least one route enforces. Once the store
         // lists the shadow route, it can start to enforce without --accept-config-change.
         if after_reload != self.own {
-            self.check_reloaded(&after_reload).await?;
+            self.check_and_save_reloaded(&after_reload).await?;
         }
         self.own = after_reload;
         Ok(())
     }
 
-    /// Runs [`check`](Self::check) on the settings of a reloaded file, with the permission that a
-    /// reload has.
-    async fn check_reloaded(&self, after_reload: &IdSettings) -> Result<(), String> {
+    /// Runs [`check_and_save`](Self::check_and_save) on the settings of a reloaded file, with the
+    /// permission that a reload has.
+    async fn check_and_save_reloaded(&self, after_reload: &IdSettings) -> Result<(), String> {
         // This is true if a route starts to enforce, or one that did not enforce is removed.
         let enforces_more = after_reload.enforces_more_than(&self.own);
         let permission = if enforces_more {
@@ -146,7 +153,7 @@ impl IdCheck {
             ConfigChange::RollbackOnly
         };
 
-        match self.check(after_reload, permission).await {
+        match self.check_and_save(after_reload, permission).await {
             Ok(()) => Ok(()),
             Err(CheckError::Mismatch(mismatch)) => Err(mismatch.reload_error()),
             Err(CheckError::Store(error)) if enforces_more => Err(format!(
@@ -161,15 +168,15 @@ impl IdCheck {
 
     /// Makes one attempt at the check at startup, unless it has passed. A store error suspends
     /// claims, and leaves the check pending.
-    async fn check_pending(&mut self) -> Result<(), Mismatch> {
-        let Some(permission) = self.pending else {
+    async fn try_startup_check(&mut self) -> Result<(), Mismatch> {
+        let StartupCheck::Pending(permission) = self.startup else {
             return Ok(());
         };
 
         let suspensions = self.store.suspensions();
-        match self.check(&self.own, permission).await {
+        match self.check_and_save(&self.own, permission).await {
             Ok(()) => {
-                self.pending = None;
+                self.startup = StartupCheck::Passed;
                 suspensions.resume(SuspendReason::ConfigUnverified);
             }
             Err(CheckError::Mismatch(mismatch)) => return Err(mismatch),
@@ -186,25 +193,26 @@ impl IdCheck {
 
     /// Compares `own` with the store, and saves it there if it passes. Does nothing if no route
     /// enforces, because there are then no record IDs to compare.
-    async fn check(&self, own: &IdSettings, permission: ConfigChange) -> Result<(), CheckError> {
+    async fn check_and_save(
+        &self,
+        own: &IdSettings,
+        permission: ConfigChange,
+    ) -> Result<(), CheckError> {
         if !own.is_enforcing() {
             return Ok(());
         }
 
-        // `Store` keeps in memory the last readable value that this instance has seen. Both
-        // `read_or_restore_settings` and `swap_and_observe_settings` update that copy, and `mark`
-        // and `id` read from it. If the store has lost its value, `read_or_restore_settings` writes
-        // the copy back, so that the store is not mistaken for a new one.
+        // The store remembers the last readable value that this instance has seen. If the stored
+        // value was lost, this read writes it back, so that the store is not taken for a new one.
         let store = &self.store;
         let mut stored = store.read_or_restore_settings().await?;
         for _ in 0..MAX_ATTEMPTS {
             // A marked store is refused before anything is written, so neither
             // --accept-config-change nor a reload can change settings that have a mark.
             //
-            // A missing or damaged value gives an empty identity, without a mark. The mark in the
-            // remembered copy then still applies, and `compare` reports any damage.
+            // A missing or damaged value has no mark, but the remembered one still applies.
             let identity = Identity::of(stored.as_deref()).unwrap_or_default();
-            if let Some(mark) = identity.moved.or_else(|| store.mark()) {
+            if let Some(mark) = identity.moved.or_else(|| store.remembered_mark()) {
                 return Err(Mismatch::of_mark(&mark).into());
             }
 

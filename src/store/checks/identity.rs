@@ -54,11 +54,6 @@ const READ_VALIDITY: Duration = Duration::from_secs(9);
 /// clocks that run at different rates.
 pub(in crate::store) const NOTICE_TIME: Duration = Duration::from_secs(10);
 
-/// The value of `valid_until` in a store that is not watched, whose claims need no read.
-const ALWAYS_VALID: u64 = u64::MAX;
-/// The value of `valid_until` in a watched store until a read finds no mark.
-const NO_VALID_READ: u64 = 0;
-
 /// As the expected value of a swap of the settings, this requires that the store has none.
 const IF_MISSING: Option<&[u8]> = None;
 /// As the new value of such a swap, this makes it a plain read, whatever value is expected.
@@ -130,11 +125,35 @@ pub(in crate::store) fn random_id() -> String {
 pub(in crate::store) struct IdentityWatch {
     /// The copy from which lost settings are restored. [`Store::observe`] updates it.
     latest: Mutex<Observation>,
-    /// When the latest read that found no mark stops being valid, in milliseconds since boot. It is
-    /// [`ALWAYS_VALID`] until [`Store::watch_identity`] sets it to [`NO_VALID_READ`].
-    valid_until: AtomicU64,
+    /// This is unlimited until [`Store::watch_identity`] revokes it.
+    unmarked_until: Validity,
     /// Allows one warning about a failed read every 90 seconds.
     failure_log: LogLimiter<90>,
+}
+
+/// Until when claims may rely on the reads that have found no mark, in milliseconds since boot.
+struct Validity(AtomicU64);
+
+impl Validity {
+    /// Returns the validity for a store that is not watched, whose claims need no read.
+    fn unlimited() -> Self {
+        Self(AtomicU64::new(u64::MAX))
+    }
+
+    /// Ends the validity, until a read extends it again.
+    fn revoke(&self) {
+        self.0.store(0, SeqCst);
+    }
+
+    /// Accounts for a read that was sent at `sent_at`, and found no mark.
+    fn extend_for_read(&self, sent_at: BootTime) {
+        let end = sent_at.as_millis() + READ_VALIDITY.as_secs() * 1000;
+        self.0.fetch_max(end, SeqCst);
+    }
+
+    fn end_millis(&self) -> u64 {
+        self.0.load(SeqCst)
+    }
 }
 
 /// The latest readable settings, and their identity.
@@ -174,14 +193,14 @@ impl IdentityWatch {
 
         Self {
             latest: Mutex::new(latest),
-            valid_until: AtomicU64::new(ALWAYS_VALID),
+            unmarked_until: Validity::unlimited(),
             failure_log: LogLimiter::new(),
         }
     }
 
     /// Returns whether a read that found no mark is still valid, or the store is not watched.
     pub(in crate::store) fn is_recently_unmarked(&self) -> bool {
-        BootTime::now().as_millis() < self.valid_until.load(SeqCst)
+        BootTime::now().as_millis() < self.unmarked_until.end_millis()
     }
 }
 
@@ -192,14 +211,14 @@ impl Store {
     }
 
     /// Returns the mark that this instance obeys.
-    pub(in crate::store) fn mark(&self) -> Option<Mark> {
+    pub(in crate::store) fn remembered_mark(&self) -> Option<Mark> {
         self.identity.latest.lock().identity.moved.clone()
     }
 
     /// Makes claims depend on a recent read of the settings, and reads them in the background until
     /// the store is dropped.
     pub(in crate::store) fn watch_identity(self: &Arc<Self>) {
-        self.identity.valid_until.store(NO_VALID_READ, SeqCst);
+        self.identity.unmarked_until.revoke();
 
         let weak_store = Arc::downgrade(self);
         tokio::spawn(async move {
@@ -239,12 +258,11 @@ impl Store {
     pub(in crate::store) async fn confirm_unmarked(&self) -> Result<(), StoreError> {
         let read = self.swap_and_observe_settings(None, ONLY_READ).await;
 
-        // The read reports its result through `observe`, which extends `valid_until` if there is no
-        // mark, and remembers the mark otherwise. `read` itself is needed only for its error.
+        // The read has passed what it found to `observe`, so the checks below see its result.
         if self.identity.is_recently_unmarked() {
             return Ok(());
         }
-        if self.mark().is_some() {
+        if self.remembered_mark().is_some() {
             return Err(StoreError::UnsafeClaim(SuspendReason::Moved));
         }
 
@@ -275,7 +293,7 @@ impl Store {
     }
 
     /// Remembers the `settings` that a read returned. The read was sent at `sent_at`. If the store
-    /// is marked, suspends claims. Otherwise extends `valid_until`, and lifts that suspension.
+    /// is marked, suspends claims. Otherwise extends the validity, and lifts that suspension.
     fn observe(&self, settings: Option<Bytes>, sent_at: BootTime) {
         let mut latest = self.identity.latest.lock();
 
@@ -291,8 +309,7 @@ impl Store {
                  store.url once it has succeeded (docs/guides/migrate.md)";
             self.suspensions.suspend(SuspendReason::Moved, message);
         } else {
-            let valid_until = sent_at.as_millis() + READ_VALIDITY.as_secs() * 1000;
-            self.identity.valid_until.fetch_max(valid_until, SeqCst);
+            self.identity.unmarked_until.extend_for_read(sent_at);
             self.suspensions.resume(SuspendReason::Moved);
         }
     }
@@ -346,7 +363,7 @@ mod tests {
             .await
             .unwrap();
 
-        store.identity.valid_until.store(NO_VALID_READ, SeqCst);
+        store.identity.unmarked_until.revoke();
         // No read is valid and a new one fails, so a mark cannot be ruled out.
         faults.lock().settings_error = Some(|| StoreError::Unreachable("a test".into()));
         assert!(matches!(
@@ -358,7 +375,7 @@ mod tests {
         faults.lock().settings_error = None;
         assert_eq!(try_claim(&store, 2, 2).await.unwrap(), SwapResult::Applied);
 
-        store.identity.valid_until.store(NO_VALID_READ, SeqCst);
+        store.identity.unmarked_until.revoke();
         // The new read finds a mark. Each claim in this test has its own key and token.
         let marked = settings(copying());
         let swap = store.swap_settings(Some(&unmarked), Some(&marked));
@@ -372,15 +389,15 @@ mod tests {
     #[test]
     fn validity_counts_from_the_sending_of_the_read() {
         let (store, _) = stub();
-        store.identity.valid_until.store(NO_VALID_READ, SeqCst);
+        store.identity.unmarked_until.revoke();
 
         // A read that was sent at 500 ms is valid for 9,000 ms more.
         store.observe(Some(settings(None)), BootTime::from_millis(500));
-        assert_eq!(store.identity.valid_until.load(SeqCst), 9_500);
+        assert_eq!(store.identity.unmarked_until.end_millis(), 9_500);
 
         // A read that finds a mark extends nothing.
         store.observe(Some(settings(copying())), BootTime::from_millis(700));
-        assert_eq!(store.identity.valid_until.load(SeqCst), 9_500);
+        assert_eq!(store.identity.unmarked_until.end_millis(), 9_500);
     }
 
     #[test]

@@ -200,9 +200,17 @@ impl Snapshot {
     }
 }
 
-/// Makes one count, independently of the background task. Returns the totals over all routes, and
-/// whether they include every unknown record.
-pub async fn count(store: &Store) -> (UnknownTotals, bool) {
+/// The result of [`count`].
+#[derive(Clone, Copy, Debug)]
+pub struct UnknownCount {
+    /// The totals over all routes.
+    pub totals: UnknownTotals,
+    /// Whether the totals include every unknown record.
+    pub is_complete: bool,
+}
+
+/// Makes one count, independently of the background task.
+pub async fn count(store: &Store) -> UnknownCount {
     let snapshot = Snapshot::read(store).await;
     let now = timestamp::now();
 
@@ -210,7 +218,10 @@ pub async fn count(store: &Store) -> (UnknownTotals, bool) {
     for record in snapshot.records.values() {
         totals.add(record, now);
     }
-    (totals, snapshot.is_complete)
+    UnknownCount {
+        totals,
+        is_complete: snapshot.is_complete,
+    }
 }
 
 /// The state of the background task.

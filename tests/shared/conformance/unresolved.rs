@@ -154,8 +154,10 @@ async fn count_includes_expired_claims_but_not_shadow_records(store: Instances) 
             .filter(StoredRecord::is_outcome_unknown)
     })
     .await;
-    let (totals, is_complete) = count(&store).await;
-    assert_eq!((totals.count, totals.expiring, is_complete), (2, 0, true));
+    let counted = count(&store).await;
+    let totals = counted.totals;
+    assert!(counted.is_complete);
+    assert_eq!((totals.count, totals.expiring), (2, 0));
     assert!(totals.oldest_age > 50 * 365 * 24 * HOUR, "{totals:?}");
     assert!(
         (HOUR / 2..2 * HOUR).contains(&totals.earliest_expiry),

@@ -1,4 +1,8 @@
 //! Decides whether an instance may use its ID settings, given how they relate to the stored ones.
+//!
+//! The store remembers the *accepted* settings, and the *previous* ones that were accepted before
+//! those. A start with the previous settings is a *rollback*. A *mark* shows that
+//! `oncegate migrate` is moving the store's records, or has moved them.
 
 use super::stored::FORMAT_VERSION;
 use crate::store::checks::identity::Mark;
@@ -28,9 +32,8 @@ pub(crate) enum ConfigChange {
     /// Only the previous settings are permitted. This applies to any other reload, and to a normal
     /// start.
     RollbackOnly,
-    /// Any settings are permitted, because the operator has passed `--accept-config-change`. The
-    /// variant is named after that flag, and not after the store's accepted settings.
-    Accepted,
+    /// Any settings are permitted, because the operator has passed `--accept-config-change`.
+    Allowed,
 }
 
 /// Why this instance's settings cannot be used with those in the store.
@@ -118,26 +121,26 @@ pub(super) fn decide(
     verdict: Verdict,
     permission: ConfigChange,
 ) -> Result<Option<String>, Mismatch> {
-    use ConfigChange::{Accepted, Refused, RollbackOnly};
+    use ConfigChange::{Allowed, Refused, RollbackOnly};
 
     let warning = match (verdict, permission) {
-        (Verdict::New, Refused | RollbackOnly | Accepted) => {
+        (Verdict::New, Refused | RollbackOnly | Allowed) => {
             format!("initialising a {NEW_STORE}; {NEW_STORE_REMEDY}")
         }
 
         (Verdict::Same, Refused | RollbackOnly) => return Ok(None),
-        (Verdict::Same, Accepted) => NEEDLESS_FLAG.to_owned(),
+        (Verdict::Same, Allowed) => NEEDLESS_FLAG.to_owned(),
 
         (Verdict::Rollback(mismatch), Refused) => return Err(mismatch),
-        (Verdict::Rollback(mismatch), RollbackOnly | Accepted) => {
+        (Verdict::Rollback(mismatch), RollbackOnly | Allowed) => {
             format!("returning to the previous settings: {mismatch}")
         }
 
         (Verdict::Incompatible(mismatch), Refused | RollbackOnly) => return Err(mismatch),
-        (Verdict::Incompatible(mismatch @ Mismatch::NewerRelease(_)), Accepted) => {
+        (Verdict::Incompatible(mismatch @ Mismatch::NewerRelease(_)), Allowed) => {
             return Err(mismatch);
         }
-        (Verdict::Incompatible(mismatch), Accepted) => {
+        (Verdict::Incompatible(mismatch), Allowed) => {
             format!("accepted by --accept-config-change: {mismatch}")
         }
     };
