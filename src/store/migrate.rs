@@ -16,21 +16,17 @@ mod error;
 mod inventory;
 mod mark;
 mod side;
+mod survey;
 
 use std::time::Duration;
 
-use oncegate_core::{
-    idempotency::{
-        RecordId, RecordPhase,
-        record::codec::{self, DecodeError, Encoding},
-    },
-    routes::id_settings::IdSettings,
-};
+use oncegate_core::{idempotency::RecordId, routes::id_settings::IdSettings};
 
 use self::{
     copy::Copier,
     inventory::Inventory,
     side::{Access, Role, Side},
+    survey::Survey,
 };
 pub(crate) use self::{copy::Tally, error::MigrateError};
 use super::{
@@ -73,14 +69,6 @@ struct Checked {
     destination: Side,
 }
 
-/// What the first listing of the source found.
-struct Survey {
-    /// The number of records in any state.
-    count: usize,
-    /// The completed records. The others are left out, because running requests may release them.
-    completed: Inventory,
-}
-
 impl<'a> Migration<'a> {
     /// Prepares to move the namespace of `to` out of the store `from`.
     pub(crate) fn new(
@@ -109,13 +97,13 @@ impl<'a> Migration<'a> {
 
     /// Makes the checks, and counts what [`run`](Self::run) would do. Writes and creates nothing.
     pub(crate) async fn dry_run(&self) -> Result<Tally, MigrateError> {
-        let checked = self.check(Access::Read).await?;
+        let checked = self.open_and_check(Access::Read).await?;
         self.copier(&checked).compare().await
     }
 
     /// Moves the records. The move is complete only if the result has no conflicts.
     pub(crate) async fn run(&self) -> Result<Tally, MigrateError> {
-        let mut checked = self.check(Access::Write).await?;
+        let mut checked = self.open_and_check(Access::Write).await?;
         checked.destination.check_health().await?;
         checked.source.check_no_quarantine().await?;
 
@@ -151,7 +139,7 @@ impl<'a> Migration<'a> {
     }
 
     /// Opens both stores, and makes the checks that only read.
-    async fn check(&self, destination_access: Access) -> Result<Checked, MigrateError> {
+    async fn open_and_check(&self, destination_access: Access) -> Result<Checked, MigrateError> {
         if self.from.location.has_same_address(&self.to.location)
             || self.to.location == Location::Memory
         {
@@ -167,7 +155,8 @@ impl<'a> Migration<'a> {
         check_migration(self.own, source_settings, no_destination)
             .map_err(MigrateError::Refused)?;
 
-        let survey = self.survey(&source).await?;
+        let encoder = RecordEncoder::new(&self.to.keys);
+        let survey = Survey::take(&source, &encoder, self.messages.progress).await?;
         if survey.count == 0 && source_settings.is_none() {
             return Err(self.missing_source("has neither records nor ID settings"));
         }
@@ -182,49 +171,6 @@ impl<'a> Migration<'a> {
             source,
             survey,
             destination,
-        })
-    }
-
-    /// Lists the source. Fails if it has encrypted records, and the configuration has the key of
-    /// none of them.
-    async fn survey(&self, source: &Side) -> Result<Survey, MigrateError> {
-        let encoder = RecordEncoder::new(&self.to.keys);
-        let mut has_known_key = false;
-        let mut missing_key = None;
-        let mut count = 0;
-        let mut completed = Vec::new();
-
-        let mut listing = source.list();
-        while let Some(page) = listing.next_page().await? {
-            for (id, row) in &page.rows {
-                let header = codec::decode_header(id, &row.bytes);
-                if header.is_ok_and(|header| header.phase == RecordPhase::Completed) {
-                    completed.push(inventory::Entry::new(id, row, page.requested_at));
-                }
-
-                if !has_known_key && Encoding::of(&row.bytes) == Some(Encoding::Encrypted) {
-                    match encoder.decode_prefix(id, &row.bytes) {
-                        Ok(_) => has_known_key = true,
-                        Err(DecodeError::MissingKey(key)) => missing_key = Some(key),
-                        // A damaged record says nothing about the key.
-                        Err(_) => {}
-                    }
-                }
-            }
-
-            count += page.rows.len();
-            (self.messages.progress)(&format!("checked {count} records of the source"));
-        }
-
-        if !has_known_key && let Some(key) = missing_key {
-            return Err(MigrateError::Refused(format!(
-                "store.encryption_key decrypts none of the source's encrypted records, so they \
-                 could not be replayed; add the key {key} from the source's configuration"
-            )));
-        }
-        Ok(Survey {
-            count,
-            completed: Inventory::new(completed),
         })
     }
 
@@ -247,18 +193,18 @@ impl<'a> Migration<'a> {
             }
         };
 
-        // A source without ID settings needs some to hold the mark, so `encode_first` encodes `own`
-        // for that case.
-        match mark::set(&mut source, &encode_first(self.own)).await {
+        // A source without ID settings gets these to hold the mark.
+        let first_settings = encode_first(self.own);
+        match mark::set(&mut source, &first_settings).await {
             Ok(()) => {}
             Err(error @ MigrateError::ReadOnly(..)) => self.warn_unmarked(&error),
             Err(error) => return Err(error),
         }
 
         // This waits even if an earlier run had already marked the source, because that may have
-        // been only a moment ago. A locked source is an embedded store, which no instance can be
-        // using.
-        if source.has_own_mark && !source.is_locked {
+        // been only a moment ago. No instance can be using a source whose file this process has
+        // locked.
+        if source.has_own_mark && !source.holds_file_lock {
             let seconds = NOTICE_TIME.as_secs();
             (self.messages.progress)(&format!(
                 "waiting {seconds} seconds for the instances to stop using the source"
@@ -275,7 +221,7 @@ impl<'a> Migration<'a> {
         ));
     }
 
-    /// Copies and verifies the records. Completes the move, unless a record conflicts.
+    /// Takes steps 3 to 5 of the move. If a record conflicts, it stops before step 5.
     async fn transfer(&self, checked: &mut Checked) -> Result<Tally, MigrateError> {
         let (tally, copied) = self.copier(checked).copy().await?;
         checked.destination.check_health().await?;
@@ -283,47 +229,36 @@ impl<'a> Migration<'a> {
         // The survey is dropped before the next listing, so that at most two inventories are in
         // memory.
         let completed_before = std::mem::take(&mut checked.survey.completed);
-        // These records are missing from `copied`, although they cannot have expired.
         let gone_before_copy = completed_before.gone_from(&copied);
         drop(completed_before);
         self.verify(checked, &copied, gone_before_copy).await?;
-        if tally.conflicts > 0 {
-            return Ok(tally);
-        }
 
-        // A Redis that may evict records never reports that it is full. It has evicted some if a
-        // second pass would copy any.
-        if self.to.allow_eviction {
-            let second_pass = self.copier(checked).compare().await?;
-            if second_pass.copied > 0 {
-                return Err(MigrateError::Full("Redis has evicted records".to_owned()));
-            }
-        }
-
-        let destination_id = self.write_settings(checked).await?;
-        if checked.source.has_own_mark {
-            mark::make_final(&mut checked.source, destination_id).await?;
+        if tally.conflicts == 0 {
+            self.complete(checked).await?;
         }
         Ok(tally)
     }
 
-    /// Lists the source again. Fails unless it still has exactly the records that were `copied`,
-    /// apart from expired ones. Also fails if there are any records in `gone`: those that the
-    /// survey found, but that disappeared before the copy reached them.
+    /// Lists the source again, and fails if any of these has happened:
+    ///
+    /// 1. The source's ID settings, including the mark, have changed.
+    /// 2. A record has disappeared before its expiry: since it was `copied`, or between the survey
+    ///    and the copy (`gone_before_copy`).
+    /// 3. A record is new, or differs from the one that was `copied`.
     async fn verify(
         &self,
         checked: &Checked,
         copied: &Inventory,
-        mut gone: Vec<RecordId>,
+        gone_before_copy: Vec<RecordId>,
     ) -> Result<(), MigrateError> {
         let source = &checked.source;
         (self.messages.progress)("listing the source again");
         let current = source.inventory().await?;
-        // This fails if the source's ID settings, including the mark, have changed during the copy.
-        mark::check(source).await?;
+        mark::confirm_or_record_loss(source).await?;
 
         // A record that is in neither store is lost. One that was copied and then deleted from the
         // source only shows that something still writes to the source.
+        let mut gone = gone_before_copy;
         gone.extend(copied.gone_from(&current));
         for id in &gone {
             let copy = checked.destination.read_head(id).await?;
@@ -339,6 +274,24 @@ impl<'a> Migration<'a> {
             Some(difference) => Err(source.changed(&difference.to_string())),
             None => Ok(()),
         }
+    }
+
+    /// Makes the destination ready for use, and the source's mark final.
+    async fn complete(&self, checked: &mut Checked) -> Result<(), MigrateError> {
+        // A Redis that may evict records never reports that it is full. It has evicted some if a
+        // second pass would copy any.
+        if self.to.allow_eviction {
+            let second_pass = self.copier(checked).compare().await?;
+            if second_pass.copied > 0 {
+                return Err(MigrateError::Full("Redis has evicted records".to_owned()));
+            }
+        }
+
+        let destination_id = self.write_settings(checked).await?;
+        if checked.source.has_own_mark {
+            mark::make_final(&mut checked.source, destination_id).await?;
+        }
+        Ok(())
     }
 
     /// Gives the destination the source's ID settings, and returns its store ID.

@@ -175,7 +175,7 @@ impl<'a> Copier<'a> {
 
             // The copy stops if the source's ID settings, including its mark, have changed, or if
             // the destination is full or has lost data.
-            mark::check(self.source).await?;
+            mark::confirm_or_record_loss(self.source).await?;
             self.destination.check_health().await?;
 
             let copies = rows.iter().map(|(id, row)| self.copy_row(id, row));
@@ -207,7 +207,7 @@ impl<'a> Copier<'a> {
 
             (self.progress)(&format!("waiting for the running request {id}"));
             tokio::time::sleep(CLAIM_POLL_INTERVAL).await;
-            mark::check(self.source).await?;
+            mark::confirm_or_record_loss(self.source).await?;
 
             match self.source.read_head(id).await? {
                 Some(current) => row = current,

@@ -53,8 +53,8 @@ pub(super) async fn make_final(source: &mut Side, destination: String) -> Result
     let finished = settings_with(source, Some(Mark::Final { destination }));
     let is_stored = source.replace_settings(finished).await?;
     if !is_stored {
-        // `check` gives a more specific error if it can tell what has changed.
-        check(source).await?;
+        // This gives a more specific error if it can tell what has changed.
+        confirm_or_record_loss(source).await?;
         return Err(changed_meanwhile());
     }
     Ok(())
@@ -62,7 +62,7 @@ pub(super) async fn make_final(source: &mut Side, destination: String) -> Result
 
 /// Checks that the source's ID settings, including any mark, are as this run last saw them. If they
 /// have disappeared, the source has lost data, and this also tries to record that in the mark.
-pub(super) async fn check(source: &Side) -> Result<(), MigrateError> {
+pub(super) async fn confirm_or_record_loss(source: &Side) -> Result<(), MigrateError> {
     let current = source.swap_settings(None, ONLY_READ).await?;
     if current == source.settings {
         return Ok(());

@@ -43,7 +43,7 @@ pub(super) struct Side {
     pub(super) backend: Box<dyn Backend>,
     /// Whether this is an embedded store. This process then holds the lock on its file, which
     /// proves that no instance is using it.
-    pub(super) is_locked: bool,
+    pub(super) holds_file_lock: bool,
     /// The ID settings, as this run first read or last wrote them.
     pub(super) settings: Option<Bytes>,
     /// Whether this run has marked the store as moved.
@@ -68,7 +68,7 @@ impl Side {
         let mut side = Self {
             role,
             backend: opened.map_err(|error| open_error(role, error))?,
-            is_locked: matches!(store.location, Location::File(_)),
+            holds_file_lock: matches!(store.location, Location::File(_)),
             settings: None,
             has_own_mark: false,
         };
@@ -80,7 +80,7 @@ impl Side {
     /// Makes a store that was opened with [`Access::Read`] writable. Only a file has to be opened
     /// again for that.
     pub(super) async fn reopen_for_writing(self, store: &Settings) -> Result<Self, MigrateError> {
-        if !self.is_locked {
+        if !self.holds_file_lock {
             return Ok(self);
         }
 
@@ -166,7 +166,7 @@ impl Side {
 
     /// Returns whether `row` is a claim whose holder may still be executing it.
     pub(super) fn is_lease_running(&self, id: &RecordId, row: &Row) -> bool {
-        if self.is_locked {
+        if self.holds_file_lock {
             return false;
         }
         let Some(claim) = decode_claim(id, &row.bytes) else {
