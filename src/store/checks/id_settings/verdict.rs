@@ -19,8 +19,8 @@ const NEEDLESS_FLAG: &str =
 /// namespace: the store is new, …; unless this is a first deployment, …".
 pub(super) const NEW_STORE: &str =
     "new namespace: the store is new, so retries of requests that used another one execute again";
-pub(super) const NEW_STORE_REMEDY: &str = "unless this is a first deployment, check `store.url` and \
-     `store.namespace`, or copy the old store's records with `oncegate migrate --from URL`";
+pub(super) const NEW_STORE_REMEDY: &str = "unless this is a first deployment, check `store.url` \
+     and `store.namespace`, or copy the old store's records with `oncegate migrate --from URL`";
 
 /// The permission that a check has to let an instance use settings that differ from the accepted
 /// ones. It does not say whether they do differ, which is the [`Verdict`]. [`decide`] combines the

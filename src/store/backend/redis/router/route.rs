@@ -12,7 +12,7 @@
 //! | `Moved` | Update the slot map, and send to the new owner. | Fail. |
 //! | `Ask` | Send once to the node that is *importing* the slot. | Fail. |
 //! | `TryAgain` | Refresh the slot map, wait, and send again. | Fail. |
-//! | `Demoted` | As for `TryAgain`, and check the node's role. | Check the role, wait, send again. |
+//! | `Demoted` | As for `TryAgain`, and check the role. | Check the role, wait, send again. |
 //!
 //! On standalone Redis, every redirect is an ordinary error.
 //!
