@@ -24,8 +24,10 @@ use std::{sync::Arc, time::Duration};
 use oncegate_core::routes::id_settings::IdSettings;
 
 pub(in crate::store) use self::stored::{check_migration, encode_first};
-pub use self::verdict::Mismatch;
-pub(crate) use self::{findings::diagnose, verdict::ConfigChange};
+pub(crate) use self::{
+    findings::diagnose,
+    verdict::{ConfigChange, Mismatch},
+};
 use self::{
     stored::{Comparison, compare},
     verdict::decide,
