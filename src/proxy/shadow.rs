@@ -366,11 +366,7 @@ impl Observer {
         } = forwarded.await.unwrap_or(Forwarded::ABANDONED);
 
         // Shadow mode does not read response bodies.
-        let check = if self.route.policy.outcome_reads_body() {
-            OutcomeCheck::BodyNotRead
-        } else {
-            OutcomeCheck::Complete
-        };
+        let check = OutcomeCheck::without_body(&self.route.policy);
 
         if let Some(followed) = followed {
             if owns_claim {

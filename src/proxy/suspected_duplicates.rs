@@ -4,6 +4,12 @@
 //! be blocked, because two callers may really send the same key and request. A wrong `scope` causes
 //! this again and again, so it is enough that each instance compares its own recent executions, in
 //! memory.
+//!
+//! 1. [`RecentExecutions::hash`] identifies a request without its caller.
+//! 2. [`Ending::of`] keeps the executions that may have had an effect.
+//! 3. [`Execution::repeats`] compares such an execution with earlier ones of the same request.
+//! 4. A matching pair is a *suspected duplicate*. It is *doubtful* if the API may have refused one
+//!    of the two. The report then shows only a note, because anyone can cause a refusal.
 
 use std::{
     array,
@@ -12,11 +18,11 @@ use std::{
     time::Duration,
 };
 
-use http::HeaderMap;
+use http::{HeaderMap, StatusCode};
 use oncegate_core::{
     idempotency::{
         Caller, Claim, Disposition, Fingerprint, IdempotencyKey, Policy, WallMillis,
-        new_key_retries::OutcomeCheck,
+        new_key_retries::{Acceptance, OutcomeCheck},
         policy::{Mode, StatusClass},
         record::response::is_success,
     },
@@ -48,8 +54,7 @@ struct Execution {
     record: [u8; 4],
     ended_at: WallMillis,
     ending: Ending,
-    /// Whether the response was a 3xx, or a body that the route's conditions could not read.
-    may_be_refusal: bool,
+    acceptance: Acceptance,
 }
 
 impl Execution {
@@ -82,32 +87,14 @@ impl Execution {
     }
 }
 
-/// How strongly two executions suggest a duplicate, from weakest to strongest.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Suspicion {
-    /// The API may have refused one of them, for example with a redirect to a login page.
-    Doubtful,
-    /// Nothing suggests that the API refused either of them.
-    Accepted,
-}
-
-impl Suspicion {
-    fn of(first: &Execution, second: &Execution) -> Self {
-        if first.may_be_refusal || second.may_be_refusal {
-            Self::Doubtful
-        } else {
-            Self::Accepted
-        }
-    }
-}
-
 /// How an execution that may have had an effect has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ending {
-    /// The response was a stored 2xx or 3xx.
+    /// The response was a stored 2xx or 3xx. On an enforcing route, that includes the occasional
+    /// response whose body could not be tested.
     Succeeded,
     /// The status was that of a success, but the route recognizes errors by the body, which shadow
-    /// mode does not read.
+    /// mode never reads.
     Unconfirmed,
     /// There was no response, or its status is in `outcome.unknown`.
     Unknown,
@@ -116,7 +103,7 @@ enum Ending {
 impl Ending {
     /// Returns `None` if the API reported an error. That is often an expired credential, after
     /// which a retry with a new one is no sign of a duplicate.
-    fn of(policy: &Policy, disposition: &Disposition) -> Option<Self> {
+    fn of(policy: &Policy, disposition: &Disposition, check: OutcomeCheck) -> Option<Self> {
         match disposition {
             Disposition::Release => None,
             Disposition::Complete(response) => {
@@ -124,14 +111,14 @@ impl Ending {
                     return None;
                 }
 
-                if policy.mode == Mode::Shadow && policy.outcome_reads_body() {
+                if policy.mode == Mode::Shadow && check == OutcomeCheck::BodyNotRead {
                     Some(Self::Unconfirmed)
                 } else {
                     Some(Self::Succeeded)
                 }
             }
-            Disposition::Unknown { response, .. } => {
-                let Some(status) = response.as_ref().and_then(|response| response.status) else {
+            Disposition::Unknown { .. } => {
+                let Some(status) = response_status(disposition) else {
                     return Some(Self::Unknown);
                 };
 
@@ -143,6 +130,21 @@ impl Ending {
                     StatusClass::Release | StatusClass::Unknown => Some(Self::Unknown),
                 }
             }
+        }
+    }
+
+    /// Judges whether the API accepted an execution that ended like this. `status` is `None` if
+    /// there was no response.
+    fn acceptance(self, status: Option<StatusCode>, check: OutcomeCheck) -> Acceptance {
+        let Some(status) = status else {
+            return Acceptance::Presumed;
+        };
+
+        match self {
+            Self::Succeeded => Acceptance::of(status, check),
+            // These endings do not claim a success, and `Execution::repeats` already allows for
+            // that. An unread body therefore adds no doubt, and only the status is judged.
+            Self::Unconfirmed | Self::Unknown => Acceptance::of(status, OutcomeCheck::Complete),
         }
     }
 }
@@ -199,34 +201,32 @@ impl RecentExecutions {
         disposition: &Disposition,
         check: OutcomeCheck,
     ) {
-        let Some(ending) = Ending::of(&route.policy, disposition) else {
+        let Some(ending) = Ending::of(&route.policy, disposition, check) else {
             return;
         };
 
-        // In shadow mode no body is read, and the ending is `Unconfirmed` instead.
-        let is_unread_success = ending == Ending::Succeeded && check == OutcomeCheck::BodyNotRead;
         let execution = Execution {
             request,
             record: array::from_fn(|index| claim.id.0[index]),
             ended_at: timestamp::now(),
             ending,
-            may_be_refusal: is_unread_success || is_redirected(disposition),
+            acceptance: ending.acceptance(response_status(disposition), check),
         };
 
-        let suspicion = self.insert(execution, claim.started_at, claim.retention);
-        if let Some(suspicion) = suspicion {
-            self.report(config, route, claim, suspicion);
+        let suspected_pair = self.insert(execution, claim.started_at, claim.retention);
+        if let Some(acceptance) = suspected_pair {
+            self.report(config, route, claim, acceptance);
         }
     }
 
     /// Counts and logs the execution under `claim` as a suspected duplicate.
-    fn report(&self, config: &ConfigSnapshot, route: &Route, claim: &Claim, suspicion: Suspicion) {
+    fn report(&self, config: &ConfigSnapshot, route: &Route, claim: &Claim, acceptance: Acceptance) {
         let metrics = config.route_metrics(route);
         metrics.record(RouteEvent::SuspectedDuplicate);
 
-        let tally = match suspicion {
-            Suspicion::Doubtful => &metrics.tally.doubtful_duplicates,
-            Suspicion::Accepted => &metrics.tally.suspected_duplicates,
+        let tally = match acceptance {
+            Acceptance::Doubtful => &metrics.tally.doubtful_duplicates,
+            Acceptance::Presumed => &metrics.tally.suspected_duplicates,
         };
         let earlier_count = tally.inc();
 
@@ -236,28 +236,28 @@ impl RecentExecutions {
         if is_within_limit || earlier_count == 0 {
             tracing::warn!(
                 target: SUSPECTED_LOG_TARGET, record_id = %claim.id, route = %route.name,
-                mode = route.policy.mode.as_str(), doubtful = suspicion == Suspicion::Doubtful,
+                mode = route.policy.mode.as_str(), doubtful = acceptance == Acceptance::Doubtful,
                 "suspected duplicate: the same key and request executed again under another \
                  credential; {SUSPECTED_REMEDY}"
             );
         }
     }
 
-    /// Adds `new`. Returns a suspicion if it seems to repeat an earlier execution under another
-    /// record ID.
+    /// Adds `new`. If it seems to repeat an earlier execution, returns the acceptance of that pair,
+    /// which is the weaker of the two. Of several pairs, the strongest counts.
     fn insert(
         &self,
         new: Execution,
         started_at: WallMillis,
         retention: Duration,
-    ) -> Option<Suspicion> {
+    ) -> Option<Acceptance> {
         let index = new.request.0 as usize % BUCKETS;
         let mut bucket = self.buckets[index].lock();
 
         let strongest = bucket
             .iter()
             .filter(|old| new.repeats(old, started_at, retention))
-            .map(|old| Suspicion::of(old, &new))
+            .map(|old| old.acceptance.min(new.acceptance))
             .max();
 
         if bucket.len() == BUCKET_SIZE {
@@ -268,15 +268,14 @@ impl RecentExecutions {
     }
 }
 
-fn is_redirected(disposition: &Disposition) -> bool {
+fn response_status(disposition: &Disposition) -> Option<StatusCode> {
     let response = match disposition {
         Disposition::Complete(response) => Some(response),
         Disposition::Unknown { response, .. } => response.as_ref(),
         Disposition::Release => None,
     };
 
-    let status = response.and_then(|response| response.status);
-    status.is_some_and(|status| status.is_redirection())
+    response?.status
 }
 
 #[cfg(test)]
@@ -301,11 +300,11 @@ mod tests {
             record: [record; 4],
             ended_at: WallMillis(time.end),
             ending,
-            may_be_refusal: false,
+            acceptance: Acceptance::Presumed,
         };
 
-        let suspicion = table.insert(execution, WallMillis(time.start), RETENTION);
-        suspicion.is_some()
+        let suspected_pair = table.insert(execution, WallMillis(time.start), RETENTION);
+        suspected_pair.is_some()
     }
 
     #[test]

@@ -20,8 +20,10 @@
 
 use std::time::Duration;
 
+use http::StatusCode;
+
 use super::{
-    CallerTag, Disposition, Fingerprint, RecordId, WallMillis, identity::caller::CallerId,
+    CallerTag, Disposition, Fingerprint, Policy, RecordId, WallMillis, identity::caller::CallerId,
 };
 
 /// How long after an execution has ended an identical request counts as its retry.
@@ -95,6 +97,39 @@ pub enum OutcomeCheck {
     Complete,
     /// Some conditions depend on the response body, which was not read.
     BodyNotRead,
+}
+
+impl OutcomeCheck {
+    /// Returns how far a response can be tested if its body is not available.
+    pub fn without_body(policy: &Policy) -> Self {
+        if policy.outcome_reads_body() {
+            Self::BodyNotRead
+        } else {
+            Self::Complete
+        }
+    }
+}
+
+/// Whether the API accepted a request to which it did not answer with an error. The variants are
+/// ordered from the weaker to the stronger.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Acceptance {
+    /// The response may be a refusal: a redirect, for example to a login page, or a body that could
+    /// not be tested against the route's conditions.
+    Doubtful,
+    /// Nothing suggests that the API refused the request.
+    Presumed,
+}
+
+impl Acceptance {
+    /// Judges a response by its `status`, and by how far it was tested.
+    pub fn of(status: StatusCode, check: OutcomeCheck) -> Self {
+        if status.is_redirection() || check == OutcomeCheck::BodyNotRead {
+            Self::Doubtful
+        } else {
+            Self::Presumed
+        }
+    }
 }
 
 impl Ending {

@@ -28,7 +28,7 @@ use oncegate_core::{
     idempotency::{
         Claim, Disposition, HeaderList, NotStored, Outcome, Overload, RecordId, Rejection,
         StoredBody, StoredResponse, UnknownReason,
-        new_key_retries::OutcomeCheck,
+        new_key_retries::{Acceptance, OutcomeCheck},
         policy::response_conditions::ResponseFields,
         probe::shape::Sample,
         protocol::decide,
@@ -166,9 +166,7 @@ pub(super) async fn execute(
         followed.record_delivery();
     }
     if reply.status == IdempotencyStatus::Executed && is_success(reply.response.status()) {
-        let may_be_refusal =
-            reply.response.status().is_redirection() || check == OutcomeCheck::BodyNotRead;
-        operation.count_fields(may_be_refusal);
+        operation.count_fields(Acceptance::of(reply.response.status(), check));
     }
     key_forwarding::warn_about_resending_proxy(operation.route, reply.response.headers());
 

@@ -9,6 +9,7 @@ use oncegate_core::{
         Caller, ClaimRequest, Fingerprint, IdempotencyKey, Intent, Message, RecordId, Rejection,
         RequestDetails, Stamp,
         identity::{echo::Echo, stamp::Insertion},
+        new_key_retries::Acceptance,
         policy::{BodyFormat, FingerprintRules},
         record::{details::References, reference},
     },
@@ -159,9 +160,9 @@ impl<'a> Operation<'a> {
 
     /// Counts whether this request had the reference and stamp fields that its route configures,
     /// for the report. Call this only after a success, because a request that the upstream refuses
-    /// may come from anyone and need not have them. `may_be_refusal` is true if the success is not
-    /// certain, as with a redirect.
-    pub(super) fn count_fields(&self, may_be_refusal: bool) {
+    /// may come from anyone and need not have them.
+    pub(super) fn count_fields(&self, acceptance: Acceptance) {
+        let may_be_refusal = acceptance == Acceptance::Doubtful;
         let tally = &self.metrics().tally;
         let own_fields = &self.route.own_fields;
 

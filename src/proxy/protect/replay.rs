@@ -8,6 +8,7 @@ use http::StatusCode;
 use oncegate_core::{
     idempotency::{
         Overload, Rejection, StoredResponse,
+        new_key_retries::{Acceptance, OutcomeCheck},
         policy::AuthorizeRequest,
         record::response::{BODY_HASH_HEADER, is_success},
     },
@@ -135,10 +136,10 @@ fn count_status(operation: &Operation<'_>, status: StatusCode) {
     if is_success(status) {
         report::count_success(&operation.context.config, operation.route);
 
-        // This counts whether the request had the route's `reference` and `stamp` fields. The
-        // record does not say whether the conditions on the body could be tested.
-        let may_be_refusal = status.is_redirection() || operation.route.policy.outcome_reads_body();
-        operation.count_fields(may_be_refusal);
+        // The record does not say whether the conditions on the body could be tested, so they count
+        // as untested.
+        let outcome_check = OutcomeCheck::without_body(&operation.route.policy);
+        operation.count_fields(Acceptance::of(status, outcome_check));
     }
 }
 
