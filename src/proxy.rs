@@ -249,10 +249,9 @@ pub struct Proxy {
     /// Notices a retry that executed again because its credential had changed.
     recent_executions: suspected_duplicates::RecentExecutions,
     /// Counts each route's running executions, for `max_executions`.
-    executions: Arc<limits::ExecutionLimiter>,
-    /// Counts each route's waiting duplicates, in the same way as `executions` counts its running
-    /// executions.
-    waiting: Arc<limits::ExecutionLimiter>,
+    executions: Arc<limits::RouteLimiter>,
+    /// Counts each route's waiting duplicates.
+    waiting: Arc<limits::RouteLimiter>,
     /// Counts the responses that are still read after their client has disconnected.
     abandoned: limits::AbandonedLimiter,
     /// Enforces `limits.new_keys_per_caller`.

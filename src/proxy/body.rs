@@ -34,7 +34,7 @@ pub(super) use self::{
     discard::{UnreadBody, discard_upload, drain, expects_continue},
     peek::{PeekEnd, Resumed, peek},
     request_buffer::buffer_request,
-    response_buffer::ResponseBuffer,
+    response_buffer::{BodyState, ResponseBuffer},
 };
 use crate::BoxError;
 pub(crate) use crate::runtime::memory_budget::LARGE_REQUEST_BYTES;

@@ -36,19 +36,25 @@ pub(super) enum ProxyError {
     Protocol(ProtocolError),
     /// The client disconnected while waiting for another request with its key.
     ClientDisconnected { started_at: WallMillis },
-    /// The outcome is unknown, and the upstream may still be processing the first request. The
-    /// duration is what remains of `probe.settle`, after which a probe that finds nothing allows a
-    /// new execution.
-    Settling(Rejection, Duration),
+    /// The outcome is unknown, and the upstream may still be processing the first request.
+    Settling {
+        rejection: Rejection,
+        /// What remains of `probe.settle`, after which a probe that finds nothing allows a new
+        /// execution.
+        remaining: Duration,
+    },
     /// The request provably was not sent.
     UpstreamUnreachable,
     /// `response_timeout` has passed. The execution continues in the background.
     StillRunning,
     /// The request may have been sent, and no response arrived.
     NoResponse(UnknownReason),
-    /// The upstream responded with this status, but its body was truncated. The second field says
-    /// how the claim ended, for the `Idempotency-Status` header.
-    ResponseTruncated(StatusCode, IdempotencyStatus),
+    /// The upstream responded, but its body was truncated.
+    ResponseTruncated {
+        original_status: StatusCode,
+        /// How the claim has ended.
+        idempotency_status: IdempotencyStatus,
+    },
     /// The `replay.authorize` request failed or got an unusable response.
     AuthorizationFailed,
     /// The `replay.authorize` request got no response in time.
@@ -90,13 +96,13 @@ impl ProxyError {
     /// Returns the `outcome` label for request metrics.
     fn outcome(&self) -> RequestOutcome {
         match self {
-            Self::Rejected(rejection) | Self::Settling(rejection, _) => {
+            Self::Rejected(rejection) | Self::Settling { rejection, .. } => {
                 RequestOutcome::from_rejection(rejection)
             }
             Self::Protocol(_) => RequestOutcome::Invalid,
             Self::ClientDisconnected { .. } => RequestOutcome::Abandoned,
             Self::UpstreamUnreachable => RequestOutcome::Unreachable,
-            Self::StillRunning | Self::NoResponse(_) | Self::ResponseTruncated(..) => {
+            Self::StillRunning | Self::NoResponse(_) | Self::ResponseTruncated { .. } => {
                 RequestOutcome::Executed
             }
             Self::AuthorizationFailed | Self::AuthorizationTimedOut => RequestOutcome::Denied,
@@ -107,7 +113,7 @@ impl ProxyError {
     fn to_problem(&self, policy: &Policy, headers: &HeaderMap) -> Problem {
         match self {
             Self::Rejected(rejection) => Problem::rejection(rejection, policy, headers),
-            Self::Settling(rejection, remaining) => {
+            Self::Settling { rejection, remaining } => {
                 // Round up, so that the retry arrives after `probe.settle`.
                 let seconds = remaining.as_secs() + 1;
                 Problem::rejection(rejection, policy, headers).with_retry_after(seconds)
@@ -128,7 +134,7 @@ impl ProxyError {
             ),
             Self::StillRunning => still_running(policy),
             Self::NoResponse(reason) => no_response(*reason, policy),
-            Self::ResponseTruncated(original_status, idempotency_status) => {
+            Self::ResponseTruncated { original_status, idempotency_status } => {
                 response_truncated(*original_status, *idempotency_status)
             }
             Self::AuthorizationFailed => Problem::new(
@@ -154,7 +160,7 @@ fn still_running(policy: &Policy) -> Problem {
     Problem::new(ProblemType::OutcomeUnknown, detail)
         .with_status(StatusCode::GATEWAY_TIMEOUT)
         .with_title("Outcome not yet known")
-        .idempotency_status(IdempotencyStatus::InProgress)
+        .with_idempotency_status(IdempotencyStatus::InProgress)
         .with_retry_after(retry_after(policy.response_timeout))
 }
 
@@ -177,7 +183,7 @@ fn no_response(reason: UnknownReason, policy: &Policy) -> Problem {
 
     Problem::new(ProblemType::OutcomeUnknown, detail)
         .with_status(status)
-        .idempotency_status(IdempotencyStatus::Unknown)
+        .with_idempotency_status(IdempotencyStatus::Unknown)
 }
 
 fn response_truncated(
@@ -191,7 +197,7 @@ fn response_truncated(
     Problem::new(ProblemType::ResponseNotStored, detail)
         .with_status(StatusCode::BAD_GATEWAY)
         .with_title("Upstream response incomplete")
-        .idempotency_status(idempotency_status)
+        .with_idempotency_status(idempotency_status)
         .with_member("original_status", Some(json!(original_status.as_u16())))
 }
 
@@ -270,7 +276,7 @@ mod tests {
 
     #[tokio::test]
     async fn truncated_response_includes_original_status() {
-        let error = ProxyError::ResponseTruncated(StatusCode::CREATED, IdempotencyStatus::Executed);
+        let error = ProxyError::ResponseTruncated { original_status: StatusCode::CREATED, idempotency_status: IdempotencyStatus::Executed };
 
         let response = response_to(error).await;
 

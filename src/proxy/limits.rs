@@ -39,30 +39,30 @@ pub(super) const UNLIMITED: usize = 0;
 /// The value of `limits.new_keys_per_caller` that disables the limit.
 const UNLIMITED_NEW_KEYS: u32 = 0;
 
-/// Enforces `max_executions`. Routes without a limit are counted too, because a reload may add one.
+/// Limits how many of something each route has at once. Separate instances count the running
+/// executions (`max_executions`), the waiting duplicates and the abandoned responses.
 ///
-/// Other instances of this type count the waiting duplicates and the abandoned responses of each
-/// route.
+/// Routes without a limit are counted too, because a reload may add one.
 #[derive(Debug, Default)]
-pub(super) struct ExecutionLimiter {
+pub(super) struct RouteLimiter {
     running: Mutex<HashMap<RouteName, usize>>,
 }
 
-/// Counts as one running execution until dropped.
+/// Counts as one towards its route's limit until dropped.
 #[derive(Debug)]
 #[must_use]
-pub(super) struct ExecutionPermit {
-    executions: Arc<ExecutionLimiter>,
+pub(super) struct RoutePermit {
+    limiter: Arc<RouteLimiter>,
     route: RouteName,
 }
 
-impl ExecutionLimiter {
-    /// Returns a permit unless `route` already has `limit` executions.
+impl RouteLimiter {
+    /// Returns a permit unless `route` already has `limit` of them.
     pub(super) fn try_acquire(
         self: &Arc<Self>,
         route: &RouteName,
         limit: usize,
-    ) -> Option<ExecutionPermit> {
+    ) -> Option<RoutePermit> {
         let mut running = self.running.lock();
         let count = running.entry(route.clone()).or_default();
 
@@ -72,8 +72,8 @@ impl ExecutionLimiter {
         }
 
         *count += 1;
-        Some(ExecutionPermit {
-            executions: Arc::clone(self),
+        Some(RoutePermit {
+            limiter: Arc::clone(self),
             route: route.clone(),
         })
     }
@@ -89,9 +89,9 @@ impl ExecutionLimiter {
     }
 }
 
-impl Drop for ExecutionPermit {
+impl Drop for RoutePermit {
     fn drop(&mut self) {
-        let mut running = self.executions.running.lock();
+        let mut running = self.limiter.running.lock();
         if let Entry::Occupied(mut count) = running.entry(self.route.clone()) {
             *count.get_mut() -= 1;
             if *count.get() == 0 {
@@ -105,8 +105,8 @@ impl Drop for ExecutionPermit {
 /// responses may never end, so they are counted apart from large ones.
 #[derive(Debug, Default)]
 pub(super) struct AbandonedLimiter {
-    slow: Arc<ExecutionLimiter>,
-    large: Arc<ExecutionLimiter>,
+    slow: Arc<RouteLimiter>,
+    large: Arc<RouteLimiter>,
 }
 
 impl AbandonedLimiter {
@@ -117,7 +117,7 @@ impl AbandonedLimiter {
         route: &RouteName,
         reason: NotStored,
         limit: usize,
-    ) -> Option<ExecutionPermit> {
+    ) -> Option<RoutePermit> {
         let limiter = match reason {
             NotStored::Streamed => &self.slow,
             NotStored::TooLarge | NotStored::Broken | NotStored::Resolved => &self.large,
@@ -341,7 +341,7 @@ mod tests {
     #[test]
     fn permits_are_counted_per_route_and_released() {
         const LIMIT: usize = 2;
-        let executions = Arc::new(ExecutionLimiter::default());
+        let executions = Arc::new(RouteLimiter::default());
         let route = RouteName::from("a");
         let other_route = RouteName::from("b");
 
@@ -365,7 +365,7 @@ mod tests {
 
     #[test]
     fn new_limit_applies_to_running_executions() {
-        let executions = Arc::new(ExecutionLimiter::default());
+        let executions = Arc::new(RouteLimiter::default());
         let route = RouteName::from("a");
         let running: Vec<_> = (0..5)
             .map(|_| executions.try_acquire(&route, UNLIMITED).unwrap())

@@ -74,6 +74,13 @@ fn asks_for_upgrade<B>(request: &Request<B>) -> bool {
     offers_protocol && connection_lists(request.headers(), |name| name == "upgrade")
 }
 
+/// The result of [`forward`] and [`call_upstream`].
+pub(super) struct ForwardResult {
+    /// The upstream's response, or a problem document if there is none.
+    pub(super) response: Response<Body>,
+    pub(super) outcome: ForwardOutcome,
+}
+
 /// The outcome of forwarding an unprotected request, as recorded in shadow mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ForwardOutcome {
@@ -98,7 +105,7 @@ pub(super) async fn forward(
     body: RequestBody,
     upgrade: Option<OnUpgrade>,
     access: &mut AccessLog,
-) -> (Response<Body>, ForwardOutcome) {
+) -> ForwardResult {
     let kind = headers::RequestKind::Streamed {
         upgrade: upgrade.is_some(),
     };
@@ -108,7 +115,7 @@ pub(super) async fn forward(
             let problem = Problem::protocol_error(error);
             access.set_problem(problem.kind, RequestOutcome::Invalid);
             let response = problem.into_response(&context.config.settings.problem_base);
-            return (response, ForwardOutcome::NotSent);
+            return ForwardResult { response, outcome: ForwardOutcome::NotSent };
         }
     };
 
@@ -116,15 +123,15 @@ pub(super) async fn forward(
 
     // The call is boxed, so that its state does not enlarge the future of every request.
     let calling = call_upstream(context, head, body, OnDisconnect::Cancel, access);
-    let (mut response, outcome) = Box::pin(calling).await;
+    let mut result = Box::pin(calling).await;
 
-    if response.status() == StatusCode::SWITCHING_PROTOCOLS
+    if result.response.status() == StatusCode::SWITCHING_PROTOCOLS
         && let Some(client_upgrade) = upgrade
     {
-        let upstream_upgrade = hyper::upgrade::on(&mut response);
+        let upstream_upgrade = hyper::upgrade::on(&mut result.response);
         spawn_tunnel(&context.proxy, client_upgrade, upstream_upgrade);
     }
-    (response, outcome)
+    result
 }
 
 /// Sends a request without a claim and streams the response.
@@ -136,7 +143,7 @@ pub(super) fn call_upstream<'a>(
     body: RequestBody,
     on_disconnect: OnDisconnect,
     access: &'a mut AccessLog,
-) -> impl Future<Output = (Response<Body>, ForwardOutcome)> + Send + 'a {
+) -> impl Future<Output = ForwardResult> + Send + 'a {
     let address = || context.config.upstream.settings().address();
     let span = access
         .span
@@ -162,7 +169,7 @@ async fn await_response(
     mut span: UpstreamSpan,
     on_disconnect: OnDisconnect,
     access: &mut AccessLog,
-) -> (Response<Body>, ForwardOutcome) {
+) -> ForwardResult {
     let started = Instant::now();
     let sender = Sender {
         upstream: &context.config.upstream,
@@ -188,7 +195,7 @@ async fn await_response(
             access.record_upstream_call(Some(response.status()), started.elapsed());
 
             let response = response.map(|body| stream_to_client(context, body, progress));
-            (response, ForwardOutcome::Responded)
+            ForwardResult { response, outcome: ForwardOutcome::Responded }
         }
         Err(reason) => {
             span.end_with_error(reason.label());
@@ -196,7 +203,7 @@ async fn await_response(
 
             let outcome = reason.forward_outcome(&progress);
             let response = problem_response(context, reason, &progress, access);
-            (response, outcome)
+            ForwardResult { response, outcome }
         }
     }
 }
@@ -236,7 +243,7 @@ fn problem_response(
         NoResponse::ClientDisconnected => RequestOutcome::Abandoned,
         NoResponse::Failed(_) | NoResponse::TimedOut => RequestOutcome::Passthrough,
     };
-    let problem = reason.into_problem(&context.proxy, progress);
+    let problem = reason.report(&context.proxy, progress);
     access.set_problem(problem.kind, outcome);
 
     let must_close = problem.close && context.inbound.parts.version != Version::HTTP_2;
@@ -496,8 +503,9 @@ impl NoResponse {
         }
     }
 
-    /// Returns the error for the client, and counts the failure if the upstream caused it.
-    fn into_problem(self, proxy: &Proxy, progress: &UploadProgress) -> Problem {
+    /// Logs a failed request, counts the failure if the upstream caused it, and returns the problem
+    /// for the client.
+    fn report(self, proxy: &Proxy, progress: &UploadProgress) -> Problem {
         match self {
             Self::TimedOut => {
                 proxy.metrics.upstream_failures.inc(UpstreamPhase::Headers);

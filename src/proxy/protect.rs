@@ -36,7 +36,7 @@ use super::{
     access_log::AccessLog,
     body::{self, UnreadBody, Upload, discard_upload},
     error::ProxyError,
-    passthrough::{self, OnDisconnect},
+    passthrough::{self, ForwardResult, OnDisconnect},
     reply::{self, IdempotencyStatus, Reply},
     request::RequestContext,
 };
@@ -120,10 +120,8 @@ async fn bypass(operation: &Operation<'_>, access: &mut AccessLog) -> Result<Rep
     let head = context.outbound_head(RequestKind::Protected)?;
     let body = body::full(operation.body.clone());
 
-    // If the call fails, `response` is already a problem document. `_forward_outcome` says whether
-    // the request was sent, which is not needed because there is no record to update. As with a
-    // protected request, the call continues if an HTTP/1 client disconnects.
-    let (mut response, _forward_outcome) =
+    // As with a protected request, the call continues if an HTTP/1 client disconnects.
+    let ForwardResult { mut response, .. } =
         passthrough::call_upstream(context, head, body, OnDisconnect::KeepWaiting, access).await;
 
     // The client would mistake an `Idempotency-Status` from the upstream for the proxy's own.

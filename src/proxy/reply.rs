@@ -35,6 +35,14 @@ pub(super) struct Reply {
     pub(super) outcome: RequestOutcome,
 }
 
+/// What to do with the trailers of a buffered or stored response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Trailers {
+    Send,
+    /// The client does not accept trailers.
+    Omit,
+}
+
 /// The value of the `Idempotency-Status` response header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr, strum::VariantNames)]
 #[strum(serialize_all = "kebab-case")]
@@ -130,7 +138,7 @@ pub(super) fn reason_header(head: &response::Parts) -> Option<(HeaderName, Heade
 pub(super) fn replay(
     stored: StoredResponse,
     rules: &ReplayRules,
-    wants_trailers: bool,
+    trailer_handling: Trailers,
 ) -> Option<Response<Body>> {
     let StoredBody::Full {
         bytes,
@@ -159,7 +167,10 @@ pub(super) fn replay(
         }
     }
 
-    trailers.retain(|(name, _)| wants_trailers && is_replayable(name, rules));
+    match trailer_handling {
+        Trailers::Send => trailers.retain(|(name, _)| is_replayable(name, rules)),
+        Trailers::Omit => trailers.clear(),
+    }
     Some(assemble(parts, bytes, &trailers))
 }
 
@@ -311,8 +322,7 @@ mod tests {
             headers: Vec::new(),
             body: StoredBody::Full { bytes, trailers },
         };
-        let wants_trailers = false;
-        let replayed = replay(stored, &ReplayRules::default(), wants_trailers).unwrap();
+        let replayed = replay(stored, &ReplayRules::default(), Trailers::Omit).unwrap();
 
         assert!(replayed.headers().is_empty());
         let replayed_body = replayed.into_body().collect().await.unwrap();
@@ -352,8 +362,7 @@ mod tests {
             authorize: None,
         };
 
-        let wants_trailers = false;
-        let replayed = replay(stored, &rules, wants_trailers).unwrap();
+        let replayed = replay(stored, &rules, Trailers::Omit).unwrap();
 
         assert_eq!(replayed.status(), 201);
         assert_eq!(lines(replayed.headers()), ["x-b: 1", "x-b: 2"]);

@@ -23,7 +23,7 @@ use self::{
     client::{AbortOnDisconnect, ClientConnection, HalfCloseGrace},
     validate::{ProtocolError, ValidatedHead},
 };
-use super::{ConfigSnapshot, Proxy, body::Body, limits::ExecutionPermit};
+use super::{ConfigSnapshot, Proxy, body::Body, limits::RoutePermit};
 use crate::upstream::headers::{self, ClientHop, RequestKind, RewriteError};
 
 /// The state that every stage of request handling needs.
@@ -125,7 +125,7 @@ impl RequestContext {
     /// Counts a `forward-auth`, `replay.authorize`, probe or `store_down = "bypass"` request
     /// towards the `max_executions` of `route`, so that it cannot use up the upstream connections
     /// or memory of other routes.
-    pub(super) fn route_permit(&self, route: &Route) -> Result<ExecutionPermit, Overload> {
+    pub(super) fn route_permit(&self, route: &Route) -> Result<RoutePermit, Overload> {
         self.proxy
             .executions
             .try_acquire(&route.name, route.policy.max_executions)

@@ -24,7 +24,7 @@ use super::{
     access_log::AccessLog,
     body::{self, Body, Resumed, Upload},
     error::problem_reply,
-    passthrough,
+    passthrough::{self, ForwardResult},
     protect::{identify, protect},
     reply::{
         IdempotencyStatus, Reply, add_idempotency_headers, cors::CorsRequest, problem::Problem,
@@ -181,9 +181,7 @@ pub(crate) async fn respond(
         }
         Admission::Passthrough(_) => {
             let upload = Resumed::new(buffered, upload).boxed_unsync();
-
-            // Only shadow mode needs to know whether the request was sent.
-            let (response, _forward_outcome) =
+            let ForwardResult { response, .. } =
                 passthrough::forward(&mut context, upload, upgrade, access).await;
             return match unread_key_header {
                 Some(header) => observe_unread_key(response, header, &context.config, route),

@@ -34,7 +34,7 @@ use super::{
     body::{Body, MemoryBudget, Upload},
     limits,
     new_key_retries::FollowedRequest,
-    passthrough::{self, ForwardOutcome},
+    passthrough::{self, ForwardOutcome, ForwardResult},
     protect::{
         claim,
         identify::{self, Identified, from_request, with_forward_auth},
@@ -109,7 +109,7 @@ pub(super) async fn forward(
 
     let forwarding = pin!(passthrough::forward(context, upload, upgrade, access));
     let awaited = client::await_response(&*connection, forwarding).await;
-    let (response, outcome) = awaited.response;
+    let ForwardResult { response, outcome } = awaited.response;
 
     let status = match outcome {
         ForwardOutcome::Responded => Some(response.status()),

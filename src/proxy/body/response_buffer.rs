@@ -15,6 +15,13 @@ use crate::{
     runtime::memory_budget::{MemoryBudget, Need, Reservation, SMALL_RESPONSE_BYTES},
 };
 
+/// Whether more frames of a body may follow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum BodyState {
+    Open,
+    Ended,
+}
+
 /// A response body that is being read. Its futures can be cancelled without losing data.
 pub(crate) struct ResponseBuffer<B> {
     /// The data that has been read. Even a single chunk is copied, because it would keep the
@@ -50,26 +57,26 @@ impl<B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin> ResponseBuffer<
         }
 
         loop {
-            let has_more = match timeout(stall_timeout, self.read_frame()).await {
+            let state = match timeout(stall_timeout, self.read_frame()).await {
                 Ok(read) => read?,
                 Err(_elapsed) => return Err(NotStored::Broken),
             };
-            if !has_more {
+            if state == BodyState::Ended {
                 return Ok(());
             }
         }
     }
 
-    /// Reads one frame, and returns whether more may follow.
+    /// Reads one frame.
     ///
     /// # Errors
     /// Returns [`NotStored::TooLarge`] if the body exceeds the limit or the memory budget, and
     /// [`NotStored::Broken`] if it is truncated.
-    pub(crate) async fn read_frame(&mut self) -> Result<bool, NotStored> {
+    pub(crate) async fn read_frame(&mut self) -> Result<BodyState, NotStored> {
         let frame = match self.body.frame().await {
             Some(Ok(frame)) => frame,
             Some(Err(_)) => return Err(NotStored::Broken),
-            None => return Ok(false),
+            None => return Ok(BodyState::Ended),
         };
 
         match frame.into_data() {
@@ -79,7 +86,11 @@ impl<B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin> ResponseBuffer<
 
         // The end is reported with the last frame if it is already known. Another poll might have
         // to wait, and the callers would then pay for registering their timeouts with the runtime.
-        Ok(!self.body.is_end_stream())
+        if self.body.is_end_stream() {
+            Ok(BodyState::Ended)
+        } else {
+            Ok(BodyState::Open)
+        }
     }
 
     /// Appends `data`. It is kept even if it does not fit, because the response may still be

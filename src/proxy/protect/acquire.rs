@@ -27,7 +27,7 @@ use crate::{
     proxy::{
         access_log::AccessLog,
         error::ProxyError,
-        limits::{self, ExecutionPermit, UNLIMITED},
+        limits::{self, RoutePermit, UNLIMITED},
         request::RequestContext,
     },
     runtime::boot_time::BootTime,
@@ -223,7 +223,7 @@ struct HeldClaim {
 struct Waiting<'a> {
     waiter: Waiter<'a>,
     /// Counts this request among the waiters of its route.
-    _permit: ExecutionPermit,
+    _permit: RoutePermit,
 }
 
 impl<'a> RecordIo<'a> {
@@ -570,7 +570,7 @@ impl<'a> RecordIo<'a> {
         }
 
         match self.time_until_settled(unknown_for) {
-            Some(remaining) => ProxyError::Settling(rejection, remaining),
+            Some(remaining) => ProxyError::Settling { rejection, remaining },
             None => rejection.into(),
         }
     }

@@ -38,7 +38,7 @@ use self::{
 use super::inflight::{ClaimKind, InFlightGuard};
 use crate::{
     proxy::{
-        Proxy, body::Reservation, limits::ExecutionPermit, reply::IdempotencyStatus,
+        Proxy, body::Reservation, limits::RoutePermit, reply::IdempotencyStatus,
         request::RequestContext,
     },
     runtime::boot_time::BootTime,
@@ -66,7 +66,7 @@ pub(super) struct ClaimGuard {
     lease: Lease,
     /// `None` until `register` has succeeded.
     in_flight: Option<InFlightGuard>,
-    permit: Option<ExecutionPermit>,
+    permit: Option<RoutePermit>,
     /// Whether the claim is in the store, or a delayed write could still put it there.
     needs_cleanup: bool,
     /// Whether the request may have been executed. This is atomic because renewals borrow the guard
@@ -144,7 +144,7 @@ impl ClaimGuard {
     }
 
     /// Takes the permit, for a response that continues to stream after the claim has ended.
-    pub(super) fn take_permit(&mut self) -> Option<ExecutionPermit> {
+    pub(super) fn take_permit(&mut self) -> Option<RoutePermit> {
         self.permit.take()
     }
 

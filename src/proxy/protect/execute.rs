@@ -57,9 +57,9 @@ use crate::{
         ConfigSnapshot, Proxy,
         access_log::{AccessLog, Timings},
         error::ProxyError,
-        limits::{self, ExecutionPermit},
+        limits::{self, RoutePermit},
         new_key_retries::FollowedRequest,
-        reply::{self, IdempotencyStatus, Reply, content_coding},
+        reply::{self, IdempotencyStatus, Reply, Trailers, content_coding},
         report,
         request::{
             InboundHead,
@@ -98,7 +98,7 @@ struct Answer {
 /// Counts an execution towards `max_executions` and the gauge of running executions until dropped.
 #[must_use]
 struct RunningGuard {
-    _permit: Option<ExecutionPermit>,
+    _permit: Option<RoutePermit>,
     _gauge: metrics::GaugeGuard,
 }
 
@@ -210,7 +210,7 @@ struct Execution {
     route: Arc<Route>,
     record_id: RecordId,
     parent_span: SpanParent,
-    wants_trailers: bool,
+    trailer_handling: Trailers,
     inbound: Arc<InboundHead>,
     body_hash: Option<HeaderValue>,
     echo_hash: Option<HeaderValue>,
@@ -230,7 +230,7 @@ impl Execution {
             route: Arc::clone(operation.route),
             record_id: claim.id,
             parent_span: access.span.as_parent(),
-            wants_trailers: operation.wants_trailers(),
+            trailer_handling: operation.trailer_handling(),
             inbound: Arc::clone(&context.inbound),
             body_hash: operation.body_hash.clone(),
             echo_hash: operation.echo_hash(),
@@ -635,7 +635,7 @@ impl Execution {
                 mut trailers,
                 reservation,
             } => {
-                if !self.wants_trailers {
+                if self.trailer_handling == Trailers::Omit {
                     trailers.clear();
                 }
                 if sent_bytes > 0 {
@@ -676,7 +676,7 @@ impl Execution {
             }
             UpstreamResult::Truncated { head } => {
                 self.report_truncated_body(head.status);
-                return Err(ProxyError::ResponseTruncated(head.status, status));
+                return Err(ProxyError::ResponseTruncated { original_status: head.status, idempotency_status: status });
             }
         };
 
@@ -721,7 +721,7 @@ mod tests {
             route: Arc::new(route),
             record_id: guard.claim().id,
             parent_span: SpanParent::default(),
-            wants_trailers: false,
+            trailer_handling: Trailers::Omit,
             inbound: Arc::clone(&context.inbound),
             body_hash: None,
             echo_hash: None,

@@ -23,7 +23,7 @@ use crate::{
         access_log::AccessLog,
         body::{self, Upload},
         new_key_retries::FollowedRequest,
-        reply,
+        reply::{self, Trailers},
         request::{RequestContext, request_head},
         suspected_duplicates::RequestHash,
     },
@@ -187,10 +187,14 @@ impl<'a> Operation<'a> {
         Some(echo.hash(&self.context.proxy.hash_key))
     }
 
-    /// Returns whether the client accepts response trailers.
-    pub(super) fn wants_trailers(&self) -> bool {
+    /// Returns whether response trailers are sent to the client.
+    pub(super) fn trailer_handling(&self) -> Trailers {
         let parts = &self.context.inbound.parts;
-        parts.version > Version::HTTP_10 && reply::wants_trailers(&parts.headers)
+        if parts.version > Version::HTTP_10 && reply::wants_trailers(&parts.headers) {
+            Trailers::Send
+        } else {
+            Trailers::Omit
+        }
     }
 }
 

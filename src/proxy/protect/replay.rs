@@ -83,8 +83,8 @@ pub(super) async fn replay(
 
     // `reply::replay` returns `None` if the record lacks the status or the body. Such a record is
     // normally rejected before this point.
-    let wants_trailers = operation.wants_trailers();
-    let Some(mut response) = reply::replay(stored, &route.policy.replay, wants_trailers) else {
+    let trailer_handling = operation.trailer_handling();
+    let Some(mut response) = reply::replay(stored, &route.policy.replay, trailer_handling) else {
         let rejection = Rejection::ResponseNotStored {
             original_status: None,
         };

@@ -100,7 +100,7 @@ impl Problem {
     }
 
     #[must_use]
-    pub(crate) fn idempotency_status(self, idempotency_status: IdempotencyStatus) -> Self {
+    pub(crate) fn with_idempotency_status(self, idempotency_status: IdempotencyStatus) -> Self {
         Self {
             idempotency_status,
             ..self
@@ -202,31 +202,31 @@ impl Problem {
             }
             Rejection::KeyReused => Self::new(ProblemType::KeyReused, detail::KEY_REUSED)
                 .with_status(policy.mismatch_status)
-                .idempotency_status(IdempotencyStatus::Mismatch),
+                .with_idempotency_status(IdempotencyStatus::Mismatch),
             Rejection::InProgress { started_at } => {
                 // The client is asked to wait as long as the first request has run, from 1 to 30
                 // seconds.
                 let running_time = timestamp::now().since(*started_at);
                 Self::new(ProblemType::InProgress, detail::IN_PROGRESS)
-                    .idempotency_status(IdempotencyStatus::InProgress)
+                    .with_idempotency_status(IdempotencyStatus::InProgress)
                     .with_retry_after(retry_after(running_time))
             }
             Rejection::OutcomeUnknown { since } => {
                 let detail = detail::outcome_unknown(policy, *since);
                 let member = since.map(|time| json!(rfc3339_seconds(time)));
                 Self::new(ProblemType::OutcomeUnknown, detail)
-                    .idempotency_status(IdempotencyStatus::Unknown)
+                    .with_idempotency_status(IdempotencyStatus::Unknown)
                     .with_member("since", member)
             }
             Rejection::ResponseNotStored { original_status } => {
                 let detail = detail::response_not_stored(policy);
                 let member = original_status.map(|status| json!(status.as_u16()));
                 Self::new(ProblemType::ResponseNotStored, detail)
-                    .idempotency_status(IdempotencyStatus::Executed)
+                    .with_idempotency_status(IdempotencyStatus::Executed)
                     .with_member("original_status", member)
             }
             Rejection::Cancelled => Self::new(ProblemType::Cancelled, detail::CANCELLED)
-                .idempotency_status(IdempotencyStatus::Cancelled),
+                .with_idempotency_status(IdempotencyStatus::Cancelled),
             Rejection::CancelUnsupported(reason) => {
                 let detail = detail::cancel_unsupported(*reason);
                 Self::new(ProblemType::CancelUnsupported, detail)

@@ -35,16 +35,24 @@ pub(in crate::proxy) struct UnreadKey {
     pub(in crate::proxy) header: HeaderName,
 }
 
+/// The decoded body of a response.
+#[derive(Clone, Copy)]
+enum Content<'a> {
+    Whole(&'a [u8]),
+    /// The body is too long or cannot be decoded, so it may hide a refusal.
+    Unreadable,
+}
+
 impl UnreadKey {
-    /// Counts the request unless `response` refuses it. The client receives the same response. To
-    /// *count* it is to tell the route's evidence that a key was ignored, which considers only a
-    /// 2xx.
+    /// Counts the request in the route's evidence if `response` is a 2xx that does not refuse it.
+    /// The client receives the same response.
     pub(in crate::proxy) fn observe(self, response: Response<Body>) -> Response<Body> {
         let status = response.status();
 
         let needs_body = status.is_success() && self.route.policy.outcome_reads_body();
         if !needs_body || response.body().is_end_stream() {
-            self.count_unless_refused(status, response.headers(), Some(&[]));
+            // The body is empty, or makes no difference, so the head alone decides.
+            self.count_unless_refused(status, response.headers(), Content::Whole(&[]));
             return response;
         }
 
@@ -57,22 +65,26 @@ impl UnreadKey {
         response.map(|inner| ObservedBody { inner, copy }.boxed_unsync())
     }
 
-    /// `content` is the whole decoded body, or `None` if that is not available.
-    fn count_unless_refused(self, status: StatusCode, headers: &HeaderMap, content: Option<&[u8]>) {
-        let fields = ResponseFields { headers, content };
+    fn count_unless_refused(self, status: StatusCode, headers: &HeaderMap, content: Content<'_>) {
+        let fields = ResponseFields {
+            headers,
+            content: match content {
+                Content::Whole(bytes) => Some(bytes),
+                Content::Unreadable => None,
+            },
+        };
 
         // `class_by_conditions` is `Some` if `outcome.release_if` or `outcome.unknown_if` matches.
         let is_refused = self.route.policy.class_by_conditions(fields).is_some();
-
         if is_refused {
             return;
         }
 
         match content {
-            Some(_) => self
+            Content::Whole(_) => self
                 .evidence
                 .record_unread_key(&self.route, &self.header, status),
-            None => self.evidence.record_doubtful_key(&self.header),
+            Content::Unreadable => self.evidence.record_doubtful_key(&self.header),
         }
     }
 }
@@ -87,14 +99,18 @@ struct ResponseCopy {
 
 impl ResponseCopy {
     fn count_complete(self) {
-        let content = content_coding::decode_small(&self.headers, &self.body.into());
+        let decoded = content_coding::decode_small(&self.headers, &self.body.into());
+        let content = match &decoded {
+            Some(bytes) => Content::Whole(bytes),
+            None => Content::Unreadable,
+        };
         self.request
-            .count_unless_refused(self.status, &self.headers, content.as_deref());
+            .count_unless_refused(self.status, &self.headers, content);
     }
 
     fn count_too_long(self) {
         self.request
-            .count_unless_refused(self.status, &self.headers, None);
+            .count_unless_refused(self.status, &self.headers, Content::Unreadable);
     }
 }
 

@@ -3,7 +3,18 @@
 //!
 //! The route depends on the body if it has a `when` condition on a body field. The admission
 //! depends on it if the key is in the body. Such a request is admitted twice: first by its head
-//! alone, and again once its body has been read.
+//! alone, and again once its body has been read. Without a body, a `when` on the body counts as
+//! unreadable.
+//!
+//! If the body cannot be read to its end, the result depends on whether the first admission is
+//! *enforced*, which means that an enforcing route protects or rejects the request:
+//!
+//! | The body                        | Enforced             | Not enforced                  |
+//! |---------------------------------|----------------------|-------------------------------|
+//! | exceeds the limit for `when`    | first admission      | first admission               |
+//! | exceeds the limit for the key   | rejected             | (is not read here)            |
+//! | takes too much time or memory   | rejected             | forwarded, `when` not tested  |
+//! | is truncated                    | rejected             | rejected                      |
 
 use std::sync::Arc;
 
@@ -26,6 +37,15 @@ use crate::{
     runtime::blocking,
 };
 
+/// Why the body is read before the request is admitted again.
+#[derive(Clone, Copy)]
+enum BodyNeed {
+    /// A `when` condition needs it. At most `limit` bytes are read.
+    When { limit: u64 },
+    /// An enforcing route has its key in the body.
+    Key,
+}
+
 /// The result of [`admit`].
 pub(super) struct Admitted {
     pub(super) route: Arc<Route>,
@@ -45,9 +65,9 @@ impl Admitted {
 
     /// Returns the result for a request that is forwarded before its `when` has been evaluated.
     ///
-    /// Admission by the head alone treats a `when` on the body as unreadable (`Undecided`). This
-    /// body was not read to its end and may be valid, so the request is counted only as one without
-    /// a key. A request for a shadow route is counted as not observed.
+    /// The report counts an `Undecided` request as having an unreadable `when` field. This body was
+    /// not read to its end and may be valid, so the request is counted only as one without a key. A
+    /// request for a shadow route is counted as not observed.
     fn without_evaluation(self, buffered: Option<Bytes>) -> Self {
         let admission = match self.admission {
             Admission::Shadow(_) | Admission::NeedsBody => {
@@ -82,8 +102,6 @@ pub(super) async fn admit(
 
     let unread_body = None;
     let by_head = config.routes.admit(&head, unread_body);
-    // This is set if a `when` condition needs the body, and is the most bytes to read for it.
-    let when_limit = by_head.body_limit;
     let mut admitted = Admitted {
         route: Arc::clone(by_head.route),
         admission: by_head.admission,
@@ -96,9 +114,14 @@ pub(super) async fn admit(
 
     let key_needs_body =
         matches!(admission, Admission::NeedsBody) && route.policy.mode == Mode::Enforce;
-    if when_limit.is_some() || (key_needs_body && !is_draining) {
+    let body_need = match by_head.body_limit {
+        Some(limit) => Some(BodyNeed::When { limit }),
+        None if key_needs_body && !is_draining => Some(BodyNeed::Key),
+        None => None,
+    };
+    if let Some(need) = body_need {
         // The future is boxed, so that other requests do not reserve memory for it.
-        let reading = read_and_admit(context, admitted, when_limit, upload, access);
+        let reading = read_and_admit(context, admitted, need, upload, access);
         admitted = Box::pin(reading).await;
     }
 
@@ -132,23 +155,24 @@ pub(super) fn is_enforced(route: &Route, admission: &Admission) -> bool {
 }
 
 /// Reads the body, and admits the request again. `by_head` is the result without the body.
-/// `when_limit` is set if a `when` condition needs the body, and is the most bytes to read for it.
 async fn read_and_admit(
     context: &RequestContext,
     by_head: Admitted,
-    when_limit: Option<u64>,
+    need: BodyNeed,
     upload: &mut impl Upload,
     access: &mut AccessLog,
 ) -> Admitted {
-    let limit = when_limit.unwrap_or(by_head.route.policy.max_request_body);
+    let limit = match need {
+        BodyNeed::When { limit } => limit,
+        BodyNeed::Key => by_head.route.policy.max_request_body,
+    };
 
     if is_enforced(&by_head.route, &by_head.admission) {
         let read = operation::read_body(context, limit, upload, access).await;
         return match read {
             Ok(body) => admit_with_body(context, by_head, body, access).await,
-            // A body over `when_limit` makes the `when` unreadable. `by_head` was decided without a
-            // body, so it is already the result for an unreadable `when`.
-            Err(Rejection::RequestTooLarge { .. }) if when_limit.is_some() => by_head,
+            // Such a body makes the `when` unreadable, which is what `by_head` has assumed.
+            Err(Rejection::RequestTooLarge { .. }) if matches!(need, BodyNeed::When { .. }) => by_head,
             Err(rejection) => by_head.reject(rejection),
         };
     }

@@ -23,9 +23,9 @@ use crate::{
     BoxError,
     proxy::{
         access_log::Timings,
-        body::{Body, ResponseBuffer},
+        body::{Body, BodyState, ResponseBuffer},
         error::ProxyError,
-        limits::ExecutionPermit,
+        limits::RoutePermit,
         reply::{IdempotencyStatus, Reply},
     },
     runtime::shutdown::Phase,
@@ -163,8 +163,7 @@ async fn relay(
             }
 
             read = buffer.read_frame() => {
-                let has_more = read?;
-                if !has_more {
+                if read? == BodyState::Ended {
                     return Ok(());
                 }
             }
@@ -174,7 +173,7 @@ async fn relay(
 
 /// Returns a permit to keep recording after the client has disconnected. A slow response may be
 /// endless, so each route records at most `upstream.max_connections` of them without a client.
-fn permit_to_record_without_client(execution: &Execution) -> Result<ExecutionPermit, NotStored> {
+fn permit_to_record_without_client(execution: &Execution) -> Result<RoutePermit, NotStored> {
     let route = &execution.route.name;
     let limit = execution.config.upstream.settings().max_connections;
     let abandoned = &execution.proxy.abandoned;

@@ -27,7 +27,7 @@ use crate::{
     proxy::{
         ConfigSnapshot, Proxy,
         body::{Body, ResponseBuffer, SEND_BUFFER_BYTES, StreamingMemory},
-        limits::ExecutionPermit,
+        limits::RoutePermit,
         reply,
     },
     runtime::shutdown::Phase,
@@ -195,7 +195,7 @@ async fn drain(
     mut body: UpstreamBody,
     max_time: Duration,
     proxy: Arc<Proxy>,
-    permit: ExecutionPermit,
+    permit: RoutePermit,
 ) {
     let reading = async { while let Some(Ok(_)) = body.frame().await {} };
 
