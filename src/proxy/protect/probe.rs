@@ -29,6 +29,7 @@ pub(super) use self::table::ProbeGuard;
 use self::{
     lookup::{Failure, Probed, run_for_client},
     subject::read_subject,
+    table::Turn,
 };
 pub(crate) use self::{
     lookup::{Proof, run_for_operator},
@@ -62,27 +63,25 @@ pub(super) async fn probe<'a>(
     };
 
     let probes = &operation.context.proxy.probes;
-    match probes.try_begin(operation.claim_request.id, read_started) {
-        Ok(guard) => {
+    let is_record_unchanged = match probes.try_begin(operation.claim_request.id, read_started) {
+        Turn::Granted(guard) => {
             let outcome = send_probe(operation, plan, attempt).await;
-            ProbeResult {
+            return ProbeResult {
                 event: Event::Probed(outcome),
                 guard: Some(guard),
-            }
-        }
-        Err(other_probe) => {
-            let is_record_unchanged = other_probe.ends_inconclusive().await;
-
-            // `Conflict` tells the state machine that the record may have changed since it was
-            // read.
-            let event = if is_record_unchanged {
-                Event::Probed(ProbeOutcome::Inconclusive)
-            } else {
-                Event::Conflict
             };
-            ProbeResult { event, guard: None }
         }
-    }
+        Turn::Taken(other_probe) => other_probe.ends_inconclusive().await,
+        Turn::StaleRead => false,
+    };
+
+    // `Conflict` tells the state machine that the record may have changed since it was read.
+    let event = if is_record_unchanged {
+        Event::Probed(ProbeOutcome::Inconclusive)
+    } else {
+        Event::Conflict
+    };
+    ProbeResult { event, guard: None }
 }
 
 /// Sends the probe, and logs why it leaves the outcome unknown.

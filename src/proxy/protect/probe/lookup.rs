@@ -7,6 +7,9 @@
 //! 2. If that finds the operation, the control checks that the same request does not also find an
 //!    operation that does not exist.
 //! 3. `probe.fetch`, if it is set, gets the response to replay for the matching element.
+//!
+//! Some APIs report a failure inside a 2xx, which the route's `outcome.unknown_if` and
+//! `outcome.release_if` recognize. No response that may report such a failure is replayed.
 
 use std::sync::Arc;
 
@@ -240,14 +243,8 @@ impl Lookup<'_> {
 
         self.run_control(plan, subject).await?;
 
-        // An endpoint may answer a lookup that finds nothing with 200 and an empty result, which by
-        // its status means "executed". The control normally detects that. But its random value can
-        // be longer than the real one, and the API's router may refuse it with a 404 before it
-        // reaches the endpoint. The control then passes, so the body is tested too.
-        let trimmed_body = response.body.map(<[u8]>::trim_ascii);
-        if plan.search.is_none() && matches!(trimmed_body, Some(b"null" | b"[]")) {
-            let reason = "probe.path: the body is an empty result; set probe.match";
-            return Err(Failure::inconclusive(reason));
+        if plan.search.is_none() {
+            rule_out_empty_result(&response)?;
         }
 
         // The response to replay is that of `probe.fetch`, or else the matching element of
@@ -569,6 +566,21 @@ impl Lookup<'_> {
             Err(reason) => Ok(StoredBody::NotStored(reason)),
         }
     }
+}
+
+/// Fails if the body of a probe that decides by its status is an empty result.
+///
+/// An endpoint may answer a lookup that finds nothing with 200 and an empty result, which by its
+/// status means "executed". The control normally detects that. But its random value can be longer
+/// than the real one, and the API's router may refuse it with a 404 before it reaches the endpoint.
+/// The control then passes.
+fn rule_out_empty_result(response: &ProbeResponse<'_>) -> Result<(), Failure> {
+    let trimmed_body = response.body.map(<[u8]>::trim_ascii);
+    if matches!(trimmed_body, Some(b"null" | b"[]")) {
+        let reason = "probe.path: the body is an empty result; set probe.match";
+        return Err(Failure::inconclusive(reason));
+    }
+    Ok(())
 }
 
 /// Returns the `Location` for the resource at `target`, which was built from `path`.

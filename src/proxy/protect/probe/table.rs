@@ -35,39 +35,40 @@ struct FinishedProbe {
     ended_at: BootTime,
 }
 
+/// The answer to a request that wants to probe a record.
+#[must_use]
+pub(super) enum Turn<'a> {
+    /// The request may probe.
+    Granted(ProbeGuard<'a>),
+    /// Another request is probing the record.
+    Taken(OtherProbe),
+    /// Another probe has ended since the request began to read the record, and may have changed it.
+    StaleRead,
+}
+
 impl ProbeTable {
-    /// Reserves the right to probe the record.
-    ///
-    /// # Errors
-    /// Returns the other probe if one is running, or has finished since `read_started`, which is
-    /// when the caller began to read the record.
-    pub(super) fn try_begin(
-        &self,
-        record_id: RecordId,
-        read_started: BootTime,
-    ) -> Result<ProbeGuard<'_>, OtherProbe> {
+    /// Reserves the right to probe the record, if that is possible. `read_started` is when the
+    /// caller began to read the record.
+    pub(super) fn try_begin(&self, record_id: RecordId, read_started: BootTime) -> Turn<'_> {
         let mut entries = self.entries.lock();
         if let Some(running) = entries.running.get(&record_id) {
-            return Err(running.clone());
+            return Turn::Taken(running.clone());
         }
-
-        let (sender, receiver) = watch::channel(false);
-        let probe = OtherProbe {
-            is_inconclusive: receiver,
-        };
 
         let has_finished_since_read = entries
             .recently_finished
             .iter()
             .any(|finished| finished.record_id == record_id && finished.ended_at >= read_started);
         if has_finished_since_read {
-            // The caller's copy of the record may be stale. Returning drops the sender, so the
-            // caller learns at once that it must read the record again.
-            return Err(probe);
+            return Turn::StaleRead;
         }
 
+        let (sender, receiver) = watch::channel(false);
+        let probe = OtherProbe {
+            is_inconclusive: receiver,
+        };
         entries.running.insert(record_id, probe);
-        Ok(ProbeGuard {
+        Turn::Granted(ProbeGuard {
             table: self,
             record_id,
             is_inconclusive: sender,
