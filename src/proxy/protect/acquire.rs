@@ -122,13 +122,13 @@ impl<'a> Acquirer<'a> {
                 Step::Claim { expect, previous } => io.claim(expect, previous).await?,
                 Step::Read => io.read().await,
                 Step::Renew => Box::pin(io.renew_local_claim()).await,
-                Step::Wait(timeout) => Box::pin(io.wait(timeout, access)).await?,
+                Step::Wait(timeout) => Box::pin(io.register_or_wait(timeout, access)).await?,
                 Step::MarkExpired(record) => Box::pin(io.mark_expired(&record)).await,
                 Step::Probe(attempt) => Box::pin(io.probe(attempt, access)).await,
                 Step::Resolve(record, response) => Box::pin(io.resolve(&record, response)).await,
                 Step::Execute => match io.take_claim(&mut self.key_quota) {
-                    Ok(guard) => return Ok(Acquired::Claim(guard)),
-                    Err(refusal) => refusal,
+                    Handover::Ready(guard) => return Ok(Acquired::Claim(guard)),
+                    Handover::Refused(event) => event,
                 },
                 Step::Release => Box::pin(io.release()).await,
                 Step::Replay(response) => return Ok(Acquired::Stored(response)),
@@ -217,6 +217,15 @@ struct HeldClaim {
     guard: Box<ClaimGuard>,
     /// The precondition that the claim was written under.
     expect: Expect,
+}
+
+/// The result of [`RecordIo::take_claim`].
+#[must_use]
+enum Handover {
+    /// The claim may be executed.
+    Ready(Box<ClaimGuard>),
+    /// No claim may be executed. The event tells the state machine why.
+    Refused(Event),
 }
 
 /// The registration of a request that waits for another one with the same key.
@@ -325,11 +334,11 @@ impl<'a> RecordIo<'a> {
         Event::Done
     }
 
-    /// Waits for the record to change.
+    /// Registers the request as a waiter or, if it is one already, waits for the record to change.
     ///
-    /// The first call only registers the waiter. The execution may have finished before that, so
-    /// the state machine must check the record once more before waiting.
-    async fn wait(
+    /// The execution may have finished before the registration, so the state machine must check the
+    /// record once more between the two.
+    async fn register_or_wait(
         &mut self,
         timeout: Duration,
         access: &mut AccessLog,
@@ -475,30 +484,39 @@ impl<'a> RecordIo<'a> {
         }
     }
 
-    /// Returns the held claim, ready to execute. If it must not be executed, keeps it for the
-    /// `Release` step and returns the event that says why.
-    fn take_claim(&mut self, key_quota: &mut KeyQuota) -> Result<Box<ClaimGuard>, Event> {
+    /// Hands over the held claim. One that must not be executed is kept for the `Release` step.
+    fn take_claim(&mut self, key_quota: &mut KeyQuota) -> Handover {
         let Some(mut held) = self.held.take() else {
-            return Err(Event::Conflict);
+            return Handover::Refused(Event::Conflict);
         };
 
-        match self.register_claim(&mut held, key_quota) {
-            Ok(()) => Ok(held.guard),
-            Err(refusal) => {
-                self.held = Some(held);
-                Err(refusal)
+        let refusal = match self.count_claim(&mut held, key_quota) {
+            Ok(kind) => {
+                let is_registered = held.guard.register(kind);
+                if is_registered {
+                    return Handover::Ready(held.guard);
+                }
+                // This process is already executing the key, so the store has lost its record.
+                Event::Conflict
             }
-        }
+            Err(limit) => Event::LimitReached(limit),
+        };
+
+        self.held = Some(held);
+        Handover::Refused(refusal)
     }
 
-    /// Adds the claim to the in-flight table. The error says why it must not be executed.
+    /// Counts the claim as an execution, and as either a new key or a takeover.
     ///
-    /// This first checks the limits on executions and new keys again, because other requests may
-    /// have reached them while the claim was being written.
-    fn register_claim(&self, held: &mut HeldClaim, key_quota: &mut KeyQuota) -> Result<(), Event> {
-        held.guard
-            .ensure_permit(self.operation.route)
-            .map_err(Event::LimitReached)?;
+    /// # Errors
+    /// Fails if that exceeds a limit. The limits were tested before the claim was written, but
+    /// other requests may have reached them since.
+    fn count_claim(
+        &self,
+        held: &mut HeldClaim,
+        key_quota: &mut KeyQuota,
+    ) -> Result<ClaimKind, Overload> {
+        held.guard.ensure_permit(self.operation.route)?;
 
         // A request counts towards `limits.new_keys_per_caller` at most once, even if it restarts
         // and claims again. A takeover is never counted, and becomes exempt too: after a restart it
@@ -506,23 +524,15 @@ impl<'a> RecordIo<'a> {
         let is_quota_due = *key_quota == KeyQuota::Due;
         *key_quota = KeyQuota::Exempt;
 
-        let kind = if held.expect == Expect::Absent {
-            if is_quota_due {
-                self.count_new_key().map_err(Event::LimitReached)?;
-            }
-            ClaimKind::New
-        } else {
+        if held.expect != Expect::Absent {
             self.count_takeover(held.expect);
-            ClaimKind::Takeover
-        };
-
-        // Registration fails if this process is already executing the key, which means that the
-        // store has lost its record.
-        let is_registered = held.guard.register(kind);
-        if !is_registered {
-            return Err(Event::Conflict);
+            return Ok(ClaimKind::Takeover);
         }
-        Ok(())
+
+        if is_quota_due {
+            self.count_new_key()?;
+        }
+        Ok(ClaimKind::New)
     }
 
     /// Counts the key towards `limits.new_keys_per_caller`, or fails if the caller has reached it.
@@ -632,7 +642,7 @@ mod tests {
         assert!(matches!(claimed, Ok(Event::Found(Some(_)))));
 
         let taken = loser.take_claim(&mut KeyQuota::Due);
-        assert_eq!(taken.err(), Some(Event::Conflict));
+        assert!(matches!(taken, Handover::Refused(Event::Conflict)));
 
         assert_eq!(loser.release().await, Event::Done);
         assert_eq!(loser.renew_local_claim().await, Event::Done);

@@ -240,7 +240,7 @@ impl ClaimGuard {
         }
 
         let is_stored = match result {
-            Ok(reply) => self.check_stored(&write, reply),
+            Ok(reply) => self.report_outcome_write(&write, reply),
             Err(error) => {
                 tracing::error!(
                     record_id = %self.claim.id, route = %self.claim.route, %error,
@@ -260,9 +260,9 @@ impl ClaimGuard {
         }
     }
 
-    /// Returns whether the outcome `write` took effect, and reports a record that was missing or
-    /// replaced.
-    fn check_stored(&self, write: &Write, reply: RetriedSwap) -> bool {
+    /// Counts and logs a record that the outcome `write` found missing or replaced. Returns whether
+    /// the write took effect.
+    fn report_outcome_write(&self, write: &Write, reply: RetriedSwap) -> bool {
         match reply.swapped {
             SwapResult::Applied => true,
             SwapResult::Recreated => {
