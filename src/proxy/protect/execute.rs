@@ -3,7 +3,16 @@
 //! Each execution runs in its own task. A client disconnect, response timeout or reload therefore
 //! cannot cancel it between sending the request and storing the outcome.
 //!
-//! `upstream_call` sends the request. The response then reaches the client in one of three ways:
+//! The task, [`Execution::run`], takes these steps:
+//!
+//! 1. `upstream_call` sends the request and reads the response, while the lease is renewed.
+//! 2. `outcome` decides how the claim ends, and what is stored of the response.
+//! 3. Observations that do not affect this request are recorded, and a check of the route's probe
+//!    starts if one is due.
+//! 4. The [`ClaimGuard`] stores the outcome.
+//! 5. `recipient` sends the client what it has not received yet.
+//!
+//! The response reaches the client in one of three ways:
 //!
 //! - Normally it is buffered, stored, and then sent.
 //! - If it is slow, `recording` sends it while it is being buffered. Only its end, the *tail*,
@@ -90,7 +99,7 @@ pub(super) enum Executed {
 struct Answer {
     result: Result<Executed, ProxyError>,
     /// Whether the response was tested against every condition in `outcome`.
-    check: OutcomeCheck,
+    outcome_check: OutcomeCheck,
     /// How long the task has waited for the upstream and the store.
     timings: Timings,
 }
@@ -100,6 +109,15 @@ struct Answer {
 struct RunningGuard {
     _permit: Option<RoutePermit>,
     _gauge: metrics::GaugeGuard,
+}
+
+/// The result of [`Execution::classify`].
+struct Classified {
+    /// How the claim ends: completed, released or unknown.
+    disposition: Disposition,
+    /// Whether every condition in `outcome` could be tested. If not, the report treats a success as
+    /// doubtful, and the route's probe is not checked against it.
+    outcome_check: OutcomeCheck,
 }
 
 /// The result of [`Execution::call_upstream`].
@@ -143,7 +161,7 @@ pub(super) async fn execute(
     // The channel closes if the task panics. The guard then cleans up the record.
     let Ok(Answer {
         result,
-        check,
+        outcome_check,
         timings,
     }) = awaited.response
     else {
@@ -157,18 +175,12 @@ pub(super) async fn execute(
         Executed::StaleLease => return Ok(Executed::StaleLease),
     };
 
-    // The next steps only collect facts for the report and the log: that the client got its result,
-    // whether the request had the route's `reference` and `stamp` fields, and whether the response
-    // came through a proxy that resends requests.
     if !awaited.has_client_left
         && let Some(followed) = &operation.followed
     {
         followed.record_delivery();
     }
-    if reply.status == IdempotencyStatus::Executed && is_success(reply.response.status()) {
-        operation.count_fields(Acceptance::of(reply.response.status(), check));
-    }
-    key_forwarding::warn_about_resending_proxy(operation.route, reply.response.headers());
+    observe_reply(operation, &reply, outcome_check);
 
     // A body of unknown length may still be streaming, so it is aborted if the client disconnects.
     // It may never be stored for replay, so a client that has closed only its sending side gets the
@@ -180,6 +192,16 @@ pub(super) async fn execute(
     }
 
     Ok(Executed::Reply(reply))
+}
+
+/// Records what `reply` shows about the route's settings, for the report and the log.
+fn observe_reply(operation: &Operation<'_>, reply: &Reply, outcome_check: OutcomeCheck) {
+    let status = reply.response.status();
+    if reply.status == IdempotencyStatus::Executed && is_success(status) {
+        operation.count_fields(Acceptance::of(status, outcome_check));
+    }
+
+    key_forwarding::warn_about_resending_proxy(operation.route, reply.response.headers());
 }
 
 /// Returns the text that adds the stamp to the request. Counts a request that is sent without a
@@ -216,7 +238,7 @@ struct Execution {
     echo_hash: Option<HeaderValue>,
     request_hash: Option<RequestHash>,
     followed: Option<Arc<FollowedRequest>>,
-    /// Starts a check of the route's probe, if one is due.
+    /// Set if a check of the route's probe is due. Sending starts it, and dropping cancels it.
     probe_check: Option<oneshot::Sender<Sample>>,
 }
 
@@ -252,7 +274,7 @@ impl Execution {
             _gauge: metrics::GaugeGuard::increment(&self.metrics().executing),
             _permit: guard.take_permit(),
         };
-        let mut recipient = Recipient::new(sender);
+        let mut recipient = Recipient::Waiting(sender);
 
         let FinishedCall {
             result,
@@ -265,17 +287,17 @@ impl Execution {
         };
         failpoint::hit(Point::ResponseRead);
 
-        let (mut disposition, check) = self.classify(&result);
+        let Classified {
+            mut disposition,
+            outcome_check,
+        } = self.classify(&result);
+
         if let Some(followed) = self.followed.take() {
-            followed.record_execution(&disposition, check);
+            followed.record_execution(&disposition, outcome_check);
         }
-        if check == OutcomeCheck::BodyNotRead {
-            // The response may be a refusal, which the probe would rightly not find.
-            self.probe_check = None;
-        }
-        self.start_checks(&result, &disposition, release_check);
+        self.start_checks(&result, &disposition, outcome_check, release_check);
         self.omit_response_if_short_of_space(&mut disposition);
-        self.record_for_duplicate_detection(guard.claim(), &disposition, check);
+        self.record_for_duplicate_detection(guard.claim(), &disposition, outcome_check);
 
         let stores_success = disposition.stores_success();
         let write_started = Instant::now();
@@ -295,7 +317,7 @@ impl Execution {
             store: write_started.elapsed(),
             ..Timings::default()
         };
-        self.respond(recipient, result, status, check, timings, running);
+        self.respond(recipient, result, status, outcome_check, timings, running);
     }
 
     fn metrics(&self) -> &RouteMetrics {
@@ -328,7 +350,7 @@ impl Execution {
             permit: None,
         };
 
-        let on_timeout = || recipient.answer(Err(ProxyError::StillRunning), started.elapsed());
+        let on_timeout = || recipient.answer_early(Err(ProxyError::StillRunning), started.elapsed());
         let result = call.run(on_timeout).await;
         let upstream_time = started.elapsed();
 
@@ -344,7 +366,7 @@ impl Execution {
                 buffer,
                 reason: NotStored::Streamed,
             } if self.slow_response_completes_operation(&head) => {
-                let deadline = call.execution_deadline.unwrap_or(started);
+                let deadline = call.body_deadline();
 
                 // A long stream must not hold the request's body or a connection permit. `call` has
                 // both, and the release check has the body too. That check is not needed, because
@@ -385,23 +407,25 @@ impl Execution {
         }
     }
 
-    /// Decides how the claim ends: completed, released or unknown. Also returns whether every
-    /// condition in `outcome` could be tested, which only the report uses.
-    fn classify(&self, result: &UpstreamResult) -> (Disposition, OutcomeCheck) {
+    /// Decides how the claim ends.
+    fn classify(&self, result: &UpstreamResult) -> Classified {
         let policy = &self.route.policy;
         let content = self.content_for_conditions(result);
 
         let outcome = self.outcome(result, content.as_deref());
         let disposition = decide::on_outcome(policy, &request_head(&self.inbound), outcome);
 
-        let is_body_unread =
-            content.is_none() && result.head().is_some() && policy.outcome_reads_body();
-        let check = if is_body_unread {
-            OutcomeCheck::BodyNotRead
+        let lacks_content = result.head().is_some() && content.is_none();
+        let outcome_check = if lacks_content {
+            OutcomeCheck::without_body(policy)
         } else {
             OutcomeCheck::Complete
         };
-        (disposition, check)
+
+        Classified {
+            disposition,
+            outcome_check,
+        }
     }
 
     /// Returns the decoded body, if it is available and a condition in `outcome` reads it.
@@ -419,6 +443,7 @@ impl Execution {
         &mut self,
         result: &UpstreamResult,
         disposition: &Disposition,
+        outcome_check: OutcomeCheck,
         release_check: Option<ReleaseCheck>,
     ) {
         let probe_check = self.probe_check.take();
@@ -428,8 +453,11 @@ impl Execution {
 
         match disposition {
             Disposition::Complete(_) => {
-                // After a 202, the operation may not have happened yet.
-                let has_happened = head.status.is_success() && head.status != StatusCode::ACCEPTED;
+                // The probe must find the operation only if it has certainly happened. After a 202
+                // it may still be pending, and a body that was not tested may be a refusal.
+                let has_happened = head.status.is_success()
+                    && head.status != StatusCode::ACCEPTED
+                    && outcome_check == OutcomeCheck::Complete;
                 if has_happened && let Some(check) = probe_check {
                     let sample = Sample::new(head.status, &head.headers, result.content());
 
@@ -469,7 +497,7 @@ impl Execution {
         &self,
         claim: &Claim,
         disposition: &Disposition,
-        check: OutcomeCheck,
+        outcome_check: OutcomeCheck,
     ) {
         if let Some(request_hash) = self.request_hash {
             let executions = &self.proxy.recent_executions;
@@ -479,7 +507,7 @@ impl Execution {
                 request_hash,
                 claim,
                 disposition,
-                check,
+                outcome_check,
             );
         }
     }
@@ -576,43 +604,49 @@ impl Execution {
         }
     }
 
-    /// Sends the client what it has not received yet. So far it has received nothing, the start of
-    /// a recorded response, or a 504.
+    /// Sends the client what it has not received yet.
     fn respond(
         &self,
         recipient: Recipient,
         result: UpstreamResult,
         status: IdempotencyStatus,
-        check: OutcomeCheck,
+        outcome_check: OutcomeCheck,
         timings: Timings,
         running: RunningGuard,
     ) {
         let is_acknowledged = status == IdempotencyStatus::Executed;
         let is_fully_buffered = matches!(result, UpstreamResult::Complete { .. });
-        let result = self.build_reply(result, recipient.sent_bytes, status, running);
+        let result = self.build_reply(result, recipient.sent_bytes(), status, running);
 
         // Both channels fail only if the client has disconnected.
-        if let Some(sender) = recipient.answer_sender {
-            let _ = sender.send(Answer {
-                result,
-                check,
-                timings,
-            });
-        } else if let Some(tail_sender) = recipient.tail_sender {
-            // The head already said `executed`, so the tail is sent only if the store acknowledged
-            // the outcome. Otherwise, dropping the sender aborts the response. A body that is too
-            // large or too slow to store continues anyway, because it is the only copy.
-            let may_send_tail = is_acknowledged || !is_fully_buffered;
-            if let Ok(Executed::Reply(reply)) = result
-                && may_send_tail
-            {
-                let _ = tail_sender.send(reply.response.into_body());
+        match recipient {
+            Recipient::Waiting(sender) => {
+                let _ = sender.send(Answer {
+                    result,
+                    outcome_check,
+                    timings,
+                });
             }
-        } else if is_acknowledged {
-            tracing::info!(
-                record_id = %self.record_id, route = %self.route.name,
-                "stored a late response that arrived after response_timeout"
-            );
+            Recipient::AwaitingTail { tail_sender, .. } => {
+                // The head already said `executed`, so the tail is sent only if the store
+                // acknowledged the outcome. A body that is too large or too slow to store continues
+                // anyway, because it is the only copy.
+                let may_send_tail = is_acknowledged || !is_fully_buffered;
+                if let Ok(Executed::Reply(reply)) = result
+                    && may_send_tail
+                {
+                    let _ = tail_sender.send(reply.response.into_body());
+                }
+            }
+            // The client has got a 504, and a retry gets the response.
+            Recipient::Answered => {
+                if is_acknowledged {
+                    tracing::info!(
+                        record_id = %self.record_id, route = %self.route.name,
+                        "stored a late response that arrived after response_timeout"
+                    );
+                }
+            }
         }
     }
 
@@ -731,11 +765,7 @@ mod tests {
         };
 
         let request = BufferedRequest::new(head(), &context.inbound, &Bytes::new(), None);
-        let mut recipient = Recipient {
-            answer_sender: None,
-            tail_sender: None,
-            sent_bytes: 0,
-        };
+        let mut recipient = Recipient::Answered;
         let mut release_check = None;
 
         // The upstream never responds. Once it has the request, the clock skips to each timeout.

@@ -5,7 +5,7 @@
 //! whatever has not been copied and the end of the message, is withheld until `execute` has stored
 //! the outcome.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryFutureExt, stream};
@@ -18,7 +18,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{Answer, Executed, Execution, streaming::StreamingBody, upstream_call::UpstreamResult};
+use super::{Answer, Executed, Execution, streaming::StreamingBody, upstream_call::{ReadEnd, UpstreamResult}};
 use crate::{
     BoxError,
     proxy::{
@@ -36,32 +36,35 @@ use crate::{
 /// The size limit of a copied chunk, which is outside the memory budget.
 const MAX_CHUNK_BYTES: usize = 16 * 1024;
 
-/// The client of an execution, and how much of the response it has received.
-pub(super) struct Recipient {
-    /// `None` once a response head or a 504 has been sent.
-    pub(super) answer_sender: Option<oneshot::Sender<Answer>>,
-    /// Set when recording stops. Dropping it aborts the response, so that it does not appear
-    /// complete.
-    pub(super) tail_sender: Option<oneshot::Sender<Body>>,
-    /// The number of body bytes that precede the tail.
-    pub(super) sent_bytes: usize,
+/// The client of an execution, by what it has been sent so far.
+pub(super) enum Recipient {
+    /// Nothing has been sent.
+    Waiting(oneshot::Sender<Answer>),
+    /// A 504 has been sent, or the head of a response that is still being recorded.
+    Answered,
+    /// The recording of a slow response has stopped, and its tail has not been sent.
+    AwaitingTail {
+        /// Dropping this aborts the response, so that it does not appear complete.
+        tail_sender: oneshot::Sender<Body>,
+        /// The number of body bytes that precede the tail.
+        sent_bytes: usize,
+    },
 }
 
 impl Recipient {
-    /// Returns a client that has received nothing yet.
-    pub(super) fn new(answer_sender: oneshot::Sender<Answer>) -> Self {
-        Self {
-            answer_sender: Some(answer_sender),
-            tail_sender: None,
-            sent_bytes: 0,
-        }
-    }
-
     /// Answers the client before the outcome is stored. If the client has disconnected or already
     /// has an answer, `result` is dropped.
-    pub(super) fn answer(&mut self, result: Result<Executed, ProxyError>, upstream_time: Duration) {
-        let Some(sender) = self.answer_sender.take() else {
-            return;
+    pub(super) fn answer_early(
+        &mut self,
+        result: Result<Executed, ProxyError>,
+        upstream_time: Duration,
+    ) {
+        let sender = match mem::replace(self, Self::Answered) {
+            Self::Waiting(sender) => sender,
+            answered @ (Self::Answered | Self::AwaitingTail { .. }) => {
+                *self = answered;
+                return;
+            }
         };
 
         let timings = Timings {
@@ -69,12 +72,20 @@ impl Recipient {
             ..Timings::default()
         };
         // An early answer is a 504, or a response on a route without conditions on the body.
-        let check = OutcomeCheck::Complete;
+        let outcome_check = OutcomeCheck::Complete;
         let _ = sender.send(Answer {
             result,
-            check,
+            outcome_check,
             timings,
         });
+    }
+
+    /// Returns the number of body bytes that `recording` has sent.
+    pub(super) fn sent_bytes(&self) -> usize {
+        match self {
+            Self::Waiting(_) | Self::Answered => 0,
+            Self::AwaitingTail { sent_bytes, .. } => *sent_bytes,
+        }
     }
 }
 
@@ -95,24 +106,28 @@ pub(super) async fn record(
     let (chunk_sender, chunk_receiver) = mpsc::channel(1);
     let (tail_sender, tail_receiver) = oneshot::channel();
     let reply = streaming_reply(head.clone(), chunk_receiver, tail_receiver, max_bytes);
-    recipient.answer(Ok(Executed::Reply(Box::new(reply))), upstream_time);
+    recipient.answer_early(Ok(Executed::Reply(Box::new(reply))), upstream_time);
 
+    let mut sent_bytes = 0;
     let end = tokio::select! {
-        end = relay(execution, &mut buffer, chunk_sender, &mut recipient.sent_bytes) => end,
+        read = relay(execution, &mut buffer, chunk_sender, &mut sent_bytes) => ReadEnd::of(read),
+        // The stream may be endless, so the recording stops here. The response continues
+        // unrecorded for as long as its client reads.
         () = tokio::time::sleep_until(deadline) => {
-            // The stream may be endless, so the recording stops here. `Streamed` lets the response
-            // continue unrecorded for as long as its client reads. `Broken` ends it.
             let has_client_left = tail_sender.is_closed();
             if has_client_left {
-                Err(NotStored::Broken)
+                ReadEnd::Broken
             } else {
-                Err(NotStored::Streamed)
+                ReadEnd::Unfinished(NotStored::Streamed)
             }
         }
-        () = execution.proxy.shutdown.reached(Phase::GraceExpired) => Err(NotStored::Broken),
+        () = execution.proxy.shutdown.reached(Phase::GraceExpired) => ReadEnd::Broken,
     };
 
-    recipient.tail_sender = Some(tail_sender);
+    *recipient = Recipient::AwaitingTail {
+        tail_sender,
+        sent_bytes,
+    };
     UpstreamResult::new(head, buffer, end)
 }
 

@@ -2,7 +2,16 @@
 //! response.
 //!
 //! The [`UpstreamResult`] separates requests that provably were not sent from those that may have
-//! been executed.
+//! been executed. [`UpstreamCall::run`] takes these steps:
+//!
+//! 1. It waits for one of the `upstream.max_connections` permits.
+//! 2. It makes an *attempt*: it checks out a connection, checks the lease, sends the request, and
+//!    waits for the response head.
+//! 3. If the upstream provably did not process that attempt, it makes a second and last one.
+//! 4. It buffers the response body, unless that is too slow or too large.
+//!
+//! Two timeouts apply. After `response_timeout`, the client is told, but the wait continues. After
+//! `max_execution`, the wait ends.
 
 use std::{
     pin::{Pin, pin},
@@ -114,17 +123,38 @@ pub(super) enum UpstreamResult {
     Truncated { head: Parts },
 }
 
+/// Why the reading of a response body into its buffer has stopped.
+#[derive(Clone, Copy)]
+pub(super) enum ReadEnd {
+    /// The body was read to its end.
+    Complete,
+    /// The body has failed or stalled, or the proxy has given up on it.
+    Broken,
+    /// The body is too slow or too large to buffer, but the rest of it can still be read.
+    Unfinished(NotStored),
+}
+
+impl ReadEnd {
+    /// Converts the result of filling a [`ResponseBuffer`].
+    pub(super) fn of(read: Result<(), NotStored>) -> Self {
+        match read {
+            Ok(()) => Self::Complete,
+            Err(NotStored::Broken) => Self::Broken,
+            Err(reason) => Self::Unfinished(reason),
+        }
+    }
+}
+
 impl UpstreamResult {
-    /// Classifies a response by why reading into `buffer` stopped. `end` is `Ok` if the body was
-    /// read to its end.
+    /// Classifies a response by why reading into `buffer` stopped.
     pub(super) fn new(
         head: Parts,
         mut buffer: ResponseBuffer<UpstreamBody>,
-        end: Result<(), NotStored>,
+        end: ReadEnd,
     ) -> Self {
         match end {
-            Err(NotStored::Broken) => Self::Truncated { head },
-            Err(reason) if buffer.trailers.is_empty() => {
+            ReadEnd::Broken => Self::Truncated { head },
+            ReadEnd::Unfinished(reason) if buffer.trailers.is_empty() => {
                 // A stream may last long, so it stops counting against `upstream.max_connections`.
                 buffer.body = buffer.body.release_permit();
                 Self::Streaming {
@@ -133,8 +163,8 @@ impl UpstreamResult {
                     reason,
                 }
             }
-            // Trailers are the last frame, so a body that has them is complete despite an error.
-            Ok(()) | Err(_) => {
+            // Trailers are the last frame, so a body that has them is complete in any case.
+            ReadEnd::Complete | ReadEnd::Unfinished(_) => {
                 let bytes = buffer.take_bytes();
                 let mut trailers = buffer.trailers;
                 trailers.retain(|(name, _)| !reply::is_idempotency_header(name.as_str()));
@@ -236,27 +266,33 @@ impl UpstreamCall<'_> {
 
         let mut on_response_timeout = Some(on_response_timeout);
         let mut sent = self
-            .send(&permit, Freshness::Recent, &mut on_response_timeout)
+            .attempt(&permit, Freshness::Recent, &mut on_response_timeout)
             .await;
-        if let SendResult::Retryable(error) = sent {
+        if let AttemptResult::Retryable(error) = sent {
             // The upstream did not process the request, so one retry on a new connection is safe.
             // This is routine if an HTTP/2 server limits the number of requests per connection.
             tracing::debug!(%error, "sending the request again on a new connection");
             sent = self
-                .send(&permit, Freshness::New, &mut on_response_timeout)
+                .attempt(&permit, Freshness::New, &mut on_response_timeout)
                 .await;
         }
         self.permit = Some(permit);
 
         match sent {
-            SendResult::Response(response) => self.read_body(*response).await,
-            SendResult::Retryable(error) => {
+            AttemptResult::Response(response) => self.read_body(*response).await,
+            AttemptResult::Retryable(error) => {
                 self.record_failure(&error);
                 UpstreamResult::NotSent(NotSent::Unreachable)
             }
-            SendResult::NotSent(reason) => UpstreamResult::NotSent(reason),
-            SendResult::Lost(reason) => UpstreamResult::Lost(reason),
+            AttemptResult::NotSent(reason) => UpstreamResult::NotSent(reason),
+            AttemptResult::Lost(reason) => UpstreamResult::Lost(reason),
         }
+    }
+
+    /// Returns until when the body of the response may be read.
+    pub(super) fn body_deadline(&self) -> Instant {
+        // The attempt that got the response has set the deadline, so the fallback is not used.
+        self.execution_deadline.unwrap_or_else(Instant::now)
     }
 
     /// Waits for one of the `upstream.max_connections` permits.
@@ -276,19 +312,19 @@ impl UpstreamCall<'_> {
     /// Makes one attempt: checks out a connection, checks the lease, and sends.
     /// `on_response_timeout` becomes `None` when it is called, so that it runs at most once for
     /// both attempts.
-    async fn send(
+    async fn attempt(
         &mut self,
         permit: &UpstreamPermit,
         freshness: Freshness,
         on_response_timeout: &mut Option<impl FnOnce()>,
-    ) -> SendResult {
+    ) -> AttemptResult {
         let checkout = tokio::select! {
             biased;
             checkout = self.config.upstream.checkout(freshness, Purpose::Protected) => checkout,
             // Nothing has been sent, so stopping now releases the key instead of leaving an unknown
             // outcome.
             () = self.proxy.shutdown.reached(Phase::GraceExpired) => {
-                return SendResult::NotSent(NotSent::Draining);
+                return AttemptResult::NotSent(NotSent::Draining);
             }
         };
         let connection = match checkout {
@@ -296,44 +332,49 @@ impl UpstreamCall<'_> {
             Err(error) => {
                 self.count_failure(UpstreamPhase::Connect);
                 tracing::warn!(%error, "failed to connect to the upstream");
-                return SendResult::NotSent(NotSent::Unreachable);
+                return AttemptResult::NotSent(NotSent::Unreachable);
             }
         };
 
         // The biased `select!` above skips the shutdown check if a pooled connection was ready.
         if self.proxy.shutdown.phase() >= Phase::GraceExpired {
-            return SendResult::NotSent(NotSent::Draining);
+            return AttemptResult::NotSent(NotSent::Draining);
         }
 
         // Rebuilding should not fail, because the same head was built successfully before.
         let Some(request) = self.take_request() else {
-            return SendResult::NotSent(NotSent::Unreachable);
+            return AttemptResult::NotSent(NotSent::Unreachable);
         };
 
         // Once `dispatch` has succeeded, dropping the guard stores an unknown outcome instead of
         // releasing the claim.
         let is_lease_fresh = self.guard.dispatch();
         if !is_lease_fresh {
-            return SendResult::NotSent(NotSent::StaleLease);
+            return AttemptResult::NotSent(NotSent::StaleLease);
         }
         failpoint::hit(Point::Dispatch);
 
         let waited = self
             .send_and_wait(connection, request, on_response_timeout)
             .await;
+        self.conclude_attempt(waited)
+    }
+
+    /// Decides whether a dispatched request may have been executed, and reports it if it was lost.
+    fn conclude_attempt(&self, waited: WaitResult) -> AttemptResult {
         match waited {
-            WaitResult::Response(Ok(response)) => SendResult::Response(response),
-            WaitResult::Response(Err(error)) => match error.state {
-                SendState::NeverWritten | SendState::Refused => SendResult::Retryable(error),
+            WaitResult::Response(response) => AttemptResult::Response(response),
+            WaitResult::Failed(error) => match error.state {
+                SendState::NeverWritten | SendState::Refused => AttemptResult::Retryable(error),
                 SendState::HeadIncomplete | SendState::ResponseLost => {
                     self.record_failure(&error);
-                    SendResult::Lost(UnknownReason::ResponseLost)
+                    AttemptResult::Lost(UnknownReason::ResponseLost)
                 }
             },
-            WaitResult::Unwritten(reason) => SendResult::NotSent(reason),
+            WaitResult::Unwritten(reason) => AttemptResult::NotSent(reason),
             WaitResult::Aborted(reason) => {
                 self.count_failure(UpstreamPhase::Headers);
-                SendResult::Lost(reason)
+                AttemptResult::Lost(reason)
             }
         }
     }
@@ -401,9 +442,11 @@ impl UpstreamCall<'_> {
             .await
         };
 
-        if let WaitResult::Response(result) = &waited {
-            let result = result.as_deref().map_err(Box::as_ref);
-            self.config.upstream.record_result(&endpoint, result);
+        let upstream = &self.config.upstream;
+        match &waited {
+            WaitResult::Response(response) => upstream.record_result(&endpoint, Ok(&**response)),
+            WaitResult::Failed(error) => upstream.record_result(&endpoint, Err(&**error)),
+            WaitResult::Aborted(_) | WaitResult::Unwritten(_) => {}
         }
 
         let WaitResult::Aborted(reason) = waited else {
@@ -444,7 +487,7 @@ impl UpstreamCall<'_> {
         let end = match early_end {
             Some(end) => end,
             // The response is slow. `execute` decides whether to record it while it streams.
-            None if may_stream => Err(NotStored::Streamed),
+            None if may_stream => ReadEnd::Unfinished(NotStored::Streamed),
             None => {
                 // The response is slow but must not be streamed, so it is buffered until
                 // `max_execution`. Like a stream, it may last long, so it stops counting against
@@ -453,9 +496,9 @@ impl UpstreamCall<'_> {
                 self.permit = None;
                 buffer.reserve_for_slow_body();
 
-                let deadline = self.execution_deadline.unwrap_or_else(Instant::now);
+                let deadline = self.body_deadline();
                 let late_end = self.read_until(&mut buffer, deadline).await;
-                late_end.unwrap_or(Err(NotStored::Broken))
+                late_end.unwrap_or(ReadEnd::Broken)
             }
         };
 
@@ -468,14 +511,14 @@ impl UpstreamCall<'_> {
         &self,
         buffer: &mut ResponseBuffer<UpstreamBody>,
         deadline: Instant,
-    ) -> Option<Result<(), NotStored>> {
+    ) -> Option<ReadEnd> {
         let stall_timeout = self.policy.response_timeout;
 
         tokio::select! {
             biased;
-            end = buffer.read_to_end(stall_timeout) => Some(end),
+            read = buffer.read_to_end(stall_timeout) => Some(ReadEnd::of(read)),
             () = tokio::time::sleep_until(deadline) => None,
-            () = self.proxy.shutdown.reached(Phase::GraceExpired) => Some(Err(NotStored::Broken)),
+            () = self.proxy.shutdown.reached(Phase::GraceExpired) => Some(ReadEnd::Broken),
         }
     }
 
@@ -524,7 +567,10 @@ async fn wait_for_response(
         tokio::select! {
             biased;
             result = &mut sending => {
-                return WaitResult::Response(result.map(Box::new).map_err(Box::new));
+                return match result {
+                    Ok(response) => WaitResult::Response(Box::new(response)),
+                    Err(error) => WaitResult::Failed(Box::new(error)),
+                };
             }
             () = &mut grace_expired => return WaitResult::Aborted(UnknownReason::Shutdown),
             () = &mut timer => {}
@@ -543,9 +589,9 @@ async fn wait_for_response(
     }
 }
 
-/// The result of one send attempt.
+/// The result of one attempt.
 #[must_use]
-enum SendResult {
+enum AttemptResult {
     /// The response head arrived.
     Response(Box<Response<UpstreamBody>>),
     /// No byte was written, or the upstream refused the HTTP/2 stream without processing it.
@@ -559,8 +605,10 @@ enum SendResult {
 /// How the wait for a response head ended.
 #[must_use]
 enum WaitResult {
-    /// The connection returned a response head or an error.
-    Response(Result<Box<Response<UpstreamBody>>, Box<SendError>>),
+    /// The response head arrived.
+    Response(Box<Response<UpstreamBody>>),
+    /// The connection returned an error, which says how much of the request was sent.
+    Failed(Box<SendError>),
     /// `max_execution` or the shutdown grace period expired, and the request may have been sent.
     Aborted(UnknownReason),
     /// The wait was aborted before any byte was written.
