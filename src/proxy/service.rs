@@ -36,7 +36,7 @@ use super::{
         is_trusted, path_and_query,
         validate::{self, ProtocolError},
     },
-    shadow,
+    shadow::{self, AdmittedKey},
 };
 use crate::{runtime::shutdown::Phase, telemetry::metrics::RequestOutcome};
 
@@ -163,20 +163,12 @@ pub(crate) async fn respond(
         Admission::Shadow(key) => {
             let upload = Resumed::new(buffered, upload);
             let forwarding =
-                shadow::forward(&mut context, route, Some(key), upload, upgrade, access);
+                shadow::forward(&mut context, route, key.into(), upload, upgrade, access);
             return Box::pin(forwarding).await;
         }
         // This is a shadow route, because an enforcing route has read the body by now.
         Admission::NeedsBody => {
-            let key_not_yet_known = None;
-            let forwarding = shadow::forward(
-                &mut context,
-                route,
-                key_not_yet_known,
-                upload,
-                upgrade,
-                access,
-            );
+            let forwarding = shadow::forward(&mut context, route, AdmittedKey::InBody, upload, upgrade, access);
             return Box::pin(forwarding).await;
         }
         Admission::Passthrough(_) => {

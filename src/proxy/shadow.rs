@@ -16,10 +16,10 @@ use hyper::upgrade::OnUpgrade;
 use oncegate_core::{
     idempotency::{
         Admission, Caller, Claim, ClaimRequest, Disposition, Expect, Fingerprint, IdempotencyKey,
-        Outcome, Rejection, SwapResult,
+        Outcome, RecordId, Rejection, RequestHead, StoredRecord, SwapResult,
         identity::caller::VerifiedIdentity,
         new_key_retries::OutcomeCheck,
-        protocol::{acquire::Event, decide},
+        protocol::decide,
         record::{UnknownReason, response::is_success},
         shadow::{self, ShadowDecision},
     },
@@ -88,16 +88,29 @@ impl ShadowState {
     }
 }
 
-/// Forwards a request unprotected and observes it in the background. `key` is what the request's
-/// head has shown:
-///
-/// - `Some(Ok(_))`: the request has this key.
-/// - `Some(Err(_))`: enforcement would reject the request.
-/// - `None`: the key depends on the body, which has not been read yet.
+/// What the admission of a request has shown about its key.
+pub(super) enum AdmittedKey {
+    Found(IdempotencyKey),
+    /// Enforcement would reject the request.
+    Rejected(Rejection),
+    /// The key depends on the body, which has not been read yet.
+    InBody,
+}
+
+impl From<Result<IdempotencyKey, Rejection>> for AdmittedKey {
+    fn from(key: Result<IdempotencyKey, Rejection>) -> Self {
+        match key {
+            Ok(key) => Self::Found(key),
+            Err(rejection) => Self::Rejected(rejection),
+        }
+    }
+}
+
+/// Forwards a request unprotected and observes it in the background.
 pub(super) async fn forward(
     context: &mut RequestContext,
     route: Arc<Route>,
-    key: Option<Result<IdempotencyKey, Rejection>>,
+    key: AdmittedKey,
     upload: impl Upload,
     upgrade: Option<OnUpgrade>,
     access: &mut AccessLog,
@@ -177,7 +190,7 @@ impl Forwarded {
 fn start_observer(
     context: &RequestContext,
     route: Arc<Route>,
-    key: Option<Result<IdempotencyKey, Rejection>>,
+    key: AdmittedKey,
     upload: impl Upload,
     forwarded: oneshot::Receiver<Forwarded>,
 ) -> Body {
@@ -238,18 +251,18 @@ impl PendingIdentity {
     fn from_head(
         context: &RequestContext,
         route: &Route,
-        key: Option<Result<IdempotencyKey, Rejection>>,
+        key: AdmittedKey,
     ) -> Result<Self, Rejection> {
         match key {
-            Some(Err(rejection)) => Err(rejection),
-            Some(Ok(key)) => {
+            AdmittedKey::Rejected(rejection) => Err(rejection),
+            AdmittedKey::Found(key) => {
                 let caller = PendingCaller::identify(context, route)?;
                 Ok(Self {
                     key: Some(key),
                     caller: Ok(caller),
                 })
             }
-            None => Ok(Self {
+            AdmittedKey::InBody => Ok(Self {
                 key: None,
                 caller: PendingCaller::identify(context, route),
             }),
@@ -309,11 +322,50 @@ enum NoClaim {
     Skipped(&'static str),
 }
 
+/// What identifies a request, apart from its caller.
+struct KeyAndFingerprint {
+    key: IdempotencyKey,
+    fingerprint: Fingerprint,
+}
+
 /// What an attempt to claim a shadow record has shown.
 struct ClaimResult {
     prediction: ShadowDecision,
     /// Whether the claim was written. Otherwise the key already had a record.
     owns_claim: bool,
+}
+
+impl ClaimResult {
+    const WON: Self = Self {
+        prediction: ShadowDecision::Execute,
+        owns_claim: true,
+    };
+}
+
+/// What one request adds to the evidence of whether its route would protect anything.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RouteEvidence {
+    /// A 2xx or 3xx was stored, or would have been replayed.
+    Success,
+    /// Enforcement would have rejected the request with this problem type.
+    Rejection(&'static str),
+    /// The request got no stored success. The text is a word such as `released`.
+    Failure(&'static str),
+}
+
+impl RouteEvidence {
+    /// Returns the evidence from a request whose key already has a shadow record.
+    fn of_repeat(prediction: &ShadowDecision) -> Self {
+        match prediction {
+            ShadowDecision::Replay { first_status } if first_status.is_some_and(is_success) => {
+                Self::Success
+            }
+            ShadowDecision::Reject(problem_type) => Self::Rejection(problem_type),
+            ShadowDecision::Execute | ShadowDecision::Replay { .. } | ShadowDecision::Block => {
+                Self::Failure("repeated")
+            }
+        }
+    }
 }
 
 /// Determines how enforcement would have handled one request.
@@ -387,22 +439,12 @@ impl Observer {
             executions.record(&self.config, &self.route, hash, &claim, &disposition, check);
         }
 
-        let stored_success = if owns_claim {
-            self.finish(&claim, status, disposition).await
+        let evidence = if owns_claim {
+            self.finish(&claim, disposition).await
         } else {
-            self.record_repeat(&prediction, status)
+            RouteEvidence::of_repeat(&prediction)
         };
-        if stored_success {
-            self.config.evidence(&self.route).record_success();
-        }
-
-        self.registry().record_verdict(
-            &self.route.name,
-            Some(&claim.id),
-            &prediction,
-            status,
-            stored_success,
-        );
+        self.report_prediction(Some(&claim.id), &prediction, status, evidence);
     }
 
     /// Waits for the end of the request body and for the caller, and builds the shadow claim.
@@ -411,7 +453,7 @@ impl Observer {
         let Ok(body) = request.body.await else {
             return Err(NoClaim::Skipped("the request body was not read to its end"));
         };
-        let (key, fingerprint) = self.key_and_fingerprint(request.identity.key, body).await?;
+        let KeyAndFingerprint { key, fingerprint } = self.key_and_fingerprint(request.identity.key, body).await?;
 
         let pending_caller = request.identity.caller.map_err(NoClaim::Rejected)?;
         let resolved = pending_caller.resolve(&self.route).await;
@@ -420,65 +462,57 @@ impl Observer {
         Ok(self.new_claim(&caller, &key, fingerprint))
     }
 
-    /// Computes the request's fingerprint. If `key` is `None`, also looks for the key in `body`.
+    /// Computes the request's fingerprint. Without a `known_key`, also looks for the key in `body`.
     async fn key_and_fingerprint(
         &self,
-        mut key: Option<IdempotencyKey>,
+        known_key: Option<IdempotencyKey>,
         body: ObservedBody,
-    ) -> Result<(IdempotencyKey, Fingerprint), NoClaim> {
+    ) -> Result<KeyAndFingerprint, NoClaim> {
         let policy = &self.route.policy;
 
-        let fingerprint = match body {
+        match body {
             ObservedBody::Hashed(hasher) => {
                 let head = request::request_head(&self.inbound);
-                hasher.fingerprint(&policy.fingerprint, &head)
+                let fingerprint = hasher.fingerprint(&policy.fingerprint, &head);
+                let key = known_key.ok_or(NoClaim::NoKey)?;
+                Ok(KeyAndFingerprint { key, fingerprint })
             }
-            ObservedBody::Buffered(bytes, _reservation) => self.parse_body(bytes, &mut key).await?,
+            ObservedBody::Buffered(bytes, _reservation) => self.parse_body(known_key, bytes).await,
             ObservedBody::TooLarge => {
                 let limit = policy.max_request_body;
-                return Err(NoClaim::Rejected(Rejection::RequestTooLarge { limit }));
+                Err(NoClaim::Rejected(Rejection::RequestTooLarge { limit }))
             }
             ObservedBody::MemoryLimit => {
                 let reason = "the request body exceeds the memory available to shadow mode \
                      (limits.body_memory)";
-                return Err(NoClaim::Skipped(reason));
+                Err(NoClaim::Skipped(reason))
             }
-        };
-
-        let key = key.ok_or(NoClaim::NoKey)?;
-        Ok((key, fingerprint))
+        }
     }
 
-    /// Returns the fingerprint of a buffered body, which is parsed on another thread if it is
-    /// large. If `key` is `None`, sets it to the key that the body has.
+    /// Like [`Self::key_and_fingerprint`], for a buffered body. A large one is parsed on another
+    /// thread.
     async fn parse_body(
         &self,
+        known_key: Option<IdempotencyKey>,
         body: BytesMut,
-        key: &mut Option<IdempotencyKey>,
-    ) -> Result<Fingerprint, NoClaim> {
+    ) -> Result<KeyAndFingerprint, NoClaim> {
         let route = Arc::clone(&self.route);
         let inbound = Arc::clone(&self.inbound);
-        let needs_key = key.is_none();
         let length = body.len();
 
         let parse = move || {
             let head = request::request_head(&inbound);
-            let admission = if needs_key {
-                Some(route.admit(&head, Some(&body[..])))
-            } else {
-                None
+            let key = match known_key {
+                Some(key) => Ok(key),
+                None => key_in_body(&route, &head, &body),
             };
             let fingerprint = Fingerprint::compute(&route.policy.fingerprint, &head, &body);
-            (admission, fingerprint)
-        };
-        let Ok((admission, fingerprint)) = blocking::run_for_body(length, parse).await else {
-            return Err(NoClaim::Skipped("oncegate is shutting down"));
+            key.map(|key| KeyAndFingerprint { key, fingerprint })
         };
 
-        if let Some(Admission::Shadow(found)) = admission {
-            *key = Some(found.map_err(NoClaim::Rejected)?);
-        }
-        Ok(fingerprint)
+        let parsed = blocking::run_for_body(length, parse).await;
+        parsed.unwrap_or(Err(NoClaim::Skipped("oncegate is shutting down")))
     }
 
     /// Creates the shadow claim, and starts to follow its request for the report.
@@ -528,27 +562,16 @@ impl Observer {
                 .swap(&claim.id, Expect::Absent, &claim.acquire())
                 .await;
 
-            match result.map(|swapped| Event::from_claim(claim, swapped)) {
-                // `UnsafeClaim` means that the claim was written, but the store may have lost an
-                // earlier record. The request is forwarded in any case, so that claim is kept and
-                // gets its outcome.
-                Ok(Event::Done) | Err(StoreError::UnsafeClaim(_)) => {
-                    return Some(ClaimResult {
-                        prediction: ShadowDecision::Execute,
-                        owns_claim: true,
-                    });
-                }
-                Ok(Event::Found(Some(current))) => {
-                    let policy = &self.route.policy;
-                    let decision =
-                        decide::on_existing(policy, claim.caller, claim.fingerprint, &current);
-                    return Some(ClaimResult {
-                        prediction: ShadowDecision::from_decision(&decision),
-                        owns_claim: false,
-                    });
-                }
+            match result {
+                Ok(SwapResult::Applied | SwapResult::Recreated) => return Some(ClaimResult::WON),
+                Ok(SwapResult::Conflict {
+                    current: Some(current),
+                }) => return Some(self.predict_from(claim, &current)),
                 // The conflicting record has disappeared, so the next attempt may succeed.
-                Ok(_) => {}
+                Ok(SwapResult::Conflict { current: None }) => {}
+                // The claim was written, but the store may have lost an earlier record. The request
+                // is forwarded in any case, so the claim is kept and gets its outcome.
+                Err(StoreError::UnsafeClaim(_)) => return Some(ClaimResult::WON),
                 Err(error) => {
                     tracing::debug!(
                         record_id = %claim.id, %error,
@@ -561,14 +584,23 @@ impl Observer {
         None
     }
 
-    /// Stores the outcome of a key's first use. Returns whether the store has acknowledged a 2xx or
-    /// 3xx.
-    async fn finish(
-        &self,
-        claim: &Claim,
-        status: Option<StatusCode>,
-        disposition: Disposition,
-    ) -> bool {
+    /// Returns the result of a `claim` that has found the record `current` in the store.
+    fn predict_from(&self, claim: &Claim, current: &StoredRecord) -> ClaimResult {
+        // An earlier attempt has written the claim, and its reply was lost.
+        if current.record.token == claim.token {
+            return ClaimResult::WON;
+        }
+
+        let policy = &self.route.policy;
+        let decision = decide::on_existing(policy, claim.caller, claim.fingerprint, current);
+        ClaimResult {
+            prediction: ShadowDecision::from_decision(&decision),
+            owns_claim: false,
+        }
+    }
+
+    /// Stores the outcome of a key's first use.
+    async fn finish(&self, claim: &Claim, disposition: Disposition) -> RouteEvidence {
         let stores_success = disposition.stores_success();
         let result = match disposition {
             Disposition::Complete(_) => IdempotencyStatus::Executed,
@@ -578,13 +610,13 @@ impl Observer {
 
         let is_stored = self.store_outcome(claim, disposition).await;
 
-        let evidence = self.config.evidence(&self.route);
         if !is_stored {
-            evidence.record_failure(status, IdempotencyStatus::Unrecorded.as_str());
-        } else if !stores_success {
-            evidence.record_failure(status, result.as_str());
+            RouteEvidence::Failure(IdempotencyStatus::Unrecorded.as_str())
+        } else if stores_success {
+            RouteEvidence::Success
+        } else {
+            RouteEvidence::Failure(result.as_str())
         }
-        is_stored && stores_success
     }
 
     /// Stores the outcome in the shadow record, and returns whether it has been stored. If not, a
@@ -610,22 +642,30 @@ impl Observer {
         false
     }
 
-    /// Records a request whose key already has a shadow record. Returns whether it would have got a
-    /// stored 2xx or 3xx.
-    fn record_repeat(&self, prediction: &ShadowDecision, status: Option<StatusCode>) -> bool {
+    /// Adds a request to its route's evidence, and counts and logs its `prediction`. `status` is
+    /// `None` if the upstream did not respond.
+    fn report_prediction(
+        &self,
+        record_id: Option<&RecordId>,
+        prediction: &ShadowDecision,
+        status: Option<StatusCode>,
+        new_evidence: RouteEvidence,
+    ) {
         let evidence = self.config.evidence(&self.route);
-
-        match prediction {
-            ShadowDecision::Replay { first_status } if first_status.is_some_and(is_success) => true,
-            ShadowDecision::Reject(problem_type) => {
-                evidence.record_rejection(problem_type);
-                false
-            }
-            ShadowDecision::Execute | ShadowDecision::Replay { .. } | ShadowDecision::Block => {
-                evidence.record_failure(status, "repeated");
-                false
-            }
+        match new_evidence {
+            RouteEvidence::Success => evidence.record_success(),
+            RouteEvidence::Rejection(problem_type) => evidence.record_rejection(problem_type),
+            RouteEvidence::Failure(result) => evidence.record_failure(status, result),
         }
+
+        let stored_success = new_evidence == RouteEvidence::Success;
+        self.registry().record_verdict(
+            &self.route.name,
+            record_id,
+            prediction,
+            status,
+            stored_success,
+        );
     }
 
     /// Reports a request for which no claim was attempted.
@@ -652,18 +692,11 @@ impl Observer {
         if *rejection == Rejection::KeyMissing {
             self.record_missing_key(status);
         }
-        let evidence = self.config.evidence(&self.route);
-        evidence.record_rejection(rejection.label());
 
         let record_id = None;
-        let stored_success = false;
-        self.registry().record_verdict(
-            &self.route.name,
-            record_id,
-            &ShadowDecision::Reject(rejection.label()),
-            status,
-            stored_success,
-        );
+        let prediction = ShadowDecision::Reject(rejection.label());
+        let evidence = RouteEvidence::Rejection(rejection.label());
+        self.report_prediction(record_id, &prediction, status, evidence);
     }
 
     /// Reports a request whose body turned out to have no key, on a route that requires none.
@@ -701,5 +734,18 @@ impl Observer {
 
     fn registry(&self) -> &ShadowRegistry {
         &self.proxy.shadow.report
+    }
+}
+
+/// Returns the key of a request on a shadow route, now that its `body` has been read.
+fn key_in_body(
+    route: &Route,
+    head: &RequestHead<'_>,
+    body: &[u8],
+) -> Result<IdempotencyKey, NoClaim> {
+    if let Admission::Shadow(key) = route.admit(head, Some(body)) {
+        key.map_err(NoClaim::Rejected)
+    } else {
+        Err(NoClaim::NoKey)
     }
 }
