@@ -24,36 +24,34 @@
 //! An execution holds two *permits*, which count it towards the route's `max_executions` and
 //! towards `upstream.max_connections`.
 
+mod outcome;
+mod recipient;
 mod recording;
 mod streaming;
 mod upstream_call;
+mod upstream_result;
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use bytes::Bytes;
-use http::{HeaderName, HeaderValue, Method, Response, StatusCode, header, response};
+use http::{HeaderValue, StatusCode};
 use http_body::Body as _;
 use oncegate_core::{
     idempotency::{
-        Claim, Disposition, HeaderList, NotStored, Outcome, Overload, RecordId, Rejection,
-        StoredBody, StoredResponse, UnknownReason,
+        Claim, Disposition, NotStored, RecordId, UnknownReason,
         new_key_retries::{Acceptance, OutcomeCheck},
         policy::response_conditions::ResponseFields,
         probe::shape::Sample,
-        protocol::decide,
-        record::response::{
-            BODY_HASH_HEADER, ECHO_HASH_HEADER, is_replayable, is_success, replayable_headers,
-            set_trace_link,
-        },
+        record::response::is_success,
     },
     routes::Route,
 };
 use tokio::{sync::oneshot, time::Instant};
 
 use self::{
-    recording::Recipient,
-    streaming::StreamingBody,
-    upstream_call::{BufferedRequest, NotSent, StampText, UpstreamCall, UpstreamResult},
+    outcome::Classified,
+    recipient::{Answer, Recipient},
+    upstream_call::{BufferedRequest, StampText, UpstreamCall},
+    upstream_result::UpstreamResult,
 };
 use super::{
     claim::ClaimGuard,
@@ -68,16 +66,15 @@ use crate::{
         error::ProxyError,
         limits::{self, RoutePermit},
         new_key_retries::FollowedRequest,
-        reply::{self, IdempotencyStatus, Reply, Trailers, content_coding},
+        reply::{IdempotencyStatus, Reply, Trailers},
         report,
         request::{
             InboundHead,
             client::{self, HalfCloseGrace},
-            key_forwarding, request_head,
+            key_forwarding,
         },
         suspected_duplicates::RequestHash,
     },
-    runtime::memory_budget::with_guard,
     telemetry::{
         metrics::{self, RouteEvent, RouteMetrics},
         otlp::SpanParent,
@@ -95,29 +92,11 @@ pub(super) enum Executed {
     StaleLease,
 }
 
-/// What the execution task sends to the request that started it.
-struct Answer {
-    result: Result<Executed, ProxyError>,
-    /// Whether the response was tested against every condition in `outcome`.
-    outcome_check: OutcomeCheck,
-    /// How long the task has waited for the upstream and the store.
-    timings: Timings,
-}
-
 /// Counts an execution towards `max_executions` and the gauge of running executions until dropped.
 #[must_use]
 struct RunningGuard {
     _permit: Option<RoutePermit>,
     _gauge: metrics::GaugeGuard,
-}
-
-/// The result of [`Execution::classify`].
-struct Classified {
-    /// How the claim ends: completed, released or unknown.
-    disposition: Disposition,
-    /// Whether every condition in `outcome` could be tested. If not, the report treats a success as
-    /// doubtful, and the route's probe is not checked against it.
-    outcome_check: OutcomeCheck,
 }
 
 /// The result of [`Execution::call_upstream`].
@@ -395,48 +374,6 @@ impl Execution {
         }
     }
 
-    /// Returns whether the response `head`, whose body is still arriving, completes the operation.
-    fn slow_response_completes_operation(&self, head: &response::Parts) -> bool {
-        let body = StoredBody::NotStored(NotStored::Streamed);
-        let content = None;
-        let outcome = self.response_outcome(head, body, content);
-
-        match decide::on_outcome(&self.route.policy, &request_head(&self.inbound), outcome) {
-            Disposition::Complete(_) => true,
-            Disposition::Release | Disposition::Unknown { .. } => false,
-        }
-    }
-
-    /// Decides how the claim ends.
-    fn classify(&self, result: &UpstreamResult) -> Classified {
-        let policy = &self.route.policy;
-        let content = self.content_for_conditions(result);
-
-        let outcome = self.outcome(result, content.as_deref());
-        let disposition = decide::on_outcome(policy, &request_head(&self.inbound), outcome);
-
-        let lacks_content = result.head().is_some() && content.is_none();
-        let outcome_check = if lacks_content {
-            OutcomeCheck::without_body(policy)
-        } else {
-            OutcomeCheck::Complete
-        };
-
-        Classified {
-            disposition,
-            outcome_check,
-        }
-    }
-
-    /// Returns the decoded body, if it is available and a condition in `outcome` reads it.
-    fn content_for_conditions(&self, result: &UpstreamResult) -> Option<Bytes> {
-        if self.route.policy.outcome_reads_body() {
-            result.content()
-        } else {
-            None
-        }
-    }
-
     /// Starts the check that fits the response: that the probe finds a success, or that it does not
     /// find a released attempt.
     fn start_checks(
@@ -524,217 +461,12 @@ impl Execution {
         self.metrics().upstream.get(status.into()).observe(elapsed);
     }
 
-    /// Converts the result into an [`Outcome`]. `content` is the decoded body, for the conditions.
-    fn outcome<'r>(&self, result: &'r UpstreamResult, content: Option<&'r [u8]>) -> Outcome<'r> {
-        match result {
-            UpstreamResult::NotSent(_) => Outcome::NotSent,
-            UpstreamResult::Lost(reason) => Outcome::Lost(*reason),
-            UpstreamResult::Complete {
-                head,
-                bytes,
-                trailers,
-                ..
-            } => {
-                let rules = &self.route.policy.replay;
-                let trailers = trailers
-                    .iter()
-                    .filter(|(name, _)| is_replayable(name, rules))
-                    .cloned()
-                    .collect();
-                let body = StoredBody::Full {
-                    bytes: bytes.clone(),
-                    trailers,
-                };
-                self.response_outcome(head, body, content)
-            }
-            UpstreamResult::Streaming { head, reason, .. } => {
-                self.response_outcome(head, StoredBody::NotStored(*reason), content)
-            }
-            UpstreamResult::Truncated { head } => {
-                self.response_outcome(head, StoredBody::NotStored(NotStored::Broken), content)
-            }
-        }
-    }
-
-    /// Returns the [`Outcome`] for a response, keeping only the headers that may be replayed.
-    fn response_outcome<'r>(
-        &self,
-        head: &'r response::Parts,
-        body: StoredBody,
-        content: Option<&'r [u8]>,
-    ) -> Outcome<'r> {
-        let mut headers = replayable_headers(&head.headers, &self.route.policy.replay);
-        // A HEAD response has no body from which a replay could derive `Content-Length`.
-        if self.inbound.parts.method == Method::HEAD
-            && let Some(length) = head.headers.get(header::CONTENT_LENGTH)
-        {
-            headers.push((header::CONTENT_LENGTH, length.clone()));
-        }
-        self.add_metadata(&mut headers, head);
-
-        Outcome::Responded {
-            status: head.status,
-            headers: &head.headers,
-            content,
-            response: StoredResponse {
-                status: Some(head.status),
-                headers,
-                body,
-            },
-        }
-    }
-
-    /// Adds notes for `replay` to the stored `headers` of the response `head`. They are removed
-    /// before a client sees them.
-    fn add_metadata(&self, headers: &mut HeaderList, head: &response::Parts) {
-        headers.extend(reply::reason_header(head));
-        content_coding::mark_unrequested(headers, &self.inbound.parts.headers);
-
-        if let Some(hash) = &self.body_hash {
-            headers.push((HeaderName::from_static(BODY_HASH_HEADER), hash.clone()));
-        }
-        if let Some(hash) = &self.echo_hash {
-            headers.push((HeaderName::from_static(ECHO_HASH_HEADER), hash.clone()));
-        }
-
-        if let Some(origin) = self.parent_span.link_context()
-            && let Ok(traceparent) = HeaderValue::from_str(&origin.to_string())
-        {
-            set_trace_link(headers, traceparent);
-        }
-    }
-
-    /// Sends the client what it has not received yet.
-    fn respond(
-        &self,
-        recipient: Recipient,
-        result: UpstreamResult,
-        status: IdempotencyStatus,
-        outcome_check: OutcomeCheck,
-        timings: Timings,
-        running: RunningGuard,
-    ) {
-        let is_acknowledged = status == IdempotencyStatus::Executed;
-        let is_fully_buffered = matches!(result, UpstreamResult::Complete { .. });
-        let result = self.build_reply(result, recipient.sent_bytes(), status, running);
-
-        // Both channels fail only if the client has disconnected.
-        match recipient {
-            Recipient::Waiting(sender) => {
-                let _ = sender.send(Answer {
-                    result,
-                    outcome_check,
-                    timings,
-                });
-            }
-            Recipient::AwaitingTail { tail_sender, .. } => {
-                // The head already said `executed`, so the tail is sent only if the store
-                // acknowledged the outcome. A body that is too large or too slow to store continues
-                // anyway, because it is the only copy.
-                let may_send_tail = is_acknowledged || !is_fully_buffered;
-                if let Ok(Executed::Reply(reply)) = result
-                    && may_send_tail
-                {
-                    let _ = tail_sender.send(reply.response.into_body());
-                }
-            }
-            // The client has got a 504, and a retry gets the response.
-            Recipient::Answered => {
-                if is_acknowledged {
-                    tracing::info!(
-                        record_id = %self.record_id, route = %self.route.name,
-                        "stored a late response that arrived after response_timeout"
-                    );
-                }
-            }
-        }
-    }
-
-    /// Builds the client's reply, without the first `sent_bytes` of its body, which `recording` has
-    /// already sent.
-    ///
-    /// This drops `running`, so that its `max_executions` permit is free before the client can send
-    /// its next request. A streaming response instead holds it until its body ends.
-    fn build_reply(
-        &self,
-        result: UpstreamResult,
-        sent_bytes: usize,
-        status: IdempotencyStatus,
-        running: RunningGuard,
-    ) -> Result<Executed, ProxyError> {
-        let response = match result {
-            UpstreamResult::Complete {
-                head,
-                mut bytes,
-                mut trailers,
-                reservation,
-            } => {
-                if self.trailer_handling == Trailers::Omit {
-                    trailers.clear();
-                }
-                if sent_bytes > 0 {
-                    bytes = bytes.slice(sent_bytes..);
-                }
-
-                let body = with_guard(bytes, reservation);
-                reply::buffered(head, body, &trailers, &self.inbound.parts.method)
-            }
-            UpstreamResult::Streaming {
-                mut head,
-                buffer,
-                reason,
-            } => {
-                // This extension tells `server` how much memory the stream holds. The buffered
-                // bytes are not included, because they carry their own reservation.
-                let reserved_bytes = 0;
-                head.extensions
-                    .insert(StreamingBody::memory(reserved_bytes));
-
-                let body = StreamingBody::boxed(self, buffer, sent_bytes, reason, running);
-                Response::from_parts(head, body)
-            }
-            UpstreamResult::NotSent(reason) => {
-                return match reason {
-                    NotSent::StaleLease => Ok(Executed::StaleLease),
-                    NotSent::Overloaded => Err(Overload::UpstreamConnections.into()),
-                    NotSent::Draining => Err(Rejection::Draining.into()),
-                    NotSent::Unreachable => Err(ProxyError::UpstreamUnreachable),
-                };
-            }
-            UpstreamResult::Lost(reason) => {
-                tracing::warn!(
-                    record_id = %self.record_id, route = %self.route.name, reason = reason.label(),
-                    "outcome unknown: the request was sent to the upstream but no response arrived"
-                );
-                return Err(ProxyError::NoResponse(reason));
-            }
-            UpstreamResult::Truncated { head } => {
-                self.report_truncated_body(head.status);
-                return Err(ProxyError::ResponseTruncated { original_status: head.status, idempotency_status: status });
-            }
-        };
-
-        let reply = Reply {
-            response,
-            status,
-            outcome: metrics::RequestOutcome::Executed,
-        };
-        Ok(Executed::Reply(Box::new(reply)))
-    }
-
-    fn report_truncated_body(&self, status: StatusCode) {
-        let phase = metrics::UpstreamPhase::Body;
-        self.proxy.metrics.upstream_failures.inc(phase);
-
-        tracing::warn!(
-            record_id = %self.record_id, route = %self.route.name, status = status.as_u16(),
-            "upstream response body was truncated"
-        );
-    }
 }
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
     use crate::proxy::{
         protect::claim::tests::registered,

@@ -5,26 +5,24 @@
 //! whatever has not been copied and the end of the message, is withheld until `execute` has stored
 //! the outcome.
 
-use std::{mem, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryFutureExt, stream};
 use http::{Response, response::Parts};
 use http_body::{Body as _, Frame};
 use http_body_util::{BodyExt, BodyStream, StreamBody};
-use oncegate_core::idempotency::{NotStored, new_key_retries::OutcomeCheck};
+use oncegate_core::idempotency::NotStored;
 use tokio::{
     sync::{mpsc, oneshot},
     time::Instant,
 };
 
-use super::{Answer, Executed, Execution, streaming::StreamingBody, upstream_call::{ReadEnd, UpstreamResult}};
+use super::{Executed, Execution, recipient::Recipient, streaming::StreamingBody, upstream_result::{ReadEnd, UpstreamResult}};
 use crate::{
     BoxError,
     proxy::{
-        access_log::Timings,
         body::{Body, BodyState, ResponseBuffer},
-        error::ProxyError,
         limits::RoutePermit,
         reply::{IdempotencyStatus, Reply},
     },
@@ -35,59 +33,6 @@ use crate::{
 
 /// The size limit of a copied chunk, which is outside the memory budget.
 const MAX_CHUNK_BYTES: usize = 16 * 1024;
-
-/// The client of an execution, by what it has been sent so far.
-pub(super) enum Recipient {
-    /// Nothing has been sent.
-    Waiting(oneshot::Sender<Answer>),
-    /// A 504 has been sent, or the head of a response that is still being recorded.
-    Answered,
-    /// The recording of a slow response has stopped, and its tail has not been sent.
-    AwaitingTail {
-        /// Dropping this aborts the response, so that it does not appear complete.
-        tail_sender: oneshot::Sender<Body>,
-        /// The number of body bytes that precede the tail.
-        sent_bytes: usize,
-    },
-}
-
-impl Recipient {
-    /// Answers the client before the outcome is stored. If the client has disconnected or already
-    /// has an answer, `result` is dropped.
-    pub(super) fn answer_early(
-        &mut self,
-        result: Result<Executed, ProxyError>,
-        upstream_time: Duration,
-    ) {
-        let sender = match mem::replace(self, Self::Answered) {
-            Self::Waiting(sender) => sender,
-            answered @ (Self::Answered | Self::AwaitingTail { .. }) => {
-                *self = answered;
-                return;
-            }
-        };
-
-        let timings = Timings {
-            upstream: upstream_time,
-            ..Timings::default()
-        };
-        // An early answer is a 504, or a response on a route without conditions on the body.
-        let outcome_check = OutcomeCheck::Complete;
-        let _ = sender.send(Answer {
-            result,
-            outcome_check,
-            timings,
-        });
-    }
-
-    /// Returns the number of body bytes that `recording` has sent.
-    pub(super) fn sent_bytes(&self) -> usize {
-        match self {
-            Self::Waiting(_) | Self::Answered => 0,
-            Self::AwaitingTail { sent_bytes, .. } => *sent_bytes,
-        }
-    }
-}
 
 /// Sends `head` to the client, and records the body until it ends, exceeds a limit or is incomplete
 /// at `deadline`. `upstream_time` is how long the call has taken so far.

@@ -25,17 +25,18 @@ use http::{
     response::Parts,
 };
 use http_body::Body as _;
-use oncegate_core::idempotency::{HeaderList, NotStored, Policy, RouteName, UnknownReason};
+use oncegate_core::idempotency::{NotStored, Policy, RouteName, UnknownReason};
 use tokio::time::Instant;
 
+use super::upstream_result::{NotSent, ReadEnd, UpstreamResult};
 use crate::{
     failpoint::{self, Point},
     proxy::{
         ConfigSnapshot, Proxy,
-        body::{self, Reservation, ResponseBuffer},
+        body::{self, ResponseBuffer},
         passthrough::failure_phase,
         protect::claim::ClaimGuard,
-        reply::{self, content_coding},
+        reply,
         request::InboundHead,
     },
     runtime::shutdown::{Phase, Shutdown},
@@ -97,146 +98,6 @@ impl BufferedRequest {
 
         Request::from_parts(head, body)
     }
-}
-
-/// How an upstream call ended.
-#[must_use]
-pub(super) enum UpstreamResult {
-    /// The upstream provably did not process the request.
-    NotSent(NotSent),
-    /// Some or all of the request was sent, but no final response head arrived.
-    Lost(UnknownReason),
-    /// A fully buffered response.
-    Complete {
-        head: Parts,
-        bytes: Bytes,
-        trailers: HeaderList,
-        reservation: Arc<Reservation>,
-    },
-    /// A response too slow or too large to buffer.
-    Streaming {
-        head: Parts,
-        buffer: ResponseBuffer<UpstreamBody>,
-        reason: NotStored,
-    },
-    /// The response head arrived, but the body failed or stalled.
-    Truncated { head: Parts },
-}
-
-/// Why the reading of a response body into its buffer has stopped.
-#[derive(Clone, Copy)]
-pub(super) enum ReadEnd {
-    /// The body was read to its end.
-    Complete,
-    /// The body has failed or stalled, or the proxy has given up on it.
-    Broken,
-    /// The body is too slow or too large to buffer, but the rest of it can still be read.
-    Unfinished(NotStored),
-}
-
-impl ReadEnd {
-    /// Converts the result of filling a [`ResponseBuffer`].
-    pub(super) fn of(read: Result<(), NotStored>) -> Self {
-        match read {
-            Ok(()) => Self::Complete,
-            Err(NotStored::Broken) => Self::Broken,
-            Err(reason) => Self::Unfinished(reason),
-        }
-    }
-}
-
-impl UpstreamResult {
-    /// Classifies a response by why reading into `buffer` stopped.
-    pub(super) fn new(
-        head: Parts,
-        mut buffer: ResponseBuffer<UpstreamBody>,
-        end: ReadEnd,
-    ) -> Self {
-        match end {
-            ReadEnd::Broken => Self::Truncated { head },
-            ReadEnd::Unfinished(reason) if buffer.trailers.is_empty() => {
-                // A stream may last long, so it stops counting against `upstream.max_connections`.
-                buffer.body = buffer.body.release_permit();
-                Self::Streaming {
-                    head,
-                    buffer,
-                    reason,
-                }
-            }
-            // Trailers are the last frame, so a body that has them is complete in any case.
-            ReadEnd::Complete | ReadEnd::Unfinished(_) => {
-                let bytes = buffer.take_bytes();
-                let mut trailers = buffer.trailers;
-                trailers.retain(|(name, _)| !reply::is_idempotency_header(name.as_str()));
-
-                Self::Complete {
-                    head,
-                    bytes,
-                    trailers,
-                    reservation: Arc::new(buffer.reservation),
-                }
-            }
-        }
-    }
-
-    /// Returns the head of the response, if one arrived.
-    pub(super) fn head(&self) -> Option<&Parts> {
-        match self {
-            Self::Complete { head, .. }
-            | Self::Streaming { head, .. }
-            | Self::Truncated { head } => Some(head),
-            Self::NotSent(_) | Self::Lost(_) => None,
-        }
-    }
-
-    /// Returns the body without its content coding, if it is complete and can be decoded.
-    pub(super) fn content(&self) -> Option<Bytes> {
-        match self {
-            Self::Complete { head, bytes, .. } => {
-                content_coding::decode_small(&head.headers, bytes)
-            }
-            Self::NotSent(_) | Self::Lost(_) | Self::Streaming { .. } | Self::Truncated { .. } => {
-                None
-            }
-        }
-    }
-
-    /// Ends the call's span with the response's status, or with the reason for the failure.
-    pub(super) fn record_on_span(&self, span: &mut UpstreamSpan) {
-        match self {
-            Self::NotSent(reason) => span.end_with_error(reason.into()),
-            Self::Lost(reason) => span.end_with_error(reason.label()),
-            Self::Complete { head, .. } | Self::Streaming { head, .. } => {
-                span.end_with_status(head.status)
-            }
-            Self::Truncated { .. } => span.end_with_error("response_truncated"),
-        }
-    }
-
-    /// Returns the memory reservation of a fully buffered response.
-    pub(super) fn reservation(&self) -> Option<Arc<Reservation>> {
-        match self {
-            Self::Complete { reservation, .. } => Some(Arc::clone(reservation)),
-            Self::NotSent(_) | Self::Lost(_) | Self::Streaming { .. } | Self::Truncated { .. } => {
-                None
-            }
-        }
-    }
-}
-
-/// Why a request was not sent. The variant's name is the error type on the span.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
-pub(super) enum NotSent {
-    /// Connecting failed, or the connection failed before the upstream accepted the request.
-    #[strum(serialize = "upstream_unreachable")]
-    Unreachable,
-    /// Timed out waiting for one of the `upstream.max_connections` slots.
-    Overloaded,
-    /// Half the lease had passed since the store last confirmed the claim.
-    StaleLease,
-    /// The shutdown grace period has expired.
-    Draining,
 }
 
 /// One upstream call made under a claim.

@@ -1,0 +1,155 @@
+//! Decides how an execution ends its claim, and what is stored of its response.
+//!
+//! The rules are in [`decide::on_outcome`]. This file converts an [`UpstreamResult`] into their
+//! input, an [`Outcome`]. A route's *conditions*, `outcome.release_if` and `outcome.unknown_if`,
+//! can read the response's *content*, which is its body without a content coding such as gzip.
+
+use bytes::Bytes;
+use http::{HeaderName, HeaderValue, Method, header, response};
+use oncegate_core::idempotency::{
+    Disposition, HeaderList, NotStored, Outcome, StoredBody, StoredResponse,
+    new_key_retries::OutcomeCheck,
+    protocol::decide,
+    record::response::{
+        BODY_HASH_HEADER, ECHO_HASH_HEADER, is_replayable, replayable_headers, set_trace_link,
+    },
+};
+
+use super::{Execution, upstream_result::UpstreamResult};
+use crate::proxy::{
+    reply::{self, content_coding},
+    request::request_head,
+};
+
+/// The result of [`Execution::classify`].
+pub(super) struct Classified {
+    /// How the claim ends: completed, released or unknown.
+    pub(super) disposition: Disposition,
+    /// Whether every condition in `outcome` could be tested. If not, the report treats a success as
+    /// doubtful, and the route's probe is not checked against it.
+    pub(super) outcome_check: OutcomeCheck,
+}
+
+impl Execution {
+    /// Returns whether the response `head`, whose body is still arriving, completes the operation.
+    pub(super) fn slow_response_completes_operation(&self, head: &response::Parts) -> bool {
+        let body = StoredBody::NotStored(NotStored::Streamed);
+        let content = None;
+        let outcome = self.response_outcome(head, body, content);
+
+        match decide::on_outcome(&self.route.policy, &request_head(&self.inbound), outcome) {
+            Disposition::Complete(_) => true,
+            Disposition::Release | Disposition::Unknown { .. } => false,
+        }
+    }
+
+    /// Decides how the claim ends.
+    pub(super) fn classify(&self, result: &UpstreamResult) -> Classified {
+        let policy = &self.route.policy;
+        let content = self.content_for_conditions(result);
+
+        let outcome = self.outcome(result, content.as_deref());
+        let disposition = decide::on_outcome(policy, &request_head(&self.inbound), outcome);
+
+        let lacks_content = result.head().is_some() && content.is_none();
+        let outcome_check = if lacks_content {
+            OutcomeCheck::without_body(policy)
+        } else {
+            OutcomeCheck::Complete
+        };
+
+        Classified {
+            disposition,
+            outcome_check,
+        }
+    }
+
+    /// Returns the decoded body, if it is available and a condition in `outcome` reads it.
+    pub(super) fn content_for_conditions(&self, result: &UpstreamResult) -> Option<Bytes> {
+        if self.route.policy.outcome_reads_body() {
+            result.content()
+        } else {
+            None
+        }
+    }
+
+    /// Converts the result into an [`Outcome`]. `content` is the decoded body, for the conditions.
+    fn outcome<'r>(&self, result: &'r UpstreamResult, content: Option<&'r [u8]>) -> Outcome<'r> {
+        match result {
+            UpstreamResult::NotSent(_) => Outcome::NotSent,
+            UpstreamResult::Lost(reason) => Outcome::Lost(*reason),
+            UpstreamResult::Complete {
+                head,
+                bytes,
+                trailers,
+                ..
+            } => {
+                let rules = &self.route.policy.replay;
+                let trailers = trailers
+                    .iter()
+                    .filter(|(name, _)| is_replayable(name, rules))
+                    .cloned()
+                    .collect();
+                let body = StoredBody::Full {
+                    bytes: bytes.clone(),
+                    trailers,
+                };
+                self.response_outcome(head, body, content)
+            }
+            UpstreamResult::Streaming { head, reason, .. } => {
+                self.response_outcome(head, StoredBody::NotStored(*reason), content)
+            }
+            UpstreamResult::Truncated { head } => {
+                self.response_outcome(head, StoredBody::NotStored(NotStored::Broken), content)
+            }
+        }
+    }
+
+    /// Returns the [`Outcome`] for a response, keeping only the headers that may be replayed.
+    fn response_outcome<'r>(
+        &self,
+        head: &'r response::Parts,
+        body: StoredBody,
+        content: Option<&'r [u8]>,
+    ) -> Outcome<'r> {
+        let mut headers = replayable_headers(&head.headers, &self.route.policy.replay);
+        // A HEAD response has no body from which a replay could derive `Content-Length`.
+        if self.inbound.parts.method == Method::HEAD
+            && let Some(length) = head.headers.get(header::CONTENT_LENGTH)
+        {
+            headers.push((header::CONTENT_LENGTH, length.clone()));
+        }
+        self.add_metadata(&mut headers, head);
+
+        Outcome::Responded {
+            status: head.status,
+            headers: &head.headers,
+            content,
+            response: StoredResponse {
+                status: Some(head.status),
+                headers,
+                body,
+            },
+        }
+    }
+
+    /// Adds notes for `replay` to the stored `headers` of the response `head`. They are removed
+    /// before a client sees them.
+    fn add_metadata(&self, headers: &mut HeaderList, head: &response::Parts) {
+        headers.extend(reply::reason_header(head));
+        content_coding::mark_unrequested(headers, &self.inbound.parts.headers);
+
+        if let Some(hash) = &self.body_hash {
+            headers.push((HeaderName::from_static(BODY_HASH_HEADER), hash.clone()));
+        }
+        if let Some(hash) = &self.echo_hash {
+            headers.push((HeaderName::from_static(ECHO_HASH_HEADER), hash.clone()));
+        }
+
+        if let Some(origin) = self.parent_span.link_context()
+            && let Ok(traceparent) = HeaderValue::from_str(&origin.to_string())
+        {
+            set_trace_link(headers, traceparent);
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! Sends the result of an execution from its task to the client's request.
+//!
+//! The client normally gets its [`Answer`] after the outcome has been written. It gets one earlier
+//! in two cases: a 504 after `response_timeout`, and the start of a slow response. The *tail* of a
+//! slow response, which is its unsent bytes and the end of the message, still waits for the store.
+
+use std::{mem, time::Duration};
+
+use http::{Response, StatusCode};
+use oncegate_core::idempotency::{Overload, Rejection, new_key_retries::OutcomeCheck};
+use tokio::sync::oneshot;
+
+use super::{
+    Executed, Execution, RunningGuard,
+    streaming::StreamingBody,
+    upstream_result::{NotSent, UpstreamResult},
+};
+use crate::{
+    proxy::{
+        access_log::Timings,
+        body::Body,
+        error::ProxyError,
+        reply::{self, IdempotencyStatus, Reply, Trailers},
+    },
+    runtime::memory_budget::with_guard,
+    telemetry::metrics,
+};
+
+/// What the execution task sends to the request that started it.
+pub(super) struct Answer {
+    pub(super) result: Result<Executed, ProxyError>,
+    /// Whether the response was tested against every condition in `outcome`.
+    pub(super) outcome_check: OutcomeCheck,
+    /// How long the task has waited for the upstream and the store.
+    pub(super) timings: Timings,
+}
+
+/// The client of an execution, by what it has been sent so far.
+pub(super) enum Recipient {
+    /// Nothing has been sent.
+    Waiting(oneshot::Sender<Answer>),
+    /// A 504 has been sent, or the head of a response that is still being recorded.
+    Answered,
+    /// The recording of a slow response has stopped, and its tail has not been sent.
+    AwaitingTail {
+        /// Dropping this aborts the response, so that it does not appear complete.
+        tail_sender: oneshot::Sender<Body>,
+        /// The number of body bytes that precede the tail.
+        sent_bytes: usize,
+    },
+}
+
+impl Recipient {
+    /// Answers the client before the outcome is stored. If the client has disconnected or already
+    /// has an answer, `result` is dropped.
+    pub(super) fn answer_early(
+        &mut self,
+        result: Result<Executed, ProxyError>,
+        upstream_time: Duration,
+    ) {
+        let sender = match mem::replace(self, Self::Answered) {
+            Self::Waiting(sender) => sender,
+            answered @ (Self::Answered | Self::AwaitingTail { .. }) => {
+                *self = answered;
+                return;
+            }
+        };
+
+        let timings = Timings {
+            upstream: upstream_time,
+            ..Timings::default()
+        };
+        // An early answer is a 504, or a response on a route without conditions on the body.
+        let outcome_check = OutcomeCheck::Complete;
+        let _ = sender.send(Answer {
+            result,
+            outcome_check,
+            timings,
+        });
+    }
+
+    /// Returns the number of body bytes that `recording` has sent.
+    fn sent_bytes(&self) -> usize {
+        match self {
+            Self::Waiting(_) | Self::Answered => 0,
+            Self::AwaitingTail { sent_bytes, .. } => *sent_bytes,
+        }
+    }
+}
+
+impl Execution {
+    /// Sends the client what it has not received yet.
+    pub(super) fn respond(
+        &self,
+        recipient: Recipient,
+        result: UpstreamResult,
+        status: IdempotencyStatus,
+        outcome_check: OutcomeCheck,
+        timings: Timings,
+        running: RunningGuard,
+    ) {
+        let is_acknowledged = status == IdempotencyStatus::Executed;
+        let is_fully_buffered = matches!(result, UpstreamResult::Complete { .. });
+        let result = self.build_reply(result, recipient.sent_bytes(), status, running);
+
+        // Both channels fail only if the client has disconnected.
+        match recipient {
+            Recipient::Waiting(sender) => {
+                let _ = sender.send(Answer {
+                    result,
+                    outcome_check,
+                    timings,
+                });
+            }
+            Recipient::AwaitingTail { tail_sender, .. } => {
+                // The head already said `executed`, so the tail is sent only if the store
+                // acknowledged the outcome. A body that is too large or too slow to store continues
+                // anyway, because it is the only copy.
+                let may_send_tail = is_acknowledged || !is_fully_buffered;
+                if let Ok(Executed::Reply(reply)) = result
+                    && may_send_tail
+                {
+                    let _ = tail_sender.send(reply.response.into_body());
+                }
+            }
+            // The client has got a 504, and a retry gets the response.
+            Recipient::Answered => {
+                if is_acknowledged {
+                    tracing::info!(
+                        record_id = %self.record_id, route = %self.route.name,
+                        "stored a late response that arrived after response_timeout"
+                    );
+                }
+            }
+        }
+    }
+
+    /// Builds the client's reply, without the first `sent_bytes` of its body, which `recording` has
+    /// already sent.
+    ///
+    /// This drops `running`, so that its `max_executions` permit is free before the client can send
+    /// its next request. A streaming response instead holds it until its body ends.
+    fn build_reply(
+        &self,
+        result: UpstreamResult,
+        sent_bytes: usize,
+        status: IdempotencyStatus,
+        running: RunningGuard,
+    ) -> Result<Executed, ProxyError> {
+        let response = match result {
+            UpstreamResult::Complete {
+                head,
+                mut bytes,
+                mut trailers,
+                reservation,
+            } => {
+                if self.trailer_handling == Trailers::Omit {
+                    trailers.clear();
+                }
+                if sent_bytes > 0 {
+                    bytes = bytes.slice(sent_bytes..);
+                }
+
+                let body = with_guard(bytes, reservation);
+                reply::buffered(head, body, &trailers, &self.inbound.parts.method)
+            }
+            UpstreamResult::Streaming {
+                mut head,
+                buffer,
+                reason,
+            } => {
+                // This extension tells `server` how much memory the stream holds. The buffered
+                // bytes are not included, because they carry their own reservation.
+                let reserved_bytes = 0;
+                head.extensions
+                    .insert(StreamingBody::memory(reserved_bytes));
+
+                let body = StreamingBody::boxed(self, buffer, sent_bytes, reason, running);
+                Response::from_parts(head, body)
+            }
+            UpstreamResult::NotSent(reason) => {
+                return match reason {
+                    NotSent::StaleLease => Ok(Executed::StaleLease),
+                    NotSent::Overloaded => Err(Overload::UpstreamConnections.into()),
+                    NotSent::Draining => Err(Rejection::Draining.into()),
+                    NotSent::Unreachable => Err(ProxyError::UpstreamUnreachable),
+                };
+            }
+            UpstreamResult::Lost(reason) => {
+                tracing::warn!(
+                    record_id = %self.record_id, route = %self.route.name, reason = reason.label(),
+                    "outcome unknown: the request was sent to the upstream but no response arrived"
+                );
+                return Err(ProxyError::NoResponse(reason));
+            }
+            UpstreamResult::Truncated { head } => {
+                self.report_truncated_body(head.status);
+                return Err(ProxyError::ResponseTruncated { original_status: head.status, idempotency_status: status });
+            }
+        };
+
+        let reply = Reply {
+            response,
+            status,
+            outcome: metrics::RequestOutcome::Executed,
+        };
+        Ok(Executed::Reply(Box::new(reply)))
+    }
+
+    fn report_truncated_body(&self, status: StatusCode) {
+        let phase = metrics::UpstreamPhase::Body;
+        self.proxy.metrics.upstream_failures.inc(phase);
+
+        tracing::warn!(
+            record_id = %self.record_id, route = %self.route.name, status = status.as_u16(),
+            "upstream response body was truncated"
+        );
+    }
+}
