@@ -1,0 +1,504 @@
+//! Performs the steps of the state machine in `protocol::acquire`, and turns the result of each
+//! into the [`Event`] that the machine gets next. The machine alone chooses the order of the steps.
+//!
+//! Three resources last from one step to another. Dropping a [`RecordIo`] gives them all up.
+//!
+//! | Resource                 | Obtained by                  | Ended by                      |
+//! |--------------------------|------------------------------|-------------------------------|
+//! | A claim in the store     | `claim`                      | `take_claim` or `release`     |
+//! | A place among waiters    | the first `register_or_wait` | only the drop                 |
+//! | The sole right to probe  | `probe`                      | `claim`, `read` or `reject`   |
+//!
+//! A *waiter* is a request that waits for another one with the same key. A *permit* counts a
+//! request towards a limit of its route, usually `max_executions`, until it is dropped.
+
+use std::time::Duration;
+
+use oncegate_core::idempotency::{
+    Expect, Intent, Overload, Record, RecordId, Rejection, StoreFailure, StoredResponse,
+    SwapResult, UnknownReason, Write,
+    protocol::acquire::{Event, ProbeOutcome},
+    record::{FirstAttempt, Resolver},
+};
+use tokio::time::Instant;
+
+use crate::{
+    proxy::{
+        access_log::AccessLog,
+        error::ProxyError,
+        limits::{RoutePermit, UNLIMITED},
+        protect::{
+            claim::{self, ClaimGuard},
+            inflight::{ClaimKind, Waiter},
+            operation::Operation,
+            probe::{self, ProbeGuard, ProbeResult},
+        },
+        request::RequestContext,
+    },
+    runtime::boot_time::BootTime,
+    store::retry::swap_with_retry,
+    telemetry::metrics::{GaugeGuard, Limit, ResolvedBy},
+};
+
+/// Performs the steps, and owns the resources that last from one step to the next.
+pub(super) struct RecordIo<'a> {
+    operation: &'a Operation<'a>,
+    /// When the latest claim or read was sent to the store. A claim also reads any existing record.
+    read_started: BootTime,
+    held: Option<HeldClaim>,
+    /// Set by the first wait.
+    waiting: Option<Waiting<'a>>,
+    /// Held until the next claim or read, so that requests waiting for the probe find its result in
+    /// the store.
+    probe_guard: Option<ProbeGuard<'a>>,
+}
+
+/// A claim that is in the store, and has not yet been executed or released.
+struct HeldClaim {
+    guard: Box<ClaimGuard>,
+    /// The precondition that the claim was written under.
+    expect: Expect,
+}
+
+/// Whether a request must still be counted towards `limits.new_keys_per_caller`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum KeyQuota {
+    /// The key is counted if it turns out to be new.
+    Due,
+    /// The key was counted before a restart, or was not new.
+    Exempt,
+}
+
+/// The result of [`RecordIo::take_claim`].
+#[must_use]
+pub(super) enum Handover {
+    /// The claim may be executed.
+    Ready(Box<ClaimGuard>),
+    /// No claim may be executed. The event tells the state machine why.
+    Refused(Event),
+}
+
+/// The registration of a request that waits for another one with the same key.
+struct Waiting<'a> {
+    waiter: Waiter<'a>,
+    /// Counts this request among the waiters of its route.
+    _permit: RoutePermit,
+}
+
+impl<'a> RecordIo<'a> {
+    pub(super) fn new(operation: &'a Operation<'a>, read_started: BootTime) -> Self {
+        Self {
+            operation,
+            read_started,
+            held: None,
+            waiting: None,
+            probe_guard: None,
+        }
+    }
+
+    fn id(&self) -> &RecordId {
+        &self.operation.claim_request.id
+    }
+
+    /// Writes a claim with a new token. `previous` is the record that a takeover replaces.
+    pub(super) async fn claim(
+        &mut self,
+        expect: Expect,
+        previous: Option<Box<Record>>,
+    ) -> Result<Event, Overload> {
+        let Operation { context, route, .. } = *self.operation;
+        let token = claim::random_token();
+        let claim = self.operation.claim_request.to_claim(token, previous);
+        let mut guard = Box::new(ClaimGuard::new(context, route, claim));
+
+        // A takeover gets its `max_executions` permit before it replaces the record. Otherwise, a
+        // takeover that got no permit would have to restore the record. That write would reset the
+        // record's age, from which `probe.settle` and the retention are measured.
+        if expect != Expect::Absent {
+            guard.ensure_permit(route)?;
+        }
+
+        if is_takeover_after_probe(expect) {
+            self.log_takeover_after_probe();
+        }
+
+        self.read_started = BootTime::now();
+        let event = guard.write(expect).await;
+
+        // `UnsafeClaim` means that the claim was written but must not be used, because the store
+        // may have lost an earlier record of the key. Such a claim is held too, for the `Release`
+        // step that follows.
+        let is_written = matches!(
+            event,
+            Event::Done | Event::StoreFailed(StoreFailure::UnsafeClaim)
+        );
+        if is_written {
+            self.held = Some(HeldClaim { guard, expect });
+        } else {
+            drop(guard);
+            self.held = None;
+        }
+
+        self.probe_guard = None;
+        Ok(event)
+    }
+
+    fn log_takeover_after_probe(&self) {
+        let action = match self.operation.intent {
+            Intent::Execute => "execute",
+            Intent::Cancel => "cancel",
+        };
+
+        tracing::info!(
+            record_id = %self.id(), route = %self.operation.route.name,
+            "probe found that the operation was not executed; the retry will {action} it"
+        );
+    }
+
+    pub(super) async fn read(&mut self) -> Event {
+        self.read_started = BootTime::now();
+        let result = self.operation.context.proxy.store.read(self.id()).await;
+        self.probe_guard = None;
+
+        match result {
+            Ok(current) => Event::Found(current.map(Box::new)),
+            Err(error) => {
+                tracing::warn!(record_id = %self.id(), %error, "failed to read a record");
+                Event::StoreFailed(error.failure())
+            }
+        }
+    }
+
+    /// Asks the request in this process that holds the claim to renew it, which recreates a record
+    /// that was lost.
+    pub(super) async fn renew_local_claim(&self) -> Event {
+        let RequestContext { proxy, config, .. } = self.operation.context;
+
+        if let Some(holder) = proxy.in_flight.holder(self.id()) {
+            // The holder may have to finish another renewal first, so the wait covers two store
+            // commands.
+            let max_wait = config.settings.store_timeout * 2;
+            holder.renew_now(max_wait).await;
+        }
+
+        Event::Done
+    }
+
+    /// Registers the request as a waiter or, if it is one already, waits for the record to change.
+    ///
+    /// The execution may have finished before the registration, so the state machine must check the
+    /// record once more between the two.
+    pub(super) async fn register_or_wait(
+        &mut self,
+        timeout: Duration,
+        access: &mut AccessLog,
+    ) -> Result<Event, ProxyError> {
+        let Some(Waiting { waiter, .. }) = &mut self.waiting else {
+            let event = self.register_waiter();
+            return Ok(event);
+        };
+
+        let RequestContext { proxy, client, .. } = self.operation.context;
+        let _gauge = GaugeGuard::increment(&self.operation.metrics().waiting);
+        let wait_started = Instant::now();
+
+        tokio::select! {
+            () = waiter.changed(timeout) => {}
+            // When memory is low, the request gives up so that its buffered body is freed.
+            () = proxy.memory.pressure() => {
+                proxy.metrics.limits_reached.inc(Limit::Waiters);
+                return Ok(Event::WaitRefused);
+            }
+            () = client.disconnected() => {
+                let started_at = self.operation.claim_request.started_at;
+                return Err(ProxyError::ClientDisconnected { started_at });
+            }
+        }
+
+        access.timings.waited += wait_started.elapsed();
+        Ok(Event::Done)
+    }
+
+    fn register_waiter(&mut self) -> Event {
+        let Some(waiting) = self.try_start_waiting() else {
+            let metrics = &self.operation.context.proxy.metrics;
+            metrics.limits_reached.inc(Limit::Waiters);
+            return Event::WaitRefused;
+        };
+
+        self.waiting = Some(waiting);
+        Event::Done
+    }
+
+    /// Returns `None` if the route, the key or the whole process has too many waiters.
+    fn try_start_waiting(&self) -> Option<Waiting<'a>> {
+        let RequestContext { proxy, config, .. } = self.operation.context;
+        let route = self.operation.route;
+        let max_total = config.settings.waiters;
+        let max_per_key = config.settings.waiters_per_key;
+
+        // Any route may use the first half of `limits.waiters`. After that, a route gets another
+        // waiter only if it has fewer waiters than its `max_executions`. This leaves the second
+        // half to the routes that have few.
+        let max_per_route = if proxy.in_flight.waiters() < max_total / 2 {
+            UNLIMITED
+        } else {
+            route.policy.max_executions
+        };
+
+        let permit = proxy.waiting.try_acquire(&route.name, max_per_route)?;
+        let waiter = proxy
+            .in_flight
+            .add_waiter(*self.id(), max_per_key, max_total)?;
+        Some(Waiting {
+            waiter,
+            _permit: permit,
+        })
+    }
+
+    /// Rewrites an expired claim as an unknown outcome.
+    pub(super) async fn mark_expired(&self, record: &Record) -> Event {
+        let write = Write::MarkUnknown(record.with_lease_expired());
+        let event = self.replace_unknown(record, write).await;
+
+        if event == Event::Done {
+            let metrics = self.operation.metrics();
+            metrics.unknown.inc(UnknownReason::LeaseExpired);
+            tracing::warn!(
+                record_id = %self.id(), route = %record.route,
+                "outcome unknown: the lease expired before an outcome was stored"
+            );
+        }
+
+        event
+    }
+
+    /// Probes the upstream. The probe counts towards the route's `max_executions`.
+    pub(super) async fn probe(&mut self, attempt: FirstAttempt, access: &mut AccessLog) -> Event {
+        let _permit = match self.operation.context.route_permit(self.operation.route) {
+            Ok(permit) => permit,
+            Err(limit) => return Event::Probed(ProbeOutcome::Overloaded(limit)),
+        };
+
+        let started = Instant::now();
+        let ProbeResult { event, guard } =
+            probe::probe(self.operation, attempt, self.read_started).await;
+        self.probe_guard = guard;
+        access.timings.upstream += started.elapsed();
+
+        event
+    }
+
+    /// Completes `record` with the `response` of a probe that found the operation.
+    pub(super) async fn resolve(&self, record: &Record, response: StoredResponse) -> Event {
+        let token = claim::resolution_token(Resolver::Probe);
+        let mut resolved = record.resolved(token, response);
+
+        // As after any execution, a `request-hash` key must be free for an intentional repeat once
+        // its window is over.
+        let window = self.operation.claim_request.window;
+        resolved.retention = window.unwrap_or(record.retention);
+
+        let write = Write::Complete(resolved);
+        let event = self.replace_unknown(record, write).await;
+
+        if event == Event::Done {
+            self.operation.metrics().resolved.inc(ResolvedBy::Probe);
+            tracing::info!(
+                record_id = %self.id(), route = %self.operation.route.name,
+                "probe found that the operation was executed; stored the probe's response"
+            );
+        }
+
+        event
+    }
+
+    /// Overwrites another request's record, provided that its outcome is still unknown.
+    async fn replace_unknown(&self, record: &Record, write: Write) -> Event {
+        let RequestContext { proxy, config, .. } = self.operation.context;
+        let expect = Expect::OutcomeUnknown(record.token);
+        let timeout = config.settings.store_timeout;
+
+        match swap_with_retry(&proxy.store, self.id(), expect, &write, timeout).await {
+            Ok(reply) => match reply.swapped {
+                SwapResult::Applied | SwapResult::Recreated => Event::Done,
+                SwapResult::Conflict { .. } => Event::Conflict,
+            },
+            Err(error) => {
+                tracing::warn!(
+                    record_id = %self.id(), %error,
+                    "failed to update a record with an unknown outcome"
+                );
+                Event::StoreFailed(error.failure())
+            }
+        }
+    }
+
+    /// Hands over the held claim. One that must not be executed is kept for the `Release` step.
+    pub(super) fn take_claim(&mut self, key_quota: &mut KeyQuota) -> Handover {
+        let Some(mut held) = self.held.take() else {
+            return Handover::Refused(Event::Conflict);
+        };
+
+        let refusal = match self.count_claim(&mut held, key_quota) {
+            Ok(kind) => {
+                let is_registered = held.guard.register(kind);
+                if is_registered {
+                    return Handover::Ready(held.guard);
+                }
+                // This process is already executing the key, so the store has lost its record.
+                Event::Conflict
+            }
+            Err(limit) => Event::LimitReached(limit),
+        };
+
+        self.held = Some(held);
+        Handover::Refused(refusal)
+    }
+
+    /// Counts the claim as an execution, and as either a new key or a takeover.
+    ///
+    /// # Errors
+    /// Fails if that exceeds a limit. The limits were tested before the claim was written, but
+    /// other requests may have reached them since.
+    fn count_claim(
+        &self,
+        held: &mut HeldClaim,
+        key_quota: &mut KeyQuota,
+    ) -> Result<ClaimKind, Overload> {
+        held.guard.ensure_permit(self.operation.route)?;
+
+        // A request counts towards `limits.new_keys_per_caller` at most once, even if it restarts
+        // and claims again. A takeover is never counted, and becomes exempt too: after a restart it
+        // may find the record deleted, but its key is still not new.
+        let is_quota_due = *key_quota == KeyQuota::Due;
+        *key_quota = KeyQuota::Exempt;
+
+        if held.expect != Expect::Absent {
+            self.count_takeover(held.expect);
+            return Ok(ClaimKind::Takeover);
+        }
+
+        if is_quota_due {
+            self.count_new_key()?;
+        }
+        Ok(ClaimKind::New)
+    }
+
+    /// Counts the key towards `limits.new_keys_per_caller`, or fails if the caller has reached it.
+    fn count_new_key(&self) -> Result<(), Overload> {
+        let RequestContext { proxy, config, .. } = self.operation.context;
+        let caller = self.operation.claim_request.caller;
+        let limit = config.settings.new_keys_per_caller;
+
+        let is_within_limit = proxy.new_keys.try_consume(caller, limit, Instant::now());
+        if !is_within_limit {
+            return Err(Overload::NewKeys);
+        }
+        Ok(())
+    }
+
+    /// Counts the unknown outcome that a claim with the precondition `expect` has replaced.
+    fn count_takeover(&self, expect: Expect) {
+        let resolver = if is_takeover_after_probe(expect) {
+            ResolvedBy::Probe
+        } else {
+            ResolvedBy::Retry
+        };
+        self.operation.metrics().resolved.inc(resolver);
+    }
+
+    pub(super) async fn release(&mut self) -> Event {
+        if let Some(HeldClaim { guard, .. }) = self.held.take() {
+            guard.release().await;
+        }
+        Event::Done
+    }
+
+    /// Converts the final rejection, and ends any probe of this request. `unknown_for` is how long
+    /// the outcome had been unknown at the latest read.
+    pub(super) fn reject(&mut self, rejection: Rejection, unknown_for: Option<Duration>) -> ProxyError {
+        let probe_guard = self.probe_guard.take();
+
+        let Rejection::OutcomeUnknown { .. } = rejection else {
+            return rejection.into();
+        };
+
+        // The requests that wait for this request's probe need not probe again.
+        if let Some(probe_guard) = probe_guard {
+            probe_guard.finish_inconclusive();
+        }
+
+        match self.time_until_settled(unknown_for) {
+            Some(remaining) => ProxyError::Settling { rejection, remaining },
+            None => rejection.into(),
+        }
+    }
+
+    /// Returns how much of `probe.settle` remains, if it had not passed at the latest read.
+    ///
+    /// `probe.settle` is measured from when the outcome became unknown. Until it has passed, the
+    /// upstream may still be processing the first request, so a probe that finds nothing cannot
+    /// allow an execution. The client is told to wait for this long.
+    fn time_until_settled(&self, unknown_for: Option<Duration>) -> Option<Duration> {
+        let settle = self.operation.route.policy.probe()?.settle?;
+        let unknown_at_read = unknown_for?;
+        if unknown_at_read >= settle {
+            return None;
+        }
+
+        let unknown_now = unknown_at_read + self.read_started.elapsed();
+        Some(settle.saturating_sub(unknown_now))
+    }
+}
+
+/// Returns whether a claim with the precondition `expect` replaces an unknown outcome that a probe
+/// has found to be not executed.
+fn is_takeover_after_probe(expect: Expect) -> bool {
+    matches!(expect, Expect::UnknownFor(..))
+}
+
+#[cfg(test)]
+mod tests {
+    use oncegate_core::idempotency::{IdempotencyKey, State, samples};
+
+    use super::*;
+    use crate::proxy::samples::{Fixture, head};
+
+    #[tokio::test]
+    async fn request_that_lost_the_claim_neither_executes_nor_changes_it() {
+        let fixture = Fixture::new(head()).await;
+        let winner = claim::tests::written(&fixture).await;
+        let winning_record = winner.claim().record(State::Claimed);
+
+        let route = fixture.route();
+        let key = IdempotencyKey::parse(b"k1", &route.policy.key).unwrap();
+        let operation = Operation {
+            context: &fixture.context,
+            route,
+            key: &key,
+            intent: Intent::Execute,
+            claim_request: samples::claim_request(&route.policy),
+            body: bytes::Bytes::new(),
+            body_hash: None,
+            echo: None,
+            insertion: None,
+            request_hash: None,
+            followed: None,
+        };
+        let mut loser = RecordIo::new(&operation, BootTime::now());
+
+        let claimed = loser.claim(Expect::Absent, None).await;
+        assert!(matches!(claimed, Ok(Event::Found(Some(_)))));
+
+        let taken = loser.take_claim(&mut KeyQuota::Due);
+        assert!(matches!(taken, Handover::Refused(Event::Conflict)));
+
+        assert_eq!(loser.release().await, Event::Done);
+        assert_eq!(loser.renew_local_claim().await, Event::Done);
+        assert_eq!(loser.mark_expired(&winning_record).await, Event::Conflict);
+
+        let read = loser.read().await;
+        assert!(matches!(read, Event::Found(Some(found)) if found.record == winning_record));
+    }
+}
