@@ -20,6 +20,7 @@ mod limits;
 mod new_key_retries;
 mod passthrough;
 pub(crate) mod protect;
+mod random;
 pub(crate) mod reply;
 mod report;
 pub(crate) mod request;
@@ -43,6 +44,7 @@ use oncegate_core::{
 };
 use tokio_util::task::TaskTracker;
 
+use self::random::random_pseudonym;
 pub use self::reply::IdempotencyStatus;
 use crate::{
     jwt::Verifier,
@@ -308,7 +310,7 @@ impl Proxy {
             shadow,
             requests: TaskTracker::new(),
             outcome_tasks: TaskTracker::new(),
-            pseudonym: protect::claim::random_pseudonym(),
+            pseudonym: random_pseudonym(),
         })
     }
 

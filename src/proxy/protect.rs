@@ -6,7 +6,7 @@
 mod acquire;
 pub(super) mod auth_request;
 mod cancel;
-pub(super) mod claim;
+mod claim;
 mod execute;
 pub(super) mod forward_auth;
 pub(super) mod identify;

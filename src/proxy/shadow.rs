@@ -35,10 +35,8 @@ use super::{
     limits,
     new_key_retries::FollowedRequest,
     passthrough::{self, ForwardOutcome, ForwardResult},
-    protect::{
-        claim,
-        identify::{self, Identified, from_request, with_forward_auth},
-    },
+    protect::identify::{self, Identified, from_request, with_forward_auth},
+    random::random_token,
     reply::IdempotencyStatus,
     report::find_key_header,
     request::{self, InboundHead, RequestContext, client, key_forwarding},
@@ -543,7 +541,7 @@ impl Observer {
         let taken_over_record = None;
         let claim = shadow_request
             .keyed(&self.proxy.hash_key)
-            .to_claim(claim::random_token(), taken_over_record);
+            .to_claim(random_token(), taken_over_record);
 
         let executions = &self.proxy.recent_executions;
         BuiltClaim {

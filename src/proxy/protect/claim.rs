@@ -8,8 +8,7 @@
 //! the guard releases it, and only then does the store receive the claim. The release is therefore
 //! repeated one lease later (see `persist`).
 //!
-//! A *permit* is one of the `max_executions` places of a route. This file also generates the random
-//! tokens that identify claims.
+//! A *permit* is one of the `max_executions` places of a route.
 
 mod lease;
 mod persist;
@@ -25,8 +24,8 @@ use std::{
 
 use oncegate_core::{
     idempotency::{
-        Claim, ClaimToken, Disposition, Expect, Overload, StoreFailure, SwapResult, UnknownReason,
-        Write, protocol::acquire::Event, record::Resolver,
+        Claim, Disposition, Expect, Overload, StoreFailure, SwapResult, UnknownReason,
+        Write, protocol::acquire::Event,
     },
     routes::Route,
 };
@@ -47,7 +46,6 @@ use crate::{
         retry::{RetriedSwap, swap_with_retry},
     },
     telemetry::metrics::{RouteEvent, RouteMetrics},
-    upstream::headers::Pseudonym,
 };
 
 /// Owns a claim, its lease, its `max_executions` permit and its entry in this process's table of
@@ -357,33 +355,6 @@ fn log_failed_claim(claim: &Claim, error: &StoreError) {
             tracing::debug!(%record_id, %error, "store did not accept a claim");
         }
     }
-}
-
-/// Returns a random claim token.
-///
-/// # Panics
-/// Panics if the OS random number generator fails, since claims are unsafe without unique tokens.
-pub(crate) fn random_token() -> ClaimToken {
-    // Every call reads from the OS. With buffered randomness, two VMs cloned from one snapshot
-    // would generate the same tokens, and each would treat the other's claims as its own.
-    let mut token = [0; 16];
-    getrandom::fill(&mut token).expect("the OS provides random bytes");
-    ClaimToken(token)
-}
-
-/// Returns a random token that marks a record as resolved by `resolver`.
-pub(super) fn resolution_token(resolver: Resolver) -> ClaimToken {
-    // The first four bytes are replaced by a prefix that identifies the resolver.
-    let [_, _, _, _, random @ ..] = random_token().0;
-    ClaimToken::for_resolver(resolver, random)
-}
-
-/// Returns a random name for this process in the `Via` header (RFC 9110 §7.6.3).
-pub(crate) fn random_pseudonym() -> Pseudonym {
-    const RANDOM_BYTES: usize = 6;
-
-    let suffix = hex::encode(&random_token().0[..RANDOM_BYTES]);
-    Pseudonym::new(&format!("oncegate-{suffix}"))
 }
 
 #[cfg(test)]

@@ -17,12 +17,12 @@ use oncegate_core::{
 };
 use tokio::time::Instant;
 
-use super::claim;
 use crate::{
     proxy::{
         access_log::AccessLog,
         body::{self, Upload},
         new_key_retries::FollowedRequest,
+        random::random_token,
         reply::{self, Trailers},
         request::{RequestContext, request_head},
         suspected_duplicates::RequestHash,
@@ -269,7 +269,7 @@ async fn prepare_stamp(
     body: &Bytes,
 ) -> Option<(Stamp, Insertion)> {
     let field = route.policy.stamp.clone()?;
-    let stamp = Stamp::new(&field, claim::random_token().0);
+    let stamp = Stamp::new(&field, random_token().0);
 
     let inbound = Arc::clone(&context.inbound);
     let content = body.clone();

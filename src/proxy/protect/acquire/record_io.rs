@@ -28,11 +28,12 @@ use crate::{
         error::ProxyError,
         limits::{RoutePermit, UNLIMITED},
         protect::{
-            claim::{self, ClaimGuard},
+            claim::ClaimGuard,
             inflight::{ClaimKind, Waiter},
             operation::Operation,
             probe::{self, ProbeGuard, ProbeResult},
         },
+        random::{random_token, resolution_token},
         request::RequestContext,
     },
     runtime::boot_time::BootTime,
@@ -107,7 +108,7 @@ impl<'a> RecordIo<'a> {
         previous: Option<Box<Record>>,
     ) -> Result<Event, Overload> {
         let Operation { context, route, .. } = *self.operation;
-        let token = claim::random_token();
+        let token = random_token();
         let claim = self.operation.claim_request.to_claim(token, previous);
         let mut guard = Box::new(ClaimGuard::new(context, route, claim));
 
@@ -291,7 +292,7 @@ impl<'a> RecordIo<'a> {
 
     /// Completes `record` with the `response` of a probe that found the operation.
     pub(super) async fn resolve(&self, record: &Record, response: StoredResponse) -> Event {
-        let token = claim::resolution_token(Resolver::Probe);
+        let token = resolution_token(Resolver::Probe);
         let mut resolved = record.resolved(token, response);
 
         // As after any execution, a `request-hash` key must be free for an intentional repeat once
@@ -463,7 +464,7 @@ mod tests {
     use oncegate_core::idempotency::{IdempotencyKey, State, samples};
 
     use super::*;
-    use crate::proxy::samples::{Fixture, head};
+    use crate::proxy::{protect::claim, samples::{Fixture, head}};
 
     #[tokio::test]
     async fn request_that_lost_the_claim_neither_executes_nor_changes_it() {

@@ -46,7 +46,8 @@ use crate::{
         ConfigSnapshot, Proxy,
         body::{self, ResponseBuffer},
         passthrough,
-        protect::{auth_request, claim},
+        protect::auth_request,
+        random::{random_pseudonym, random_token},
         reply::{self, content_coding},
         request::InboundHead,
     },
@@ -157,7 +158,7 @@ pub(crate) async fn run_for_operator(
     subject: Subject,
     trace: &mut Vec<String>,
 ) -> Result<Proof, Failure> {
-    let pseudonym = claim::random_pseudonym();
+    let pseudonym = random_pseudonym();
     let hop = ClientHop {
         peer: None,
         trusted: true,
@@ -351,7 +352,7 @@ impl Lookup<'_> {
             return Ok(());
         }
 
-        let random = claim::random_token().0;
+        let random = random_token().0;
         let values = &|placeholder: &Placeholder| {
             let value = subject.values.get(placeholder)?;
             if placeholder.identifies_operation(key_rules) {

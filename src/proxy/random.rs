@@ -1,0 +1,32 @@
+//! The proxy's random values: the tokens that identify claims, and its name in `Via`.
+
+use oncegate_core::idempotency::{ClaimToken, record::Resolver};
+
+use crate::upstream::headers::Pseudonym;
+
+/// Returns a random claim token.
+///
+/// # Panics
+/// Panics if the OS random number generator fails, since claims are unsafe without unique tokens.
+pub(super) fn random_token() -> ClaimToken {
+    // Every call reads from the OS. With buffered randomness, two VMs cloned from one snapshot
+    // would generate the same tokens, and each would treat the other's claims as its own.
+    let mut token = [0; 16];
+    getrandom::fill(&mut token).expect("the OS provides random bytes");
+    ClaimToken(token)
+}
+
+/// Returns a random token that marks a record as resolved by `resolver`.
+pub(super) fn resolution_token(resolver: Resolver) -> ClaimToken {
+    // The first four bytes are replaced by a prefix that identifies the resolver.
+    let [_, _, _, _, random @ ..] = random_token().0;
+    ClaimToken::for_resolver(resolver, random)
+}
+
+/// Returns a random name for this process in the `Via` header (RFC 9110 §7.6.3).
+pub(super) fn random_pseudonym() -> Pseudonym {
+    const RANDOM_BYTES: usize = 6;
+
+    let suffix = hex::encode(&random_token().0[..RANDOM_BYTES]);
+    Pseudonym::new(&format!("oncegate-{suffix}"))
+}
