@@ -16,6 +16,7 @@
 pub(crate) mod check;
 mod lookup;
 pub(crate) mod release_check;
+mod requester;
 mod subject;
 mod table;
 

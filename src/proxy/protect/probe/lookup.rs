@@ -1,4 +1,4 @@
-//! Sends the requests of one probe, and turns their responses into a [`Proof`].
+//! Chooses the requests of one probe, and turns their responses into a [`Proof`].
 //!
 //! A probe makes up to three GET requests:
 //!
@@ -13,19 +13,13 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use http::{
-    HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, header, request::Parts,
-};
+use http::{HeaderValue, StatusCode, header, request::Parts};
 use oncegate_core::{
     idempotency::{
-        NotStored, Overload, ProbePlan, StoredBody, StoredResponse, WallMillis,
-        identity::{caller::is_csrf_header, fingerprint::selects_operation},
-        message::request::filter_headers,
+        Overload, ProbePlan, StoredBody, StoredResponse,
         policy::{
-            AuthorizeRequest, Policy,
             probe_plan::{Placeholder, ProbePath, Values},
-            response_conditions::{PossibleFailure, ResponseFields},
+            response_conditions::PossibleFailure,
         },
         probe::{
             control::Control,
@@ -37,24 +31,21 @@ use oncegate_core::{
     routes::Route,
 };
 use serde_json::value::RawValue;
-use tokio::time::timeout;
 
-use super::subject::Subject;
+use super::{
+    requester::{Fetched, Requester},
+    subject::Subject,
+};
 use crate::{
-    failpoint::{self, Point},
     proxy::{
         ConfigSnapshot, Proxy,
-        body::{self, ResponseBuffer},
-        passthrough,
-        protect::auth_request,
         random::{random_pseudonym, random_token},
-        reply::{self, content_coding},
+        reply,
         request::InboundHead,
     },
     runtime::memory_budget::MemoryBudget,
-    telemetry::timestamp,
     upstream::{
-        self, Upstream, UpstreamBody, UpstreamPermit,
+        self, Upstream, UpstreamPermit,
         headers::{self, ClientHop, RequestKind},
     },
 };
@@ -81,7 +72,7 @@ impl Failure {
     }
 
     /// Returns the failure of the request that `setting` configures.
-    fn of_request(setting: &str, cause: &str) -> Self {
+    pub(super) fn of_request(setting: &str, cause: &str) -> Self {
         Self::Inconclusive(format!("{setting}: {cause}"))
     }
 }
@@ -129,7 +120,7 @@ pub(super) async fn run_for_client(
             .rewrite_for_upstream(proxy, config, head, RequestKind::Protected)
             .ok()
     };
-    let mut lookup = Lookup {
+    let requester = Requester {
         upstream: config.probe_upstream(route),
         permit,
         memory: &proxy.memory,
@@ -137,7 +128,10 @@ pub(super) async fn run_for_client(
         head: &inbound.parts,
         rewrite,
         trace: None,
-        control: None,
+    };
+    let mut lookup = Lookup {
+ requester,
+ control: None,
     };
 
     let outcome = lookup.run(subject).await;
@@ -171,7 +165,7 @@ pub(crate) async fn run_for_operator(
 
     let unlimited_memory = MemoryBudget::new(u64::MAX);
     let upstream = Upstream::new(destination.clone());
-    let mut lookup = Lookup {
+    let requester = Requester {
         upstream: &upstream,
         permit: None,
         memory: &unlimited_memory,
@@ -179,25 +173,18 @@ pub(crate) async fn run_for_operator(
         head,
         rewrite,
         trace: Some(trace),
-        control: None,
+    };
+    let mut lookup = Lookup {
+ requester,
+ control: None,
     };
 
     lookup.run(subject).await
 }
 
-/// Sends the requests of one probe, for a retry, a check or `oncegate explain --probe`.
+/// One probe, for a retry, a check or `oncegate explain --probe`.
 struct Lookup<'a> {
-    upstream: &'a Upstream,
-    permit: Option<&'a UpstreamPermit>,
-    memory: &'a MemoryBudget,
-    route: &'a Route,
-    /// The client's request, which provides the credentials.
-    head: &'a Parts,
-    /// Adds the `Host` and forwarding headers to a request for the upstream.
-    rewrite: &'a (dyn Fn(Parts) -> Option<Parts> + Sync),
-    /// Collects a description of each request and response. It quotes their data, so it must not be
-    /// logged.
-    trace: Option<&'a mut Vec<String>>,
+    requester: Requester<'a>,
     /// The verdict of the control, once there is one.
     control: Option<Control>,
 }
@@ -205,7 +192,7 @@ struct Lookup<'a> {
 impl Lookup<'_> {
     /// Runs the probe, and repeats it with the quoted key if it finds nothing.
     async fn run(&mut self, mut subject: Subject) -> Result<Proof, Failure> {
-        let Some(plan) = self.route.policy.probe() else {
+        let Some(plan) = self.requester.route.policy.probe() else {
             return Err(Failure::inconclusive("the route has no probe"));
         };
 
@@ -230,7 +217,7 @@ impl Lookup<'_> {
         let fetched = self.get_probe_path(plan, values).await?;
         let response = fetched.response();
 
-        if let Some(trace) = &mut self.trace
+        if let Some(trace) = &mut self.requester.trace
             && let Some(search) = &plan.search
             && let Some(body) = response.body
         {
@@ -275,14 +262,14 @@ impl Lookup<'_> {
         values: Values<'_>,
     ) -> Result<Fetched, Failure> {
         let target = plan.path.target(values)?;
-        let fetched = self.get(plan, "probe.path", &target).await?;
+        let fetched = self.requester.get(plan, "probe.path", &target).await?;
 
         // Without a search, this response is also the one to replay.
         if plan.search.is_none() {
             return self.accept_for_replay(plan, "probe.path", fetched);
         }
 
-        match fetched.rule_out_failure(&self.route.policy) {
+        match fetched.rule_out_failure(&self.requester.route.policy) {
             Ok(()) => Ok(fetched),
             Err(failure) => Err(Failure::Inconclusive(format!("probe.path: {failure}"))),
         }
@@ -295,7 +282,7 @@ impl Lookup<'_> {
         setting: &str,
         fetched: Fetched,
     ) -> Result<Fetched, Failure> {
-        let Err(failure) = fetched.rule_out_failure(&self.route.policy) else {
+        let Err(failure) = fetched.rule_out_failure(&self.requester.route.policy) else {
             return Ok(fetched);
         };
 
@@ -326,7 +313,7 @@ impl Lookup<'_> {
             };
         };
 
-        let rules = &self.route.policy.replay;
+        let rules = &self.requester.route.policy.replay;
         trailers.retain(|(name, _)| {
             is_replayable(name, rules) && !reply::is_idempotency_header(name.as_str())
         });
@@ -344,7 +331,7 @@ impl Lookup<'_> {
     /// Repeats the probe with random values in place of those that identify `subject`, and fails if
     /// it finds that too. Does nothing if `probe.verify` is off, or the probe has no such value.
     async fn run_control(&mut self, plan: &ProbePlan, subject: &Subject) -> Result<(), Failure> {
-        let key_rules = &self.route.policy.key;
+        let key_rules = &self.requester.route.policy.key;
         let has_identifying_value = plan
             .placeholders()
             .any(|placeholder| placeholder.identifies_operation(key_rules));
@@ -362,14 +349,14 @@ impl Lookup<'_> {
             }
         };
 
-        if let Some(trace) = &mut self.trace {
+        if let Some(trace) = &mut self.requester.trace {
             trace.push("control: the same probe for an operation that does not exist".to_owned());
         }
         let target = plan.path.target(values)?;
-        let fetched = self.get(plan, "control", &target).await?;
+        let fetched = self.requester.get(plan, "control", &target).await?;
 
         let mut control = plan.control(subject.started_at, values, &fetched.response())?;
-        if let Err(failure) = fetched.rule_out_failure(&self.route.policy) {
+        if let Err(failure) = fetched.rule_out_failure(&self.requester.route.policy) {
             // The control's body may report an error, so it cannot show absence. If it said
             // "executed", it shows nothing, and the probe is inconclusive.
             control = control
@@ -379,7 +366,7 @@ impl Lookup<'_> {
 
         // An API that refuses the client's credentials inside a 200 does so for any operation.
         // That is no fault of the probe, so it must not be reported as a failed control.
-        if control == Control::Executed && fetched.has_failure_header(&self.route.policy) {
+        if control == Control::Executed && fetched.has_failure_header(&self.requester.route.policy) {
             let reason = "control: a header matches outcome.unknown_if or outcome.release_if";
             return Err(Failure::inconclusive(reason));
         }
@@ -410,8 +397,8 @@ impl Lookup<'_> {
         };
         let target = path.target(&values_with_result)?;
 
-        let mut fetched = self.get(plan, "probe.fetch", &target).await?;
-        // `send` leaves the body unread for any status that is not in `probe.executed`.
+        let mut fetched = self.requester.get(plan, "probe.fetch", &target).await?;
+        // `get` leaves the body unread for any status that is not in `probe.executed`.
         if fetched.body == StoredBody::NotLoaded {
             let status = fetched.status.as_u16();
             let reason = format!("probe.fetch: status {status} is not in probe.executed");
@@ -429,144 +416,6 @@ impl Lookup<'_> {
         Ok(fetched)
     }
 
-    /// Sends a GET with the caller's credentials and waits up to `response_timeout`. Messages refer
-    /// to the target as `setting`.
-    async fn get(
-        &mut self,
-        plan: &ProbePlan,
-        setting: &str,
-        target: &str,
-    ) -> Result<Fetched, Failure> {
-        let settings = self.upstream.settings();
-        if let Some(trace) = &mut self.trace
-            && let Some(upstream) = settings.targets.first()
-        {
-            trace.push(format!("GET {upstream}{target}"));
-        }
-
-        let head = self.build_head(plan, setting, target)?;
-        let result = timeout(settings.response_timeout, self.send(plan, setting, head)).await;
-        failpoint::hit(Point::ProbeResponse);
-
-        result.unwrap_or_else(|_| {
-            let cause = "no complete response within response_timeout";
-            Err(Failure::of_request(setting, cause))
-        })
-    }
-
-    /// Builds the head of a GET for `target`, with the caller's credentials.
-    fn build_head(&self, plan: &ProbePlan, setting: &str, target: &str) -> Result<Parts, Failure> {
-        let policy = &self.route.policy;
-        let cannot_forward =
-            || Failure::of_request(setting, "the client's headers cannot be forwarded");
-
-        let Ok(target) = target.parse() else {
-            return Err(Failure::of_request(setting, "too long"));
-        };
-        let endpoint = AuthorizeRequest {
-            method: Method::GET,
-            target,
-        };
-        let mut head = auth_request::with_credentials(self.head, policy, &endpoint)
-            .ok_or_else(cannot_forward)?;
-
-        // Without its CSRF token, a session can count as anonymous, and the search would then find
-        // nothing.
-        let is_needed = |name: &HeaderName| is_csrf_header(name) || selects_data(policy, name);
-        head.headers
-            .extend(filter_headers(&self.head.headers, is_needed));
-
-        let mut head = (self.rewrite)(head).ok_or_else(cannot_forward)?;
-
-        // A cached "not found" would cause the operation to be executed again.
-        let no_cache = HeaderValue::from_static("no-cache");
-        head.headers.insert(header::CACHE_CONTROL, no_cache);
-
-        if plan.search.is_some() {
-            let json = HeaderValue::from_static("application/json");
-            head.headers.entry(header::ACCEPT).or_insert(json);
-
-            // The search cannot read compressed results.
-            head.headers.remove(header::ACCEPT_ENCODING);
-        }
-
-        Ok(head)
-    }
-
-    /// Sends the request. Reads the response body only if the status is in `probe.executed`.
-    async fn send(
-        &mut self,
-        plan: &ProbePlan,
-        setting: &str,
-        head: Parts,
-    ) -> Result<Fetched, Failure> {
-        failpoint::hit(Point::ProbeRequest);
-
-        let request = Box::new(Request::from_parts(head, body::full(Bytes::new())));
-        let response = match passthrough::send(self.upstream, self.permit, request).await {
-            Ok(response) => response,
-            Err(error) => {
-                // The error names the API's setting, even if the request went to a lookup service.
-                let mut cause = error.to_string();
-                if plan.upstream.is_some() {
-                    cause = cause.replace("upstream.url", "probe.upstream");
-                }
-                return Err(Failure::of_request(setting, &cause));
-            }
-        };
-        let received_at = timestamp::now();
-        let (head, body) = response.into_parts();
-
-        if let Some(trace) = &mut self.trace {
-            trace.push(format!("status {}", head.status.as_u16()));
-            for location in head.headers.get_all(header::LOCATION) {
-                let location = String::from_utf8_lossy(location.as_bytes());
-                trace.push(format!("Location: {location}"));
-            }
-        }
-
-        let body = if plan.is_executed_status(head.status) {
-            self.read_body(setting, body).await?
-        } else {
-            StoredBody::NotLoaded
-        };
-
-        Ok(Fetched {
-            status: head.status,
-            headers: head.headers,
-            body,
-            received_at,
-        })
-    }
-
-    /// Buffers `body`, or returns [`StoredBody::NotStored`] if it exceeds `max_response_body`.
-    async fn read_body(&self, setting: &str, body: UpstreamBody) -> Result<StoredBody, Failure> {
-        let limit = self.route.policy.max_response_body;
-        let stall_timeout = self.upstream.settings().response_timeout;
-
-        let mut buffer = ResponseBuffer::new(body, limit, self.memory);
-        let end = buffer.read_to_end(stall_timeout).await;
-        let bytes = buffer.take_bytes();
-
-        // The buffer reports the same error for the size limit and for the memory budget, so the
-        // amount that was read tells them apart. If nothing was read, `Content-Length` exceeded the
-        // limit. If more than the limit was read, the body did.
-        let stopped_within_limit = !bytes.is_empty() && bytes.len() as u64 <= limit;
-
-        match end {
-            Ok(()) => Ok(StoredBody::Full {
-                bytes,
-                trailers: buffer.trailers,
-            }),
-            Err(NotStored::Broken) => {
-                let cause = "the response body was truncated";
-                Err(Failure::of_request(setting, cause))
-            }
-            // The body was not too large, so the memory budget ran out.
-            Err(_) if stopped_within_limit => Err(Failure::Overloaded(Overload::BodyMemory)),
-            Err(reason) => Ok(StoredBody::NotStored(reason)),
-        }
-    }
 }
 
 /// Fails if the body of a probe that decides by its status is an empty result.
@@ -598,90 +447,4 @@ fn location_to_store<'t>(path: &ProbePath, target: &'t str) -> &'t str {
         Some((without_query, _query)) if has_request_field => without_query,
         Some(_) | None => target,
     }
-}
-
-/// The response to one of a probe's requests.
-struct Fetched {
-    status: StatusCode,
-    headers: HeaderMap,
-    /// [`StoredBody::NotLoaded`] unless the status is in `probe.executed`.
-    body: StoredBody,
-    received_at: WallMillis,
-}
-
-impl Fetched {
-    /// Returns a response whose body is one `element` of these search results.
-    fn with_element(&self, element: &RawValue) -> Self {
-        let mut headers = HeaderMap::new();
-        headers.insert(
-            header::CONTENT_TYPE,
-            HeaderValue::from_static("application/json"),
-        );
-
-        Self {
-            status: StatusCode::OK,
-            headers,
-            body: StoredBody::Full {
-                bytes: element.get().to_owned().into(),
-                trailers: Vec::new(),
-            },
-            received_at: self.received_at,
-        }
-    }
-
-    /// Applies the route's `outcome` conditions to the body, if the status is in `probe.executed`.
-    fn rule_out_failure(&self, policy: &Policy) -> Result<(), PossibleFailure> {
-        if !policy.outcome_reads_body() {
-            return Ok(());
-        }
-
-        let content = match &self.body {
-            StoredBody::Full { bytes, .. } => content_coding::decode_small(&self.headers, bytes),
-            StoredBody::NotStored(_) => None,
-            // The status alone decides, so a 404 with an error in its body still shows absence.
-            StoredBody::NotLoaded => return Ok(()),
-        };
-        let fields = ResponseFields {
-            headers: &self.headers,
-            content: content.as_deref(),
-        };
-        policy.rule_out_probe_failure(self.status, fields)
-    }
-
-    /// Returns whether one of the route's `outcome` conditions on a header matches.
-    fn has_failure_header(&self, policy: &Policy) -> bool {
-        let only_headers = ResponseFields {
-            headers: &self.headers,
-            content: None,
-        };
-        policy.class_by_conditions(only_headers).is_some()
-    }
-
-    /// Returns the response in the form that a verdict needs.
-    fn response(&self) -> ProbeResponse<'_> {
-        let body = match &self.body {
-            StoredBody::Full { bytes, .. } => Some(&bytes[..]),
-            StoredBody::NotStored(_) | StoredBody::NotLoaded => None,
-        };
-
-        ProbeResponse {
-            status: self.status,
-            headers: &self.headers,
-            body,
-            received_at: self.received_at,
-        }
-    }
-}
-
-/// Returns whether a probe sends the client's header `name` because it is in `fingerprint.headers`.
-/// Such a header can select the data, as `X-Sandbox` does. Those that describe the client's body or
-/// would change a GET are left out.
-fn selects_data(policy: &Policy, name: &HeaderName) -> bool {
-    let first_word = name.as_str().split_once(['-', '_']).map(|(word, _)| word);
-    let describes_body = first_word == Some("content");
-    let changes_get =
-        first_word == Some("if") || name == header::RANGE || selects_operation(name.as_str());
-    let is_withheld_key = !policy.key.forward && policy.key.headers().any(|key| key == name);
-
-    policy.fingerprint.headers.contains(name) && !describes_body && !changes_get && !is_withheld_key
 }
