@@ -113,7 +113,10 @@ impl ProxyError {
     fn to_problem(&self, policy: &Policy, headers: &HeaderMap) -> Problem {
         match self {
             Self::Rejected(rejection) => Problem::rejection(rejection, policy, headers),
-            Self::Settling { rejection, remaining } => {
+            Self::Settling {
+                rejection,
+                remaining,
+            } => {
                 // Round up, so that the retry arrives after `probe.settle`.
                 let seconds = remaining.as_secs() + 1;
                 Problem::rejection(rejection, policy, headers).with_retry_after(seconds)
@@ -134,9 +137,10 @@ impl ProxyError {
             ),
             Self::StillRunning => still_running(policy),
             Self::NoResponse(reason) => no_response(*reason, policy),
-            Self::ResponseTruncated { original_status, idempotency_status } => {
-                response_truncated(*original_status, *idempotency_status)
-            }
+            Self::ResponseTruncated {
+                original_status,
+                idempotency_status,
+            } => response_truncated(*original_status, *idempotency_status),
             Self::AuthorizationFailed => Problem::new(
                 ProblemType::UpstreamUnreachable,
                 "A response is stored for this idempotency key, but the authorization check \
@@ -276,7 +280,10 @@ mod tests {
 
     #[tokio::test]
     async fn truncated_response_includes_original_status() {
-        let error = ProxyError::ResponseTruncated { original_status: StatusCode::CREATED, idempotency_status: IdempotencyStatus::Executed };
+        let error = ProxyError::ResponseTruncated {
+            original_status: StatusCode::CREATED,
+            idempotency_status: IdempotencyStatus::Executed,
+        };
 
         let response = response_to(error).await;
 

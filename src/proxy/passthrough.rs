@@ -115,7 +115,10 @@ pub(super) async fn forward(
             let problem = Problem::protocol_error(error);
             access.set_problem(problem.kind, RequestOutcome::Invalid);
             let response = problem.into_response(&context.config.settings.problem_base);
-            return ForwardResult { response, outcome: ForwardOutcome::NotSent };
+            return ForwardResult {
+                response,
+                outcome: ForwardOutcome::NotSent,
+            };
         }
     };
 
@@ -195,7 +198,10 @@ async fn await_response(
             access.record_upstream_call(Some(response.status()), started.elapsed());
 
             let response = response.map(|body| stream_to_client(context, body, progress));
-            ForwardResult { response, outcome: ForwardOutcome::Responded }
+            ForwardResult {
+                response,
+                outcome: ForwardOutcome::Responded,
+            }
         }
         Err(reason) => {
             span.end_with_error(reason.label());

@@ -168,7 +168,14 @@ pub(crate) async fn respond(
         }
         // This is a shadow route, because an enforcing route has read the body by now.
         Admission::NeedsBody => {
-            let forwarding = shadow::forward(&mut context, route, AdmittedKey::InBody, upload, upgrade, access);
+            let forwarding = shadow::forward(
+                &mut context,
+                route,
+                AdmittedKey::InBody,
+                upload,
+                upgrade,
+                access,
+            );
             return Box::pin(forwarding).await;
         }
         Admission::Passthrough(_) => {

@@ -212,4 +212,3 @@ fn start_observer(
 
     upload
 }
-

@@ -220,7 +220,13 @@ impl RecentExecutions {
     }
 
     /// Counts and logs the execution under `claim` as a suspected duplicate.
-    fn report(&self, config: &ConfigSnapshot, route: &Route, claim: &Claim, acceptance: Acceptance) {
+    fn report(
+        &self,
+        config: &ConfigSnapshot,
+        route: &Route,
+        claim: &Claim,
+        acceptance: Acceptance,
+    ) {
         let metrics = config.route_metrics(route);
         metrics.record(RouteEvent::SuspectedDuplicate);
 

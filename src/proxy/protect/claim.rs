@@ -24,8 +24,8 @@ use std::{
 
 use oncegate_core::{
     idempotency::{
-        Claim, Disposition, Expect, Overload, StoreFailure, SwapResult, UnknownReason,
-        Write, protocol::acquire::Event,
+        Claim, Disposition, Expect, Overload, StoreFailure, SwapResult, UnknownReason, Write,
+        protocol::acquire::Event,
     },
     routes::Route,
 };

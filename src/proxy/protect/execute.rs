@@ -329,7 +329,8 @@ impl Execution {
             permit: None,
         };
 
-        let on_timeout = || recipient.answer_early(Err(ProxyError::StillRunning), started.elapsed());
+        let on_timeout =
+            || recipient.answer_early(Err(ProxyError::StillRunning), started.elapsed());
         let result = call.run(on_timeout).await;
         let upstream_time = started.elapsed();
 
@@ -460,7 +461,6 @@ impl Execution {
 
         self.metrics().upstream.get(status.into()).observe(elapsed);
     }
-
 }
 
 #[cfg(test)]

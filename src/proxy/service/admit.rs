@@ -172,7 +172,9 @@ async fn read_and_admit(
         return match read {
             Ok(body) => admit_with_body(context, by_head, body, access).await,
             // Such a body makes the `when` unreadable, which is what `by_head` has assumed.
-            Err(Rejection::RequestTooLarge { .. }) if matches!(need, BodyNeed::When { .. }) => by_head,
+            Err(Rejection::RequestTooLarge { .. }) if matches!(need, BodyNeed::When { .. }) => {
+                by_head
+            }
             Err(rejection) => by_head.reject(rejection),
         };
     }

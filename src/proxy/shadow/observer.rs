@@ -200,7 +200,8 @@ impl Observer {
         let Ok(body) = request.body.await else {
             return Err(NoClaim::Skipped("the request body was not read to its end"));
         };
-        let KeyAndFingerprint { key, fingerprint } = self.key_and_fingerprint(request.identity.key, body).await?;
+        let KeyAndFingerprint { key, fingerprint } =
+            self.key_and_fingerprint(request.identity.key, body).await?;
 
         let pending_caller = request.identity.caller.map_err(NoClaim::Rejected)?;
         let resolved = pending_caller.resolve(&self.route).await;

@@ -418,7 +418,11 @@ impl<'a> RecordIo<'a> {
 
     /// Converts the final rejection, and ends any probe of this request. `unknown_for` is how long
     /// the outcome had been unknown at the latest read.
-    pub(super) fn reject(&mut self, rejection: Rejection, unknown_for: Option<Duration>) -> ProxyError {
+    pub(super) fn reject(
+        &mut self,
+        rejection: Rejection,
+        unknown_for: Option<Duration>,
+    ) -> ProxyError {
         let probe_guard = self.probe_guard.take();
 
         let Rejection::OutcomeUnknown { .. } = rejection else {
@@ -431,7 +435,10 @@ impl<'a> RecordIo<'a> {
         }
 
         match self.time_until_settled(unknown_for) {
-            Some(remaining) => ProxyError::Settling { rejection, remaining },
+            Some(remaining) => ProxyError::Settling {
+                rejection,
+                remaining,
+            },
             None => rejection.into(),
         }
     }
@@ -464,7 +471,10 @@ mod tests {
     use oncegate_core::idempotency::{IdempotencyKey, State, samples};
 
     use super::*;
-    use crate::proxy::{protect::claim, samples::{Fixture, head}};
+    use crate::proxy::{
+        protect::claim,
+        samples::{Fixture, head},
+    };
 
     #[tokio::test]
     async fn request_that_lost_the_claim_neither_executes_nor_changes_it() {

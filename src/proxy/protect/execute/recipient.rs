@@ -195,7 +195,10 @@ impl Execution {
             }
             UpstreamResult::Truncated { head } => {
                 self.report_truncated_body(head.status);
-                return Err(ProxyError::ResponseTruncated { original_status: head.status, idempotency_status: status });
+                return Err(ProxyError::ResponseTruncated {
+                    original_status: head.status,
+                    idempotency_status: status,
+                });
             }
         };
 

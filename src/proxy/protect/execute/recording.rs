@@ -18,7 +18,12 @@ use tokio::{
     time::Instant,
 };
 
-use super::{Executed, Execution, recipient::Recipient, streaming::StreamingBody, upstream_result::{ReadEnd, UpstreamResult}};
+use super::{
+    Executed, Execution,
+    recipient::Recipient,
+    streaming::StreamingBody,
+    upstream_result::{ReadEnd, UpstreamResult},
+};
 use crate::{
     BoxError,
     proxy::{

@@ -191,12 +191,7 @@ impl Drop for StreamingBody {
 }
 
 /// Reads and discards `body` for up to `max_time`, or until the shutdown grace period expires.
-async fn drain(
-    mut body: UpstreamBody,
-    max_time: Duration,
-    proxy: Arc<Proxy>,
-    permit: RoutePermit,
-) {
+async fn drain(mut body: UpstreamBody, max_time: Duration, proxy: Arc<Proxy>, permit: RoutePermit) {
     let reading = async { while let Some(Ok(_)) = body.frame().await {} };
 
     tokio::select! {

@@ -63,11 +63,7 @@ impl ReadEnd {
 
 impl UpstreamResult {
     /// Classifies a response by why reading into `buffer` stopped.
-    pub(super) fn new(
-        head: Parts,
-        mut buffer: ResponseBuffer<UpstreamBody>,
-        end: ReadEnd,
-    ) -> Self {
+    pub(super) fn new(head: Parts, mut buffer: ResponseBuffer<UpstreamBody>, end: ReadEnd) -> Self {
         match end {
             ReadEnd::Broken => Self::Truncated { head },
             ReadEnd::Unfinished(reason) if buffer.trailers.is_empty() => {
@@ -154,4 +150,3 @@ pub(super) enum NotSent {
     /// The shutdown grace period has expired.
     Draining,
 }
-

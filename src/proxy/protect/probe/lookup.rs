@@ -9,7 +9,7 @@
 //! 3. `probe.fetch`, if it is set, gets the response to replay for the matching element.
 //!
 //! Some APIs report a failure inside a 2xx, which the route's `outcome.unknown_if` and
-//! `outcome.release_if` recognize. No response that may report such a failure is replayed.
+//! `outcome.release_if` recognize. A response whose body may report one is not replayed.
 
 use std::sync::Arc;
 
@@ -130,8 +130,8 @@ pub(super) async fn run_for_client(
         trace: None,
     };
     let mut lookup = Lookup {
- requester,
- control: None,
+        requester,
+        control: None,
     };
 
     let outcome = lookup.run(subject).await;
@@ -175,8 +175,8 @@ pub(crate) async fn run_for_operator(
         trace: Some(trace),
     };
     let mut lookup = Lookup {
- requester,
- control: None,
+        requester,
+        control: None,
     };
 
     lookup.run(subject).await
@@ -366,7 +366,8 @@ impl Lookup<'_> {
 
         // An API that refuses the client's credentials inside a 200 does so for any operation.
         // That is no fault of the probe, so it must not be reported as a failed control.
-        if control == Control::Executed && fetched.has_failure_header(&self.requester.route.policy) {
+        if control == Control::Executed && fetched.has_failure_header(&self.requester.route.policy)
+        {
             let reason = "control: a header matches outcome.unknown_if or outcome.release_if";
             return Err(Failure::inconclusive(reason));
         }
@@ -415,7 +416,6 @@ impl Lookup<'_> {
 
         Ok(fetched)
     }
-
 }
 
 /// Fails if the body of a probe that decides by its status is an empty result.
