@@ -1,6 +1,8 @@
 //! `oncegate explain`: shows how a request would be handled, without executing it or contacting the
 //! store.
 
+mod caller;
+mod fingerprint;
 mod policy_summary;
 mod reasons;
 mod report;

@@ -8,17 +8,13 @@
 
 use oncegate_core::{
     idempotency::{
-        Admission, Caller, CancelHeader, FieldSource, Fingerprint, IdempotencyKey, Intent, Policy,
-        RecordId, TokenRejection,
+        Admission, CancelHeader, FieldSource, Fingerprint, IdempotencyKey, Intent, Policy, RecordId,
         identity::{
-            caller::{VerifiedIdentity, bearer_token, compared_headers},
-            echo::Echo,
-            fingerprint::{format_of, selects_operation},
+            caller::compared_headers,
             key_lookup::{KeyLookup, find_key},
             stamp::Insertion,
         },
-        message::{JsonPointer, Message},
-        policy::{BodyFormat, KeySource, ScopeRules, ScopeSource},
+        policy::KeySource,
         protocol::rejection::Rejection,
         record::reference,
     },
@@ -26,6 +22,8 @@ use oncegate_core::{
 };
 
 use super::{
+    caller::{Authenticated, authenticate, describe_caller},
+    fingerprint::{describe_echo, fingerprint_inputs},
     policy_summary::{self, key_source, list},
     reasons::{describe_passthrough, describe_rejection},
     request::ExplainRequest,
@@ -33,7 +31,6 @@ use super::{
 use crate::{
     cli::{derive_id, output::pluralize},
     config::{Settings, format_duration},
-    jwt::{self, JwksSource, KeySet},
 };
 
 const SHADOW_NOTE: &str = "forwarded unchanged and counted; the result in enforce mode would be:";
@@ -387,154 +384,6 @@ fn describe_key(policy: &Policy, request: &ExplainRequest) -> String {
         "by request-hash; an identical request is a duplicate until {} after this one ends",
         format_duration(policy.key.window)
     )
-}
-
-/// The credentials of a request, including the claims of its JWT.
-struct Authenticated {
-    credentials: VerifiedIdentity,
-    /// Says whether the JWT was verified. `None` if `scope` requires no JWT.
-    token_note: Option<&'static str>,
-}
-
-/// Reads the request's JWT, if `scope` requires one. If `jwt.jwks` is a URL, the signing keys are
-/// not fetched and the token is only decoded.
-fn authenticate(
-    settings: &Settings,
-    policy: &Policy,
-    request: &ExplainRequest,
-) -> Result<Authenticated, Rejection> {
-    let mut credentials = request.credentials.clone();
-    if !policy.scope.requires_jwt() {
-        return Ok(Authenticated {
-            credentials,
-            token_note: None,
-        });
-    }
-
-    let Some(token) = bearer_token(&request.headers)? else {
-        return Err(Rejection::CallerUnverified(TokenRejection::Missing));
-    };
-    let Some(jwt_settings) = &settings.jwt else {
-        return Err(Rejection::IdentityUnavailable);
-    };
-
-    let (claims, note) = match &jwt_settings.jwks {
-        JwksSource::File(path) => {
-            let text = std::fs::read(path).map_err(|_| Rejection::IdentityUnavailable)?;
-            let keys = KeySet::parse(&text).map_err(|_| Rejection::IdentityUnavailable)?;
-            let claims = jwt::verify(token, &keys, &jwt_settings.rules);
-            (claims, "the token is verified")
-        }
-        JwksSource::Url(_) => (
-            jwt::unverified_claims(token),
-            "the token was NOT verified: `explain` does not fetch keys from a jwt.jwks URL",
-        ),
-    };
-    credentials.token = Some(claims.map_err(jwt::VerifyError::Rejected)?);
-
-    Ok(Authenticated {
-        credentials,
-        token_note: Some(note),
-    })
-}
-
-/// Describes which of the credentials listed in `scope` identify the caller, without revealing
-/// their values.
-fn describe_caller(
-    rules: &ScopeRules,
-    caller: &Caller,
-    request: &ExplainRequest,
-    credentials: &VerifiedIdentity,
-) -> String {
-    if rules.sources.is_empty() {
-        return "all requests count as one caller (scope = [])".to_owned();
-    }
-
-    let present: Vec<&ScopeSource> = rules
-        .sources
-        .iter()
-        .filter(|source| has_credential(source, request, credentials))
-        .collect();
-    if present.is_empty() {
-        return "anonymous: requests without credentials count as one caller \
-                (anonymous = \"share\")"
-            .to_owned();
-    }
-
-    let names: Vec<String> = present.iter().map(ToString::to_string).collect();
-    let mut text = format!("identified by {}", names.join(" and "));
-    if caller.uses_unverified_jwt() {
-        text += ", using the issuer and user of an unverified JWT";
-    }
-    if present.contains(&&ScopeSource::ClientCert) {
-        text += ", certificate not verified";
-    }
-    text
-}
-
-/// Returns whether the request has a credential in `source`, by trying to identify the caller with
-/// that source alone.
-fn has_credential(
-    source: &ScopeSource,
-    request: &ExplainRequest,
-    credentials: &VerifiedIdentity,
-) -> bool {
-    let rules = ScopeRules {
-        sources: vec![source.clone()],
-        ..ScopeRules::default()
-    };
-    let head = request.head();
-    Caller::identify(&rules, head.headers, head.query(), credentials).is_ok()
-}
-
-fn describe_echo(pointer: &JsonPointer, request: &ExplainRequest) -> String {
-    let field = pointer.as_str();
-    let message = Message::request(&request.head(), &request.body);
-
-    if Echo::find(pointer, &message).is_some() {
-        format!("the fingerprint ignores the value of json:{field}, and a replay gets it")
-    } else {
-        format!("none: json:{field} is not a readable string or number of up to 255 bytes")
-    }
-}
-
-/// Lists the parts of the request that its fingerprint covers.
-fn fingerprint_inputs(policy: &Policy, request: &ExplainRequest) -> String {
-    let rules = &policy.fingerprint;
-    let mut parts = vec!["method, host, path and query, Content-Type, Content-Encoding".to_owned()];
-
-    // Besides the configured headers, a fingerprint always covers those that select an operation,
-    // such as `SOAPAction` or a method override.
-    let mut headers = rules.headers.clone();
-    for name in request.headers.keys() {
-        if selects_operation(name.as_str()) && !headers.contains(name) {
-            headers.push(name.clone());
-        }
-    }
-    if !headers.is_empty() {
-        parts.push(list(&headers));
-    }
-
-    let bytes = pluralize(request.body.len(), "byte");
-    let ignored = if rules.ignore.is_empty() {
-        String::new()
-    } else {
-        format!(" without {}", list(&rules.ignore))
-    };
-    // This is the configured format, except that `Auto` becomes `Json` if it detects JSON.
-    let format = format_of(rules, &request.headers, &request.body);
-    let body = match format {
-        BodyFormat::Auto => format!("body ({bytes}, raw unless multipart)"),
-        BodyFormat::Raw => format!("body ({bytes}, raw)"),
-        kind @ (BodyFormat::Json | BodyFormat::Xml | BodyFormat::Form) => {
-            format!("body ({bytes}, as {kind}{ignored}; raw if parsing fails)")
-        }
-        BodyFormat::Multipart => format!("body ({bytes}, as multipart; raw if parsing fails)"),
-        BodyFormat::None => "not the body".to_owned(),
-    };
-    parts.push(body);
-
-    parts.join(", ")
 }
 
 #[cfg(test)]

@@ -4,17 +4,20 @@
 //! not. The command is safe to repeat, because the admin API rejects a verdict for any other
 //! attempt.
 
+mod comparison;
+
 use std::{collections::HashSet, path::Path};
 
-use oncegate_core::idempotency::{RecordId, protocol::claim::Attempt};
+use oncegate_core::idempotency::RecordId;
 use serde_json::json;
 
+use self::comparison::{RowCategory, RowReport, compare_executed, compare_not_executed};
 use super::{
     shared_reference,
     verdict_file::{self, Row, Verdict},
 };
 use crate::{
-    admin::api_types::{RecordDetails, RecordState, ResolveRequest, StateChange},
+    admin::api_types::{RecordDetails, StateChange},
     cli::{
         Exit,
         admin_client::{AdminArgs, AdminClient},
@@ -64,43 +67,6 @@ struct Batch {
     /// The records that must not get the response in their row, because a record of another caller
     /// has the same reference. The response may belong to that other caller.
     ids_with_shared_reference: HashSet<RecordId>,
-}
-
-/// How a row's verdict relates to the current state of its record.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum RowCategory {
-    /// The record still has the unknown outcome that the verdict is about. Unless this is a dry
-    /// run, [`Batch::apply`] resolves the record before it returns this category.
-    Applicable,
-    /// The record already agrees with the verdict, so there is nothing to do.
-    AlreadyApplied,
-    /// The row has no verdict.
-    Skipped,
-    /// The verdict cannot be applied. The batch continues, but the command exits with a failure.
-    Failed,
-}
-
-/// The category of a row, and its explanation for the operator.
-#[must_use]
-struct RowReport {
-    category: RowCategory,
-    note: &'static str,
-}
-
-impl RowCategory {
-    const ALL: [Self; 4] = [
-        Self::Applicable,
-        Self::AlreadyApplied,
-        Self::Skipped,
-        Self::Failed,
-    ];
-
-    fn because(self, note: &'static str) -> RowReport {
-        RowReport {
-            category: self,
-            note,
-        }
-    }
 }
 
 impl Batch {
@@ -212,97 +178,4 @@ impl Batch {
 fn stopped_at(line: usize, mut error: CliError) -> CliError {
     error.text += &format!("stopped at line {line}; it is safe to run the same command again\n");
     error
-}
-
-const UNREADABLE: &str = "the record is unreadable; see `oncegate keys show`";
-const LATER_ATTEMPT: &str =
-    "a later attempt also has an unknown outcome; export and check it again";
-const IN_PROGRESS: &str = "the request is still in progress";
-
-/// Compares the verdict "executed" with the record as it is now.
-fn compare_executed(verdict: &Verdict, record: Option<&RecordDetails>) -> RowReport {
-    use RecordState::{Claimed, Completed, Unknown, Unreadable};
-    use RowCategory::{AlreadyApplied, Applicable, Failed};
-
-    let Some(record) = record else {
-        return Failed.because("the record was released or has expired, so a retry will execute");
-    };
-    let is_same_attempt = holds_attempt(record, verdict.attempt);
-
-    match record.info.state {
-        Unreadable => Failed.because(UNREADABLE),
-        Unknown if is_same_attempt => Applicable.because("executed"),
-        Unknown => Failed.because(LATER_ATTEMPT),
-        Claimed if is_same_attempt => Failed.because(IN_PROGRESS),
-        Completed if record.cancelled => {
-            Failed.because("the client was told that the operation is cancelled")
-        }
-        Completed if is_same_attempt && has_other_response(record, &verdict.request) => {
-            Failed.because("the record was resolved with a different response")
-        }
-        Completed if is_same_attempt => AlreadyApplied.because("the record is completed"),
-        Claimed | Completed => {
-            Failed.because("the operation was attempted again and may have run twice")
-        }
-    }
-}
-
-/// Compares the verdict "not executed" with the record as it is now.
-///
-/// Applying this verdict deletes the record, which lets the client use the key again. A missing
-/// record, a cancellation, and a later attempt that is running or completed therefore all count as
-/// `AlreadyApplied`.
-fn compare_not_executed(verdict: &Verdict, record: Option<&RecordDetails>) -> RowReport {
-    use RecordState::{Claimed, Completed, Unknown, Unreadable};
-    use RowCategory::{AlreadyApplied, Applicable, Failed};
-
-    let Some(record) = record else {
-        return AlreadyApplied.because("there is no record, so the key is free");
-    };
-    let is_same_attempt = holds_attempt(record, verdict.attempt);
-
-    match record.info.state {
-        Unreadable => Failed.because(UNREADABLE),
-        Unknown if is_same_attempt => Applicable.because("not executed"),
-        Unknown => Failed.because(LATER_ATTEMPT),
-        Claimed if is_same_attempt => Failed.because(IN_PROGRESS),
-        Completed if record.cancelled => {
-            AlreadyApplied.because("the client has cancelled the operation")
-        }
-        Completed if is_same_attempt => {
-            Failed.because("the record now shows that the operation was executed")
-        }
-        Claimed | Completed => AlreadyApplied.because("the client has retried"),
-    }
-}
-
-/// Returns whether `record` still describes `attempt`.
-fn holds_attempt(record: &RecordDetails, attempt: Attempt) -> bool {
-    let Some(text) = &record.info.attempt else {
-        return false;
-    };
-    let Ok(current) = text.parse::<Attempt>() else {
-        return false;
-    };
-
-    // An attempt consists of the start time of the request and a hash of the record's token.
-    // Resolving a record as executed replaces its token, but keeps the start time. For a resolved
-    // record, `is_same_request` therefore compares only the start times.
-    let is_resolved = record.resolved_by_operator || record.resolved_by_probe;
-    current == attempt || (is_resolved && current.is_same_request(attempt))
-}
-
-/// Returns whether `request` attaches a response, and an operator has resolved `record` with
-/// another one.
-fn has_other_response(record: &RecordDetails, request: &ResolveRequest) -> bool {
-    if request.status.is_none() || !record.resolved_by_operator {
-        return false;
-    }
-    let Some(stored) = &record.response else {
-        return false;
-    };
-
-    // The admin API never returns a stored body, so only its length can be compared.
-    let body_length = request.body.as_deref().unwrap_or_default().len();
-    stored.status != request.status || stored.bytes != Some(body_length)
 }
