@@ -65,8 +65,7 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub struct App {
     settings: Settings,
     /// Hashes of the configuration that was loaded last, with which a reload finds what has
-    /// changed. `start_on` gets only the settings and leaves this empty. [`run`] then sets it.
-    /// After [`App::start`] it stays empty, because such an instance never reloads.
+    /// changed.
     revision: Revision,
     store: Arc<Store>,
     upstream: Arc<Upstream>,
@@ -100,13 +99,15 @@ impl App {
             .map_err(|error| AppError::Internal(format!("cannot start worker threads: {error}")))?;
         let workers = Arc::new(workers);
 
-        // Without a receiver, the admin API refuses every reload.
+        // This instance never reloads. Without a receiver, the admin API refuses every reload, so
+        // nothing is ever compared with the revision.
         let (reloads, _) = mpsc::channel(1);
+        let revision = Revision::default();
 
         // As for `oncegate run` without `--accept-config-change`, the ID settings must be those
         // that the store has accepted last, or those that it accepted before them (a rollback).
         let change = ConfigChange::RollbackOnly;
-        let (app, _id_check) = Self::start_on(settings, change, reloads, &workers).await?;
+        let (app, _id_check) = Self::start_on(settings, revision, change, reloads, &workers).await?;
         Ok(app)
     }
 
@@ -115,6 +116,7 @@ impl App {
     /// returned [`IdCheck`] compares them later.
     async fn start_on(
         settings: Settings,
+        revision: Revision,
         change: ConfigChange,
         reloads: mpsc::Sender<ReloadRequest>,
         workers: &Arc<Workers>,
@@ -131,15 +133,8 @@ impl App {
             .as_ref()
             .and_then(|listener| listener.local_addr().ok());
 
-        // Check the store. This is the last step that can fail.
-        let backend = settings.store.location.kind();
-        let store_metrics = metrics.register_store(backend);
-        store.start_health_checks(store_metrics).await;
-        let id_check = IdCheck::start(Arc::clone(&store), settings.id_settings(), change)
-            .await
-            .map_err(AppError::ConfigChanged)?;
-        scrape_metrics::register_store(&metrics, &store);
-        scrape_metrics::register_store_id(&metrics, &store, backend);
+        // This is the last step that can fail.
+        let id_check = start_store_checks(&store, &settings, change, &metrics).await?;
 
         // Build the proxy.
         let shutdown = Shutdown::default();
@@ -196,8 +191,7 @@ impl App {
 
         let app = Self {
             settings,
-            // `run` replaces this empty value.
-            revision: Revision::default(),
+            revision,
             store,
             upstream,
             verifier,
@@ -368,6 +362,27 @@ async fn open_store(
     }
 }
 
+/// Starts the health checks of `store`, compares its ID settings with `settings`, and registers its
+/// metrics.
+async fn start_store_checks(
+    store: &Arc<Store>,
+    settings: &Settings,
+    change: ConfigChange,
+    metrics: &Arc<Metrics>,
+) -> Result<IdCheck, AppError> {
+    let backend = settings.store.location.kind();
+    let store_metrics = metrics.register_store(backend);
+    store.start_health_checks(store_metrics).await;
+
+    let id_check = IdCheck::start(Arc::clone(store), settings.id_settings(), change)
+        .await
+        .map_err(AppError::ConfigChanged)?;
+
+    scrape_metrics::register_store(metrics, store);
+    scrape_metrics::register_store_id(metrics, store, backend);
+    Ok(id_check)
+}
+
 fn has_enforcing_route(settings: &Settings) -> bool {
     settings.routes.enforcing().next().is_some()
 }
@@ -468,6 +483,8 @@ mod tests {
     use super::*;
     use crate::config;
 
+    const NO_VERIFIER: Option<Arc<Verifier>> = None;
+
     /// Returns minimal settings. `extra_toml` continues the `[store]` table.
     fn settings(extra_toml: &str) -> Settings {
         let text = format!(
@@ -548,7 +565,7 @@ mod tests {
         new.proxy.listen = ListenAddress::Tcp("127.0.0.1:1".to_owned());
         new.admin.listen = None;
 
-        let needs_restart = app.apply_settings(new);
+        let needs_restart = app.apply_settings(new, NO_VERIFIER);
 
         assert_eq!(needs_restart, ["server.listen", "admin.listen", "[store]"]);
         assert_eq!(app.settings.store, old.store);
@@ -566,13 +583,13 @@ mod tests {
         let first_pool = Arc::clone(&app.upstream);
 
         let same_upstream = settings("[defaults]\nretention = \"48h\"");
-        let needs_restart = app.apply_settings(same_upstream);
+        let needs_restart = app.apply_settings(same_upstream, NO_VERIFIER);
         assert!(needs_restart.is_empty());
         assert!(Arc::ptr_eq(&first_pool, &app.upstream));
 
         let mut other_upstream = settings("");
         other_upstream.upstream.idle_reuse = Duration::from_secs(9);
-        let needs_restart = app.apply_settings(other_upstream);
+        let needs_restart = app.apply_settings(other_upstream, NO_VERIFIER);
         assert!(needs_restart.is_empty());
         assert!(!Arc::ptr_eq(&first_pool, &app.upstream));
         assert_eq!(app.upstream.settings().idle_reuse, Duration::from_secs(9));

@@ -52,12 +52,13 @@ pub(crate) async fn run(
     fd_limit::raise(&loaded.settings);
 
     let (reloads, reload_requests) = mpsc::channel(1);
-    let (mut app, id_check) = tokio::select! {
-        started = App::start_on(loaded.settings, change, reloads, workers) => started?,
+    let (app, id_check) = tokio::select! {
+        started = App::start_on(loaded.settings, loaded.revision, change, reloads, workers) => {
+            started?
+        }
         // No requests have been accepted yet, so the process can exit without draining.
         () = signals.wait_for_stop() => return Ok(()),
     };
-    app.revision = loaded.revision;
     app.log_startup();
 
     let systemd = SystemdNotifier::from_environment();

@@ -1,7 +1,21 @@
 //! Applies a new configuration or certificate to a running [`App`].
 //!
-//! A reload first runs every check that can fail, and only then changes the settings. The listen
-//! addresses and `[store]`, apart from its credentials, keep their values until a restart.
+//! A reload takes these steps. If one fails, the running configuration is unchanged.
+//!
+//! 1. Load and validate the file.
+//! 2. Check its leases against the `store.timeout` in use.
+//! 3. Load its JWT signing keys.
+//! 4. Log in to the store, if the credentials have changed.
+//! 5. Check that no record ID changes, and adopt the new ID settings. This is the last step that
+//!    can fail, because it can already write those settings to the store.
+//! 6. Apply the settings.
+//!
+//! | Setting | A change takes effect |
+//! |---|---|
+//! | `server.listen`, `admin.listen` | After a restart. |
+//! | The credentials in `[store]` | For new connections to the store. |
+//! | The rest of `[store]`, such as `timeout`, `namespace` and `hash_key` | After a restart. |
+//! | Everything else | For new connections and requests. |
 
 use std::{mem, sync::Arc, time::Duration};
 
@@ -34,6 +48,9 @@ impl App {
     ) {
         let result = self.try_reload(source, log, id_check).await;
 
+        if let Err(ReloadError::Invalid(Diagnostics(diagnostics))) = &result {
+            log_diagnostics(diagnostics);
+        }
         self.metrics.record_reload(result.is_ok());
         match &result {
             Ok(reloaded) => self.log_reloaded(source, reloaded),
@@ -62,7 +79,7 @@ impl App {
         tracing::info!(file, routes, file_changed, changes, "reloaded");
     }
 
-    /// Loads and applies `source`. On error, the running configuration is unchanged.
+    /// Takes the six steps of a reload.
     async fn try_reload(
         &mut self,
         source: &ConfigSource,
@@ -73,16 +90,17 @@ impl App {
         source
             .check_store_is_set(loaded.has_store_url)
             .map_err(ReloadError::NoStore)?;
-        self.check_leases(&loaded.settings)?;
+
+        let new = &loaded.settings;
+        self.check_leases(new)?;
         log_diagnostics(&loaded.warnings);
 
-        let verifier = self.verifier_for(&loaded.settings).await?;
-        self.check_store_credentials(&loaded.settings).await?;
-        self.adopt_id_settings(&loaded.settings, id_check).await?;
+        let verifier = self.load_signing_keys(new).await?;
+        self.try_store_login(new).await?;
+        self.adopt_id_settings(new, id_check).await?;
 
-        // Nothing below fails or awaits, so the reload is applied completely or not at all.
-        self.verifier = verifier;
-        Ok(self.apply_config(loaded, source, log))
+        // This neither fails nor awaits, so a reload is applied completely or not at all.
+        Ok(self.apply_config(loaded, verifier, source, log))
     }
 
     /// Checks the leases in `new` against the `store.timeout` in use. The file was validated
@@ -101,9 +119,13 @@ impl App {
         Ok(())
     }
 
-    /// Builds the JWT verifier for `new`, if it has one, and waits for its keys. Fails if they
-    /// cannot be loaded, because a verifier without keys would reject every token.
-    async fn verifier_for(&self, new: &Settings) -> Result<Option<Arc<Verifier>>, ReloadError> {
+    /// Returns the JWT verifier for `new` once it has tried to load its keys, or `None` if `new`
+    /// has no `[jwt]`. Fails if the reload would lead to a verifier that rejects every token for
+    /// lack of keys, unless the one in use does so too.
+    async fn load_signing_keys(
+        &self,
+        new: &Settings,
+    ) -> Result<Option<Arc<Verifier>>, ReloadError> {
         let Some(jwt_settings) = new.jwt.clone() else {
             return Ok(None);
         };
@@ -117,10 +139,11 @@ impl App {
             return Ok(Some(verifier));
         }
 
-        // If the old verifier has no keys either, the reload cannot make things worse.
-        if let Some(old) = &self.verifier
-            && old.readiness().is_err()
-        {
+        let is_already_without_keys = self
+            .verifier
+            .as_ref()
+            .is_some_and(|old| old.readiness().is_err());
+        if is_already_without_keys {
             return Ok(Some(verifier));
         }
 
@@ -130,13 +153,12 @@ impl App {
 
     /// Logs in to the store if `new` changes its credentials. Open connections stay authenticated,
     /// so a wrong password would otherwise go unnoticed until a reconnect.
-    async fn check_store_credentials(&self, new: &Settings) -> Result<(), ReloadError> {
-        // `changed` is the store settings in use, with the new credentials.
-        let Some(changed) = self.settings.store.with_credentials_of(&new.store) else {
+    async fn try_store_login(&self, new: &Settings) -> Result<(), ReloadError> {
+        let Some(with_new_credentials) = self.settings.store.with_credentials_of(&new.store) else {
             return Ok(());
         };
 
-        if let Err(error) = check_credentials(changed).await {
+        if let Err(error) = check_credentials(with_new_credentials).await {
             let reason = format!("cannot log in to the store with the new credentials: {error}");
             return Err(ReloadError::Refused(reason));
         }
@@ -147,19 +169,17 @@ impl App {
 
     /// Makes `id_check` use the ID settings of `new`. Fails if they would change record IDs, or if
     /// that cannot be ruled out.
+    ///
+    /// Some ID settings are in `[store]`, and take effect only after a restart. The file is checked
+    /// for both times, so that a reload does not accept a file with which the next start fails.
     async fn adopt_id_settings(
         &self,
         new: &Settings,
         id_check: &mut IdCheck,
     ) -> Result<(), ReloadError> {
-        let store = &self.settings.store;
-
-        // The namespace and the hash key are ID settings, but they are in `[store]`, so a new value
-        // applies only after a restart. There are therefore two sets of ID settings: those that
-        // apply after this reload, and those that the next restart would use. Both are checked, so
-        // that the reload already refuses a file that the restart would refuse.
-        let after_restart = id_settings_after_restart(store, new);
-        let after_reload = IdSettings::new(&new.routes, &store.namespace, &store.hash_key);
+        let store_in_use = &self.settings.store;
+        let after_restart = id_settings_after_restart(store_in_use, new);
+        let after_reload = id_settings_after_reload(store_in_use, new);
 
         id_check
             .reload(after_reload, &after_restart)
@@ -168,10 +188,10 @@ impl App {
     }
 
     /// Applies a configuration that has passed all checks, and describes what has changed.
-    fn apply_config(&mut self, loaded: LoadedConfig, source: &ConfigSource, log: &Log) -> Reloaded {
+    fn apply_config(&mut self, loaded: LoadedConfig, verifier: Option<Arc<Verifier>>, source: &ConfigSource, log: &Log) -> Reloaded {
         let old_settings = self.settings.clone();
         let old_revision = mem::replace(&mut self.revision, loaded.revision);
-        let needs_restart = self.apply_settings(loaded.settings);
+        let needs_restart = self.apply_settings(loaded.settings, verifier);
         log.reload(self.settings.log);
 
         if !needs_restart.is_empty() {
@@ -196,14 +216,18 @@ impl App {
         }
     }
 
-    /// Applies `new`, except for settings that require a restart. Returns the names of the changed
-    /// settings that were not applied.
-    pub(super) fn apply_settings(&mut self, mut new: Settings) -> Vec<&'static str> {
-        // New connections to the store use the new credentials. They are applied first, so that
-        // they do not count as a change to `[store]` that needs a restart.
+    /// Applies `new` and its JWT `verifier`. Returns the names of the changed settings that were
+    /// not applied, because they need a restart.
+    pub(super) fn apply_settings(
+        &mut self,
+        mut new: Settings,
+        verifier: Option<Arc<Verifier>>,
+    ) -> Vec<&'static str> {
+        self.verifier = verifier;
+
+        // The credentials come first. Any difference in `[store]` that remains needs a restart.
         self.settings.store.reload_credentials(&new.store);
-        let needs_restart = self.settings.needs_restart(&new);
-        keep_restart_only_settings(&self.settings, &mut new);
+        let needs_restart = revert_restart_only_changes(&self.settings, &mut new);
 
         // The pool and its open connections are kept if the upstream settings are unchanged.
         if new.upstream != self.settings.upstream {
@@ -251,8 +275,7 @@ impl App {
     }
 }
 
-/// Loads the configuration on the blocking thread pool, and logs the diagnostics of an invalid
-/// file.
+/// Loads and validates the configuration on the blocking thread pool.
 async fn load_config(source: ConfigSource) -> Result<LoadedConfig, ReloadError> {
     let task = tokio::task::spawn_blocking(move || -> Result<LoadedConfig, Diagnostics> {
         let mut loaded = source.load()?;
@@ -271,41 +294,47 @@ async fn load_config(source: ConfigSource) -> Result<LoadedConfig, ReloadError> 
         ));
     };
 
-    if let Err(Diagnostics(errors)) = &result {
-        log_diagnostics(errors);
-    }
     result.map_err(ReloadError::Invalid)
 }
 
-/// Overwrites the settings in `new` that only a restart may change with their `current` values.
-fn keep_restart_only_settings(current: &Settings, new: &mut Settings) {
-    // A new namespace would change the IDs of existing records. `proxy` has its own copies of two
-    // settings from `[store]`.
-    new.store = current.store.clone();
-    new.proxy.namespace.clone_from(&current.proxy.namespace);
-    new.proxy.store_timeout = current.proxy.store_timeout;
+/// Resets the settings in `new` that need a restart to their values `in_use`. Returns the names of
+/// those that differed.
+fn revert_restart_only_changes(in_use: &Settings, new: &mut Settings) -> Vec<&'static str> {
+    let changed_names = in_use.needs_restart(new);
 
-    new.proxy.listen = current.proxy.listen.clone();
-    new.admin.listen = current.admin.listen.clone();
+    new.proxy.listen = in_use.proxy.listen.clone();
+    new.admin.listen = in_use.admin.listen.clone();
+
+    new.store = in_use.store.clone();
+    // These two are the proxy's copies of `store.namespace` and `store.timeout`.
+    new.proxy.namespace.clone_from(&in_use.proxy.namespace);
+    new.proxy.store_timeout = in_use.proxy.store_timeout;
+
+    changed_names
 }
 
-/// Returns the ID settings that a restart with `new` would compare with those in the `current`
-/// store.
-fn id_settings_after_restart(current: &store::Settings, new: &Settings) -> IdSettings {
-    match current.location {
-        // A memory store starts empty, so nothing can differ from it.
-        Location::Memory => IdSettings::new(&new.routes, &current.namespace, &current.hash_key),
-        // In the embedded store, a new namespace and a new hash key both count as changes.
+/// Returns the ID settings that apply once `new` has been reloaded.
+fn id_settings_after_reload(in_use: &store::Settings, new: &Settings) -> IdSettings {
+    IdSettings::new(&new.routes, &in_use.namespace, &in_use.hash_key)
+}
+
+/// Returns the ID settings that a restart with `new` would compare with the stored ones. A setting
+/// that the restart would not compare keeps its value `in_use`, so that it is not seen as a change.
+fn id_settings_after_restart(in_use: &store::Settings, new: &Settings) -> IdSettings {
+    match in_use.location {
+        // A memory store starts empty, so the restart compares neither setting.
+        Location::Memory => IdSettings::new(&new.routes, &in_use.namespace, &in_use.hash_key),
+        // With the embedded store, the restart compares both.
         Location::File(_) => {
             IdSettings::new(&new.routes, &new.store.namespace, &new.store.hash_key)
         }
-        // On a server, each namespace is a separate store with its own ID settings. A new namespace
-        // is thus never compared with the current one, and does not count as a change.
+        // On a server, each namespace has its own records and stored ID settings. The restart
+        // therefore compares the hash key, but never one namespace with another.
         Location::Postgres(_)
         | Location::Redis(_)
         | Location::Sentinel(_)
         | Location::Cluster(_) => {
-            IdSettings::new(&new.routes, &current.namespace, &new.store.hash_key)
+            IdSettings::new(&new.routes, &in_use.namespace, &new.store.hash_key)
         }
     }
 }
