@@ -329,7 +329,8 @@ impl Proxy {
 
     /// Returns the current values of the metrics that are sampled at scrape time.
     pub(crate) fn samples(&self) -> Vec<Sample> {
-        let (used_bytes, limit_bytes) = self.memory.usage();
+        let used_bytes = self.memory.used_bytes();
+        let limit_bytes = self.memory.limit_bytes();
         let config = self.config.load();
         let is_jwks_failing = config
             .verifier

@@ -134,9 +134,14 @@ impl MemoryBudget {
         self.counters.shed_excess_responses();
     }
 
-    /// Returns `(used, limit)` in bytes.
-    pub fn usage(&self) -> (u64, u64) {
-        (self.counters.used(), self.counters.limit())
+    /// Returns how many bytes are reserved. This can exceed the limit.
+    pub fn used_bytes(&self) -> u64 {
+        self.counters.used()
+    }
+
+    /// Returns the size of the budget.
+    pub fn limit_bytes(&self) -> u64 {
+        self.counters.limit()
     }
 
     /// Completes once more than half of the budget is in use, which is called *pressure*.
@@ -170,11 +175,10 @@ impl MemoryBudget {
             return None;
         }
 
-        let total_bytes = upload.reservation.bytes;
-        let overhead = total_bytes.saturating_sub(body_length as u64);
+        let overhead = upload.reservation.bytes.saturating_sub(body_length as u64);
         self.counters
             .uploads
-            .wait(upload, total_bytes, overhead, last_progress, input)
+            .wait(upload, overhead, last_progress, input)
             .await
     }
 

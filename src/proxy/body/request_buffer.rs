@@ -320,8 +320,7 @@ mod tests {
     }
 
     fn used_bytes(memory: &MemoryBudget) -> u64 {
-        let (used, _limit) = memory.usage();
-        used
+        memory.used_bytes()
     }
 
     #[tokio::test]

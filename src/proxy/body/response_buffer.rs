@@ -259,8 +259,7 @@ mod tests {
         let mut first = stalled_response();
         let mut reading = pin!(first.read_to_end(STALL_TIMEOUT));
         assert!(poll_immediate(&mut reading).await.is_none());
-        let (used_bytes, _limit) = memory.usage();
-        assert_eq!(used_bytes, LENGTH);
+        assert_eq!(memory.used_bytes(), LENGTH);
 
         let second_end = stalled_response().read_to_end(STALL_TIMEOUT).await;
         assert_eq!(second_end, Err(NotStored::TooLarge));

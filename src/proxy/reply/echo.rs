@@ -189,12 +189,10 @@ mod tests {
 
         let rewritten = replay(2, &budget).await.unwrap();
         // The body is the 100,000 bytes of the result, and 20 bytes of JSON around them.
-        let (used_bytes, _limit) = budget.usage();
-        assert_eq!(used_bytes, 100_020);
+        assert_eq!(budget.used_bytes(), 100_020);
 
         drop(rewritten);
-        let (used_bytes, _limit) = budget.usage();
-        assert_eq!(used_bytes, 0);
+        assert_eq!(budget.used_bytes(), 0);
     }
 
     #[tokio::test]

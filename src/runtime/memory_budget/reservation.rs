@@ -24,7 +24,7 @@ pub struct Reservation {
     /// This reservation's part of `Counters::used`.
     pub(super) bytes: u64,
     /// This reservation's part of `Counters::large`.
-    large: u64,
+    large_bytes: u64,
 }
 
 impl Reservation {
@@ -32,7 +32,7 @@ impl Reservation {
         Self {
             counters,
             bytes: 0,
-            large: 0,
+            large_bytes: 0,
         }
     }
 
@@ -42,11 +42,14 @@ impl Reservation {
     }
 
     pub(super) fn is_for_large_request(&self) -> bool {
-        self.large > 0
+        self.large_bytes > 0
     }
 
-    /// Grows the reservation until it covers `need`, and returns whether it could. Sheds as
-    /// [`Self::grow_or_shed`] does. If that is not enough, a small body may exceed the limit.
+    /// Grows the reservation until it covers `need`, and returns whether it could.
+    ///
+    /// 1. A large request must first fit into the share of all large requests.
+    /// 2. The missing bytes are reserved within the limit, with shedding if necessary.
+    /// 3. If that fails, a small body may exceed the limit by a certain amount.
     pub(crate) fn cover(&mut self, need: Need) -> bool {
         if let Need::Request { body_length, .. } = need
             && body_length as u64 > LARGE_REQUEST_BYTES
@@ -108,12 +111,12 @@ impl Reservation {
     /// Counts a body towards the share of large requests, and returns whether it fits. Sheds other
     /// large uploads, stalled or not, if necessary.
     fn join_large_requests(&mut self, body_length: u64) -> bool {
-        let missing = body_length.saturating_sub(self.large);
+        let missing = body_length.saturating_sub(self.large_bytes);
         let share = self.counters.shares().large_requests();
         loop {
             let fits = try_add(&self.counters.large, missing, share);
             if fits {
-                self.large += missing;
+                self.large_bytes += missing;
                 return true;
             }
 
@@ -154,8 +157,8 @@ impl Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         self.counters.used.fetch_sub(self.bytes, Relaxed);
-        if self.large > 0 {
-            self.counters.large.fetch_sub(self.large, Relaxed);
+        if self.large_bytes > 0 {
+            self.counters.large.fetch_sub(self.large_bytes, Relaxed);
         }
     }
 }

@@ -14,7 +14,7 @@
 //! - The upload is shed, which drops the buffer too. Only the task can free the overhead, so the
 //!   upload is *closing* until the task next runs.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, mem, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::Instant};
@@ -24,13 +24,20 @@ use super::PartialUpload;
 /// A transfer that has made no progress for this long is stalled.
 pub(super) const STALLED_AFTER: Duration = Duration::from_secs(2);
 
-// An *allowance* is the memory that the waiting uploads may use together. Above it, even an upload
-// that is not stalled is shed.
+/// The uploads that may be shed.
+#[derive(Default)]
+pub(super) struct WaitingUploads(Mutex<Queue>);
 
-/// The uploads cannot exceed this allowance, so only stalled ones are shed.
-const UNLIMITED_ALLOWANCE: u64 = u64::MAX;
-/// Any upload exceeds this allowance, so it is shed whether or not it is stalled.
-const NO_ALLOWANCE: u64 = 0;
+#[derive(Default)]
+struct Queue {
+    /// The uploads, starting with the one whose last progress is the oldest.
+    entries: BTreeMap<Position, Entry>,
+    /// The memory that the entries use together.
+    bytes: u64,
+    /// The overhead of all closing uploads.
+    closing_bytes: u64,
+    last_id: u64,
+}
 
 /// An upload's place in the queue. Positions sort by their fields, in this order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,45 +46,20 @@ struct Position {
     id: u64,
 }
 
-/// The uploads that may be shed.
-#[derive(Default)]
-pub(super) struct WaitingUploads(Mutex<Queue>);
-
-#[derive(Default)]
-struct Queue {
-    entries: BTreeMap<Position, Entry>,
-    /// The sum of the entries' `bytes`.
-    bytes: u64,
-    /// The overhead of uploads that were shed and whose tasks have not run since.
-    closing_bytes: u64,
-    last_id: u64,
-}
-
 struct Entry {
     buffer: PartialUpload,
-    /// All the memory that the upload uses.
-    bytes: u64,
-    /// The part of `bytes` that only the upload's own task can free.
+    /// The part of the buffer's reservation that is for the overhead.
     overhead: u64,
     /// Nothing is sent on this channel. Dropping it tells `wait` that the upload was shed.
     _shed: oneshot::Sender<()>,
 }
 
-impl Queue {
-    fn remove(&mut self, position: Position) -> Option<Entry> {
-        let entry = self.entries.remove(&position)?;
-        self.bytes -= entry.bytes;
-        Some(entry)
-    }
-}
-
 impl WaitingUploads {
-    /// Holds `buffer` until `input` completes. Returns `None` if it is shed first. The upload uses
-    /// `bytes` of memory, of which `overhead` is outside the buffer.
+    /// Holds `buffer` until `input` completes, and returns both. Returns `None` if the upload is
+    /// shed first. `overhead` is in bytes, and is included in the buffer's reservation.
     pub(super) async fn wait<F: Future>(
         &self,
         buffer: PartialUpload,
-        bytes: u64,
         overhead: u64,
         last_progress: Instant,
         input: F,
@@ -85,11 +67,10 @@ impl WaitingUploads {
         let (sender, shed) = oneshot::channel();
         let entry = Entry {
             buffer,
-            bytes,
             overhead,
             _shed: sender,
         };
-        let mut guard = self.insert(last_progress, entry);
+        let guard = self.enqueue(last_progress, entry);
 
         let output = tokio::select! {
             output = input => output,
@@ -97,105 +78,138 @@ impl WaitingUploads {
         };
 
         // Another thread may have shed the upload after `input` completed.
-        let buffer = self.0.lock().remove(guard.position)?.buffer;
-        // The guard will find the entry missing, as it would after shedding. But nothing was added
-        // to `closing_bytes`, so it must subtract nothing.
-        guard.overhead_if_shed = 0;
+        let buffer = guard.take_back()?;
         Some((buffer, output))
     }
 
-    /// Queues `entry` until it is removed or the returned guard is dropped.
-    fn insert(&self, last_progress: Instant, entry: Entry) -> RemoveOnDrop<'_> {
-        let mut queue = self.0.lock();
-        queue.last_id += 1;
-        let position = Position {
-            last_progress,
-            id: queue.last_id,
-        };
-
+    fn enqueue(&self, last_progress: Instant, entry: Entry) -> WaitGuard<'_> {
         let overhead = entry.overhead;
-        queue.bytes += entry.bytes;
-        queue.entries.insert(position, entry);
+        let position = self.0.lock().insert(last_progress, entry);
 
-        RemoveOnDrop {
+        WaitGuard {
             uploads: self,
             position,
-            overhead_if_shed: overhead,
+            overhead,
         }
     }
 
     /// Sheds every stalled upload.
     pub(super) fn shed_stalled(&self) {
-        while self.shed_oldest(UNLIMITED_ALLOWANCE) {}
+        loop {
+            let mut queue = self.0.lock();
+            match queue.oldest() {
+                Some(oldest) if oldest.is_stalled() => queue.shed(oldest),
+                Some(_) | None => return,
+            }
+        }
     }
 
     /// Sheds the upload with the oldest progress, if it is stalled or all uploads together use more
-    /// than `allowance` bytes. Returns whether it did.
-    pub(super) fn shed_oldest(&self, allowance: u64) -> bool {
-        self.shed_oldest_eligible(allowance, |_| true)
+    /// than `share` bytes. Returns whether it did.
+    pub(super) fn shed_oldest(&self, share: u64) -> bool {
+        let mut queue = self.0.lock();
+        let Some(oldest) = queue.oldest() else {
+            return false;
+        };
+
+        let may_shed = oldest.is_stalled() || queue.bytes > share;
+        if may_shed {
+            queue.shed(oldest);
+        }
+        may_shed
     }
 
     /// Sheds the large upload with the oldest progress, even if it is not stalled. Returns whether
     /// there was one.
     pub(super) fn shed_oldest_large(&self) -> bool {
-        self.shed_oldest_eligible(NO_ALLOWANCE, |upload| {
-            upload.reservation.is_for_large_request()
-        })
-    }
-
-    /// Like [`Self::shed_oldest`], but skips the uploads that are not eligible.
-    fn shed_oldest_eligible(
-        &self,
-        allowance: u64,
-        is_eligible: impl Fn(&PartialUpload) -> bool,
-    ) -> bool {
         let mut queue = self.0.lock();
-        let oldest = queue
-            .entries
-            .iter()
-            .find(|(_, entry)| is_eligible(&entry.buffer));
-        let Some((&position, entry)) = oldest else {
+        let Some(oldest) = queue.oldest_large() else {
             return false;
         };
 
-        let is_stalled = position.last_progress.elapsed() >= STALLED_AFTER;
-        if !is_stalled && queue.bytes <= allowance {
-            return false;
-        }
-
-        let overhead = entry.overhead;
-        queue.remove(position);
-        queue.closing_bytes += overhead;
+        queue.shed(oldest);
         true
     }
 
-    /// Returns the overhead of the uploads that were shed and whose tasks have not run since.
+    /// Returns the overhead of all closing uploads.
     pub(super) fn closing_bytes(&self) -> u64 {
         self.0.lock().closing_bytes
     }
 }
 
-/// Removes an upload from the queue, or its overhead from `closing_bytes`, when its wait ends or is
-/// cancelled.
-#[must_use]
-struct RemoveOnDrop<'a> {
-    uploads: &'a WaitingUploads,
-    position: Position,
-    /// What shedding this upload adds to `closing_bytes`. `wait` sets it to zero when it takes the
-    /// buffer back, because the upload can then no longer be shed.
-    overhead_if_shed: u64,
+impl Queue {
+    fn insert(&mut self, last_progress: Instant, entry: Entry) -> Position {
+        self.last_id += 1;
+        let position = Position {
+            last_progress,
+            id: self.last_id,
+        };
+
+        self.bytes += entry.buffer.reservation.bytes;
+        self.entries.insert(position, entry);
+        position
+    }
+
+    fn remove(&mut self, position: Position) -> Option<Entry> {
+        let entry = self.entries.remove(&position)?;
+        self.bytes -= entry.buffer.reservation.bytes;
+        Some(entry)
+    }
+
+    /// Drops the upload's buffer, wakes its task, and counts it as closing.
+    fn shed(&mut self, position: Position) {
+        if let Some(entry) = self.remove(position) {
+            self.closing_bytes += entry.overhead;
+        }
+    }
+
+    fn oldest(&self) -> Option<Position> {
+        self.entries.keys().next().copied()
+    }
+
+    fn oldest_large(&self) -> Option<Position> {
+        let (position, _) = self
+            .entries
+            .iter()
+            .find(|(_, entry)| entry.buffer.reservation.is_for_large_request())?;
+        Some(*position)
+    }
 }
 
-impl Drop for RemoveOnDrop<'_> {
+impl Position {
+    fn is_stalled(self) -> bool {
+        self.last_progress.elapsed() >= STALLED_AFTER
+    }
+}
+
+/// Cleans up after a wait that ends without the task taking its buffer back.
+#[must_use]
+struct WaitGuard<'a> {
+    uploads: &'a WaitingUploads,
+    position: Position,
+    overhead: u64,
+}
+
+impl WaitGuard<'_> {
+    /// Removes the upload from the queue and returns its buffer, or `None` if it has been shed.
+    fn take_back(self) -> Option<PartialUpload> {
+        let entry = self.uploads.0.lock().remove(self.position)?;
+
+        // Nothing is left to clean up, so `drop` must not run.
+        mem::forget(self);
+        Some(entry.buffer)
+    }
+}
+
+impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
         let mut queue = self.uploads.0.lock();
-        let was_queued = queue.remove(self.position).is_some();
 
-        // An entry that was still queued belongs to a cancelled wait. A missing entry was either
-        // shed or taken back. If it was shed, its task is running now, so the upload is no longer
-        // closing. If it was taken back, this subtracts zero.
-        if !was_queued {
-            queue.closing_bytes -= self.overhead_if_shed;
+        // The entry of a cancelled task is still in the queue, unless it has been shed.
+        let was_shed = queue.remove(self.position).is_none();
+        if was_shed {
+            // The upload's task is running now, so the upload is no longer closing.
+            queue.closing_bytes -= self.overhead;
         }
     }
 }
