@@ -114,7 +114,8 @@ pub(crate) fn announce() {
 pub(crate) fn hit(point: Point) {
     let Ok(plan) = &*PLAN else { return };
 
-    if plan.crash.fires_at(point) {
+    let must_crash = plan.crash.count_hit(point);
+    if must_crash {
         print_stderr(&format!("crashing at {}", point_name(point)));
         // SIGKILL ensures that no destructor runs and no buffer is flushed. The loop keeps this
         // thread from continuing until the signal takes effect.
@@ -124,7 +125,8 @@ pub(crate) fn hit(point: Point) {
         }
     }
 
-    if plan.panic.fires_at(point) {
+    let must_panic = plan.panic.count_hit(point);
+    if must_panic {
         print_stderr(&format!("panicking at {}", point_name(point)));
         std::panic::panic_any("failpoint");
     }
@@ -196,8 +198,9 @@ impl Trigger {
         Ok(trigger)
     }
 
-    /// Counts a hit of `point`, and returns whether it completes the last step.
-    fn fires_at(&self, point: Point) -> bool {
+    /// Counts a hit of `point`, and returns whether the trigger fires, which it does when this hit
+    /// completes its last step.
+    fn count_hit(&self, point: Point) -> bool {
         if self.steps.is_empty() {
             return false;
         }
@@ -289,24 +292,26 @@ mod tests {
     #[test]
     fn trigger_fires_once_on_nth_hit() {
         let trigger = trigger("dispatched:2");
+        let fires_after = |point| trigger.count_hit(point);
 
-        assert!(!trigger.fires_at(Point::Dispatched));
-        assert!(!trigger.fires_at(Point::Dispatch));
-        assert!(trigger.fires_at(Point::Dispatched));
-        assert!(!trigger.fires_at(Point::Dispatched));
+        assert!(!fires_after(Point::Dispatched));
+        assert!(!fires_after(Point::Dispatch));
+        assert!(fires_after(Point::Dispatched));
+        assert!(!fires_after(Point::Dispatched));
     }
 
     #[test]
     fn sequence_fires_at_last_step() {
         let trigger = trigger("before-commit,dispatched:2");
+        let fires_after = |point| trigger.count_hit(point);
 
         assert!(
-            !trigger.fires_at(Point::Dispatched),
+            !fires_after(Point::Dispatched),
             "hits before the first step must not count"
         );
-        assert!(!trigger.fires_at(Point::BeforeCommit));
-        assert!(!trigger.fires_at(Point::Dispatched));
-        assert!(trigger.fires_at(Point::Dispatched));
+        assert!(!fires_after(Point::BeforeCommit));
+        assert!(!fires_after(Point::Dispatched));
+        assert!(fires_after(Point::Dispatched));
     }
 
     #[test]
