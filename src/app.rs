@@ -43,6 +43,7 @@ use crate::{
     upstream::Upstream,
 };
 pub(crate) use crate::{
+    proxy::rejection_status,
     runtime::workers,
     store::{checks::id_settings::ConfigChange, migrate},
 };

@@ -46,6 +46,7 @@ use tokio_util::task::TaskTracker;
 
 use self::random::random_pseudonym;
 pub use self::reply::IdempotencyStatus;
+pub(crate) use self::reply::problem::rejection_status;
 use crate::{
     jwt::Verifier,
     runtime::{memory_budget::MemoryBudget, shutdown::Shutdown},

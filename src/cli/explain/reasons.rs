@@ -6,26 +6,13 @@ use oncegate_core::idempotency::{
 };
 
 use super::policy_summary::{key_sources, list};
-use crate::config::format_size;
+use crate::{app::rejection_status, config::format_size};
 
 /// Returns the status, problem type and reason of a rejection, such as `400 key-missing (…)`.
-pub(super) fn describe_rejection(rejection: &Rejection) -> String {
-    let status = rejection_status(rejection);
+pub(super) fn describe_rejection(rejection: &Rejection, policy: &Policy) -> String {
+    let status = rejection_status(rejection, policy).as_u16();
     let reason = rejection_reason(rejection);
     format!("{status} {} ({reason})", rejection.label())
-}
-
-/// Returns the status of a rejection that needs no running proxy and no store.
-fn rejection_status(rejection: &Rejection) -> u16 {
-    if matches!(rejection, Rejection::RequestTooLarge { .. }) {
-        413
-    } else if matches!(rejection, Rejection::CallerUnverified(_)) {
-        401
-    } else if matches!(rejection, Rejection::IdentityUnavailable) {
-        503
-    } else {
-        400
-    }
 }
 
 /// Explains a rejection. Rejections that need a running proxy or a store never occur in `explain`,

@@ -1,16 +1,22 @@
-//! Builds the output of `oncegate explain` by applying the proxy's checks in the same order as the
-//! proxy.
+//! Builds the output of `oncegate explain` by applying the proxy's checks in the proxy's order.
 //!
-//! Each line of the output has a label and a text. An *admission* is a route's decision about a
-//! request: to protect, reject or pass it through, or to observe it in shadow mode. `when` is the
-//! setting with which a route matches on the content of a request. An *echo* is a JSON value, such
-//! as a JSON-RPC ID, that may differ in a retry and that the replay then takes from that retry.
+//! Each line has a label and a text. The output has these parts, and ends early if the request is
+//! rejected or passed through:
+//!
+//! 1. The request.
+//! 2. Its route, and the `when` conditions (on the request's content) that ruled out other routes.
+//! 3. The route's policy.
+//! 4. The route's *admission*: whether it protects the request, rejects it, passes it through, or
+//!    observes it in shadow mode.
+//! 5. The values that oncegate takes from the request or adds to it, such as references.
+//! 6. The key, the caller, the fingerprint and the record ID.
 
 use oncegate_core::{
     idempotency::{
-        Admission, CancelHeader, FieldSource, Fingerprint, IdempotencyKey, Intent, Policy, RecordId,
+        Admission, Caller, CancelHeader, FieldSource, Fingerprint, IdempotencyKey, Intent, Policy,
+        RecordId,
         identity::{
-            caller::compared_headers,
+            caller::{VerifiedIdentity, compared_headers},
             key_lookup::{KeyLookup, find_key},
             stamp::Insertion,
         },
@@ -58,42 +64,57 @@ pub(super) fn explain<'s>(settings: &'s Settings, request: &ExplainRequest) -> E
         request,
         route: routed.route,
         text: String::new(),
-        protected: None,
     };
 
     report.add_request();
     report.add_route(&routed);
     report.add_policy();
-    report.add_admission(routed.admission);
+    let protected = match report.add_admission(routed.admission) {
+        Ok(protected) => protected,
+        Err(rejection) => {
+            report.add_rejection(&rejection);
+            None
+        }
+    };
 
     Explanation {
         text: report.text,
-        protected: report.protected,
+        protected,
     }
 }
 
-/// Routes the request as the proxy does: first without the body, and again with it only if `when`
-/// or the key needs the body and it is small enough.
+/// Routes the request as the proxy does: first without the body, and again with it only if the body
+/// is needed and small enough.
 fn route_request<'s>(settings: &'s Settings, request: &ExplainRequest) -> Routed<'s> {
+    let head = request.head();
     let unread_body = None;
-    let without_body = settings.routes.admit(&request.head(), unread_body);
+    let without_body = settings.routes.admit(&head, unread_body);
 
-    // `admit` asks for the body in two ways. It sets `body_limit`, the most bytes to read, if a
-    // `when` condition needs the body. It returns the admission `NeedsBody` if the key does.
-    let body_limit = if let Some(limit) = without_body.body_limit {
-        limit
-    } else if without_body.admission == Admission::NeedsBody {
-        without_body.route.policy.max_request_body
-    } else {
-        return without_body;
-    };
-    if request.body.len() as u64 > body_limit {
-        return without_body;
+    match limit_of_needed_body(&without_body) {
+        Some(limit) if request.body.len() as u64 <= limit => {
+            settings.routes.admit(&head, Some(&request.body[..]))
+        }
+        Some(_) | None => without_body,
+    }
+}
+
+/// Returns the most bytes of the body that the proxy would read in order to route the request
+/// again, or `None` if it does not need the body.
+fn limit_of_needed_body(routed: &Routed<'_>) -> Option<u64> {
+    if let Some(limit_for_when) = routed.body_limit {
+        return Some(limit_for_when);
     }
 
-    settings
-        .routes
-        .admit(&request.head(), Some(&request.body[..]))
+    let key_needs_body = routed.admission == Admission::NeedsBody;
+    key_needs_body.then_some(routed.route.policy.max_request_body)
+}
+
+/// The operation that a protected request stands for.
+struct Operation {
+    caller: Caller,
+    record_id: RecordId,
+    /// Whether the request executes the operation or, with `Idempotency-Cancel`, cancels it.
+    intent: Intent,
 }
 
 /// An explanation that is being written.
@@ -102,11 +123,9 @@ struct Report<'s, 'r> {
     request: &'r ExplainRequest,
     route: &'s Route,
     text: String,
-    /// Set once the record ID has been derived.
-    protected: Option<Protected<'s>>,
 }
 
-impl Report<'_, '_> {
+impl<'s> Report<'s, '_> {
     fn add_request(&mut self) {
         let request = self.request;
 
@@ -145,13 +164,20 @@ impl Report<'_, '_> {
     fn add_policy(&mut self) {
         let lines = policy_summary::lines(&self.route.policy);
         for (index, text) in lines.iter().enumerate() {
-            let label = if index == 0 { "policy" } else { "" };
-            self.line(label, text);
+            if index == 0 {
+                self.line("policy", text);
+            } else {
+                self.unlabelled_line(text);
+            }
         }
     }
 
-    /// Adds whether the request is protected, given the decision of its route.
-    fn add_admission(&mut self, admission: Admission) {
+    /// Adds what follows from the route's `admission`. Returns the protected request, or `None` if
+    /// it is passed through or its record ID cannot be derived here.
+    ///
+    /// # Errors
+    /// Returns the rejection that the proxy would send. It has not been added yet.
+    fn add_admission(&mut self, admission: Admission) -> Result<Option<Protected<'s>>, Rejection> {
         let policy = &self.route.policy;
         let head = self.request.head();
 
@@ -161,17 +187,17 @@ impl Report<'_, '_> {
         let admission = self.settings.routes.check_method_override(&head, admission);
         let admission = self.request.cancel.admit(policy, admission);
 
-        let result = match admission {
+        match admission {
             Admission::Protect(key) => self.add_protection(key),
             Admission::Reject(rejection) => Err(rejection),
             Admission::Passthrough(reason) => {
                 let reason = describe_passthrough(reason, policy);
                 self.line("protected", format!("no: {reason}"));
-                Ok(())
+                Ok(None)
             }
-            Admission::Shadow(parsed_key) => {
+            Admission::Shadow(key_or_rejection) => {
                 self.line("shadow", SHADOW_NOTE);
-                parsed_key.and_then(|key| self.add_protection(key))
+                self.add_protection(key_or_rejection?)
             }
             // `route_request` leaves this admission only if the body is too large to be searched
             // for a key.
@@ -182,78 +208,90 @@ impl Report<'_, '_> {
                 let limit = policy.max_request_body;
                 Err(Rejection::RequestTooLarge { limit })
             }
-        };
-
-        if let Err(rejection) = result {
-            let reason = describe_rejection(&rejection);
-            self.line("protected", format!("rejected: {reason}"));
         }
     }
 
-    /// Explains a request that has a valid key.
-    ///
-    /// # Errors
-    /// The request can still be rejected because of its caller, its size or `Idempotency-Cancel`.
-    fn add_protection(&mut self, key: IdempotencyKey) -> Result<(), Rejection> {
+    fn add_rejection(&mut self, rejection: &Rejection) {
+        let reason = describe_rejection(rejection, &self.route.policy);
+        self.line("protected", format!("rejected: {reason}"));
+    }
+
+    /// Continues [`Self::add_admission`] for a request that has a valid key.
+    fn add_protection(&mut self, key: IdempotencyKey) -> Result<Option<Protected<'s>>, Rejection> {
         let request = self.request;
-        let policy = &self.route.policy;
+        let route = self.route;
+        let scope = &route.policy.scope;
 
         let Authenticated {
             credentials,
             token_note,
-        } = authenticate(self.settings, policy, request)?;
+        } = authenticate(self.settings, &route.policy, request)?;
         self.add_request_values(&key);
 
-        if let Some(auth) = &policy.scope.forward_auth
+        if let Some(auth) = &scope.forward_auth
             && request.credentials.upstream.is_none()
         {
             self.add_missing_identity(&auth.request.to_string());
-            return Ok(());
+            return Ok(None);
+        }
+        let operation = self.identify(&key, &credentials)?;
+
+        self.add_key();
+        let caller = describe_caller(scope, &operation.caller, request, &credentials);
+        self.add_caller(&caller);
+        if let Some(note) = token_note {
+            self.unlabelled_line(note);
+        }
+        self.add_fingerprint();
+        self.line("record ID", operation.record_id.to_string());
+        if operation.intent == Intent::Cancel {
+            self.line("cancel", CANCEL_NOTE);
         }
 
+        Ok(Some(Protected {
+            route,
+            key,
+            record_id: operation.record_id,
+        }))
+    }
+
+    /// Identifies the request's operation. Adds no line.
+    ///
+    /// # Errors
+    /// Fails if the caller cannot be identified, the body is too large, or the request is a
+    /// cancellation that the route, the key or the caller does not allow.
+    fn identify(
+        &self,
+        key: &IdempotencyKey,
+        credentials: &VerifiedIdentity,
+    ) -> Result<Operation, Rejection> {
+        let request = self.request;
+        let policy = &self.route.policy;
         let head = request.head();
-        // If the request is a cancellation, `on_unidentified` replaces the rejection for a caller
-        // without credentials with a refusal to cancel. It keeps any other rejection.
-        let (caller, record_id) = derive_id::caller_and_id(
+
+        let identified = derive_id::caller_and_id(
             self.settings,
             policy,
             head.headers,
             head.query(),
-            &credentials,
-            &key,
-        )
-        .map_err(|error| request.cancel.on_unidentified(error.into()))?;
+            credentials,
+            key,
+        );
+        // A cancellation without credentials gets another rejection than an ordinary request.
+        let (caller, record_id) =
+            identified.map_err(|error| request.cancel.on_unidentified(error.into()))?;
 
         let limit = policy.max_request_body;
         if request.body.len() as u64 > limit {
             return Err(Rejection::RequestTooLarge { limit });
         }
-        // The intent is to execute the operation or, with `Idempotency-Cancel`, to cancel it. This
-        // fails if the route, the key or the caller does not allow a cancellation.
-        let intent = request.cancel.intent(policy, &key, &caller)?;
 
-        self.add_key();
-        self.add_caller(&describe_caller(
-            &policy.scope,
-            &caller,
-            request,
-            &credentials,
-        ));
-        if let Some(note) = token_note {
-            self.line("", note);
-        }
-        self.add_fingerprint();
-        self.line("record ID", record_id.to_string());
-        if intent == Intent::Cancel {
-            self.line("cancel", CANCEL_NOTE);
-        }
-
-        self.protected = Some(Protected {
-            route: self.route,
-            key,
+        let intent = request.cancel.intent(policy, key, &caller)?;
+        Ok(Operation {
+            caller,
             record_id,
-        });
-        Ok(())
+            intent,
+        })
     }
 
     /// Adds the request's references, its stamp and the value that a replay would echo.
@@ -309,7 +347,7 @@ impl Report<'_, '_> {
             let names = list(&compared);
             let text =
                 format!("409 caller-changed if a retry differs in {names} (see caller_headers)");
-            self.line("", text);
+            self.unlabelled_line(text);
         }
     }
 
@@ -321,13 +359,15 @@ impl Report<'_, '_> {
         let fingerprint = Fingerprint::compute(&policy.fingerprint, &request.head(), &request.body)
             .keyed(&self.settings.store.hash_key);
         self.line("fingerprint", hex::encode(fingerprint.0));
-        self.line(
-            "",
-            format!("covers {}", fingerprint_inputs(policy, request)),
-        );
+        let inputs = fingerprint_inputs(policy, request);
+        self.unlabelled_line(format!("covers {inputs}"));
     }
 
-    /// Appends a line. An empty `label` continues the previous section.
+    /// Appends a line that continues the previous one.
+    fn unlabelled_line(&mut self, text: impl AsRef<str>) {
+        self.line("", text);
+    }
+
     fn line(&mut self, label: &str, text: impl AsRef<str>) {
         // Paths and hosts are untrusted. Replace control characters to prevent terminal escape
         // injection.

@@ -72,6 +72,12 @@ pub(super) struct IsProblem;
 /// The `Allow` value sent when rejecting CONNECT or TRACE.
 const ALLOWED_METHODS: &str = "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS";
 
+/// Returns the status with which a route with this `policy` answers a rejected request.
+pub(crate) fn rejection_status(rejection: &Rejection, policy: &Policy) -> StatusCode {
+    // The request's headers affect only the problem's `detail`.
+    Problem::rejection(rejection, policy, &HeaderMap::new()).status
+}
+
 impl Problem {
     /// Returns a problem with the usual status and title of `kind`, for a request that was not
     /// executed.
