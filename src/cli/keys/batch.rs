@@ -3,6 +3,12 @@
 //! A *verdict* is an operator's decision that one *attempt* (one claim of a key) was executed or
 //! not. The command is safe to repeat, because the admin API rejects a verdict for any other
 //! attempt.
+//!
+//! Each row with a verdict takes these steps:
+//!
+//! 1. Read the record, and stop unless the verdict is still applicable ([`comparison`]).
+//! 2. Refuse to attach a response that may belong to another caller ([`shared_reference`]).
+//! 3. Resolve the record, unless this is a dry run.
 
 mod comparison;
 
@@ -11,7 +17,7 @@ use std::{collections::HashSet, path::Path};
 use oncegate_core::idempotency::RecordId;
 use serde_json::json;
 
-use self::comparison::{RowCategory, RowReport, compare_executed, compare_not_executed};
+use self::comparison::{RowCategory, RowReport, compare};
 use super::{
     shared_reference,
     verdict_file::{self, Row, Verdict},
@@ -73,9 +79,7 @@ impl Batch {
     fn run(&self, rows: &[Row]) -> Result<Exit, CliError> {
         let mut categories = Vec::new();
 
-        // This tracks only the writes to standard output. `output::print` returns `Exit::Failed` if
-        // it cannot write, and `Exit::or` keeps the first failure. Such a failure therefore sets
-        // the exit code, but does not stop the batch.
+        // A failure to print sets the exit code, but does not stop the batch.
         let mut output_exit = Exit::Ok;
         for row in rows {
             let RowReport { category, note } = self
@@ -100,13 +104,17 @@ impl Batch {
         Ok(output_exit.or(printed))
     }
 
-    /// Applies the verdict of one row. Fails if the admin API or the store is unavailable.
+    /// Takes the steps for one row. The category `Applicable` means that the verdict has been
+    /// applied, or in a dry run that it would have been.
+    ///
+    /// # Errors
+    /// Fails if a request to the admin API fails, which stops the batch.
     fn apply(&self, row: &Row) -> Result<RowReport, CliError> {
         let Some(verdict) = &row.verdict else {
             return Ok(RowCategory::Skipped.because("no verdict"));
         };
 
-        let report = self.check(row.id, verdict)?;
+        let report = self.read_and_compare(row.id, verdict)?;
         if report.category != RowCategory::Applicable {
             return Ok(report);
         }
@@ -117,33 +125,30 @@ impl Batch {
             return Ok(report);
         }
 
-        let path = format!("/records/{}/resolve", row.id);
-        let reply = self
-            .client
-            .post::<StateChange>(&path, Some(&json!(verdict.request)));
-        let Err(error) = reply else {
-            return Ok(report);
-        };
-
-        // The request has failed. Another operator or a late response may have changed the record
-        // since it was read, so the verdict is checked again. If it is no longer applicable, the
-        // row reports that. Otherwise the failure has another cause, and stops the batch.
-        match self.check(row.id, verdict) {
-            Ok(recheck) if recheck.category != RowCategory::Applicable => Ok(recheck),
-            Ok(_) | Err(_) => Err(error),
+        match self.resolve(row.id, verdict) {
+            Ok(_) => Ok(report),
+            Err(error) => self.find_concurrent_change(row.id, verdict).ok_or(error),
         }
     }
 
-    /// Reads the record, and compares `verdict` with it. Changes nothing.
-    fn check(&self, id: RecordId, verdict: &Verdict) -> Result<RowReport, CliError> {
+    fn read_and_compare(&self, id: RecordId, verdict: &Verdict) -> Result<RowReport, CliError> {
         let record = self.client.find_record::<RecordDetails>(id)?;
+        Ok(compare(verdict, record.as_ref()))
+    }
 
-        let report = if verdict.request.executed {
-            compare_executed(verdict, record.as_ref())
-        } else {
-            compare_not_executed(verdict, record.as_ref())
-        };
-        Ok(report)
+    fn resolve(&self, id: RecordId, verdict: &Verdict) -> Result<StateChange, CliError> {
+        let path = format!("/records/{id}/resolve");
+        self.client.post(&path, Some(&json!(verdict.request)))
+    }
+
+    /// Reads a record again that could not be resolved, because another operator or a late response
+    /// may have changed it in the meantime. Returns the row's new report if so. Returns `None` if
+    /// the verdict is still applicable or the read fails.
+    fn find_concurrent_change(&self, id: RecordId, verdict: &Verdict) -> Option<RowReport> {
+        match self.read_and_compare(id, verdict) {
+            Ok(report) if report.category != RowCategory::Applicable => Some(report),
+            Ok(_) | Err(_) => None,
+        }
     }
 
     /// Returns the last line of the output, which counts the rows in each category.

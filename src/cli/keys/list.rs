@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use super::{AdminArgs, CliError, Exit, export};
 use crate::{
-    admin::api_types::{ListQuery, RecordInfo, RecordState},
+    admin::api_types::{ListQuery, RecordInfo, RecordPage, RecordState},
     cli::output,
 };
 
@@ -62,26 +62,15 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         ..ListQuery::default()
     };
 
-    let mut records = Vec::new();
-    let mut seen_ids = HashSet::new();
-    let mut is_truncated = false;
+    let mut listing = Listing::new(limit);
     for page in client.record_pages(filters) {
-        let page = page?;
-
-        // A Redis scan can return a record twice during rehashing or resharding.
-        let mut new_records = page.records;
-        new_records.retain(|record| seen_ids.insert(record.id.clone()));
-
-        let room = limit - records.len();
-        let has_more_pages = page.cursor.is_some();
-        // If this page fills the limit exactly, a further page may or may not have more records.
-        is_truncated = new_records.len() > room || (new_records.len() == room && has_more_pages);
-        new_records.truncate(room);
+        let is_first_output = listing.records.is_empty();
+        let added = listing.add_page(page?);
 
         // A table is printed page by page. The other formats need all records first.
-        if args.format == Format::Text && !new_records.is_empty() {
-            let mut text = table_rows(&new_records);
-            if records.is_empty() {
+        if args.format == Format::Text && !added.is_empty() {
+            let mut text = table_rows(added);
+            if is_first_output {
                 text.insert_str(0, &table_row(TABLE_HEADER));
             }
             let printed = output::print(&text);
@@ -90,30 +79,68 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
             }
         }
 
-        records.extend(new_records);
-        if is_truncated {
+        if listing.may_be_truncated {
             break;
         }
     }
 
     let printed = match args.format {
-        Format::Json => output::print_json(&export::to_json(&records)),
+        Format::Json => output::print_json(&export::to_json(&listing.records)),
         Format::Csv => {
-            let csv = export::to_csv(&records).map_err(CliError::failed)?;
+            let csv = export::to_csv(&listing.records).map_err(CliError::failed)?;
             output::print(&csv)
         }
         Format::Text => Exit::Ok,
     };
 
-    if args.format == Format::Text && records.is_empty() {
+    if args.format == Format::Text && listing.records.is_empty() {
         output::print_stderr("no records\n");
     }
-    if is_truncated {
+    if listing.may_be_truncated {
         output::print_stderr(&format!(
             "there may be more than {limit} records; raise --limit to see them\n"
         ));
     }
     Ok(printed)
+}
+
+/// The distinct records of the pages so far, up to a limit.
+struct Listing {
+    limit: usize,
+    records: Vec<RecordInfo>,
+    /// A Redis scan can return a record twice during rehashing or resharding.
+    seen_ids: HashSet<String>,
+    /// Whether the limit has been reached, and records or pages are left over.
+    may_be_truncated: bool,
+}
+
+impl Listing {
+    fn new(limit: usize) -> Self {
+        Self {
+            limit,
+            records: Vec::new(),
+            seen_ids: HashSet::new(),
+            may_be_truncated: false,
+        }
+    }
+
+    /// Adds the records of `page` that are new and fit within the limit, and returns them.
+    fn add_page(&mut self, page: RecordPage) -> &[RecordInfo] {
+        let previous_count = self.records.len();
+        for record in page.records {
+            let is_new = self.seen_ids.insert(record.id.clone());
+            if is_new {
+                self.records.push(record);
+            }
+        }
+
+        let count = self.records.len();
+        let has_more_pages = page.cursor.is_some();
+        self.may_be_truncated = count > self.limit || (count == self.limit && has_more_pages);
+
+        self.records.truncate(self.limit);
+        &self.records[previous_count..]
+    }
 }
 
 const TABLE_HEADER: [&str; 6] = ["RECORD_ID", "STATE", "SINCE", "ROUTE", "REASON", "REQUEST"];

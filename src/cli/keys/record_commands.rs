@@ -1,7 +1,4 @@
 //! The commands that operate on one record: `oncegate keys show`, `resolve` and `release`.
-//!
-//! `RecordSelector::resolve` does not resolve an unknown outcome. It only turns the arguments into
-//! an admin client and a record ID.
 
 use std::path::PathBuf;
 
@@ -9,7 +6,7 @@ use oncegate_core::idempotency::RecordId;
 use serde_json::{Map, Value, json};
 
 use super::{
-    AdminArgs, CliError, Exit, Format, batch, record_selector::RecordSelector, shared_reference,
+    AdminArgs, CliError, Exit, Format, batch, record_selector::{RecordSelector, SelectedRecord}, shared_reference,
 };
 use crate::{
     admin::api_types::{ReleaseRequest, ResolveRequest, StateChange},
@@ -35,7 +32,7 @@ pub(super) struct Show {
 
 impl Show {
     pub(super) fn execute(&self) -> Result<Exit, CliError> {
-        let (client, record_id) = self.selector.resolve(&self.connection)?;
+        let SelectedRecord { client, record_id } = self.selector.select(&self.connection)?;
         let record: Value = client.get(&format!("/records/{record_id}"))?;
 
         match self.format {
@@ -129,16 +126,16 @@ impl Resolve {
             content_type: self.content_type.clone(),
             reason: self.reason.clone(),
         };
-        let (client, record_id) = self.selector.resolve(&self.connection)?;
+        let SelectedRecord { client, record_id } = self.selector.select(&self.connection)?;
 
         // With `--status`, the operator attaches a response, which this record's caller will
         // receive. Operators find that response by a reference, such as an order ID, which clients
         // choose. If a record of another caller has the same reference, the response may belong to
-        // that other caller. `find` returns `record_id` in that case.
+        // that other caller.
         let attaches_response = self.status.is_some();
         if attaches_response && !self.force {
-            let shared = shared_reference::find(&client, [record_id])?;
-            if !shared.is_empty() {
+            let ids_with_shared_reference = shared_reference::find(&client, [record_id])?;
+            if ids_with_shared_reference.contains(&record_id) {
                 return Err(CliError::failed(shared_reference::REFUSAL));
             }
         }
@@ -182,7 +179,7 @@ impl Release {
             force: Some(self.force),
             reason: Some(self.reason.clone()),
         };
-        let (client, record_id) = self.selector.resolve(&self.connection)?;
+        let SelectedRecord { client, record_id } = self.selector.select(&self.connection)?;
         post_action(&client, record_id, "release", json!(request))
     }
 }

@@ -67,24 +67,30 @@ pub(super) struct RecordSelector {
     route: Option<String>,
 }
 
+/// A record, and the client with which to access it.
+pub(super) struct SelectedRecord {
+    pub(super) client: AdminClient,
+    pub(super) record_id: RecordId,
+}
+
 impl RecordSelector {
-    /// Returns an admin client and the ID of the selected record. Changes no record.
-    pub(super) fn resolve(
+    /// Finds the record that the arguments describe.
+    pub(super) fn select(
         &self,
         connection: &AdminArgs,
-    ) -> Result<(AdminClient, RecordId), CliError> {
+    ) -> Result<SelectedRecord, CliError> {
         match &self.record_id {
-            Some(digits) => self.resolve_by_id(digits, connection),
-            None => self.resolve_by_key(connection),
+            Some(digits) => self.select_by_id(digits, connection),
+            None => self.select_by_key(connection),
         }
     }
 
     /// Selects the record whose ID is `digits`, or starts with them.
-    fn resolve_by_id(
+    fn select_by_id(
         &self,
         digits: &str,
         connection: &AdminArgs,
-    ) -> Result<(AdminClient, RecordId), CliError> {
+    ) -> Result<SelectedRecord, CliError> {
         // These options are declared with `requires = "key"`. But `--key` conflicts with RECORD_ID,
         // and clap does not require an argument that conflicts with one that is present.
         if self.has_option_that_requires_key() {
@@ -109,7 +115,7 @@ impl RecordSelector {
             Ok(full_id) => full_id,
             Err(_) => find_unresolved(&client, digits)?,
         };
-        Ok((client, record_id))
+        Ok(SelectedRecord { client, record_id })
     }
 
     fn has_option_that_requires_key(&self) -> bool {
@@ -123,7 +129,7 @@ impl RecordSelector {
 
     /// Selects the record by computing its ID from `--key`, the caller and the configuration. If no
     /// such record exists, prints a note but still returns the ID.
-    fn resolve_by_key(&self, connection: &AdminArgs) -> Result<(AdminClient, RecordId), CliError> {
+    fn select_by_key(&self, connection: &AdminArgs) -> Result<SelectedRecord, CliError> {
         let source = config_lookup::locate(connection.config.as_deref(), Flags::default());
         if source.is_empty() {
             return Err(CliError::usage(
@@ -133,21 +139,20 @@ impl RecordSelector {
         let settings = source.load()?.settings;
 
         let client = connection.client()?;
-        let record_id = self.derive_id(&settings)?;
+        let record_id = self.compute_id(&settings)?;
 
         let record = client.find_record::<serde_json::Value>(record_id)?;
         if record.is_none() {
             print_not_found_note(&settings);
         }
-        Ok((client, record_id))
+        Ok(SelectedRecord { client, record_id })
     }
 
-    /// Derives the ID for each route that the request could have used, ignoring routes that the
+    /// Computes the ID for each route that the request could have used, ignoring routes that the
     /// arguments do not fit. Fails unless that gives exactly one ID.
-    fn derive_id(&self, settings: &Settings) -> Result<RecordId, CliError> {
-        // The second argument starts the error message, as in "--caller number 2 is not of the form
-        // …".
-        let headers = derive_id::parse_headers(&self.caller, "--caller number")?;
+    fn compute_id(&self, settings: &Settings) -> Result<RecordId, CliError> {
+        let label_in_errors = "--caller number";
+        let headers = derive_id::parse_headers(&self.caller, label_in_errors)?;
         let credentials = VerifiedIdentity {
             token: decode_token(&headers),
             certificate: derive_id::read_certificate_name(self.client_cert.as_deref())?,

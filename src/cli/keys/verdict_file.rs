@@ -5,6 +5,9 @@
 //!
 //! The file is an export that an operator has edited, often in a spreadsheet. Unknown columns are
 //! ignored, so it does not matter if the spreadsheet has reformatted dates and references.
+//!
+//! [`csv_rows`] or [`json_rows`] splits the file into [`RawRow`]s. This file then validates each of
+//! them, which gives a [`Row`].
 
 mod csv_rows;
 mod json_rows;
@@ -245,6 +248,20 @@ mod tests {
             .into()
     }
 
+    /// The part of a verdict that differs between the rows of a test.
+    #[derive(Debug, PartialEq)]
+    struct Decision {
+        executed: bool,
+        status: Option<u16>,
+    }
+
+    fn decision(verdict: Verdict) -> Decision {
+        Decision {
+            executed: verdict.request.executed,
+            status: verdict.request.status,
+        }
+    }
+
     #[test]
     fn spreadsheet_and_json_variants_have_the_same_rows() {
         let plain = "id,attempt,verdict,status\n\
@@ -269,13 +286,22 @@ mod tests {
             {"id": "ID2", "attempt": "ATT", "verdict": "not-executed", "status": null},
             {"id": "ID2", "verdict": ""}]"#;
 
-        // Each row has its line, the first byte of its ID, and its verdict's `executed` and status.
+        let first_id: RecordId = "1".repeat(64).parse().unwrap();
+        let second_id: RecordId = "2".repeat(64).parse().unwrap();
+        let executed_with_201 = Decision {
+            executed: true,
+            status: Some(201),
+        };
+        let not_executed = Decision {
+            executed: false,
+            status: None,
+        };
+        // Each row has its line, its ID and its verdict.
         let expected = [
-            (2, 0x11, Some((true, Some(201)))),
-            (3, 0x22, Some((false, None))),
-            (4, 0x22, None),
+            (2, first_id, Some(executed_with_201)),
+            (3, second_id, Some(not_executed)),
+            (4, second_id, None),
         ];
-        let decision = |verdict: Verdict| (verdict.request.executed, verdict.request.status);
 
         for text in [plain, reformatted, semicolons, tabs, json] {
             let rows = parse_verdicts(&expand(text), Some("r"))
@@ -283,7 +309,7 @@ mod tests {
 
             let actual: Vec<_> = rows
                 .into_iter()
-                .map(|row| (row.line, row.id.0[0], row.verdict.map(decision)))
+                .map(|row| (row.line, row.id, row.verdict.map(decision)))
                 .collect();
             assert_eq!(actual, expected, "{text}");
         }

@@ -1,4 +1,18 @@
 //! Compares an operator's verdict with its record as it is now.
+//!
+//! A *verdict* says whether one *attempt* (one claim of a key) was executed. The record may have
+//! changed since the operator exported it. The first row that matches gives the result:
+//!
+//! | The record is now | Verdict "executed" | Verdict "not executed" |
+//! |---|---|---|
+//! | Missing | Failed | Already applied |
+//! | Unreadable | Failed | Failed |
+//! | Unknown, same attempt | Applicable | Applicable |
+//! | Unknown, later attempt | Failed | Failed |
+//! | Claimed, same attempt | Failed | Failed |
+//! | Cancelled | Failed | Already applied |
+//! | Completed, same attempt | Already applied, unless the response differs | Failed |
+//! | Claimed or completed, later attempt | Failed | Already applied |
 
 use oncegate_core::idempotency::protocol::claim::Attempt;
 
@@ -48,8 +62,17 @@ const LATER_ATTEMPT: &str =
     "a later attempt also has an unknown outcome; export and check it again";
 const IN_PROGRESS: &str = "the request is still in progress";
 
+/// Compares `verdict` with its `record`, which is `None` if it no longer exists.
+pub(super) fn compare(verdict: &Verdict, record: Option<&RecordDetails>) -> RowReport {
+    if verdict.request.executed {
+        compare_executed(verdict, record)
+    } else {
+        compare_not_executed(verdict, record)
+    }
+}
+
 /// Compares the verdict "executed" with the record as it is now.
-pub(super) fn compare_executed(verdict: &Verdict, record: Option<&RecordDetails>) -> RowReport {
+fn compare_executed(verdict: &Verdict, record: Option<&RecordDetails>) -> RowReport {
     use RecordState::{Claimed, Completed, Unknown, Unreadable};
     use RowCategory::{AlreadyApplied, Applicable, Failed};
 
@@ -81,7 +104,7 @@ pub(super) fn compare_executed(verdict: &Verdict, record: Option<&RecordDetails>
 /// Applying this verdict deletes the record, which lets the client use the key again. A missing
 /// record, a cancellation, and a later attempt that is running or completed therefore all count as
 /// `AlreadyApplied`.
-pub(super) fn compare_not_executed(verdict: &Verdict, record: Option<&RecordDetails>) -> RowReport {
+fn compare_not_executed(verdict: &Verdict, record: Option<&RecordDetails>) -> RowReport {
     use RecordState::{Claimed, Completed, Unknown, Unreadable};
     use RowCategory::{AlreadyApplied, Applicable, Failed};
 

@@ -9,57 +9,96 @@ const OPTIONAL_COLUMNS: [&str; 4] = ["status", "body", "content_type", "reason"]
 
 /// Reads a header and the rows below it, and skips blank rows.
 pub(super) fn read_csv(bytes: &[u8]) -> Result<Vec<RawRow>, LineError> {
-    // The loop below reads the header itself. `flexible` lets rows differ in length, so that
-    // `read_cells` can report each such row.
-    let mut reader = csv::ReaderBuilder::new()
-        .delimiter(detect_delimiter(bytes))
-        .has_headers(false)
-        .flexible(true)
-        .from_reader(bytes);
-    let lines = LineIndex::new(bytes);
+    let mut reader = RowReader::new(bytes);
 
-    let mut columns = Vec::new();
+    let Some(header) = reader.next_row()? else {
+        let message = "the file is empty; create it with `oncegate keys list --format csv`";
+        return Err(LineError::new(1, message));
+    };
+    let columns =
+        read_header(&header.cells).map_err(|message| LineError::new(header.line, message))?;
+
     let mut rows = Vec::new();
-    let mut record = csv::ByteRecord::new();
-    let mut start = 0;
-    loop {
-        let has_record = reader
-            .read_byte_record(&mut record)
-            .map_err(|error| LineError::new(lines.line_at(start), error.to_string()))?;
-        if !has_record {
-            break;
+    while let Some(CsvRow { line, cells }) = reader.next_row()? {
+        let fields = read_cells(&columns, &cells);
+        rows.push(RawRow { line, fields });
+    }
+    Ok(rows)
+}
+
+/// The header, or a row below it.
+struct CsvRow {
+    /// The line on which the row starts.
+    line: usize,
+    cells: csv::ByteRecord,
+}
+
+/// Reads the rows of a file with their line numbers.
+struct RowReader<'a> {
+    bytes: &'a [u8],
+    parser: csv::Reader<&'a [u8]>,
+    lines: LineIndex,
+}
+
+impl<'a> RowReader<'a> {
+    fn new(bytes: &'a [u8]) -> Self {
+        // The header is read like any other row. `flexible` lets rows differ in length, so that
+        // `read_cells` can report each such row.
+        let parser = csv::ReaderBuilder::new()
+            .delimiter(detect_delimiter(bytes))
+            .has_headers(false)
+            .flexible(true)
+            .from_reader(bytes);
+
+        Self {
+            bytes,
+            parser,
+            lines: LineIndex::new(bytes),
         }
+    }
 
-        // The reader has consumed `bytes[start..end]` for this row. It skips blank lines, so those
-        // are trimmed to find the line on which the row itself starts.
-        let end = usize::try_from(reader.position().byte()).unwrap_or(bytes.len());
-        let text = bytes.get(start..end).unwrap_or_default().trim_ascii_start();
-        let line = lines.line_at(end - text.len());
-        start = end;
+    /// Returns the next row that has a cell which is not blank, or `None` at the end of the file.
+    fn next_row(&mut self) -> Result<Option<CsvRow>, LineError> {
+        while let Some(row) = self.parse_row()? {
+            let is_blank = row.cells.iter().all(|cell| cell.trim_ascii().is_empty());
+            if !is_blank {
+                return Ok(Some(row));
+            }
+        }
+        Ok(None)
+    }
 
-        // The csv crate accepts an unclosed quote, and would read the following rows as part of one
+    /// Returns the next row, or `None` at the end of the file.
+    fn parse_row(&mut self) -> Result<Option<CsvRow>, LineError> {
+        let start = self.offset();
+        let mut cells = csv::ByteRecord::new();
+        let has_row = self
+            .parser
+            .read_byte_record(&mut cells)
+            .map_err(|error| LineError::new(self.lines.line_at(start), error.to_string()))?;
+        if !has_row {
+            return Ok(None);
+        }
+        let end = self.offset();
+
+        // The parser has also consumed any empty lines before the row.
+        let consumed = self.bytes.get(start..end).unwrap_or_default();
+        let text = consumed.trim_ascii_start();
+        let line = self.lines.line_at(end - text.len());
+
+        // The parser accepts an unclosed quote, and would read the following rows as part of one
         // cell. In valid CSV all quotes come in pairs, so an odd number reveals this.
         if count_byte(b'"', text) % 2 == 1 {
             let message = "a double quote is not closed; write it as \"\" inside a quoted cell";
             return Err(LineError::new(line, message));
         }
-        if record.iter().all(|cell| cell.trim_ascii().is_empty()) {
-            continue;
-        }
-
-        if columns.is_empty() {
-            columns = read_header(&record).map_err(|message| LineError { line, message })?;
-        } else {
-            let fields = read_cells(&columns, &record);
-            rows.push(RawRow { line, fields });
-        }
+        Ok(Some(CsvRow { line, cells }))
     }
 
-    if columns.is_empty() {
-        let message = "the file is empty; create it with `oncegate keys list --format csv`";
-        return Err(LineError::new(1, message));
+    /// Returns how many bytes the parser has consumed.
+    fn offset(&self) -> usize {
+        usize::try_from(self.parser.position().byte()).unwrap_or(self.bytes.len())
     }
-    Ok(rows)
 }
 
 /// Returns the most frequent delimiter in the header. Which one a spreadsheet saves depends on its
@@ -106,6 +145,7 @@ fn read_header(header: &csv::ByteRecord) -> Result<Vec<Option<&'static str>>, St
     Ok(columns)
 }
 
+/// Returns the cells of the columns that are used. Only those must be UTF-8.
 fn read_cells(columns: &[Option<&str>], record: &csv::ByteRecord) -> Result<Fields, String> {
     if record.len() != columns.len() {
         return Err(format!(
@@ -123,5 +163,6 @@ fn read_cells(columns: &[Option<&str>], record: &csv::ByteRecord) -> Result<Fiel
         object.insert(name.to_owned(), json!(text));
     }
 
+    // Going through JSON lets both formats share the `Deserialize` implementation of `Fields`.
     serde_json::from_value(Value::Object(object)).map_err(|error| error.to_string())
 }
