@@ -11,12 +11,12 @@ use http::StatusCode;
 use oncegate_core::idempotency::{Policy, policy::InFlight, protocol::cancel};
 use serde_json::{Value, json};
 
-use super::humanize;
+use super::{document::Location, humanize};
 
 pub(super) const CANCEL_HEADER: &str = "Idempotency-Cancel";
 
-/// Returns the Parameter Object for the key source `name`, whose `in` is `location`.
-pub(super) fn key_parameter(location: &str, name: &str, policy: &Policy) -> Value {
+/// Returns the Parameter Object for the key source `name`.
+pub(super) fn key_parameter(location: Location, name: &str, policy: &Policy) -> Value {
     let rules = &policy.key;
 
     let mut schema = json!({ "type": "string", "minLength": 1, "maxLength": rules.max_length });
@@ -39,7 +39,7 @@ pub(super) fn key_parameter(location: &str, name: &str, policy: &Policy) -> Valu
 
     json!({
         "name": name,
-        "in": location,
+        "in": location.as_str(),
         "required": is_parameter_required(policy),
         "description": description,
         "schema": schema,

@@ -1,10 +1,16 @@
 //! Adds the idempotency key and oncegate's error responses to each protected operation of an
 //! OpenAPI document.
 //!
-//! The additions are derived from the route table, so they match the proxy's behaviour.
+//! An *operation* is one method of one path in the document. Each one takes these steps:
 //!
-//! An *operation* is one method of one path in the document. A route's `when` conditions depend on
-//! the content of a request, so the document alone cannot always tell which route applies.
+//! 1. Choose the route that protects it, and leave it unchanged if there is none. The route can
+//!    depend on the server, or on the content of a request (`when`). The first is then used, with a
+//!    warning.
+//! 2. Add the parameters for the key and for `Idempotency-Cancel`, unless they are declared.
+//! 3. Add oncegate's error responses.
+//! 4. Add the `Idempotency-Status` header to every response.
+//!
+//! All lookups read the original document, and all changes are made to a copy of it.
 
 use std::collections::HashMap;
 
@@ -16,7 +22,7 @@ use serde_json::{Value, json};
 
 use super::{
     additions::{self, CANCEL_HEADER},
-    document::{Document, OperationNode, Parameter, Server, names_match},
+    document::{Declaration, Document, Location, OperationNode, Parameter, Server, names_are_similar},
     humanize, yaml,
 };
 
@@ -51,9 +57,7 @@ pub(super) fn augment(
     let mut root = document.root.clone();
     let mut notes = Vec::new();
     let mut changed = 0;
-    // This maps the JSON Pointer of each operation that has been seen to the name of the route that
-    // protects it, or to `None` if it is unprotected.
-    let mut route_names: HashMap<String, Option<String>> = HashMap::new();
+    let mut protection_by_pointer: HashMap<String, Protection> = HashMap::new();
 
     for operation in document.operation_nodes()? {
         let pointer = &operation.pointer;
@@ -64,22 +68,25 @@ pub(super) fn augment(
         };
 
         let route = if servers.is_empty() {
-            editor.find_protected_route(routes, &document.servers(&operation))
+            editor.choose_route(routes, &document.servers(&operation))
         } else {
-            editor.find_protected_route(routes, servers)
+            editor.choose_route(routes, servers)
         };
-        let route_name = route.as_ref().map(|route| route.name.to_string());
+        let protection = match &route {
+            Some(route) => Protection::ByRoute(route.name.to_string()),
+            None => Protection::Unprotected,
+        };
 
         // Through `$ref`, several paths can share one operation. It is extended only once.
-        if let Some(earlier_name) = route_names.get(pointer) {
-            if *earlier_name != route_name {
+        if let Some(earlier) = protection_by_pointer.get(pointer) {
+            if *earlier != protection {
                 let message = "paths that match different routes share this operation";
                 let hint = "define the operation separately for each path";
                 return Err(document.message(pointer, message, hint));
             }
             continue;
         }
-        route_names.insert(pointer.clone(), route_name);
+        protection_by_pointer.insert(pointer.clone(), protection);
 
         let Some(route) = route else { continue };
         let Some(copy) = root.pointer_mut(pointer) else {
@@ -97,11 +104,8 @@ pub(super) fn augment(
 
     if changed > 0 {
         add_components(&mut root).map_err(|WrongStructure| {
-            document.message(
-                "/components",
-                "expected a map of maps",
-                "remove empty members",
-            )
+            let hint = "remove empty members";
+            document.message("/components", "expected a map of maps", hint)
         })?;
     }
 
@@ -110,13 +114,25 @@ pub(super) fn augment(
     } else {
         yaml::to_yaml(&root)
     };
+    let protected = protection_by_pointer
+        .values()
+        .filter(|protection| **protection != Protection::Unprotected)
+        .count();
     Ok(Augmented {
         text,
-        operations: route_names.len(),
-        protected: route_names.values().filter(|name| name.is_some()).count(),
+        operations: protection_by_pointer.len(),
+        protected,
         changed,
         notes,
     })
+}
+
+/// Whether the configuration protects an operation.
+#[derive(PartialEq, Eq)]
+enum Protection {
+    /// The route with this name does.
+    ByRoute(String),
+    Unprotected,
 }
 
 /// A member of the document is not the map or list that OpenAPI requires.
@@ -131,6 +147,7 @@ struct OperationEditor<'a> {
 
 /// The route that protects an operation on one server.
 struct RouteMatch {
+    /// A copy of the route, in which `key.required` says what holds for the whole operation.
     route: Route,
     /// Whether a `when` condition may select another route instead.
     depends_on_when: bool,
@@ -139,7 +156,7 @@ struct RouteMatch {
 impl<'a> OperationEditor<'a> {
     /// Returns the first route that protects the operation on any of `servers`. Adds a note if the
     /// route differs between servers, or depends on `when`.
-    fn find_protected_route(&mut self, routes: &RouteTable, servers: &[Server]) -> Option<Route> {
+    fn choose_route(&mut self, routes: &RouteTable, servers: &[Server]) -> Option<Route> {
         let matches: Vec<RouteMatch> = servers
             .iter()
             .filter_map(|server| self.match_route(routes, server))
@@ -198,9 +215,7 @@ impl<'a> OperationEditor<'a> {
         let policy = &route.policy;
 
         for field in policy.key.fields() {
-            if let Some(parameter) = self.missing_key_parameter(route, field) {
-                add_parameter(copy, parameter)?;
-            }
+            self.add_key_parameter(copy, route, field)?;
         }
         // `check_route` succeeds if the route honours at least some cancellations.
         if cancel::check_route(policy).is_ok() && !self.declares_cancel_header() {
@@ -213,6 +228,7 @@ impl<'a> OperationEditor<'a> {
         self.extend_responses(copy, policy)
     }
 
+    /// Adds the error responses that `copy` lacks, and the status header to all of its responses.
     fn extend_responses(
         &mut self,
         copy: &mut Value,
@@ -255,23 +271,26 @@ impl<'a> OperationEditor<'a> {
         Ok(())
     }
 
-    /// Returns the Parameter Object for one key source, unless it is in the body or the operation
-    /// already declares it.
-    fn missing_key_parameter(&mut self, route: &Route, field: &FieldSource) -> Option<Value> {
+    /// Adds the parameter for the key source `field` to `copy`, unless the operation declares it.
+    fn add_key_parameter(
+        &mut self,
+        copy: &mut Value,
+        route: &Route,
+        field: &FieldSource,
+    ) -> Result<(), WrongStructure> {
         let (location, name) = match field {
-            FieldSource::Header(name) => ("header", humanize::header(name)),
-            FieldSource::Query(name) => ("query", name.clone()),
+            FieldSource::Header(name) => (Location::Header, humanize::header(name)),
+            FieldSource::Query(name) => (Location::Query, name.clone()),
+            // A field of the body is not a parameter. `x-idempotency-key` describes it instead.
             FieldSource::Json(_)
             | FieldSource::Xml(_)
             | FieldSource::Form(_)
-            | FieldSource::Body => {
-                return None;
-            }
+            | FieldSource::Body => return Ok(()),
         };
 
         if let Some(declared) = self.find_key_parameter(location, &name) {
             self.note_if_required_differs(&declared, route);
-            return None;
+            return Ok(());
         }
 
         if additions::omits_key_pattern(&route.policy) {
@@ -285,43 +304,45 @@ impl<'a> OperationEditor<'a> {
                 "remove Rust-specific regex syntax from `key.pattern`",
             );
         }
-        Some(additions::key_parameter(location, &name, &route.policy))
+
+        let parameter = additions::key_parameter(location, &name, &route.policy);
+        add_parameter(copy, parameter)
     }
 
-    /// Finds the declaration of the key source `name`, whose `in` is `location`.
-    fn find_key_parameter(&self, location: &str, name: &str) -> Option<Parameter<'a>> {
-        let ignores_case = location == "header";
-        let is_same =
-            |found: &str| found == name || (ignores_case && found.eq_ignore_ascii_case(name));
-        if let Some(parameter) = self
-            .document
-            .find_parameter(location, self.operation, is_same)
-        {
-            return Some(parameter);
+    /// Finds the operation's declaration of the key source `name`.
+    fn find_key_parameter(&self, location: Location, name: &str) -> Option<Parameter<'a>> {
+        let parameters = self.document.parameters(self.operation, location);
+
+        let has_same_name = |parameter: &&Parameter<'_>| match location {
+            Location::Header => parameter.name.eq_ignore_ascii_case(name),
+            Location::Query => parameter.name == name,
+        };
+        if let Some(same) = parameters.iter().find(has_same_name) {
+            return Some(*same);
         }
 
-        // No parameter has exactly this name. But a parameter may be a `$ref` to another file,
-        // which is not loaded. Its name is then guessed from the reference, and may be spelled
-        // differently: `IdempotencyKey` for `Idempotency-Key`. `names_match` therefore ignores case
-        // and punctuation. Such a match counts only for an unresolved `$ref`, which is the one case
-        // in which `required` is `None`.
-        let is_similar = |found: &str| names_match(found, name);
-        let parameter = self
-            .document
-            .find_parameter(location, self.operation, is_similar)?;
-        let is_external = parameter.required.is_none();
-        if is_external { Some(parameter) } else { None }
+        // The name of an unresolved parameter is a guess, such as `IdempotencyKey` for
+        // `Idempotency-Key`. Only such a name may differ in case and punctuation.
+        let similar = parameters
+            .iter()
+            .find(|parameter| names_are_similar(parameter.name, name))?;
+        match similar.declaration {
+            Declaration::Unresolved => Some(*similar),
+            Declaration::Required | Declaration::Optional => None,
+        }
     }
 
     /// Adds a note if the document and the route disagree on whether the key is required.
     fn note_if_required_differs(&mut self, declared: &Parameter<'_>, route: &Route) {
         let route_requires = additions::is_parameter_required(&route.policy);
-        let difference = match declared.required {
-            Some(false) if route_requires => "optional in the document, but oncegate requires it",
-            Some(true) if !route_requires => {
+        let difference = match declared.declaration {
+            Declaration::Optional if route_requires => {
+                "optional in the document, but oncegate requires it"
+            }
+            Declaration::Required if !route_requires => {
                 "required in the document, but oncegate does not require it"
             }
-            Some(_) | None => return,
+            Declaration::Optional | Declaration::Required | Declaration::Unresolved => return,
         };
 
         let message = format!("{}: {} is {difference}", self.title(), declared.name);
@@ -333,10 +354,10 @@ impl<'a> OperationEditor<'a> {
     }
 
     fn declares_cancel_header(&self) -> bool {
-        let is_cancel_header = |name: &str| names_match(name, CANCEL_HEADER);
-        self.document
-            .find_parameter("header", self.operation, is_cancel_header)
-            .is_some()
+        let headers = self.document.parameters(self.operation, Location::Header);
+        headers
+            .iter()
+            .any(|header| names_are_similar(header.name, CANCEL_HEADER))
     }
 
     /// Returns the method and path of the operation, such as `POST /payments`.

@@ -50,11 +50,37 @@ pub(super) struct Resolved<'a> {
 }
 
 /// A parameter that the document declares.
+#[derive(Clone, Copy)]
 pub(super) struct Parameter<'a> {
     pub(super) name: &'a str,
-    /// Whether the document requires the parameter. This is `None` if the parameter is a `$ref`
-    /// that cannot be resolved. `name` is then only a guess from the text of the reference.
-    pub(super) required: Option<bool>,
+    pub(super) declaration: Declaration,
+}
+
+/// How the document declares a parameter.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Declaration {
+    Required,
+    Optional,
+    /// The parameter is a `$ref` that cannot be resolved, for example to another file. Its name is
+    /// only a guess from the text of the reference, and its location is unknown.
+    Unresolved,
+}
+
+/// Where in a request a parameter is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Location {
+    Header,
+    Query,
+}
+
+impl Location {
+    /// Returns the value of `in` in a Parameter Object.
+    pub(super) fn as_str(self) -> &'static str {
+        match self {
+            Self::Header => "header",
+            Self::Query => "query",
+        }
+    }
 }
 
 /// A longer chain of `$ref`s is assumed to be circular.
@@ -219,24 +245,23 @@ impl Document {
         servers
     }
 
-    /// Finds the first parameter of the operation or its path whose `in` is `location`, and whose
-    /// name matches.
-    pub(super) fn find_parameter<'a>(
+    /// Returns the parameters of the operation, and then of its path, that are in `location` or
+    /// are unresolved.
+    pub(super) fn parameters<'a>(
         &'a self,
-        location: &str,
         operation: &OperationNode<'a>,
-        matches_name: impl Fn(&str) -> bool,
-    ) -> Option<Parameter<'a>> {
+        location: Location,
+    ) -> Vec<Parameter<'a>> {
         [operation.value, operation.item]
             .into_iter()
             .flat_map(|level| elements(&level["parameters"]))
             .filter_map(|entry| self.read_parameter(entry, location))
-            .find(|parameter| matches_name(parameter.name))
+            .collect()
     }
 
     /// Reads an entry of `parameters`. Returns `None` if it has no name, or if its `in` is known
     /// and is not `location`.
-    fn read_parameter<'a>(&'a self, entry: &'a Value, location: &str) -> Option<Parameter<'a>> {
+    fn read_parameter<'a>(&'a self, entry: &'a Value, location: Location) -> Option<Parameter<'a>> {
         let Some(Resolved { value, .. }) = self.resolve(entry) else {
             // External files are not loaded, so use the name in the reference: `key` for
             // `parameters/key.yaml`.
@@ -244,16 +269,22 @@ impl Document {
             let last_segment = reference.rsplit(['/', '#']).next()?;
             return Some(Parameter {
                 name: last_segment.split('.').next()?,
-                required: None,
+                declaration: Declaration::Unresolved,
             });
         };
 
-        if value["in"] != location {
+        if value["in"] != location.as_str() {
             return None;
         }
+
+        let declaration = if text(&value["required"]) == Some("true") {
+            Declaration::Required
+        } else {
+            Declaration::Optional
+        };
         Some(Parameter {
             name: text(&value["name"])?,
-            required: Some(text(&value["required"]) == Some("true")),
+            declaration,
         })
     }
 }
@@ -285,7 +316,7 @@ fn escape_for_pointer(name: &str) -> String {
 }
 
 /// Compares two names, ignoring case and punctuation.
-pub(super) fn names_match(one: &str, other: &str) -> bool {
+pub(super) fn names_are_similar(one: &str, other: &str) -> bool {
     let letters = |text: &str| -> String {
         text.chars()
             .filter(char::is_ascii_alphanumeric)

@@ -76,8 +76,17 @@ impl Builder {
                 {
                     return Err(UNSUPPORTED_TAG.to_owned());
                 }
+                if text.starts_with(VERBATIM) {
+                    return Err("a string must not start with U+FFFF".to_owned());
+                }
+
                 let is_bare = style == ScalarStyle::Plain && tag.is_none();
-                self.add_value(anchor, scalar(&text, is_bare)?);
+                let string = if is_bare {
+                    mark_if_ambiguous(&text)
+                } else {
+                    text.to_string()
+                };
+                self.add_value(anchor, Value::String(string));
             }
             Event::SequenceStart(_, anchor, tag) | Event::MappingStart(_, anchor, tag) => {
                 if tag.is_some() {
@@ -130,18 +139,14 @@ impl Builder {
     }
 }
 
-/// Converts a scalar to a string. `is_bare` says that it has neither quotes nor a tag.
-fn scalar(text: &str, is_bare: bool) -> Result<Value, &'static str> {
-    if text.starts_with(VERBATIM) {
-        return Err("a string must not start with U+FFFF");
-    }
-
+/// Returns the string that stands for a scalar with neither quotes nor a tag.
+fn mark_if_ambiguous(text: &str) -> String {
     // A marked scalar is written back on one line, so text with a line break stays an ordinary
     // string.
-    if is_bare && is_ambiguous(text) && !text.contains('\n') {
-        Ok(Value::String(format!("{VERBATIM}{text}")))
+    if is_ambiguous(text) && !text.contains('\n') {
+        format!("{VERBATIM}{text}")
     } else {
-        Ok(Value::String(text.to_owned()))
+        text.to_owned()
     }
 }
 

@@ -26,28 +26,33 @@ pub(in crate::cli::openapi) fn to_json(root: &Value) -> String {
 
 /// Formats a document as YAML in block style.
 pub(in crate::cli::openapi) fn to_yaml(root: &Value) -> String {
-    format!("{}\n", block(root, "\n").trim_start())
+    format!("{}\n", format_value(root, "\n").trim_start())
 }
 
-/// Formats `value` as the text that follows a `:` or `-`. `newline` starts each line of the value:
-/// it is a line break followed by the indentation.
-fn block(value: &Value, newline: &str) -> String {
-    let nested = |value| block(value, &format!("{newline}  "));
+/// Formats `value` as the text that follows a `:` or `-`, so it starts with a space or a new line.
+/// `line_start` is a line break followed by the indentation of the value's lines.
+fn format_value(value: &Value, line_start: &str) -> String {
+    let format_child = |child| format_value(child, &format!("{line_start}  "));
 
     match value {
         Value::Object(map) if !map.is_empty() => map
             .iter()
-            .map(|(key, value)| format!("{newline}{}:{}", string(key), nested(value)))
+            .map(|(key, value)| {
+                let key = format_string(key);
+                format!("{line_start}{key}:{}", format_child(value))
+            })
             .collect(),
+        // An item starts on the line of its `-`, even if it is a collection.
         Value::Array(items) if !items.is_empty() => items
             .iter()
-            .map(|item| format!("{newline}- {}", nested(item).trim_start()))
+            .map(|item| format!("{line_start}- {}", format_child(item).trim_start()))
             .collect(),
         Value::String(text) if text.starts_with(VERBATIM) => {
             format!(" {}", text.trim_start_matches(VERBATIM))
         }
-        Value::String(text) if is_paragraph(text) => literal_block(text, newline),
-        Value::String(text) => format!(" {}", string(text)),
+        Value::String(text) if is_paragraph(text) => literal_block(text, line_start),
+        Value::String(text) => format!(" {}", format_string(text)),
+        // These, including the empty collections, look the same in YAML and JSON.
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::Array(_) | Value::Object(_) => {
             format!(" {value}")
         }
@@ -55,14 +60,14 @@ fn block(value: &Value, newline: &str) -> String {
 }
 
 /// Formats `text` as a literal block, in which each line break is kept.
-fn literal_block(text: &str, newline: &str) -> String {
+fn literal_block(text: &str, line_start: &str) -> String {
     // The indicator `-` removes the line break at the end of the block.
     let header = if text.ends_with('\n') { " |" } else { " |-" };
 
     let mut block = header.to_owned();
     for line in text.lines() {
         // An empty line gets no indentation, which would be trailing whitespace.
-        block += if line.is_empty() { "\n" } else { newline };
+        block += if line.is_empty() { "\n" } else { line_start };
         block += line;
     }
     block
@@ -86,7 +91,7 @@ fn needs_escape(character: char) -> bool {
 }
 
 /// Formats a string on one line, with quotes if it needs them.
-fn string(text: &str) -> String {
+fn format_string(text: &str) -> String {
     let has_syntax = text.contains(": ")
         || text.contains(" #")
         || text.ends_with(|last: char| last == ':' || last.is_whitespace());
