@@ -91,6 +91,24 @@ pub(crate) struct Requests {
     pub(crate) without_key: Option<u64>,
 }
 
+impl Requests {
+    fn in_shadow_mode(stats: &ShadowStats) -> Self {
+        // Shadow mode has either made a prediction for these, or skipped them, for example because
+        // the store was slow.
+        let predicted_or_skipped = stats.observed() + stats.not_observed;
+
+        // All of them had a key, except those that would have been rejected for lacking one.
+        let key_missing = Rejection::KeyMissing.label();
+        let lacked_required_key = stats.would_reject.get(key_missing).copied().unwrap_or(0);
+        let lacked_optional_key = stats.without_key;
+
+        Self {
+            with_key: predicted_or_skipped - lacked_required_key,
+            without_key: Some(lacked_optional_key + lacked_required_key),
+        }
+    }
+}
+
 /// One statement of the report. `kind` is for scripts, and the rest is for people.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Finding {
@@ -151,16 +169,7 @@ impl RouteReport {
 
     /// Adds the results of shadow mode, and the problems that they show.
     pub(crate) fn add_shadow(&mut self, stats: ShadowStats) {
-        // `observed` counts the requests that shadow mode evaluated, and `not_observed` those that
-        // it skipped, for example because the store was slow. Their sum would be `with_key`, except
-        // that a request which lacks a required key is evaluated too, as a rejection. Such requests
-        // are therefore moved from `with_key` to `without_key` here.
-        let key_missing = Rejection::KeyMissing.label();
-        let rejected_without_key = stats.would_reject.get(key_missing).copied().unwrap_or(0);
-        self.requests = Some(Requests {
-            with_key: stats.observed() + stats.not_observed - rejected_without_key,
-            without_key: Some(stats.without_key + rejected_without_key),
-        });
+        self.requests = Some(Requests::in_shadow_mode(&stats));
 
         // These are the repeated requests that reached the upstream, and that it did not refuse.
         if stats.accepted_repeats > 0 {

@@ -1,13 +1,16 @@
 //! Builds the report on the routes from JSON logs (`oncegate report --log`).
 //!
-//! Four kinds of line are counted: the predictions of shadow mode, warnings about suspected
-//! duplicates, warnings about keys in a header that the route ignores, and requests that matched no
-//! route.
+//! Four kinds of line are counted:
+//!
+//! | Line | Recognized by |
+//! |---|---|
+//! | A prediction of shadow mode | Its `target`. |
+//! | A warning about a suspected duplicate | Its `target`. |
+//! | A warning about keys in a header that the route ignores | Its `target`. |
+//! | A request that matched no route | The name of the default route, and a `path`. |
 //!
 //! A *suspected duplicate* is a request that seems to be a retry, but executed again because its
-//! credential had changed. The `target` of a line tells which of the first three kinds it is. A
-//! *stored success* is a request with a key whose 2xx or 3xx response was stored. A route without
-//! one is *unverified*, unless it has a problem.
+//! credential had changed.
 
 mod route_log;
 
@@ -44,14 +47,13 @@ const TARGET_PREFIX: &str = concat!(env!("CARGO_CRATE_NAME"), "::");
 /// `journalctl`.
 pub(super) fn read(files: &[PathBuf]) -> Result<Report, CliError> {
     let mut totals = LogTotals::default();
-    let mut has_oncegate_lines = false;
     for file in files {
-        has_oncegate_lines |= totals.add_file(file).map_err(|error| {
+        totals.add_file(file).map_err(|error| {
             CliError::failed(format!("cannot read {}: {error}", file.display()))
         })?;
     }
 
-    if !has_oncegate_lines {
+    if !totals.has_oncegate_lines {
         let hint =
             "set `log.format = \"json\"` (the default when standard error is not a terminal)";
         return Err(CliError::failed(format!(
@@ -93,6 +95,8 @@ struct Line<'a> {
 /// What the logs read so far have shown.
 #[derive(Default)]
 struct LogTotals {
+    /// Whether any line, counted or not, came from oncegate.
+    has_oncegate_lines: bool,
     /// The earliest timestamp of the lines that were counted for a route.
     since: Option<String>,
     /// The latest timestamp of those lines.
@@ -109,8 +113,8 @@ struct RouteInMode {
 }
 
 impl LogTotals {
-    /// Counts the lines of `file`. Returns whether any came from oncegate.
-    fn add_file(&mut self, file: &Path) -> io::Result<bool> {
+    /// Counts the lines of `file`.
+    fn add_file(&mut self, file: &Path) -> io::Result<()> {
         if file.as_os_str() == "-" {
             self.add_log(io::stdin().lock())
         } else {
@@ -118,10 +122,9 @@ impl LogTotals {
         }
     }
 
-    /// Counts the lines of `log`. Returns whether any came from oncegate.
-    fn add_log(&mut self, mut log: impl BufRead) -> io::Result<bool> {
+    /// Counts the lines of `log`.
+    fn add_log(&mut self, mut log: impl BufRead) -> io::Result<()> {
         let mut buffer = Vec::new();
-        let mut has_oncegate_lines = false;
         loop {
             buffer.clear();
             let length = log
@@ -129,7 +132,7 @@ impl LogTotals {
                 .take(MAX_LINE_BYTES)
                 .read_until(b'\n', &mut buffer)?;
             if length == 0 {
-                return Ok(has_oncegate_lines);
+                return Ok(());
             }
 
             let Some(json_start) = buffer.iter().position(|&byte| byte == b'{') else {
@@ -138,61 +141,66 @@ impl LogTotals {
             let json = &buffer[json_start..];
 
             // After the first oncegate line, save time by parsing only lines that may be counted.
-            if has_oncegate_lines && !may_be_counted(json) {
+            if self.has_oncegate_lines && !may_be_counted(json) {
                 continue;
             }
             let Ok(line) = serde_json::from_slice::<Line<'_>>(json) else {
                 continue;
             };
 
-            has_oncegate_lines |= line.target.starts_with(TARGET_PREFIX);
+            self.has_oncegate_lines |= line.target.starts_with(TARGET_PREFIX);
             self.add_line(&line);
         }
     }
 
     fn add_line(&mut self, line: &Line<'_>) {
-        if line.target == SHADOW_LOG_TARGET {
-            let route = self.route_for(line, Mode::Shadow.as_str());
-            route.has_success |= line.stored_success;
+        match line.target {
+            SHADOW_LOG_TARGET => {
+                self.extend_period(line.timestamp);
+                let route = self.route_mut(&line.route, Mode::Shadow.as_str());
+                route.has_success |= line.stored_success;
 
-            let stats = route.shadow.get_or_insert_default();
-            // Unrecognized verdicts, which other oncegate versions may write, are ignored.
-            stats.add(LoggedRequest {
-                decision: line.verdict,
-                reason: &line.reason,
-                first_outcome: line.first,
-                status: line.status,
-            });
-        } else if line.target == SUSPECTED_LOG_TARGET {
-            // A doubtful one is not counted, because the API may have refused the request, for
-            // example with a redirect to a login page.
-            if !line.doubtful {
-                let route = self.route_for(line, line.mode);
+                let stats = route.shadow.get_or_insert_default();
+                // Unrecognized verdicts, which other oncegate versions may write, are ignored.
+                stats.add(LoggedRequest { decision: line.verdict, reason: &line.reason, first_outcome: line.first, status: line.status });
+            }
+            // The API may have refused this request, for example with a redirect to a login page.
+            SUSPECTED_LOG_TARGET if line.doubtful => {}
+            SUSPECTED_LOG_TARGET => {
+                self.extend_period(line.timestamp);
+                let route = self.route_mut(&line.route, line.mode);
                 route.suspected_duplicates += 1;
             }
-        } else if line.target == KEY_IGNORED_LOG_TARGET {
-            let route = self.route_for(line, line.mode);
-            route.ignored_keys.add(line.header);
-        } else if line.route == RouteName::DEFAULTS
-            && let Some(path) = &line.path
-        {
-            self.unmatched.add(line.method, path);
+            KEY_IGNORED_LOG_TARGET => {
+                self.extend_period(line.timestamp);
+                let route = self.route_mut(&line.route, line.mode);
+                route.ignored_key_warnings.add(line.header);
+            }
+            _ => {
+                if line.route == RouteName::DEFAULTS
+                    && let Some(path) = &line.path
+                {
+                    self.unmatched.add(line.method, path);
+                }
+            }
         }
     }
 
-    /// Extends the period to `line`, and returns the totals of its route in `mode`.
-    fn route_for(&mut self, line: &Line<'_>, mode: &str) -> &mut RouteLog {
+    /// Makes the period of the report include `time`.
+    fn extend_period(&mut self, time: &str) {
         // Fixed-width UTC timestamps sort correctly as strings.
-        let time = line.timestamp;
         if self.since.as_deref().is_none_or(|since| time < since) {
             self.since = Some(time.to_owned());
         }
         if self.until.as_deref().is_none_or(|until| time > until) {
             self.until = Some(time.to_owned());
         }
+    }
 
+    /// Returns the totals of a route in `mode`, which are created if they do not exist.
+    fn route_mut(&mut self, name: &str, mode: &str) -> &mut RouteLog {
         let route = RouteInMode {
-            name: line.route.to_string(),
+            name: name.to_owned(),
             mode: mode.to_owned(),
         };
         self.routes.entry(route).or_default()
@@ -265,8 +273,8 @@ mod tests {
 
     fn from_log(log: &str) -> Report {
         let mut totals = LogTotals::default();
-        let has_oncegate_lines = totals.add_log(log.as_bytes()).unwrap();
-        assert!(has_oncegate_lines);
+        totals.add_log(log.as_bytes()).unwrap();
+        assert!(totals.has_oncegate_lines);
         totals.into_report()
     }
 
@@ -354,7 +362,7 @@ other problems, and routes that are not listed may be unverified
         // Each row has a log without a stored success, and a part of the cause that is reported.
         for (log, cause) in [
             (
-                stored.replace("true", "false"),
+                stored.replace(r#""stored_success":true"#, r#""stored_success":false"#),
                 "no request with a key that got a stored 2xx",
             ),
             (

@@ -16,19 +16,12 @@ pub(super) struct RouteLog {
     /// The number of warnings about suspected duplicates.
     pub(super) suspected_duplicates: u64,
     /// The number of warnings about ignored keys, and the headers that they have named.
-    pub(super) ignored_keys: Examples,
+    pub(super) ignored_key_warnings: Examples,
 }
 
 impl RouteLog {
     pub(super) fn into_report(self, name: String, mode_name: String) -> RouteReport {
-        // `conclude`, at the end, rates the route as protected, observed, unverified or a problem,
-        // and needs a mode for that. A route with predictions is in shadow mode. Any other route is
-        // in the log only because of a warning. It is then rated as a problem in both modes, so
-        // `Enforce` is an arbitrary choice.
-        let mode = match self.shadow {
-            Some(_) => Mode::Shadow,
-            None => Mode::Enforce,
-        };
+        let mode = self.mode_for_rating();
         let shown = self.shown();
 
         let mut report = RouteReport {
@@ -37,10 +30,13 @@ impl RouteLog {
             ..RouteReport::default()
         };
         report.add_suspected_duplicates(self.suspected_duplicates);
+
         // The proxy does not log each ignored key. It logs one warning when their count reaches
         // `IGNORED_KEYS_FOR_PROBLEM`, so each warning stands for at least that many requests.
-        let ignored_keys = self.ignored_keys.count() * IGNORED_KEYS_FOR_PROBLEM;
-        report.add_ignored_keys(ignored_keys, &self.ignored_keys);
+        let warnings = &self.ignored_key_warnings;
+        let ignored_keys = warnings.count() * IGNORED_KEYS_FOR_PROBLEM;
+        report.add_ignored_keys(ignored_keys, warnings);
+
         if let Some(stats) = self.shadow {
             report.add_shadow(stats);
         }
@@ -53,6 +49,16 @@ impl RouteLog {
 
         report.conclude(mode, shown);
         report
+    }
+
+    /// Returns the mode in which the route is rated as observed, unverified or a problem.
+    fn mode_for_rating(&self) -> Mode {
+        match self.shadow {
+            Some(_) => Mode::Shadow,
+            // Without predictions, the route is in the logs only because of a warning. That makes
+            // it a problem in either mode, so the choice does not matter.
+            None => Mode::Enforce,
+        }
     }
 
     /// Returns whether the logs show a stored success on this route, or else the likely causes.
