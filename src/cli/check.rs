@@ -39,7 +39,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let mut json_diagnostics = Vec::new();
     for source in &sources {
         let checked = CheckedFile::new(source);
-        if checked.route_count.is_none() {
+        if checked.validity == Validity::Invalid {
             exit = Exit::Config;
         }
 
@@ -76,20 +76,25 @@ fn sources_to_check(args: &Args) -> Result<Vec<ConfigSource>, CliError> {
 
 /// The result of loading one file.
 struct CheckedFile {
-    /// The number of routes, or `None` if the file is not valid.
-    route_count: Option<usize>,
+    validity: Validity,
     diagnostics: Vec<Diagnostic>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Validity {
+    Valid { route_count: usize },
+    Invalid,
 }
 
 impl CheckedFile {
     fn new(source: &ConfigSource) -> Self {
         match source.load() {
             Ok(loaded) => Self {
-                route_count: Some(loaded.settings.routes.routes.len()),
+                validity: Validity::Valid { route_count: loaded.settings.routes.routes.len() },
                 diagnostics: loaded.warnings,
             },
             Err(diagnostics) => Self {
-                route_count: None,
+                validity: Validity::Invalid,
                 diagnostics: diagnostics.0,
             },
         }
@@ -100,9 +105,9 @@ impl CheckedFile {
         let errors = self.count(Severity::Error);
         let warnings = self.count(Severity::Warning);
 
-        let mut text = match self.route_count {
-            Some(routes) => format!("valid, {}", pluralize(routes, "route")),
-            None => format!("not valid, {}", pluralize(errors, "error")),
+        let mut text = match self.validity {
+            Validity::Valid { route_count } => format!("valid, {}", pluralize(route_count, "route")),
+            Validity::Invalid => format!("not valid, {}", pluralize(errors, "error")),
         };
         if warnings > 0 {
             text += &format!(", {}", pluralize(warnings, "warning"));
