@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::{certificates, fd_limit};
 pub(crate) use crate::store::{
     backend::finding::{CheckStatus, Finding},
-    checks::unresolved::UnknownTotals,
+    checks::unresolved::{UnknownCount, UnknownTotals},
 };
 use crate::{
     admin::token_file::{TokenFile, TokenFileError},
@@ -18,12 +18,18 @@ use crate::{
     },
     telemetry::timestamp,
     tls::{ExpiryStatus, Validity},
-    upstream,
+    upstream::{self, ConnectError},
 };
 
+/// The result of [`run_checks`].
+pub(crate) struct CheckResults {
+    pub(crate) findings: Vec<Finding>,
+    pub(crate) is_store_reachable: bool,
+}
+
 /// Checks the upstream, lookup services, the store, the certificates, the file descriptor limit and
-/// the admin settings. Also returns whether the store is reachable.
-pub(crate) async fn run_checks(settings: &Settings) -> (Vec<Finding>, bool) {
+/// the admin settings.
+pub(crate) async fn run_checks(settings: &Settings) -> CheckResults {
     // The checks run one after another, because they measure latency, and the store's disk sync
     // would distort concurrent measurements.
     let mut findings = vec![check_upstream(settings).await];
@@ -50,7 +56,10 @@ pub(crate) async fn run_checks(settings: &Settings) -> (Vec<Finding>, bool) {
     findings.push(check_fd_limit(settings));
     findings.push(check_admin(settings));
 
-    (findings, is_store_reachable)
+    CheckResults {
+        findings,
+        is_store_reachable,
+    }
 }
 
 /// Connects to each URL, and reports the first that is unreachable.
@@ -88,12 +97,27 @@ async fn check_lookup_service(url: &str, service: &upstream::Settings) -> Findin
         return Finding::ok(check, format!("connected to {url}"));
     };
 
-    // The error is worded for the upstream, so it names the wrong setting.
-    let reason = error.to_string().replace("upstream.url", "probe.upstream");
-    let message = format!("{url}: {reason}");
+    let message = format!("{url}: {}", describe_lookup_error(&error));
     let remedy = "check probe.upstream and that the service is running; outcomes stay unknown \
          while it is unreachable";
     Finding::unreachable(check, message, remedy)
+}
+
+/// Returns the message of `error`. Two of its messages name the setting `upstream.url`, but the
+/// address of a lookup service is in `probe.upstream`.
+fn describe_lookup_error(error: &ConnectError) -> String {
+    match error {
+        ConnectError::Resolve(cause) => {
+            format!("cannot resolve the upstream (probe.upstream): {cause}")
+        }
+        ConnectError::Connect(cause) => {
+            format!("cannot connect to the upstream (probe.upstream): {cause}")
+        }
+        ConnectError::ConnectTimeout
+        | ConnectError::Handshake(_)
+        | ConnectError::Tls(_)
+        | ConnectError::NotHttp2 => error.to_string(),
+    }
 }
 
 fn check_certificate(section: &str, validity: Validity) -> Finding {
@@ -195,15 +219,15 @@ pub(crate) async fn check_unknown_in_store(settings: &store::Settings) -> Option
     let store = open(&without_replicas).await.ok()?;
 
     let counted = unresolved::count(&store).await;
-    Some(describe_unknown_totals(counted.totals, counted.is_complete))
+    Some(describe_unknown_count(counted))
 }
 
-/// Describes `totals`. `is_complete` states whether they include every unknown record.
-pub(crate) fn describe_unknown_totals(totals: UnknownTotals, is_complete: bool) -> Finding {
+/// Returns the finding about the unknown records, which is a warning if there are any.
+pub(crate) fn describe_unknown_count(counted: UnknownCount) -> Finding {
     let check = "unknown outcomes";
-    let UnknownTotals {
-        count, expiring, ..
-    } = totals;
+    let UnknownCount { totals, is_complete } = counted;
+    let count = totals.count;
+    let expiring = totals.expiring;
 
     if count == 0 && is_complete {
         return Finding::ok(check, "none");

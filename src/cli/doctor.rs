@@ -13,7 +13,7 @@ use super::{
     output::{self, Format, Style},
 };
 use crate::{
-    app::doctor::{self, CheckStatus, Finding, UnknownTotals, run_checks},
+    app::doctor::{self, CheckResults, CheckStatus, Finding, UnknownCount, UnknownTotals, run_checks},
     config::{Diagnostic, Flags, Settings, Severity},
     http_client::{Limits, RequestError},
 };
@@ -94,7 +94,7 @@ fn configuration_findings(name: &str, diagnostics: &[Diagnostic]) -> Vec<Finding
 
 /// Checks the dependencies, the unknown outcomes and any running instance.
 async fn check_deployment(settings: &Settings) -> Vec<Finding> {
-    let (mut findings, is_store_reachable) = run_checks(settings).await;
+    let CheckResults { mut findings, is_store_reachable } = run_checks(settings).await;
 
     if is_store_reachable {
         findings.extend(check_unknown_records(settings).await);
@@ -117,11 +117,7 @@ async fn check_unknown_records(settings: &Settings) -> Option<Finding> {
     };
 
     let metrics = Metrics { text };
-    // The counts come from the index of unresolved records. The gauge below is 1 if that index is
-    // complete, and otherwise 0.
-    let covers_whole_store = metrics.sum("oncegate_unknown_index_complete") > 0.0;
-    let totals = metrics.unknown_totals();
-    Some(doctor::describe_unknown_totals(totals, covers_whole_store))
+    Some(doctor::describe_unknown_count(metrics.unknown_count()))
 }
 
 /// The response of `/metrics`, in the Prometheus text format.
@@ -139,16 +135,21 @@ struct Sample<'a> {
 impl Metrics {
     const UNKNOWN_RECORDS: &str = "oncegate_unknown_records";
 
-    fn unknown_totals(&self) -> UnknownTotals {
+    fn unknown_count(&self) -> UnknownCount {
         let ages = self.durations("oncegate_unknown_oldest_age_seconds");
         let expiries = self.durations("oncegate_unknown_earliest_expiry_seconds");
 
-        UnknownTotals {
+        let totals = UnknownTotals {
             count: self.sum(Self::UNKNOWN_RECORDS) as u32,
             expiring: self.sum("oncegate_unknown_expiring_records") as u32,
             oldest_age: ages.into_iter().max().unwrap_or_default(),
             earliest_expiry: expiries.into_iter().min().unwrap_or_default(),
-        }
+        };
+
+        // The instance counts the records in its store's index. This gauge is 1 if that index is
+        // complete, and otherwise 0.
+        let is_complete = self.sum("oncegate_unknown_index_complete") > 0.0;
+        UnknownCount { totals, is_complete }
     }
 
     fn sum(&self, gauge: &str) -> f64 {
