@@ -108,7 +108,8 @@ impl App {
         // As for `oncegate run` without `--accept-config-change`, the ID settings must be those
         // that the store has accepted last, or those that it accepted before them (a rollback).
         let change = ConfigChange::RollbackOnly;
-        let (app, _id_check) = Self::start_on(settings, revision, change, reloads, &workers).await?;
+        let (app, _id_check) =
+            Self::start_on(settings, revision, change, reloads, &workers).await?;
         Ok(app)
     }
 

@@ -225,7 +225,10 @@ pub(crate) async fn check_unknown_in_store(settings: &store::Settings) -> Option
 /// Returns the finding about the unknown records, which is a warning if there are any.
 pub(crate) fn describe_unknown_count(counted: UnknownCount) -> Finding {
     let check = "unknown outcomes";
-    let UnknownCount { totals, is_complete } = counted;
+    let UnknownCount {
+        totals,
+        is_complete,
+    } = counted;
     let count = totals.count;
     let expiring = totals.expiring;
 

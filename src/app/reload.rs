@@ -188,7 +188,13 @@ impl App {
     }
 
     /// Applies a configuration that has passed all checks, and describes what has changed.
-    fn apply_config(&mut self, loaded: LoadedConfig, verifier: Option<Arc<Verifier>>, source: &ConfigSource, log: &Log) -> Reloaded {
+    fn apply_config(
+        &mut self,
+        loaded: LoadedConfig,
+        verifier: Option<Arc<Verifier>>,
+        source: &ConfigSource,
+        log: &Log,
+    ) -> Reloaded {
         let old_settings = self.settings.clone();
         let old_revision = mem::replace(&mut self.revision, loaded.revision);
         let needs_restart = self.apply_settings(loaded.settings, verifier);

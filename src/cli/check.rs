@@ -90,7 +90,9 @@ impl CheckedFile {
     fn new(source: &ConfigSource) -> Self {
         match source.load() {
             Ok(loaded) => Self {
-                validity: Validity::Valid { route_count: loaded.settings.routes.routes.len() },
+                validity: Validity::Valid {
+                    route_count: loaded.settings.routes.routes.len(),
+                },
                 diagnostics: loaded.warnings,
             },
             Err(diagnostics) => Self {
@@ -106,7 +108,9 @@ impl CheckedFile {
         let warnings = self.count(Severity::Warning);
 
         let mut text = match self.validity {
-            Validity::Valid { route_count } => format!("valid, {}", pluralize(route_count, "route")),
+            Validity::Valid { route_count } => {
+                format!("valid, {}", pluralize(route_count, "route"))
+            }
             Validity::Invalid => format!("not valid, {}", pluralize(errors, "error")),
         };
         if warnings > 0 {

@@ -13,7 +13,9 @@ use super::{
     output::{self, Format, Style},
 };
 use crate::{
-    app::doctor::{self, CheckResults, CheckStatus, Finding, UnknownCount, UnknownTotals, run_checks},
+    app::doctor::{
+        self, CheckResults, CheckStatus, Finding, UnknownCount, UnknownTotals, run_checks,
+    },
     config::{Diagnostic, Flags, Settings, Severity},
     http_client::{Limits, RequestError},
 };
@@ -94,7 +96,10 @@ fn configuration_findings(name: &str, diagnostics: &[Diagnostic]) -> Vec<Finding
 
 /// Checks the dependencies, the unknown outcomes and any running instance.
 async fn check_deployment(settings: &Settings) -> Vec<Finding> {
-    let CheckResults { mut findings, is_store_reachable } = run_checks(settings).await;
+    let CheckResults {
+        mut findings,
+        is_store_reachable,
+    } = run_checks(settings).await;
 
     if is_store_reachable {
         findings.extend(check_unknown_records(settings).await);
@@ -149,7 +154,10 @@ impl Metrics {
         // The instance counts the records in its store's index. This gauge is 1 if that index is
         // complete, and otherwise 0.
         let is_complete = self.sum("oncegate_unknown_index_complete") > 0.0;
-        UnknownCount { totals, is_complete }
+        UnknownCount {
+            totals,
+            is_complete,
+        }
     }
 
     fn sum(&self, gauge: &str) -> f64 {

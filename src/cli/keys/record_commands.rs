@@ -6,7 +6,9 @@ use oncegate_core::idempotency::RecordId;
 use serde_json::{Map, Value, json};
 
 use super::{
-    AdminArgs, CliError, Exit, Format, batch, record_selector::{RecordSelector, SelectedRecord}, shared_reference,
+    AdminArgs, CliError, Exit, Format, batch,
+    record_selector::{RecordSelector, SelectedRecord},
+    shared_reference,
 };
 use crate::{
     admin::api_types::{ReleaseRequest, ResolveRequest, StateChange},

@@ -75,10 +75,7 @@ pub(super) struct SelectedRecord {
 
 impl RecordSelector {
     /// Finds the record that the arguments describe.
-    pub(super) fn select(
-        &self,
-        connection: &AdminArgs,
-    ) -> Result<SelectedRecord, CliError> {
+    pub(super) fn select(&self, connection: &AdminArgs) -> Result<SelectedRecord, CliError> {
         match &self.record_id {
             Some(digits) => self.select_by_id(digits, connection),
             None => self.select_by_key(connection),

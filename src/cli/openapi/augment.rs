@@ -22,7 +22,9 @@ use serde_json::{Value, json};
 
 use super::{
     additions::{self, CANCEL_HEADER},
-    document::{Declaration, Document, Location, OperationNode, Parameter, Server, names_are_similar},
+    document::{
+        Declaration, Document, Location, OperationNode, Parameter, Server, names_are_similar,
+    },
     humanize, yaml,
 };
 
