@@ -162,7 +162,12 @@ impl LogTotals {
 
                 let stats = route.shadow.get_or_insert_default();
                 // Unrecognized verdicts, which other oncegate versions may write, are ignored.
-                stats.add(LoggedRequest { decision: line.verdict, reason: &line.reason, first_outcome: line.first, status: line.status });
+                stats.add(LoggedRequest {
+                    decision: line.verdict,
+                    reason: &line.reason,
+                    first_outcome: line.first,
+                    status: line.status,
+                });
             }
             // The API may have refused this request, for example with a redirect to a login page.
             SUSPECTED_LOG_TARGET if line.doubtful => {}
