@@ -23,6 +23,7 @@ ARG CARGO_BUILD_JOBS
 ARG ONCEGATE_COMMIT=unknown
 
 COPY Cargo.toml Cargo.lock ./
+COPY .cargo/config.toml .cargo/
 # Not compiled, but Cargo loads every member of the workspace.
 COPY benches/compare/tools benches/compare/tools
 COPY tests/shared/support/Cargo.toml tests/shared/support/Cargo.toml
