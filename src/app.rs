@@ -45,7 +45,7 @@ use crate::{
 pub(crate) use crate::{
     proxy::rejection_status,
     runtime::workers,
-    store::{checks::id_settings::ConfigChange, migrate},
+    store::{checks::id_settings::ChangePermission, migrate},
 };
 pub use crate::{runtime::workers::Workers, telemetry::log};
 
@@ -59,7 +59,7 @@ pub use crate::{runtime::workers::Workers, telemetry::log};
 ///   has to stop the admin API, close the store and flush the log.
 const PROXY_STOP_TIMEOUT: Duration = Duration::from_millis(450);
 
-/// How often an instance that is not ready yet checks its store and its signing keys.
+/// How often an instance that is not ready yet checks its store and its JWT signing keys.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A running oncegate instance. Dropping it does not stop it: call [`App::stop`].
@@ -77,7 +77,7 @@ pub struct App {
     shutdown: Shutdown,
     metrics: Arc<Metrics>,
     /// This token is cancelled only after the proxy has stopped, so that health checks and metrics
-    /// stay available while draining.
+    /// stay available while the last requests finish.
     stop_admin: CancellationToken,
     proxy_task: JoinHandle<()>,
     admin_task: Option<JoinHandle<()>>,
@@ -105,21 +105,22 @@ impl App {
         let (reloads, _) = mpsc::channel(1);
         let revision = Revision::default();
 
-        // As for `oncegate run` without `--accept-config-change`, the ID settings must be those
-        // that the store has accepted last, or those that it accepted before them (a rollback).
-        let change = ConfigChange::RollbackOnly;
+        // The ID settings must equal the store's current ones, or its previous ones (a rollback).
+        // `oncegate run` has the same rule unless it is given `--accept-config-change`.
+        let permission = ChangePermission::RollbackOnly;
         let (app, _id_check) =
-            Self::start_on(settings, revision, change, reloads, &workers).await?;
+            Self::start_on(settings, revision, permission, reloads, &workers).await?;
         Ok(app)
     }
 
-    /// Opens the store, binds the listeners, then spawns the server tasks on `workers`. `change`
-    /// states whether the ID settings may differ from the store's. If the store is unreachable, the
-    /// returned [`IdCheck`] compares them later.
+    /// Opens the store, binds the listeners, then spawns the server tasks on `workers`.
+    ///
+    /// `permission` states whether the ID settings may differ from the store's. If the store is
+    /// unreachable, the caller must use the returned [`IdCheck`] to compare them later.
     async fn start_on(
         settings: Settings,
         revision: Revision,
-        change: ConfigChange,
+        permission: ChangePermission,
         reloads: mpsc::Sender<ReloadRequest>,
         workers: &Arc<Workers>,
     ) -> Result<(Self, IdCheck), AppError> {
@@ -135,14 +136,15 @@ impl App {
             .as_ref()
             .and_then(|listener| listener.local_addr().ok());
 
-        // This is the last step that can fail.
-        let id_check = start_store_checks(&store, &settings, change, &metrics).await?;
+        // This is the last step that can fail, so nothing is served by an instance that then fails
+        // to start.
+        let id_check = start_store_checks(&store, &settings, permission, &metrics).await?;
 
         // Build the proxy.
         let shutdown = Shutdown::default();
         let upstream = Arc::new(Upstream::new(settings.upstream.clone()));
         let verifier = settings.jwt.clone().map(Verifier::new);
-        // After a reload, a new tracer takes over the counters of the previous one.
+        // A tracer continues the counters of its predecessor, which exists only on a reload.
         let no_previous_tracer = Tracer::default();
         let tracer = Tracer::start(&settings.telemetry, &no_previous_tracer);
         let snapshot = ConfigSnapshot::new(
@@ -229,7 +231,7 @@ impl App {
             return;
         }
 
-        // Startup does not wait for the store or the keys.
+        // Startup does not wait for the store or the signing keys.
         tokio::spawn(log_when_ready(
             Arc::clone(&self.store),
             self.verifier.clone(),
@@ -335,9 +337,9 @@ impl App {
 
     /// Ends the grace period and stops the admin API. Call this after the proxy has stopped.
     async fn shut_down_admin(mut self) {
-        // The proxy stops before the end of the grace period if its requests finish early, or if it
-        // fails. Advancing to the last phase wakes every task that still waits for a phase, such as
-        // the one that `begin_shutdown` has spawned.
+        // The grace period may still be running, because the proxy stops as soon as its requests
+        // have finished, or if it fails. `GraceExpired` is the last phase, so this wakes every task
+        // that still waits for a phase, such as the one that `begin_shutdown` has spawned.
         self.shutdown.advance(Phase::GraceExpired);
 
         self.stop_admin.cancel();
@@ -369,14 +371,14 @@ async fn open_store(
 async fn start_store_checks(
     store: &Arc<Store>,
     settings: &Settings,
-    change: ConfigChange,
+    permission: ChangePermission,
     metrics: &Arc<Metrics>,
 ) -> Result<IdCheck, AppError> {
     let backend = settings.store.location.kind();
     let store_metrics = metrics.register_store(backend);
     store.start_health_checks(store_metrics).await;
 
-    let id_check = IdCheck::start(Arc::clone(store), settings.id_settings(), change)
+    let id_check = IdCheck::start(Arc::clone(store), settings.id_settings(), permission)
         .await
         .map_err(AppError::ConfigChanged)?;
 
@@ -432,11 +434,11 @@ async fn log_when_ready(
     while shutdown.phase() == Phase::Running {
         match store.ping().await {
             Ok(()) => {
-                // Missing keys need no warning, because the JWKS refresh task logs its own error.
-                let has_keys = verifier
+                // Missing signing keys need no warning, because their download logs its own error.
+                let has_signing_keys = verifier
                     .as_ref()
                     .is_none_or(|verifier| verifier.readiness().is_ok());
-                if has_keys {
+                if has_signing_keys {
                     tracing::info!(routes, "ready");
                     return;
                 }

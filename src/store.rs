@@ -5,11 +5,12 @@
 //!
 //! This file has the reads and the health checks of a `Store`. Its writes are in `swap`.
 //!
-//! A *suspension* rejects new claims while the store is full, unverified or has lost data, or after
-//! `oncegate migrate` has marked it as *moved*.
+//! A *suspension* rejects new claims while the store is full, has lost data, or has not yet been
+//! checked for data loss and for its ID settings. So does the mark with which `oncegate migrate`
+//! declares the store *moved*.
 //!
-//! A *row* is an encoded record. A row is *large* above 16 KiB, and its *head* is its first bytes,
-//! which hold everything but a large response.
+//! A *row* is an encoded record, and its *head* is its first 16 KiB. A longer row is *large*, and
+//! takes a second read to get its response.
 
 pub(crate) mod backend;
 pub(crate) mod checks;
@@ -66,7 +67,7 @@ use crate::{
     telemetry::metrics::{StoreMetrics, StoreOp},
 };
 
-/// How many times a read starts over because its large record was replaced.
+/// How many times a read tries to get a large row that is replaced between its two reads.
 const MAX_READ_ATTEMPTS: usize = 4;
 
 /// Linearizable record storage with expiry, timed by the backend's clock.
@@ -85,7 +86,7 @@ pub struct Store {
     usage: UsageEstimate,
     /// Set by [`start_health_checks`](Self::start_health_checks).
     metrics: OnceLock<StoreMetrics>,
-    /// Triggers an immediate health check.
+    /// Triggers an immediate health check. A write notifies it, in `swap`.
     recheck: Arc<Notify>,
     /// The latest [`Health::data_losses`].
     data_losses: AtomicU64,
@@ -133,9 +134,9 @@ impl Store {
                 return Ok(Some(stored));
             }
 
-            // The record changed or expired while the rest of it was being read. Because a record
-            // was seen, `for_existing_record` turns an error such as `Unreachable`, which could
-            // allow a bypass, into `Indeterminate`.
+            // The row is large, and changed or expired before its second read. An error from here
+            // on must not be `Unreachable`: with `store_down = "bypass"`, that would forward a
+            // request whose record was just seen. `for_existing_record` makes it `Indeterminate`.
             head = backend
                 .read(id, Part::Head)
                 .await
@@ -218,7 +219,8 @@ impl Store {
     }
 
     /// Returns whether `reason` is one of the reasons for which some or all new claims are
-    /// suspended.
+    /// suspended. A backend can have suspensions of its own, such as the quarantine of some Redis
+    /// partitions.
     pub(crate) fn is_suspended_for(&self, reason: SuspendReason) -> bool {
         if self.suspensions.is_suspended_for(reason) {
             return true;
@@ -227,7 +229,8 @@ impl Store {
             .is_ok_and(|backend| backend.is_suspended_for(reason))
     }
 
-    /// Starts recording `metrics`, and suspending claims on low capacity.
+    /// Starts recording `metrics`, and checking the backend's health. A check can suspend claims,
+    /// for example because the store is full.
     ///
     /// Runs one check before returning, then checks in the background until the store is dropped.
     /// Claims are suspended until a check has succeeded.
@@ -283,7 +286,7 @@ impl Store {
         &self.suspensions
     }
 
-    /// Returns how full the store is, without I/O.
+    /// Estimates how full the store is now, between two health checks. Performs no I/O.
     pub fn usage(&self) -> Usage {
         Usage {
             ratio: self.usage.ratio(),

@@ -9,7 +9,7 @@
 //! | A partition loses its keys, as in a flush | Its [`epoch`] | The partition |
 //! | A rollback to an old dump or replica | [`counter`], [`recent_claims`] | The whole primary |
 //! | Eviction or a clock jump | The [`server`]'s `INFO` | The whole primary |
-//! | A running claim disappears | Its holder, who finds no [`deletion`] | The whole primary |
+//! | A running claim vanishes without a [`deletion`] | The claim's holder | The whole primary |
 //!
 //! Two more cases suspend claims without a quarantine. An interrupted slot [`migration`] hides
 //! records until it is repaired, and a [`new_store`] cannot be told from an emptied one at first.
@@ -18,6 +18,7 @@
 //! # Terms
 //!
 //! - A *key* is a Redis key, unless it is called an idempotency key.
+//! - An *epoch* is a random ID that is stored in each partition, and replaced after each loss.
 //! - A *poll* is one round of the monitor's checks on one primary.
 //! - A *rollback* returns Redis to an earlier state, so that it loses its newest writes.
 //! - To *report* a loss is to store a quarantine and a new epoch in Redis, where the other
@@ -48,6 +49,6 @@ pub type ConnectionId = u64;
 pub enum Eviction {
     /// An eviction is a data loss.
     Forbidden,
-    /// Any key may be evicted, so a missing counter or record proves nothing.
+    /// Any key may be evicted, so a missing counter or record is no evidence of a rollback.
     Allowed,
 }

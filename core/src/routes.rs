@@ -5,13 +5,15 @@
 //! 2. Among equally specific templates, a route with `when` comes first.
 //! 3. The order in the file breaks any remaining tie. The host pattern has no effect on the order.
 //!
-//! The first route whose conditions hold is selected. If there is none, `[defaults]` applies.
+//! The first route whose conditions hold is selected. If there is none, the `[defaults]` section of
+//! the configuration serves as the route.
 //!
 //! Paths are [canonicalized](canonical) for matching, so that an alternative spelling cannot bypass
 //! a route. The upstream still receives the path exactly as the client sent it.
 //!
-//! The table also keeps `%2F` ([`RouteTable::admit`]) and [override headers](method_override) from
-//! bypassing `key.required`.
+//! A route with `key.required` rejects requests without an idempotency key. A client must not avoid
+//! that by making oncegate and the upstream disagree about the route. [`RouteTable::admit`] handles
+//! a `%2F` in the path, and [`method_override`] a header such as `X-HTTP-Method-Override`.
 //!
 //! To *admit* a request is to decide whether it is protected, rejected or only forwarded. The
 //! result is an [`Admission`].
@@ -47,7 +49,7 @@ use crate::idempotency::{Admission, RequestHead, policy::Mode};
 pub struct RouteTable {
     /// The routes, in file order.
     pub routes: Vec<Arc<Route>>,
-    /// The fallback for requests that match no route.
+    /// The route for requests that match none of `routes`.
     pub defaults: Arc<Route>,
     /// The host and port sent upstream for a request without `Host`. Such a request is also matched
     /// against this value, so that a client cannot bypass a route by omitting `Host`.
@@ -58,20 +60,21 @@ pub struct RouteTable {
 #[derive(Debug)]
 #[must_use]
 pub struct Routed<'t> {
-    /// The request's route. If its `when` is undecided, this is one of the routes that could match.
+    /// The request's route. If a field in a `when` condition cannot be read, several routes may be
+    /// possible, and this is one of them.
     pub route: &'t Arc<Route>,
     /// How to handle the request.
     pub admission: Admission,
-    /// `Some` if a `when` condition needs the body, which has not been read yet. The caller reads
+    /// `Some` if a `when` condition needs the body, which has not been read yet. The proxy reads
     /// up to this many bytes, and admits the request again with the body. If the body is longer,
-    /// the present result is final.
+    /// the proxy keeps this result.
     pub body_limit: Option<u64>,
     /// Why each route with `when` that was tried has not been selected.
     pub failed: Vec<FailedCondition<'t>>,
 }
 
 impl<'t> Routed<'t> {
-    /// Returns a result without failed conditions, which does not need the body for `when`.
+    /// Returns a result that has no `body_limit` and no `failed` conditions.
     fn new(route: &'t Arc<Route>, admission: Admission) -> Self {
         Self {
             route,
@@ -131,23 +134,24 @@ impl RouteTable {
     /// Returns the route for a request and the decision to protect, reject or only forward the
     /// request.
     ///
+    /// `body` is `None` if the body has not been read yet. The result may then ask for a second
+    /// call with the body, to find the key ([`Admission::NeedsBody`]) or the route
+    /// ([`Routed::body_limit`]).
+    ///
+    /// # Encoded slashes
     /// Some upstreams treat `%2F` as a separator, and others as part of a segment. This function
     /// first treats it as a separator. If the request is then unprotected, but the other
-    /// interpretation leads to a route that requires a key, that route is used. A client therefore
-    /// cannot use `%2F` to bypass `key.required`.
+    /// interpretation leads to a route that requires a key, that route is used.
     ///
     /// For example, `/orders/{id}` requires a key, and a request for `/orders/a%2Fb` has none. Read
     /// as `/orders/a/b`, it matches no route and would be forwarded. Read with `a%2Fb` as one
     /// segment, it matches that route and is rejected.
-    ///
-    /// `body` is `None` if the body has not been read yet. See [`Admission::NeedsBody`] and
-    /// [`Routed::body_limit`].
     pub fn admit(&self, head: &RequestHead<'_>, body: Option<&[u8]>) -> Routed<'_> {
         let routed = self.admit_with_path(&canonical(head.target), head, body);
 
-        // Only an unprotected request may move to the other route. The route determines the record
-        // ID. If a protected request could move, setting `key.required` on the other route would
-        // change that request's ID, and its retry could execute again.
+        // A protected request keeps its route, whose settings determine its record ID. Otherwise,
+        // adding `key.required` to the alternative route could give a retry another record ID than
+        // the first attempt had, and the retry would execute again.
         if routed.is_unprotected()
             && let Some(other_path) = path::canonical_with_encoded_slashes(head.target)
         {
@@ -175,15 +179,15 @@ impl RouteTable {
         Routed::new(route, route.admit(head, body))
     }
 
-    /// Returns the routes that a request may get, in the order in which they are tried. All but the
-    /// last have `when`. If no route without `when` matches, the last is `[defaults]`, even if that
-    /// does not list `method`.
+    /// Returns the routes that match a method, host and path, in the order in which they are tried.
+    /// Their `when` conditions are not evaluated. The last route has none, and is `[defaults]` if
+    /// no other route without conditions matches, whatever methods `[defaults]` lists.
     ///
     /// `authority` may include a port or be empty. `path` is the path as sent; a query is ignored.
     ///
-    /// `%2F` is treated as a separator, unless only the other interpretation leads to a route that
-    /// requires a key. Unlike in [`admit`](Self::admit), it does not matter whether the request
-    /// would be protected.
+    /// `%2F` is treated as a separator, unless a route that requires a key is found only by
+    /// treating it as part of a segment. [`admit`](Self::admit) also checks whether the request is
+    /// protected before it switches, which cannot be known here without the headers and body.
     pub fn candidates(&self, method: &Method, authority: &str, path: &str) -> Vec<&Route> {
         let mut candidates = self.find_candidates(method, authority, &canonical(path));
 
@@ -207,13 +211,13 @@ impl RouteTable {
         canonical_path: &str,
     ) -> Candidates<'_> {
         // Most routes need neither of these values, so they are computed on first use.
-        let folded_path = OnceCell::new();
+        let case_folded_path = OnceCell::new();
         let host = OnceCell::new();
 
         let matches_path = |matcher: &Matcher| {
             let path = match matcher.case() {
                 Case::Sensitive => canonical_path,
-                Case::Ignored => folded_path.get_or_init(|| path::fold_case(canonical_path)),
+                Case::Ignored => case_folded_path.get_or_init(|| path::fold_case(canonical_path)),
             };
             matcher.path.matches(path, matcher.case())
         };

@@ -41,6 +41,7 @@ fn needs_restart(key: &Key) -> bool {
 /// `old.store` and `new.store` can differ only in their credentials, because a reload applies
 /// nothing else in `[store]`.
 fn add_indirect_changes(old: &Settings, new: &Settings, keys: &mut BTreeSet<Key>) {
+    // `store credentials` is not a real key. It only serves as the text of its line.
     let comparisons = [
         ("store credentials", old.store != new.store),
         ("admin.token", old.admin.token != new.admin.token),

@@ -23,7 +23,7 @@ use crate::{
     config::{ConfigSource, LoadedConfig},
     failpoint,
     runtime::{shutdown::Phase, workers::Workers},
-    store::checks::id_settings::{ConfigChange, IdCheck, Mismatch},
+    store::checks::id_settings::{ChangePermission, IdCheck, Mismatch},
     telemetry::log::Log,
     tls,
 };
@@ -32,7 +32,7 @@ use crate::{
 const EXIT_MARGIN: Duration = Duration::from_secs(1);
 
 /// Runs oncegate until a signal or `POST /drain` shuts it down. The caller must stop `workers`
-/// afterwards.
+/// afterwards. `permission` says whether the ID settings may differ from those in the store.
 ///
 /// # Errors
 /// Fails if startup fails, if the proxy stops unexpectedly, or if a store that was unreachable at
@@ -40,7 +40,7 @@ const EXIT_MARGIN: Duration = Duration::from_secs(1);
 pub(crate) async fn run(
     source: ConfigSource,
     mut loaded: LoadedConfig,
-    change: ConfigChange,
+    permission: ChangePermission,
     workers: &Arc<Workers>,
     log: Log,
 ) -> Result<(), AppError> {
@@ -53,7 +53,7 @@ pub(crate) async fn run(
 
     let (reloads, reload_requests) = mpsc::channel(1);
     let (app, id_check) = tokio::select! {
-        started = App::start_on(loaded.settings, loaded.revision, change, reloads, workers) => {
+        started = App::start_on(loaded.settings, loaded.revision, permission, reloads, workers) => {
             started?
         }
         // No requests have been accepted yet, so the process can exit without draining.
@@ -180,8 +180,8 @@ impl ControlLoop {
         tokio::select! {
             signal = self.signals.next() => Event::Signal(signal),
             new = self.certificates.changed(current_tls) => Event::CertificateChanged(new),
-            // `watch` completes only if a comparison that was postponed at startup finds a
-            // mismatch.
+            // If the store was unreachable at startup, `watch` compares the ID settings later. It
+            // completes only if they differ.
             mismatch = self.id_check.watch(), if self.mismatch.is_none() => {
                 Event::IdSettingsDiffer(mismatch)
             }
@@ -192,8 +192,8 @@ impl ControlLoop {
     }
 
     /// Reloads the configuration, unless the process is draining or a signal interrupts the reload.
-    /// `request` is the `POST /reload` that waits for the result, or `None` for SIGHUP. In both
-    /// exceptions it is dropped unanswered, which the admin API reports as a 409.
+    /// `request` is the `POST /reload` that waits for the result, or `None` for SIGHUP. If the
+    /// reload is skipped or interrupted, it is dropped unanswered, and the admin API replies 409.
     async fn reload(&mut self, request: Option<ReloadRequest>) {
         if self.drain.is_some() {
             tracing::warn!("not reloaded: shutdown is in progress");

@@ -210,8 +210,8 @@ pub(crate) async fn check_unknown_in_store(settings: &store::Settings) -> Option
         Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {}
     }
 
-    // Counting needs no replication. The wait for replicas is turned off, because it would write a
-    // dummy Redis key.
+    // Counting needs no replication. The wait for replicas is turned off, because with Redis it
+    // would write a key, only to see whether the replicas acknowledge it.
     let without_replicas = store::Settings {
         wait_replicas: 0,
         ..settings.clone()

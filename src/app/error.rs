@@ -16,7 +16,7 @@ pub enum AppError {
     /// The store's file is in use or cannot be opened.
     #[error("{0}")]
     StoreFile(String),
-    /// The settings that determine record IDs differ from the store's, or the store was moved.
+    /// The configured ID settings differ from the store's, or `oncegate migrate` has moved it.
     #[error("{0}. To proceed, {remedy}", remedy = .0.remedy())]
     ConfigChanged(Mismatch),
     /// A listener cannot be bound.
@@ -58,7 +58,8 @@ pub(super) enum ReloadError {
 }
 
 impl ReloadError {
-    /// Returns the message followed by any diagnostics, which the log has as separate events.
+    /// Returns the message for whoever requested the reload. Unlike `Display`, it includes the
+    /// errors in the file.
     pub(super) fn with_diagnostics(&self) -> String {
         match self {
             Self::Invalid(diagnostics) => {

@@ -6,8 +6,8 @@
 //! 2. Check its leases against the `store.timeout` in use.
 //! 3. Load its JWT signing keys.
 //! 4. Log in to the store, if the credentials have changed.
-//! 5. Check that no record ID changes, and adopt the new ID settings. This is the last step that
-//!    can fail, because it can already write those settings to the store.
+//! 5. Check that no record ID changes, and adopt the new ID settings. This can write them to the
+//!    store, so it comes after every other step that can fail.
 //! 6. Apply the settings.
 //!
 //! | Setting | A change takes effect |
@@ -87,6 +87,7 @@ impl App {
         id_check: &mut IdCheck,
     ) -> Result<Reloaded, ReloadError> {
         let loaded = load_config(source.clone()).await?;
+        // In a container, the default store is refused, so `store.url` must be set.
         source
             .check_store_is_set(loaded.has_store_url)
             .map_err(ReloadError::NoStore)?;
@@ -120,8 +121,7 @@ impl App {
     }
 
     /// Returns the JWT verifier for `new` once it has tried to load its keys, or `None` if `new`
-    /// has no `[jwt]`. Fails if the reload would lead to a verifier that rejects every token for
-    /// lack of keys, unless the one in use does so too.
+    /// has no `[jwt]`. Fails if it gets no keys, because it would then reject every token.
     async fn load_signing_keys(
         &self,
         new: &Settings,
@@ -139,6 +139,7 @@ impl App {
             return Ok(Some(verifier));
         }
 
+        // If the verifier in use has no keys either, the reload makes nothing worse.
         let is_already_without_keys = self
             .verifier
             .as_ref()
@@ -170,8 +171,9 @@ impl App {
     /// Makes `id_check` use the ID settings of `new`. Fails if they would change record IDs, or if
     /// that cannot be ruled out.
     ///
-    /// Some ID settings are in `[store]`, and take effect only after a restart. The file is checked
-    /// for both times, so that a reload does not accept a file with which the next start fails.
+    /// Two of the ID settings, `store.namespace` and `store.hash_key`, take effect only after a
+    /// restart. The settings after the next restart are therefore checked too, so that a reload
+    /// does not accept a file with which oncegate then refuses to start.
     async fn adopt_id_settings(
         &self,
         new: &Settings,
@@ -231,7 +233,8 @@ impl App {
     ) -> Vec<&'static str> {
         self.verifier = verifier;
 
-        // The credentials come first. Any difference in `[store]` that remains needs a restart.
+        // The store's credentials are applied first, so that the next line does not count them
+        // among the changes that need a restart.
         self.settings.store.reload_credentials(&new.store);
         let needs_restart = revert_restart_only_changes(&self.settings, &mut new);
 
@@ -319,23 +322,24 @@ fn revert_restart_only_changes(in_use: &Settings, new: &mut Settings) -> Vec<&'s
     changed_names
 }
 
-/// Returns the ID settings that apply once `new` has been reloaded.
+/// Returns the ID settings that apply once `new` has been reloaded: its routes, with the namespace
+/// and the hash key that are `in_use`.
 fn id_settings_after_reload(in_use: &store::Settings, new: &Settings) -> IdSettings {
     IdSettings::new(&new.routes, &in_use.namespace, &in_use.hash_key)
 }
 
-/// Returns the ID settings that a restart with `new` would compare with the stored ones. A setting
-/// that the restart would not compare keeps its value `in_use`, so that it is not seen as a change.
+/// Like [`id_settings_after_reload`], but takes the namespace and the hash key from `new` if a
+/// change to them would make the next start fail. That depends on the kind of store.
 fn id_settings_after_restart(in_use: &store::Settings, new: &Settings) -> IdSettings {
     match in_use.location {
-        // A memory store starts empty, so the restart compares neither setting.
+        // A memory store starts empty, so both may change.
         Location::Memory => IdSettings::new(&new.routes, &in_use.namespace, &in_use.hash_key),
-        // With the embedded store, the restart compares both.
+        // The embedded store has one set of ID settings for its whole file, so neither may change.
         Location::File(_) => {
             IdSettings::new(&new.routes, &new.store.namespace, &new.store.hash_key)
         }
-        // On a server, each namespace has its own records and stored ID settings. The restart
-        // therefore compares the hash key, but never one namespace with another.
+        // On a server, each namespace has its own records and stored ID settings, so a start never
+        // compares one namespace with another. Only a new hash key counts as a change.
         Location::Postgres(_)
         | Location::Redis(_)
         | Location::Sentinel(_)

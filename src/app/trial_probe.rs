@@ -73,7 +73,8 @@ impl TrialProbe<'_> {
         let destination = lookup_service.unwrap_or(api);
         let authority = self.head.authority;
         // `run_for_operator` sends the probe as if a local client had sent the sample request, and
-        // describes each step in `steps`.
+        // describes each step in `steps`. Wherever the probe goes, its headers are rewritten with
+        // the settings of `api`.
         let outcome =
             run_for_operator(api, destination, route, &parts, authority, subject, steps).await;
         redact(steps, &credentials);

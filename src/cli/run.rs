@@ -12,7 +12,7 @@ use tokio::runtime::Runtime;
 
 use super::{Exit, config_lookup, error::CliError, output};
 use crate::{
-    app::{self, ConfigChange, Workers, log, workers},
+    app::{self, ChangePermission, Workers, log, workers},
     config::Flags,
 };
 
@@ -66,7 +66,7 @@ pub(super) fn execute(args: Args) -> Result<Exit, CliError> {
     }
 
     // The guard also flushes the log if this thread panics.
-    let (log, _flush_guard) = log::install(loaded.settings.log)
+    let (log_handle, _flush_guard) = log::install(loaded.settings.log)
         .map_err(|error| CliError::failed(format!("cannot set up logging: {error}")))?;
 
     let thread_error = |error| CliError::failed(format!("cannot start worker threads: {error}"));
@@ -77,11 +77,11 @@ pub(super) fn execute(args: Args) -> Result<Exit, CliError> {
     // With `RollbackOnly`, the ID settings must be those that the store accepted last, or those
     // that it accepted before them.
     let change = if args.accept_config_change {
-        ConfigChange::Allowed
+        ChangePermission::Allowed
     } else {
-        ConfigChange::RollbackOnly
+        ChangePermission::RollbackOnly
     };
-    let result = runtime.block_on(app::run(source, loaded, change, &workers, log));
+    let result = runtime.block_on(app::run(source, loaded, change, &workers, log_handle));
     close(runtime, workers);
 
     // The failure goes to the log. Returning it as `Err` would print it a second time, so this

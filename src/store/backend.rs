@@ -4,10 +4,14 @@
 //! it chooses the predicate, encodes, encrypts, charges the memory budget, retries, records metrics
 //! and suspends claims. `tests/shared/conformance` checks the contract.
 //!
-//! A *row* is an encoded record. It is *large* above [`HEAD_LEN`] bytes. Its *head* is its first
-//! bytes: enough for everything except a large response. Its *summary* is what a listing shows,
-//! which is the record without its response. A *tombstone* records that a claim was ended by
-//! someone other than its holder, who can then recreate the record only to store a response.
+//! - A *row* is an encoded record, with the response at its end. It is *large* above [`HEAD_LEN`]
+//!   bytes.
+//! - A row's *head* is its first bytes, which a backend returns unless it is asked for more. The
+//!   head has everything except the end of a long response. It is not the *header*, which is only
+//!   the fixed-size part that a predicate reads.
+//! - A *tombstone* is the token of a claim that was ended by a takeover or an operator. If the row
+//!   is absent, it tells the claim's holder that the store has not simply lost the row.
+//! - The *index* lists the *unresolved* rows, which are those in the claimed or unknown state.
 
 pub(crate) mod embedded;
 #[cfg(any(test, feature = "failpoints"))]
@@ -66,7 +70,8 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns a page of up to `limit` rows (at least 1), or `None` if the cursor is not from this
     /// backend. The work per call is bounded regardless of the number of rows.
     ///
-    /// A row needs only its first [`codec::SUMMARY_LEN`] bytes, and its `length` is not used.
+    /// A listing shows no responses, so each row may be cut off after [`codec::SUMMARY_LEN`] bytes,
+    /// and [`Row::length`] is ignored.
     async fn scan(
         &self,
         which: Selection,
@@ -86,7 +91,7 @@ pub trait Backend: Send + Sync + 'static {
     ) -> Result<Option<Bytes>, StoreError>;
 
     /// Looks for data loss and low capacity. Called about once per second by a running proxy, and
-    /// never by `doctor`.
+    /// never by the `oncegate doctor` command.
     async fn health(&self) -> Result<Health, StoreError>;
 
     /// Checks that the backend is reachable and accepts writes. Used for readiness.
@@ -119,8 +124,10 @@ pub trait Backend: Send + Sync + 'static {
 /// The precondition of [`Backend::write`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum When<'a> {
-    /// The row, or its absence, matches. A row whose [header](codec::decode_header) is invalid
-    /// matches nothing, except that a backend may let the holder of its token overwrite it.
+    /// The predicate holds for the row, or for its absence.
+    ///
+    /// It does not hold for a row with an invalid [header](codec::decode_header). As an exception,
+    /// a backend may accept the write if it can tell that the row has the predicate's token.
     Matches(&'a Predicate),
     /// The row exists, and [`Part::Head`] would return these bytes. Used only to delete an
     /// unreadable row.
@@ -148,6 +155,7 @@ impl When<'_> {
                 predicate.matches_absent(|token| tombstones.contains(id, token))
             }
             (Self::Matches(predicate), Some(row)) => {
+                // An unreadable row matches nothing.
                 let Ok(header) = codec::decode_header(id, &row.bytes) else {
                     return false;
                 };
@@ -173,15 +181,15 @@ impl When<'_> {
 /// The effect of [`Backend::write`].
 #[derive(Clone, Debug)]
 pub struct Change<'a> {
-    /// The purpose of the write, which determines three duties:
+    /// The purpose of the write. Depending on it, the backend has three duties:
     ///
-    /// - If it [starts an execution](WriteKind::starts_execution) and the backend finds, after
-    ///   writing, that it has lost rows, the result is [`StoreError::UnsafeClaim`].
-    /// - If it [needs replication](WriteKind::needs_replication), the backend waits for that. It
-    ///   also waits after a conflict with a row that has the new row's token, because an earlier
-    ///   attempt wrote that row, and the caller is about to rely on it.
-    /// - A [tombstone](WriteKind::leaves_tombstone) for [`When::token`] is stored atomically with
-    ///   the write.
+    /// - [`WriteKind::starts_execution`]: if the backend finds after writing that it has lost rows,
+    ///   it returns [`StoreError::UnsafeClaim`], because the key may have been used before.
+    /// - [`WriteKind::needs_replication`]: the backend returns only once its replicas have the
+    ///   write. That includes a conflict with a row that has the new row's token: an earlier
+    ///   attempt wrote that row, so the conflict counts as a success.
+    /// - [`WriteKind::leaves_tombstone`]: the backend stores a tombstone for [`When::token`],
+    ///   atomically with the write.
     pub kind: WriteKind,
     /// The row to store, which restarts its lease and retention. `None` deletes the row.
     pub row: Option<NewRow<'a>>,
@@ -193,9 +201,9 @@ pub struct NewRow<'a> {
     /// The record, from which a backend can fill columns such as the state and the expiry. It is
     /// not encrypted, so its response and request details must not be stored.
     pub record: &'a Record,
-    /// The encoded record. Only a limited amount of large rows is written at once, and a large row
-    /// counts towards that limit until these bytes and all their clones are dropped. A backend that
-    /// keeps the bytes after the write must therefore copy them.
+    /// The encoded record. A backend that keeps these bytes after the write must copy them: `Store`
+    /// limits the large writes in progress, and counts one until all clones of its bytes are
+    /// dropped.
     pub bytes: Bytes,
 }
 
@@ -213,8 +221,8 @@ pub enum Written {
 /// A stored row, or its first bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
-    /// The whole row, or its head. A backend chooses one head length per row, between
-    /// [`codec::SUMMARY_LEN`] and [`HEAD_LEN`].
+    /// The whole row, or its head. A backend may cut a head off anywhere from
+    /// [`codec::SUMMARY_LEN`] to [`HEAD_LEN`] bytes, but always at the same place for the same row.
     pub bytes: Bytes,
     /// The length of the whole row in bytes.
     pub length: usize,
@@ -234,8 +242,8 @@ impl Row {
 pub enum Part<'a> {
     /// The head, which for a small row is all of it.
     Head,
-    /// The whole row that starts with this head. If the row has been replaced, any part of the new
-    /// one may be returned.
+    /// The whole row, given its head from an earlier call. If the row has been replaced since, any
+    /// part of the new one may be returned, so the caller must check the result.
     Full(&'a Row),
 }
 
@@ -244,9 +252,9 @@ pub enum Part<'a> {
 pub enum Selection {
     /// Every row.
     All,
-    /// The claimed and unknown rows in ID order, with [`Cursor::After`]. The work does not depend
-    /// on the number of completed rows. They may come from an advisory index, because no decision
-    /// about a request depends on them.
+    /// The unresolved rows in ID order. The cursor is a [`Cursor::After`], and the work does not
+    /// depend on the number of completed rows. The index may miss rows, because no decision about
+    /// a request depends on it.
     Unresolved,
 }
 

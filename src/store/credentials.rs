@@ -58,7 +58,7 @@ pub struct CredentialSource {
 struct State {
     /// `None` if the setting refers to no file.
     reader: Option<CredentialReader>,
-    /// The value at the latest reload.
+    /// The setting's value at the latest reload of the configuration, if there was one.
     reloaded: Option<Credentials>,
     /// The credentials that a server has accepted, most recent first.
     accepted: Vec<Credentials>,
@@ -116,7 +116,8 @@ impl CredentialSource {
     }
 
     /// Records that a server accepted `credentials`. `preferred` is the first candidate that was
-    /// tried. If the server accepted only an earlier password, this warns once about `preferred`.
+    /// tried. If the server accepted another password instead, this logs a warning, once for each
+    /// value of `preferred`.
     pub(super) fn record_accepted(&self, credentials: &Credentials, preferred: &Credentials) {
         let mut state = self.state.lock();
         state.accepted.retain(|known| known != credentials);

@@ -16,11 +16,12 @@ pub enum StoreError {
     /// The store replied with an error, to the operation or to the login.
     #[error("the store rejected the operation: {0}")]
     Refused(Refusal),
-    /// PostgreSQL rejected a write because the database is read-only (SQLSTATE 25006). This is a
-    /// refusal like [`Self::Refused`], except that it does not end by itself.
+    /// PostgreSQL rejected a write because the database is read-only (SQLSTATE 25006). Requests
+    /// treat this like [`Self::Refused`]. `oncegate migrate` tells the two apart, because a
+    /// read-only store needs no mark.
     #[error("the store rejected the operation: {0}")]
     ReadOnly(String),
-    /// Writes are disabled until the process restarts.
+    /// The embedded store has failed, and accepts no writes until the process restarts.
     #[error("the store is no longer writable: {0}")]
     Frozen(String),
     /// New claims are suspended.
@@ -50,8 +51,9 @@ pub enum LoadError {
     /// It does not fit in the available `limits.body_memory`.
     #[error("stored response exceeds available `limits.body_memory`")]
     MemoryLimit,
-    /// A record with an outcome was deleted while it was being read. A claim must not be repeated,
-    /// because it would succeed and execute the operation again.
+    /// A large record takes two reads, and one with an outcome was deleted between them. If a claim
+    /// found that record, the claim must not be retried: it would now succeed, and the operation
+    /// would execute again.
     #[error("the record was deleted while it was being read")]
     Disappeared,
 }
@@ -91,8 +93,8 @@ impl StoreError {
         }
     }
 
-    /// Returns whether a claim that failed with this error is followed by a read of its record.
-    /// These errors come from a store that refuses writes, but is expected to answer reads.
+    /// Returns whether the store is expected to answer reads, although it refused a claim with this
+    /// error. The record is then read instead, so that replays still work.
     pub(super) fn allows_read_instead(&self) -> bool {
         match self {
             Self::Suspended(_) | Self::Refused(_) | Self::ReadOnly(_) => true,
@@ -106,12 +108,11 @@ impl StoreError {
         }
     }
 
-    /// Converts the error of a later step of an operation, once an earlier step has written or
-    /// found a record.
+    /// Converts an error that occurred after the same store operation had already written or found
+    /// a record. Errors that say "nothing happened" become [`Self::Indeterminate`].
     ///
-    /// An error such as `Unreachable` tells the caller that nothing happened, and may allow a
-    /// bypass. That is true of the later step, but not of the whole operation, so such an error
-    /// becomes [`Self::Indeterminate`].
+    /// For example, a claim finds a record, and the connection fails before its response is read.
+    /// `Unreachable` would let `store_down = "bypass"` forward the request and execute it again.
     #[must_use]
     pub(super) fn for_existing_record(self) -> Self {
         match self {

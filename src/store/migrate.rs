@@ -2,14 +2,19 @@
 //!
 //! 1. Make every check that can refuse the move.
 //! 2. [`mark`] the source as moved, and wait until all of its instances obey the mark.
-//! 3. [`copy`] the records, each claim once it has ended.
-//! 4. List the source again, and compare that [`inventory`] with the earlier ones.
+//! 3. [`copy`] the records. A claim is copied only once its lease is no longer running.
+//! 4. List the source again, to verify that nothing was lost or changed meanwhile.
 //! 5. Write the destination's ID settings, and make the mark final.
 //!
-//! The *mark* is a member of the source's ID settings that stops its instances from using it.
-//! `checks::identity` explains why the wait in step 2 is long enough. An *inventory* is the result
-//! of one listing of the source. There are three: the *survey* of step 1, one made during the copy,
-//! and that of step 4. A *conflict* is an ID under which the two stores have different records.
+//! A store keeps its ID settings in one value with its [`Identity`]: a random store ID, and any
+//! [`Mark`]. Every mark stops the store's instances from using it. Step 2 sets `Copying`, which
+//! becomes `Final` in step 5, or `RecordsLost` if the source loses records before that. A *run* is
+//! one execution of `oncegate migrate`, and one that has failed can be repeated.
+//!
+//! An [`inventory`] is the result of one listing of the source. Step 4 compares three: that of the
+//! completed records in step 1 (the *survey*), one made during the copy, and its own.
+//!
+//! A *conflict* is an ID under which the two stores have different records.
 
 mod copy;
 mod error;
@@ -38,7 +43,8 @@ use super::{
     rows::encoder::RecordEncoder,
 };
 
-/// The least `store.timeout`. The default suits a waiting request, but not a whole page of writes.
+/// A shorter `store.timeout` is raised to this. Its default suits the single write of a request,
+/// but a migration writes many records at once.
 const MIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 const STILL_MARKED: &str = "the source stays marked as moved, so its instances answer protected \
@@ -48,8 +54,8 @@ const STILL_MARKED: &str = "the source stays marked as moved, so its instances a
 pub(crate) struct Migration<'a> {
     from: Settings,
     to: Settings,
-    /// The ID settings of the instances that will use the destination.
-    own: &'a IdSettings,
+    /// The ID settings in the configuration of the instances that will use the destination.
+    id_settings: &'a IdSettings,
     messages: Messages<'a>,
 }
 
@@ -74,7 +80,7 @@ impl<'a> Migration<'a> {
     pub(crate) fn new(
         from: Settings,
         to: Settings,
-        own: &'a IdSettings,
+        id_settings: &'a IdSettings,
         messages: Messages<'a>,
     ) -> Self {
         let timeout = to.timeout.max(MIN_TIMEOUT);
@@ -90,7 +96,7 @@ impl<'a> Migration<'a> {
         Self {
             from,
             to: Settings { timeout, ..to },
-            own,
+            id_settings,
             messages,
         }
     }
@@ -110,11 +116,13 @@ impl<'a> Migration<'a> {
         checked.source = self.mark_source(checked.source).await?;
         let result = self.transfer(&mut checked).await;
 
-        // If this run has set a mark that is still in place but not final, the source's instances
-        // stay stopped, so the operator is warned. After `MarkLost`, the error has its own advice.
+        // A move that did not finish leaves the source marked and its instances stopped, so the
+        // operator is warned. `MarkLost` is the exception: the mark may no longer be the one that
+        // this run set, and the error has its own advice.
         let is_finished = result.as_ref().is_ok_and(|tally| tally.conflicts == 0);
         let has_lost_mark = matches!(result, Err(MigrateError::MarkLost(_)));
-        if checked.source.has_own_mark && !is_finished && !has_lost_mark {
+        let is_marked_by_this_run = checked.source.has_own_mark;
+        if is_marked_by_this_run && !is_finished && !has_lost_mark {
             (self.messages.warning)(STILL_MARKED);
         }
         result
@@ -150,11 +158,13 @@ impl<'a> Migration<'a> {
 
         let source = Side::open(Role::Source, &self.from, Access::Read).await?;
         let source_settings = source.settings.as_deref();
-        // The destination is not open yet, so this compares only the source and the configuration.
+        // `check_migration` requires that the configuration and the stores derive the same record
+        // IDs. It is called again once the destination is open.
         let no_destination = None;
-        check_migration(self.own, source_settings, no_destination)
+        check_migration(self.id_settings, source_settings, no_destination)
             .map_err(MigrateError::Refused)?;
 
+        // The survey uses the encoder to check that the configuration has the encryption key.
         let encoder = RecordEncoder::new(&self.to.keys);
         let survey = Survey::take(&source, &encoder, self.messages.progress).await?;
         if survey.count == 0 && source_settings.is_none() {
@@ -163,8 +173,11 @@ impl<'a> Migration<'a> {
 
         let destination = Side::open(Role::Destination, &self.to, destination_access).await?;
         check_identities(&source.identity(), &destination.identity())?;
-        check_migration(self.own, source_settings, destination.settings.as_deref())
+        let destination_settings = destination.settings.as_deref();
+        check_migration(self.id_settings, source_settings, destination_settings)
             .map_err(MigrateError::Refused)?;
+
+        // A claim with a running lease would show that an instance is using the destination.
         destination.check_no_lease(self.messages.progress).await?;
 
         Ok(Checked {
@@ -184,8 +197,8 @@ impl<'a> Migration<'a> {
 
         let mut source = match source.reopen_for_writing(&self.from).await {
             Ok(source) => source,
-            // Only the reopening of a file can fail, as it does on a read-only volume. That attempt
-            // has closed the file, so it is opened for reading again, and copied without a mark.
+            // Only an embedded store has to be reopened, which fails on a read-only volume. Its
+            // file is now closed, so it is opened for reading again, and copied without a mark.
             Err(error) => {
                 let source = Side::open(Role::Source, &self.from, Access::Read).await?;
                 self.warn_unmarked(&error);
@@ -193,17 +206,17 @@ impl<'a> Migration<'a> {
             }
         };
 
-        // A source without ID settings gets these to hold the mark.
-        let first_settings = encode_first(self.own);
-        match mark::set(&mut source, &first_settings).await {
+        // The mark is stored within the ID settings, so a source that has none gets these.
+        let fallback_settings = encode_first(self.id_settings);
+        match mark::set(&mut source, &fallback_settings).await {
             Ok(()) => {}
             Err(error @ MigrateError::ReadOnly(..)) => self.warn_unmarked(&error),
             Err(error) => return Err(error),
         }
 
-        // This waits even if an earlier run had already marked the source, because that may have
-        // been only a moment ago. No instance can be using a source whose file this process has
-        // locked.
+        // Every instance obeys a new mark within `NOTICE_TIME`. This waits even if an earlier run
+        // had marked the source, because that may have been only a moment ago. An embedded store
+        // needs no wait: this process has locked its file, so no instance is using it.
         if source.has_own_mark && !source.holds_file_lock {
             let seconds = NOTICE_TIME.as_secs();
             (self.messages.progress)(&format!(
@@ -226,8 +239,8 @@ impl<'a> Migration<'a> {
         let (tally, copied) = self.copier(checked).copy().await?;
         checked.destination.check_health().await?;
 
-        // The survey is dropped before the next listing, so that at most two inventories are in
-        // memory.
+        // The survey's inventory is dropped before `verify` makes another, so that at most two are
+        // in memory.
         let completed_before = std::mem::take(&mut checked.survey.completed);
         let gone_before_copy = completed_before.gone_from(&copied);
         drop(completed_before);
@@ -239,7 +252,7 @@ impl<'a> Migration<'a> {
         Ok(tally)
     }
 
-    /// Lists the source again, and fails if any of these has happened:
+    /// Takes step 4. Lists the source again, and fails if any of these has happened:
     ///
     /// 1. The source's ID settings, including the mark, have changed.
     /// 2. A record has disappeared before its expiry: since it was `copied`, or between the survey
@@ -254,6 +267,9 @@ impl<'a> Migration<'a> {
         let source = &checked.source;
         (self.messages.progress)("listing the source again");
         let current = source.inventory().await?;
+
+        // This fails if the ID settings have changed. If they are gone, it also tries to set the
+        // mark `RecordsLost`.
         mark::confirm_or_record_loss(source).await?;
 
         // A record that is in neither store is lost. One that was copied and then deleted from the
@@ -276,10 +292,11 @@ impl<'a> Migration<'a> {
         }
     }
 
-    /// Makes the destination ready for use, and the source's mark final.
+    /// Takes step 5. Makes the destination ready for use, and the source's mark final.
     async fn complete(&self, checked: &mut Checked) -> Result<(), MigrateError> {
-        // A Redis that may evict records never reports that it is full. It has evicted some if a
-        // second pass would copy any.
+        // A Redis that may evict records never reports that it is full. The stores are
+        // therefore compared again, without writing. There, `copied` counts the records that the
+        // destination lacks.
         if self.to.allow_eviction {
             let second_pass = self.copier(checked).compare().await?;
             if second_pass.copied > 0 {
@@ -306,7 +323,7 @@ impl<'a> Migration<'a> {
         let settings = match (&checked.source.settings, &destination.settings) {
             (Some(of_source), _) => of_source.clone(),
             (None, Some(of_destination)) => of_destination.clone(),
-            (None, None) => encode_first(self.own),
+            (None, None) => encode_first(self.id_settings),
         };
 
         // `apply_to` replaces the store ID and the mark in `settings`, so the source's are not
@@ -360,10 +377,12 @@ fn check_identities(source: &Identity, destination: &Identity) -> Result<(), Mig
     match &source.moved {
         None | Some(Mark::Copying { .. }) => Ok(()),
         Some(Mark::RecordsLost) => Err(mark::records_lost("it was not copied completely")),
+        // An earlier run has finished this same move.
         Some(Mark::Final { destination: id }) if destination.store_id.as_ref() == Some(id) => {
             Ok(())
         }
-        // The source lacks whatever that store has recorded since.
+        // The records were moved to a third store. The source lacks whatever that has recorded
+        // since, so it must not be copied again.
         Some(Mark::Final { destination: id }) => Err(MigrateError::AlreadyMoved(id.clone())),
     }
 }

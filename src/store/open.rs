@@ -26,7 +26,7 @@ use crate::{BoxError, runtime::memory_budget::MemoryBudget};
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
-/// Opens the configured backend. Each runtime in `workers` may get its own connection.
+/// Opens the configured backend. With Redis, each runtime in `workers` may get its own connection.
 ///
 /// If a server is unreachable, the backend still opens, and its operations fail until it connects.
 ///
@@ -190,7 +190,8 @@ pub async fn inspect(settings: &Settings) -> Vec<Finding> {
 /// # Errors
 /// Returns a message without secrets if a server rejects the credentials or cannot be reached.
 pub async fn check_credentials(settings: Settings) -> Result<(), String> {
-    // Without the sources of rotated credentials, only the credentials in `settings` are tried.
+    // `rotation` supplies credentials that have changed since startup. It is emptied, so that only
+    // the credentials in `settings` are tried.
     let settings = Settings {
         rotation: Rotation::default(),
         ..settings

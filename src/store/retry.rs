@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::{Store, StoreError};
 
 /// The retry deadline, as a multiple of `store.timeout`.
-const MAX_TIMEOUTS: u32 = 4;
+const TIMEOUT_FACTOR: u32 = 4;
 
 /// The pause between two attempts, which avoids a busy loop when they fail immediately.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
@@ -37,7 +37,7 @@ pub(crate) async fn swap_with_retry(
     write: &Write,
     timeout: Duration,
 ) -> Result<RetriedSwap, StoreError> {
-    let deadline = Instant::now() + timeout * MAX_TIMEOUTS;
+    let deadline = Instant::now() + timeout * TIMEOUT_FACTOR;
     // This holds the latest error after which the write may still be applied.
     let mut in_doubt = None;
 
@@ -56,8 +56,8 @@ pub(crate) async fn swap_with_retry(
             // These errors describe what the store holds now, so they replace the doubt about an
             // earlier attempt.
             StoreError::Corrupt(_) | StoreError::UnsafeClaim(_) => return Err(error),
-            // The swap found a record, but could not load its response. If that record has been
-            // deleted since, a repeated claim would succeed and execute the operation again.
+            // The swap found a record, but could not load its response. This is not retried: if the
+            // record has been deleted since, a claim would succeed and execute the operation again.
             StoreError::NotLoaded(_) => false,
             StoreError::Indeterminate(_) | StoreError::Busy => true,
             // Requests must not queue for a store that is down, so these errors are retried only

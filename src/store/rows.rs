@@ -1,6 +1,9 @@
-//! Converts between records and a backend's *rows* (encoded records), within the memory budget. A
-//! row is *large* above [`HEAD_LEN`] bytes. A backend first returns only its *head*: the first
-//! bytes, which hold everything but the response.
+//! Converts between records and a backend's *rows* (encoded records), within the memory budget.
+//!
+//! A backend first returns only a row's *head*: at most [`HEAD_LEN`] bytes from its start. The head
+//! is often the whole row, and always holds everything but the response. A row is *large* if its
+//! head is not all of it, so that its response takes a second read. A response is large if it has
+//! more than `HEAD_LEN` bytes before compression.
 //!
 //! A large response is the only part of a record that can exhaust memory or a slow link, so three
 //! limits apply here, for every backend:
@@ -80,9 +83,9 @@ impl RowCodec {
 
     /// Encodes a record whose response has `response_size` bytes.
     ///
-    /// A large one first waits for its turn, and fails with [`StoreError::Busy`] if that takes
-    /// longer than `store.timeout`. The wait does not count towards the timeout of the write
-    /// itself, because a write that times out has to be sent again.
+    /// A large response first waits for write permits, and fails with [`StoreError::Busy`] if that
+    /// takes longer than `store.timeout`. Waiting here leaves the write itself its whole timeout,
+    /// which matters because a write that times out has to be sent again.
     pub(super) async fn encode<'a>(
         &self,
         id: &RecordId,
@@ -96,7 +99,7 @@ impl RowCodec {
             });
         }
 
-        // The permit is released when the last reference to the bytes is dropped.
+        // `with_guard` keeps the permit until the last reference to the bytes is dropped.
         let permit = Box::pin(self.acquire_write_permit(response_size)).await?;
         let bytes = self.encoder.encode(id, record).into();
         Ok(NewRow {
@@ -136,12 +139,13 @@ impl RowCodec {
         self.decode(backend, id, row, |_| true).await
     }
 
-    /// Decodes `row`, and reads the rest of a large one if the record `needs_response`. Returns
-    /// `None` if the record changed or expired during that read.
+    /// Decodes `row`. A large response is read and decoded only if `needs_response` returns true,
+    /// which it must decide from the rest of the record. Returns `None` if the record changed or
+    /// expired before its response could be read.
     ///
     /// # Errors
-    /// Returns `NotLoaded`, `Corrupt` or `Indeterminate`. Never returns `Unreachable`, because a
-    /// record was seen.
+    /// Returns `NotLoaded`, `Corrupt` or `Indeterminate`. Never returns `Unreachable`, which could
+    /// let a request bypass the store although its record exists.
     pub(super) async fn decode(
         &self,
         backend: &dyn Backend,
@@ -149,7 +153,7 @@ impl RowCodec {
         row: Row,
         needs_response: impl FnOnce(&Record) -> bool,
     ) -> Result<Option<StoredRecord>, StoreError> {
-        // A row whose age the backend cannot tell counts as corrupt.
+        // `idle` is the time since the last write. A row without it counts as corrupt.
         let idle = row.idle.map_err(StoreError::Corrupt)?;
 
         let contents = Contents::of(&row);
@@ -187,12 +191,9 @@ impl RowCodec {
 
     /// Reads the rest of a large row to complete `stored`, which was decoded from `head`.
     ///
-    /// If the record is replaced or removed between the two reads, the result depends on why:
-    ///
-    /// - A claim has ended, an unknown outcome was replaced, or the record may have expired. These
-    ///   are normal, and give `None`, after which the caller may try again.
-    /// - An outcome was deleted before it could expire. That gives [`LoadError::Disappeared`],
-    ///   because another try would treat the key as new.
+    /// The record can change between the read of `head` and this one. The result is then `None`,
+    /// after which the caller may try again. But if a stored outcome was deleted before it could
+    /// expire, another try would treat the key as new. That gives [`LoadError::Disappeared`].
     async fn load_response(
         &self,
         backend: &dyn Backend,
@@ -221,24 +222,25 @@ impl RowCodec {
             read().await
         };
 
-        let is_outcome_removed = match result {
+        let was_outcome_deleted = match result {
             Ok(record) => {
                 return Ok(Some(StoredRecord {
                     record,
                     idle: stored.idle,
                 }));
             }
-            // A record was seen, so an error such as `Unreachable` becomes `Indeterminate`.
+            // The record exists, so an error such as `Unreachable` becomes `Indeterminate`.
             Err(ReadError::Store(error)) => return Err(error.for_existing_record()),
-            // A completed record is never overwritten, so any change means that it was deleted
-            // first.
+            // Claims and unknown outcomes are overwritten in normal use. A completed record never
+            // is, so it must have been deleted before the new one was written.
             Err(ReadError::Changed) => is_completed,
-            // This is false for a claim, even an expired one, whose holder may delete it.
+            // A completed or unknown outcome should have stayed. A claim is not an outcome, even
+            // after its lease has expired, because its holder may still release it.
             Err(ReadError::Gone) => stored.record.has_recorded_outcome(),
         };
 
         let may_have_expired = started.elapsed() >= stored.min_time_to_live();
-        if is_outcome_removed && !may_have_expired {
+        if was_outcome_deleted && !may_have_expired {
             Err(LoadError::Disappeared.into())
         } else {
             Ok(None)
@@ -254,7 +256,7 @@ impl RowCodec {
         head: &Row,
         deadline: Instant,
     ) -> Result<Record, ReadError> {
-        let busy = || {
+        let queue_timeout = || {
             StoreError::Indeterminate(
                 "too many large responses are being read from the store".into(),
             )
@@ -262,11 +264,11 @@ impl RowCodec {
 
         // A reader that waited for a failed shared read may already be past its deadline.
         if Instant::now() >= deadline {
-            return Err(busy().into());
+            return Err(queue_timeout().into());
         }
         let _permit = timeout_at(deadline, self.read_permits.acquire())
             .await
-            .map_err(|_| busy())?;
+            .map_err(|_| queue_timeout())?;
 
         // The body's length is not known yet, so the row's length is reserved as an estimate.
         let mut reservation = self.budget.reserve();
@@ -347,8 +349,8 @@ fn attach_reservation(record: &mut Record, mut reservation: Reservation) -> Resu
     Ok(())
 }
 
-/// Grows `reservation` to hold a body of `length` bytes. A small body may exceed the budget
-/// slightly.
+/// Grows `reservation` to hold a body of `length` bytes. Fails if the budget has no room, except
+/// that a small body may exceed the budget slightly.
 fn reserve_for_body(reservation: &mut Reservation, length: usize) -> Result<(), StoreError> {
     let is_reserved = reservation.cover(Need::Replay {
         body_length: length as u64,

@@ -37,14 +37,16 @@ pub struct Settings {
     pub wait_replicas: u32,
     /// The credentials for the Sentinels.
     pub sentinel_auth: Option<Credentials>,
-    /// Where new connections get credentials that have changed since startup.
+    /// Where new connections get credentials that have changed since startup, through a reload or
+    /// in a secret file. Clones of these settings share it, including the one in an open store.
     pub rotation: Rotation,
 }
 
 impl Settings {
-    /// Returns these settings with the credentials of `new`, if those differ and are for the same
-    /// address.
+    /// Returns a copy with the credentials of `new`, with which a reload can test them. Returns
+    /// `None` if they are unchanged, or if `new` has another address.
     pub fn with_credentials_of(&self, new: &Self) -> Option<Self> {
+        // A `Location` holds both the address and the credentials of `store.url`.
         let is_changed = self.location != new.location || self.sentinel_auth != new.sentinel_auth;
         if !is_changed || !self.location.has_same_address(&new.location) {
             return None;
@@ -67,6 +69,7 @@ impl Settings {
         self.location = new.location.clone();
         self.sentinel_auth = new.sentinel_auth.clone();
 
+        // An open store has its own clone of the fields above, but shares `rotation`.
         let url_credentials = new.location.credentials();
         self.rotation.url.reload(url_credentials, &new.rotation.url);
 
@@ -80,7 +83,8 @@ impl Settings {
 /// The default `store.quarantine`. Most clients stop retrying automatically within a minute.
 pub(crate) const QUARANTINE: Duration = Duration::from_secs(60);
 
-/// The parsed `store.url`. In [`Settings`], it includes `store.password`.
+/// The parsed `store.url`. By the time it is part of [`Settings`], `store.password` has been merged
+/// into its credentials.
 #[derive(Clone, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "lowercase")]
 pub enum Location {
@@ -185,14 +189,14 @@ pub struct PostgresAddress {
     pub database: Option<String>,
     /// The role and its password. Without a role, the operating system's user name is sent.
     pub credentials: Credentials,
-    /// `sslmode`, which does not apply to Unix sockets. In [`Settings`], it reflects `PGSSLMODE`
-    /// and `[store.tls]`.
+    /// `sslmode`, which does not apply to Unix sockets. By the time it is part of [`Settings`],
+    /// `PGSSLMODE` and `[store.tls]` have been taken into account.
     pub ssl_mode: Option<SslMode>,
     /// `sslrootcert`: a file, or `system`.
     pub root_cert: Option<String>,
     /// `channel_binding`
     pub channel_binding: ChannelBinding,
-    /// `target_session_attrs=read-write`
+    /// Whether the URL has `target_session_attrs=read-write`.
     pub requires_writes: bool,
     /// `application_name`
     pub application_name: String,

@@ -1,23 +1,22 @@
 //! The writes of a [`Store`], and the checks that decide whether a claim may be used.
 //!
-//! A *suspension* is a period in which the store refuses new claims. Other writes continue, except
-//! that a store that `oncegate migrate` has marked as *moved* accepts only those of running
-//! executions.
+//! Most writes are simply sent to the backend. A claim needs more care, because it lets a request
+//! execute. It is subject to *suspensions*, the periods in which the store refuses new claims:
 //!
-//! Most writes are simply sent to the backend. A claim takes these steps:
+//! 1. During a suspension, the claim is refused without being sent.
+//! 2. A claim that was stored may be used only if `oncegate migrate` has not *marked* the store,
+//!    which it does before it moves the records to another store.
+//! 3. A suspension may begin while the claim is being written, so that is checked again.
+//! 4. If the claim of a new key was refused, in step 1 or by the backend, the record is read
+//!    instead, so that replays still work.
+//! 5. [`StoreError::Unreachable`] is the only error after which `store_down = "bypass"` forwards a
+//!    request unprotected. If the store is marked or has lost data, another error replaces it.
 //!
-//! 1. It is sent, unless there is a suspension, which counts as a refusal.
-//! 2. If it was stored, a recent read must have shown that the store is not moved.
-//! 3. If it was stored or found a record, that result is checked against any suspension that has
-//!    begun since step 1.
-//! 4. If the claim of a new key was refused, the record is read instead, so that replays still
-//!    work.
-//! 5. With `store_down = "bypass"`, the proxy forwards a request unprotected after
-//!    [`StoreError::Unreachable`], and after no other error. That error is replaced wherever a
-//!    bypass could execute a duplicate.
+//! Steps 2 and 3 can fail with [`StoreError::UnsafeClaim`]. It means that the claim is in the
+//! store, but must be released unused.
 //!
-//! [`StoreError::UnsafeClaim`] tells the caller that its claim is in the store, but must be
-//! released unused.
+//! A mark causes the suspension [`SuspendReason::Moved`]. Unlike the others, it refuses every
+//! write, except those of a request that already holds a claim.
 //!
 //! A *row* is an encoded record, and its *head* is its first bytes, which hold everything but a
 //! large response.
@@ -46,16 +45,16 @@ impl Store {
     /// Atomically applies `write` if the record matches `expect`, as specified by
     /// [`Transition::new`].
     ///
-    /// Makes one attempt. On success the write is as durable as the backend allows. A refused swap
-    /// returns the existing record, but omits a large response unless [`Write::needs_response`] is
-    /// true.
+    /// Makes one attempt. On success the write is as durable as the backend allows. If the record
+    /// does not match, the result is a *conflict*. It has the existing record, but omits a large
+    /// response unless [`Write::needs_response`] is true.
     pub async fn swap(
         &self,
         id: &RecordId,
         expect: Expect,
         write: &Write,
     ) -> Result<SwapResult, StoreError> {
-        // Rare paths are boxed, because this future is part of every request's.
+        // Rare paths are boxed, to keep the future of every request small.
         if let (Expect::Unreadable, Write::Delete) = (expect, write) {
             return Box::pin(self.delete_unreadable(id)).await;
         }
@@ -63,7 +62,7 @@ impl Store {
             return self.write(id, expect, write).await;
         };
 
-        // Step 1.
+        // Step 1: send the claim, unless there is a suspension.
         let written = match self.suspensions.reason() {
             Some(reason) => Err(StoreError::Suspended(reason)),
             None => self.write(id, expect, write).await,
@@ -71,22 +70,22 @@ impl Store {
 
         match written {
             Ok(swapped) => {
-                // Step 2. Without such a read, `confirm_unmarked` makes one. It fails with
-                // `UnsafeClaim` unless that read finds no mark.
+                // Step 2: rule out a mark. A background task looks for one every second. If it
+                // has no recent result, `confirm_unmarked` looks now.
                 if !self.identity.is_recently_unmarked() && is_claim_stored(*token, &swapped) {
                     Box::pin(self.confirm_unmarked()).await?;
                 }
 
-                // Step 3.
+                // Step 3: check for a suspension that has begun since step 1.
                 self.check_new_suspension(*token, swapped)
             }
-            // Steps 4 and 5.
+            // Steps 4 and 5: read the record of a refused claim, and prevent an unsafe bypass.
             Err(refusal) if expect == Expect::Absent && refusal.allows_read_instead() => {
                 Box::pin(self.read_instead_of_claim(id, *token, refusal))
                     .await
                     .map_err(|error| self.prevent_unsafe_bypass(error))
             }
-            // Step 5.
+            // Step 5, for any other error.
             Err(error) => Err(self.prevent_unsafe_bypass(error)),
         }
     }
@@ -114,15 +113,16 @@ impl Store {
         write: &Write,
         transition: &Transition,
     ) -> Result<SwapResult, StoreError> {
-        // A running execution must still store its outcome, because `migrate` waits for it.
+        // The holder of a claim may write to a marked store, because `migrate` waits for the
+        // outcomes of running executions.
         let is_by_holder = matches!(expect, Expect::HeldBy(_));
         if !is_by_holder {
             self.check_not_moved()?;
         }
         let backend = self.backend()?;
 
-        // Between two health checks, the store's usage is estimated from the larger responses that
-        // are written.
+        // A periodic health check measures how full the store is. Until the next one, `usage`
+        // estimates that by adding up the larger responses that are written.
         let response_size = write.response_size();
         let counts_toward_usage = response_size >= MIN_ESTIMATED_BYTES;
         let pending_usage = if counts_toward_usage {
@@ -143,13 +143,14 @@ impl Store {
             .write(id, When::Matches(&transition.when), &change)
             .await;
 
-        // Only a limited amount of large rows is written at once (see `rows`). Dropping `change`
-        // lets the next one start.
+        // `rows.encode` limits how much is written at once. Dropping the row in `change` lets the
+        // next large write start.
         drop(change);
         drop(pending_usage);
 
-        // Two cases need a health check at once: so much has been written that the usage must be
-        // measured again, or the backend has found a data loss, which the check reports.
+        // Run the health check early if so much has been written that the usage must be measured
+        // again. Do so too after `UnsafeClaim`, with which a backend says that it may have lost
+        // data, so that the health check reports the loss.
         let is_measurement_due = counts_toward_usage && self.usage.is_check_due();
         let is_unsafe_claim = matches!(written, Err(StoreError::UnsafeClaim(_)));
         if is_measurement_due || is_unsafe_claim {
@@ -161,14 +162,16 @@ impl Store {
             Written::Created => return Ok(SwapResult::created(expect)),
             Written::Changed => return Ok(SwapResult::Applied),
             Written::Conflict(None) => None,
-            // The result is `None` if the record changed or expired while its response was read.
+            // `decode` may need a second read for a large response. It returns `None` if the record
+            // has changed or expired by then.
             Written::Conflict(Some(row)) => {
                 self.rows
                     .decode(backend, id, row, |current| write.needs_response(current))
                     .await?
             }
         };
-        // This gives a `Conflict`, except that a holder's repeated completion counts as `Applied`.
+        // The record did not match. That is a `Conflict`, unless the holder of a claim is repeating
+        // a completion that is already stored, which counts as `Applied`.
         Ok(SwapResult::refused(expect, write, current))
     }
 
@@ -181,7 +184,8 @@ impl Store {
         let Some(reason) = self.suspensions.reason() else {
             return Ok(swapped);
         };
-        // A suspension for lack of space casts no doubt on the result.
+        // After data loss, after a move or with unverified ID settings, a key that has no record
+        // may still have been used. A suspension for lack of space casts no such doubt.
         if !reason.may_hide_records() {
             return Ok(swapped);
         }
@@ -204,9 +208,11 @@ impl Store {
     /// Returns the existing record after a claim was refused with `refusal`, so that replays work
     /// while the store is suspended, full or read-only.
     ///
+    /// Replays are allowed unless the store was moved or its ID settings are unverified.
+    ///
     /// | The read finds | Result |
     /// |---|---|
-    /// | This very claim | An error which says that the claim may be stored |
+    /// | The claim with `token` | `UnsafeClaim` during a suspension, else `Indeterminate` |
     /// | Another record, if replays are allowed | A conflict with that record |
     /// | A record that cannot be loaded, if replays are allowed | The error of the read |
     /// | An unreachable store, during a suspension | The error of the read |
@@ -229,7 +235,7 @@ impl Store {
             // check for data loss or wait for replication, as a successful write does.
             Ok(Some(found)) if found.record.token == token => match suspension {
                 Some(reason) => Err(StoreError::UnsafeClaim(reason)),
-                // This makes the refusal `Indeterminate`.
+                // A refusal would say that nothing is stored. This turns it into `Indeterminate`.
                 None => Err(refusal.for_existing_record()),
             },
             Ok(current @ Some(_)) if allows_replay => Ok(SwapResult::Conflict { current }),
@@ -254,7 +260,8 @@ impl Store {
         if self.is_suspended_for(SuspendReason::Moved) {
             return StoreError::Suspended(SuspendReason::Moved);
         }
-        // The retries of lost keys are expected now, and a bypass would execute them again.
+        // Clients may still be retrying the keys whose records were lost. A bypass would execute
+        // those operations again.
         if self.is_suspended_for(SuspendReason::DataLoss) {
             return StoreError::Suspended(SuspendReason::DataLoss);
         }
@@ -262,7 +269,7 @@ impl Store {
     }
 
     /// Deletes the record only if it cannot be decoded. Such a record has no usable token, so the
-    /// write is conditional on its first bytes.
+    /// write is conditional on the head of its row.
     async fn delete_unreadable(&self, id: &RecordId) -> Result<SwapResult, StoreError> {
         let changed =
             || StoreError::Indeterminate("the record changed while it was being released".into());
@@ -273,7 +280,7 @@ impl Store {
             return Ok(SwapResult::Conflict { current: None });
         };
 
-        // The response is decoded too, because it can be corrupt even if the first bytes are valid.
+        // The response is decoded too, because it can be corrupt even if the head is valid.
         match self.rows.decode_whole(backend, id, head.clone()).await {
             Err(StoreError::Corrupt(_)) => {}
             Err(error) => return Err(error),
@@ -311,7 +318,7 @@ impl Store {
         Ok(written? == Written::Changed)
     }
 
-    /// Refuses a write to a store that is marked as moved, because the new store would not get it.
+    /// Refuses a write to a marked store, because the store that replaces it would not get it.
     fn check_not_moved(&self) -> Result<(), StoreError> {
         // `reason` returns only the most restrictive of the active reasons. `Moved` is the most
         // restrictive of all, so it is returned whenever it is active.

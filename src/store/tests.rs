@@ -1,4 +1,15 @@
 //! Tests of [`Store`] over a stub backend, which the tests of other modules use too.
+//!
+//! Many tests run once for each `SuspendReason`. Every reason stops new claims, and they differ as
+//! follows. A *bypass* forwards a request unprotected while the store is unreachable.
+//!
+//! | Reason | Existing records are returned | No record means a new key | A bypass is allowed |
+//! |---|---|---|---|
+//! | `Moved`: the store has a mark | No | No | No |
+//! | `ConfigUnverified`: the ID settings are unchecked | No | No | Yes |
+//! | `DataLoss`: a quarantine | Yes | No | No |
+//! | `DataUnverified`: a loss is not ruled out yet | Yes | No | Yes |
+//! | `Full`, `LowDisk` | Yes | Yes | Yes |
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -55,8 +66,8 @@ pub(crate) struct Faults {
     next_reads: VecDeque<Result<Option<Row>, StoreError>>,
     /// The reply to the next write, which then does not reach the records.
     next_write: Option<Written>,
-    /// Whether the backend itself suspends some claims after a data loss, as Redis does for a
-    /// partition.
+    /// Whether the backend itself has quarantined a part (a *shard*) of the store, as Redis does
+    /// with a partition.
     has_quarantined_shard: bool,
     /// Runs after the next write has been applied, and before it is acknowledged.
     after_next_write: Option<Box<dyn FnOnce() + Send>>,
@@ -276,6 +287,8 @@ async fn claim_that_races_with_a_suspension_is_unsafe_unless_space_is_low() {
 
         let swapped = try_claim(&store, KEY, TOKEN).await;
 
+        // `UnsafeClaim` says that the claim was written but must not be used, because the key may
+        // not be new. Low space is no reason to doubt that it is.
         let expected = if [SuspendReason::Full, SuspendReason::LowDisk].contains(&reason) {
             Ok(SwapResult::Applied)
         } else {
@@ -320,10 +333,13 @@ async fn earlier_copy_of_a_refused_claim_is_never_used() {
     let (store, faults) = stub();
     try_claim(&store, KEY, TOKEN).await.unwrap();
 
-    // The claim is repeated with the same token and refused, and the read that follows finds its
-    // earlier copy. That must fail, whereas another request may see the record.
+    // The claim is repeated with the same token, as after a lost reply. The backend refuses it, so
+    // the store reads the record instead, and finds the first attempt. That must not count as a
+    // success, because a read does not wait for replication or check for data loss.
     faults.lock().write_error = Some(|| StoreError::Refused("replicas are missing".into()));
     assert_eq!(failure_of_claim(&store).await, StoreFailure::Indeterminate);
+
+    // For another request, the same record is an ordinary conflict.
     let other_request = try_claim(&store, KEY, OTHER_TOKEN).await;
     assert!(is_conflict_with_a_record(&other_request));
 
@@ -335,7 +351,8 @@ async fn earlier_copy_of_a_refused_claim_is_never_used() {
 async fn suspended_store_is_unreachable_only_in_an_outage_without_a_quarantine_or_a_mark() {
     for reason in SuspendReason::ALL {
         let (store, faults) = stub();
-        // Only `Unreachable` allows a bypass. A failed read shows whether the store is also down.
+        // Only `Unreachable` allows a bypass. A suspended store reads the record instead of
+        // claiming it, so the error of that read shows whether the store is also down.
         let failure = async || failure_of_claim(&store).await;
 
         store.suspensions.suspend(reason, "a test");
@@ -352,6 +369,7 @@ async fn suspended_store_is_unreachable_only_in_an_outage_without_a_quarantine_o
         };
         assert_eq!(failure().await, expected, "{reason:?}");
 
+        // An additional quarantine prevents the bypass, whatever the first reason is.
         store.suspensions.suspend(SuspendReason::DataLoss, "a test");
         assert_eq!(failure().await, StoreFailure::Refused, "{reason:?}");
     }
@@ -444,6 +462,8 @@ async fn claims_resume_after_the_first_successful_check() {
 
 #[tokio::test(start_paused = true)]
 async fn claims_wait_on_a_store_that_was_found_empty() {
+    // An empty store may have lost its records. The grace period gives the instances that used it
+    // earlier time to notice that.
     let found_empty = Health {
         grace_period: Duration::from_secs(4),
         ..Health::default()
@@ -484,9 +504,8 @@ fn corrupt_row() -> Row {
     }
 }
 
-/// Stores a completed record under [`KEY`]. Returns its row, changed in two ways. It looks like the
-/// *head* (the first bytes) of a longer row, so that the store must read again for the rest. It is
-/// also about to expire, so that its absence in that second read does not count as a deletion.
+/// Stores a completed record under [`KEY`], and returns a *head* for [`Faults::next_reads`]. A head
+/// is the first bytes of a row. A store that gets one must read again for the whole row.
 async fn store_completed_record(store: &Store) -> Row {
     let running = claim(KEY, TOKEN);
     let completion = running.finish(Disposition::Complete(StoredResponse {
@@ -505,7 +524,10 @@ async fn store_completed_record(store: &Store) -> Row {
     let read = backend.read(&running.id, Part::Head).await;
     let row = read.unwrap().unwrap();
     Row {
+        // The row seems to be longer than its bytes, which makes them a head.
         length: row.length + 1,
+        // The record seems to be as old as its retention. If the second read does not find it, the
+        // store therefore assumes that it has expired, and does not report a deletion.
         idle: Ok(running.retention),
         ..row
     }
@@ -569,8 +591,10 @@ async fn read_starts_over_a_limited_number_of_times() {
 async fn record_is_not_deleted_as_unreadable_if_it_changes_or_cannot_be_checked() {
     struct Case {
         name: &'static str,
+        /// The replies to the reads with which the store checks that the record is unreadable.
         reads: Vec<Result<Option<Row>, StoreError>>,
-        /// With `None`, a write reaches the backend, which has a readable record.
+        /// The reply to the deletion, if one is sent. With `None`, the memory backend answers it.
+        /// That backend has a readable record in every case.
         write: Option<Written>,
         expected: Result<SwapResult, StoreFailure>,
     }

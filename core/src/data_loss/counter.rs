@@ -1,9 +1,11 @@
 //! Detects a rollback with a counter that each instance raises on each primary, once per second.
 //!
 //! A *rollback* returns Redis to an earlier state, as when an old dump is restored or a lagging
-//! replica is promoted. A partition's *epoch* is a random ID that is replaced whenever an instance
-//! reports a loss. The earlier state usually has the current epoch, so the epoch does not reveal a
-//! rollback. But its counter is lower than the value that the instance wrote last.
+//! replica is promoted. The counter in Redis is then missing, or lower than the value that the
+//! instance wrote last.
+//!
+//! A partition's *epoch*, a random ID, cannot reveal a rollback. It is replaced only when an
+//! instance reports a loss, so the earlier state usually has the current epoch.
 
 use std::time::Duration;
 

@@ -2,8 +2,8 @@
 //!
 //! An instance remembers its [recent claims](super::recent_claims), and expects their records to
 //! exist. If one is missing, it suspects data loss. But an operator may have deleted the record.
-//! Such a deletion therefore leaves evidence in one of two Redis keys, which the Redis backend
-//! reads into a [`Deletion`].
+//! Such a deletion therefore leaves evidence in Redis, either a tombstone or a purge marker. The
+//! Redis backend reads both into a [`Deletion`].
 //!
 //! # Tombstones
 //!
@@ -57,9 +57,9 @@ pub enum Completed {
 impl Deletion {
     /// Returns whether a deletion explains why the record is missing.
     ///
-    /// A purge deletes only completed records, so it explains nothing if it came before the
-    /// completion. For example, if the record was completed at most 10 seconds ago, a purge 9
-    /// seconds ago may have deleted it, but a purge 11 seconds ago cannot have.
+    /// A tombstone always does. A purge deletes only completed records, so it explains nothing if
+    /// it came before the completion. For example, if the record was completed at most 10 seconds
+    /// ago, a purge 9 seconds ago may have deleted it, but a purge 11 seconds ago cannot have.
     #[must_use]
     pub fn explains(self, completed: Completed) -> bool {
         if self.has_tombstone {

@@ -4,9 +4,13 @@
 //! and up to seven earlier ones. The key never expires, so if it is missing, the partition has lost
 //! its keys. In a new store, it is an empty string until the first epoch is stored.
 //!
-//! An instance *reports* a loss by storing a quarantine, and then adding a new epoch to the front
-//! of the list. Each instance remembers the epoch that it read last, the *known* epoch. If that is
-//! no longer current but is still listed, someone has reported the loss that ended it.
+//! An oncegate instance *reports* a loss to the others through Redis. It writes the partition's
+//! `quarantine` key, which suspends new claims until it expires, and then starts a new epoch.
+//!
+//! Each instance remembers the epoch that it read last, the *known* epoch. For example, two
+//! instances know the epoch A, and Redis loses its data. The first finds the key missing, reports
+//! the loss, and writes the list `[B, A]`. The second finds A still listed, and so need not report
+//! the loss again.
 
 use super::{cause::LossCause, quarantine::StoredQuarantine};
 
@@ -61,7 +65,8 @@ pub enum EpochReply {
     Blank,
     /// The key does not exist.
     Missing,
-    /// The node is exporting the partition and does not have the key, so it replied `ASK`.
+    /// The primary is moving the partition to another node and does not have the key, so it
+    /// replied `ASK`.
     Redirected,
     /// The reply is another error, or has an unexpected type.
     Unreadable,
@@ -85,8 +90,8 @@ pub struct PolledEpoch {
 /// records that had not moved yet are gone. The partition's own epoch then does not reveal the
 /// loss.
 ///
-/// The epochs of the primary's other partitions do. If one that this instance has read before is
-/// now missing, every partition that the primary is exporting counts as lost too.
+/// The primary's other partitions do reveal it. If one of them had an epoch and now has no `epoch`
+/// key, every partition that the primary is exporting counts as lost too.
 #[must_use]
 pub fn lost_during_export(polled: &[PolledEpoch]) -> Vec<usize> {
     let has_lost_an_epoch = polled
@@ -127,15 +132,16 @@ impl LossKeys {
             return None;
         }
 
-        // The known epoch is not listed. But if there is another epoch and a running quarantine, a
-        // loss has been reported. Either so many instances reported it that the known epoch was
-        // pushed out of the list, or the reporter was a new instance that never knew that epoch.
-        if !epochs.0.is_empty() && self.quarantine.is_some() {
+        // A report does not always leave the known epoch in the list. Many reports push it out, and
+        // an instance that has just started cannot list an epoch that it never read. Another epoch
+        // together with a running quarantine therefore also counts as a report.
+        let has_other_epoch = !epochs.0.is_empty();
+        if has_other_epoch && self.quarantine.is_some() {
             return None;
         }
 
-        // The known epoch is gone without a report. This happens if a new instance finds the
-        // emptied store first, takes it for a new one, and creates the `epoch` key again.
+        // The known epoch is gone without a report. This happens if an instance starts just after
+        // the loss, takes the empty store for a new one, and creates the `epoch` key again.
         Some(LossCause::EpochReplaced)
     }
 }

@@ -45,8 +45,8 @@ pub struct ClusterView {
 }
 
 impl ClusterView {
-    /// Combines the `replies` of all nodes. `expected` are the primaries that those nodes list as
-    /// not failed.
+    /// Combines the `replies` of all nodes. `expected` are the nodes that must have replied: the
+    /// primaries that the cluster lists as not failed.
     pub fn new<'a>(replies: Vec<NodeView>, expected: impl IntoIterator<Item = &'a NodeId>) -> Self {
         // A node that was reached at two addresses must count only once.
         let mut nodes = BTreeMap::new();
@@ -196,7 +196,7 @@ mod tests {
         for (replies, expected) in [
             (vec![holder("a")], true),
             (vec![holder("a"), empty("b", SLOT)], false),
-            // The other nodes have not learned of this demotion yet.
+            // `b` has replied, although as a replica. The others still list it as a primary.
             (vec![holder("a"), replica("b")], false),
         ] {
             let cluster = ClusterView::new(replies, &listed);

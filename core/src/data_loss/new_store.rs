@@ -3,18 +3,17 @@
 //! A new instance cannot tell the two apart. An instance that used the store earlier can, because
 //! it remembers a random ID, the *epoch*, that the store no longer has. It then starts a
 //! quarantine, which makes all instances refuse new claims. If there may be such an instance, the
-//! new one waits for a *grace period* to give it time.
+//! new one waits for a *grace period*, so that the other has time to notice the loss.
 
 use std::time::Duration;
 
 /// The length of the grace period. Other instances need up to two seconds to reconnect, and one
-/// more to poll.
+/// more to check their epochs. The fourth second is a margin.
 const EMPTY_STORE_GRACE: Duration = Duration::from_secs(4);
 /// A first contact later than this after startup suggests an outage, in which the store may have
 /// lost data.
 const LATE_CONNECT_THRESHOLD: Duration = Duration::from_secs(1);
-/// An instance opens up to this many connections to a primary, not counting those for workers and
-/// for the discovery of shards.
+/// An instance opens up to this many connections to a primary, besides [`Clients::own_extra`].
 const BASE_CONNECTIONS: u64 = 3;
 
 /// The clients of one primary.
@@ -22,7 +21,8 @@ const BASE_CONNECTIONS: u64 = 3;
 pub struct Clients {
     /// The number of connections, or `None` if `INFO` omits it.
     pub connected: Option<u64>,
-    /// How many connections this instance has for its workers and for the discovery of shards.
+    /// The number of this instance's optional connections: one for each worker thread that has its
+    /// own, and in a cluster one that polls the slot map.
     pub own_extra: u64,
 }
 

@@ -1,8 +1,20 @@
 //! What an instance knows about one partition, and the decisions that depend on it.
 //!
-//! A partition's *epoch* is a random ID in Redis that is replaced after each loss of data. A
-//! *quarantine* is the period after a loss in which new claims are refused. `now` and the end of a
-//! quarantine are points in time: the `Duration` since the origin of a local monotonic clock.
+//! Besides its records, a partition has two Redis keys ([`LossKeys`]):
+//!
+//! - `epoch` lists the current *epoch* and then some earlier ones. An epoch is a random ID that is
+//!   replaced after each loss of data. The list is empty in a new store.
+//! - `quarantine` exists during a *quarantine*, the period after a loss in which new claims are
+//!   refused.
+//!
+//! An instance that finds a loss first *records* it, in its own memory. It then *reports* it to the
+//! other instances by writing both keys. For example, if the epoch A is gone, it stores a
+//! quarantine and the list `[B, A]`. Another instance that knows A *adopts* B and the quarantine.
+//!
+//! `now` and the end of a quarantine are points in time: the `Duration` since the origin of a local
+//! monotonic clock.
+//!
+//! # Claims
 //!
 //! A claim is checked twice:
 //!
@@ -10,22 +22,11 @@
 //! 2. The round trip that writes the claim also reads the partition's epoch. From that reply,
 //!    [`Preconditions::check`] decides whether the claim may be used.
 //!
-//! The monitor *polls* each primary every second, and skips each partition that [is
-//! unchanged](PartitionState::is_unchanged). For the others, it reads the Redis keys `epoch` and
-//! `quarantine` ([`LossKeys`]), and follows [`PartitionState::next_step`] until it can adopt an
-//! epoch. To *report* a loss is to write those two keys, so that the other instances learn of it.
+//! # Polls
 //!
-//! A quarantine starts in one of three ways, which differ in who reports the loss:
-//!
-//! | Method | Evidence | Report |
-//! |---|---|---|
-//! | [`record_loss`] | A check found a loss. | By the next poll. |
-//! | [`record_unsafe_claim`] | A claim found the epoch gone. | By the next poll, if needed. |
-//! | [`adopt`] | Redis has a stored quarantine. | It exists already. |
-//!
-//! [`record_loss`]: PartitionState::record_loss
-//! [`record_unsafe_claim`]: PartitionState::record_unsafe_claim
-//! [`adopt`]: PartitionState::adopt
+//! The monitor *polls* each primary every second, and reads the current epoch of its partitions.
+//! Unless a partition [is unchanged](PartitionState::is_unchanged), the poll then reads both keys,
+//! and follows [`PartitionState::next_step`] until it can adopt an epoch.
 
 use std::time::Duration;
 
@@ -42,18 +43,18 @@ use super::{
 pub struct PartitionState {
     /// The *known* epoch: the one that this instance read last.
     pub epoch: Option<Epoch>,
-    /// The connection on which a poll last completed every check.
+    /// The connection on which a poll last *verified* the partition, by completing all its checks.
     pub verified_on: Option<ConnectionId>,
     /// The latest quarantine, which may be over.
     pub quarantine: Option<Quarantine>,
     /// A loss that is not yet stored in Redis for other instances.
     pub(crate) unreported_loss: Option<LossCause>,
-    /// This instance's counter, if it has written one in this partition. The instance keeps raising
-    /// it, so that a lower value reveals a rollback.
+    /// What this instance last wrote to its counter, if it has one in this partition. The counter
+    /// is a number in Redis that the instance keeps raising, so a lower value reveals a rollback.
     pub counter: Option<WrittenCounter>,
     /// Whether the partition's primary has too little free memory for new claims.
     pub is_full: bool,
-    /// Whether the partition's cluster slot is being moved to another node, or `is_split`.
+    /// Whether the partition's cluster slot is being moved to another node, or is split.
     pub is_migrating: bool,
     /// Whether an interrupted migration may have left some of the partition's keys on a node that
     /// requests do not reach.
@@ -78,7 +79,8 @@ pub struct Preconditions {
     pub connection: ConnectionId,
     /// The claim must read this epoch.
     pub(crate) epoch: Epoch,
-    /// Whether the monitor must check after the claim that the migration was not interrupted.
+    /// Whether the partition is migrating. If so, the monitor must check after the claim that the
+    /// partition has not been split.
     pub is_migrating: bool,
 }
 
@@ -88,13 +90,13 @@ pub struct Preconditions {
 pub enum ClaimVerdict {
     /// The partition still has the epoch that was verified.
     Safe,
-    /// The partition has lost data, which may include an earlier record of the same key.
+    /// The partition has lost data, which may include an earlier record of the idempotency key.
     Unsafe(LossCause),
     /// The epoch could not be read.
     Indeterminate,
 }
 
-/// What a poll does after it has read a partition's keys.
+/// What a poll does after it has read a partition's [`LossKeys`].
 #[must_use]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NextStep {
@@ -111,6 +113,7 @@ impl Preconditions {
     pub fn check(self, epoch: EpochReply) -> ClaimVerdict {
         match epoch {
             EpochReply::Current(current) if current == self.epoch => ClaimVerdict::Safe,
+            // `Blank` means that the `epoch` key exists but lists no epoch, as in a new store.
             EpochReply::Current(_) | EpochReply::Blank => {
                 ClaimVerdict::Unsafe(LossCause::EpochReplaced)
             }
@@ -153,14 +156,16 @@ impl PartitionState {
             .filter(|quarantine| quarantine.is_active(now))
     }
 
-    /// Starts a quarantine of the given `length`. The next poll stores it for the other instances.
+    /// Starts a quarantine of the given `length`, and has the next poll report the loss.
     pub fn record_loss(&mut self, cause: LossCause, length: Duration, now: Duration) {
         self.extend_quarantine(cause, now + length);
         self.unreported_loss = Some(cause);
     }
 
     /// Starts a quarantine of the given `length` after a claim was [unsafe](ClaimVerdict::Unsafe).
-    /// The next poll reads the partition's keys, and reports the loss if no instance has done so.
+    ///
+    /// Unlike `record_loss`, this does not ask for a report, because the epoch may have been
+    /// replaced by another instance's report. The next poll decides that from the [`LossKeys`].
     pub fn record_unsafe_claim(&mut self, cause: LossCause, length: Duration, now: Duration) {
         // A poll may already have found a more specific cause.
         let cause = match self.active_quarantine(now) {
@@ -176,8 +181,9 @@ impl PartitionState {
     /// Returns whether the whole partition has lost data: it is quarantined, or no longer has the
     /// known epoch. `stored` is the reply to a read of the epoch, or `None` if that read failed.
     ///
-    /// This is asked after a record was found missing, which starts a quarantine either way. `true`
-    /// limits that to this partition, and `false` extends it to all partitions of the primary.
+    /// The monitor asks this when a record is missing. A lost partition explains that, so only this
+    /// partition is quarantined. Otherwise the cause is unknown, and the monitor quarantines all
+    /// partitions of the primary.
     #[must_use]
     pub fn is_lost(&self, stored: Option<EpochReply>, now: Duration) -> bool {
         if self.active_quarantine(now).is_some() {
@@ -190,8 +196,8 @@ impl PartitionState {
         }
     }
 
-    /// Returns whether a poll that read the epoch `stored` on `connection` can skip the partition's
-    /// other keys.
+    /// Returns whether a poll that read the epoch `stored` on `connection` can skip reading the
+    /// [`LossKeys`].
     ///
     /// Whoever stores a quarantine also stores a new epoch. While the epoch is the known one, the
     /// poll therefore need not look for a new quarantine.
@@ -206,9 +212,10 @@ impl PartitionState {
             && self.unreported_loss.is_none()
     }
 
-    /// Returns the reading of this instance's counter, if its `stored` value is the one that this
-    /// instance wrote last, in the known epoch. Returns `None` otherwise, and the poll must then
-    /// check the partition as if it had changed.
+    /// Compares `stored`, the counter's value in Redis, with what this instance last wrote to it.
+    ///
+    /// Returns the value and its epoch if the two are equal and the write was in the known epoch.
+    /// After `None`, the poll must check the partition as if it had changed.
     #[must_use]
     pub fn unchanged_counter(&self, stored: Option<u64>) -> Option<CounterReading> {
         let written = self.counter?;
@@ -225,7 +232,7 @@ impl PartitionState {
     /// Decides what a poll does after it has read `keys`.
     pub fn next_step(&self, keys: &LossKeys) -> NextStep {
         // The keys themselves can reveal a loss, if the known epoch is gone and no instance has
-        // reported that. Otherwise another check may have found a loss that awaits its report.
+        // reported that. Otherwise `record_loss` may have left a loss that awaits its report.
         if let Some(cause) = keys.loss_to_report(self.epoch) {
             return NextStep::ReportLoss(cause);
         }
@@ -248,18 +255,17 @@ impl PartitionState {
         self.epoch = Some(epoch);
     }
 
-    /// Marks `loss` as reported, if `stored` proves that. `stored` is the list of the current and
-    /// earlier epochs that Redis holds after the report. `lost_epoch` is the epoch that this
-    /// instance knew before the report.
+    /// Clears `unreported_loss` if a poll's attempt to report `loss` has succeeded. `lost_epoch` is
+    /// the known epoch before that attempt, and `stored` is the `epoch` key after it.
     pub fn confirm_report(
         &mut self,
         loss: LossCause,
         lost_epoch: Option<Epoch>,
         stored: &EpochList,
     ) {
-        // Another instance may have replaced the epoch before this one could. If its list includes
-        // the lost epoch, that counts as the report. If not, that instance knew of no loss, and the
-        // report is still needed.
+        // Another instance may have written the key first, so `stored` may be its list. If the lost
+        // epoch is A, then `[B, A]` is a report, whoever wrote it. `[B]` is not, because its writer
+        // may have taken the emptied store for a new one.
         let is_listed = lost_epoch.is_none_or(|epoch| stored.contains(epoch));
 
         // If a loss with another cause was detected in the meantime, it needs its own report.
@@ -270,7 +276,7 @@ impl PartitionState {
         }
     }
 
-    /// Starts a quarantine. A running one is never shortened.
+    /// Starts a quarantine, or gives the running one this `cause`. Its end never moves earlier.
     fn extend_quarantine(&mut self, cause: LossCause, until: Duration) {
         let until = match self.quarantine {
             Some(previous) => previous.until.max(until),
@@ -495,7 +501,8 @@ mod tests {
     fn epoch_is_adopted_only_after_every_loss_has_been_reported() {
         use NextStep::{Adopt, ReportLoss, StartFirstEpoch};
 
-        // The first two columns are what the instance knows, and the third is what Redis holds.
+        // The first two columns are what the instance knows. The third is the `epoch` key in Redis,
+        // or `None` if that key is missing.
         for (epoch, unreported_loss, epochs, expected) in [
             (None, None, Some(list(&[])), StartFirstEpoch),
             (None, None, Some(list(&[OTHER])), Adopt(OTHER)),
@@ -544,7 +551,7 @@ mod tests {
         assert_eq!(state.quarantine, quarantine(RolledBack, NOW + MINUTE));
         assert_eq!(state.unreported_loss, None);
 
-        // Deleting the key does not end the quarantine in an instance that has read it.
+        // Deleting the `quarantine` key has no effect on an instance that has read it.
         state.adopt(OTHER, None, NOW);
         assert_eq!(state.quarantine, quarantine(RolledBack, NOW + MINUTE));
     }

@@ -1,12 +1,16 @@
 //! Remembers this instance's recent claims, to check that their records survive a reconnect.
 //!
-//! A new connection may lead to a restarted or promoted server that lacks the newest writes. The
-//! [`counter`](super::counter) is written only once per poll, so it misses a rollback that lost
-//! only writes made since then. The monitor therefore also looks for the record of the latest
-//! claim. If that is missing, and no [deletion](super::deletion) explains it, Redis has lost data.
+//! A new connection may lead to a restarted or promoted Redis server that lacks the newest writes.
+//! The Redis monitor detects most such losses with a [`counter`](super::counter) that it raises
+//! once per second. To detect the loss of a claim that was written after the counter, it takes
+//! these steps:
 //!
-//! A claim is *verified* on a connection if it was written there, or if the monitor has since found
-//! that it was not lost.
+//! 1. It lists the claims that are [unverified](RecentClaims::unverified) on the new connection,
+//!    and looks for the record of the newest one.
+//! 2. If that record exists, the older claims have survived too, because Redis loses the newest
+//!    writes first. They all become [verified](RecentClaims::set_verified) on the connection.
+//! 3. If it is missing, [`RecentClaims::is_lost`] decides whether that is data loss. If not, the
+//!    monitor forgets the claim and looks for the next older one.
 //!
 //! `now`, `acknowledged_at` and `exists_until` are points in time. Each is the `Duration` since the
 //! arbitrary origin of this instance's monotonic clock.
@@ -19,11 +23,11 @@ use super::{
 };
 use crate::idempotency::RecordId;
 
-/// How many claims are remembered. It is enough to include a claim in every partition, if the
-/// claims are spread evenly.
+/// How many claims are remembered. Each primary is checked with the claims in its own partitions,
+/// so this is large enough that each of the 64 partitions is likely to have one.
 const MAX_CLAIMS: usize = 512;
 
-/// The latest claims that Redis and the required replicas have acknowledged.
+/// The newest claims of this instance that Redis has acknowledged.
 #[derive(Debug, Default)]
 pub struct RecentClaims {
     /// The claims, oldest first.
@@ -33,18 +37,19 @@ pub struct RecentClaims {
 #[derive(Debug)]
 struct RecentClaim {
     id: RecordId,
-    /// The connection on which the claim was written or last verified.
-    connection: ConnectionId,
+    /// The last connection whose server is known to have received the claim. At first, that is the
+    /// connection on which the claim was written.
+    verified_on: ConnectionId,
     acknowledged_at: Duration,
-    /// The record cannot expire before this time, and neither can a tombstone or purge marker left
-    /// by its deletion.
+    /// Until this time, Redis must have either the record or evidence of its
+    /// [deletion](super::deletion). Afterwards both may have expired, so the claim is not checked.
     exists_until: Duration,
-    /// Whether a completion with a shorter retention than the claim's has been sent.
+    /// Whether [`RecentClaims::complete`] has moved `exists_until` to an earlier time.
     is_shortened: bool,
 }
 
 impl RecentClaims {
-    /// Tracks a claim that was acknowledged on `connection`.
+    /// Remembers a claim that was acknowledged on `connection`.
     pub fn add(
         &mut self,
         id: &RecordId,
@@ -61,7 +66,7 @@ impl RecentClaims {
         let lifetime = certain_lifetime(retention).min(PURGE_MARKER_TTL);
         self.claims.push_back(RecentClaim {
             id: *id,
-            connection,
+            verified_on: connection,
             acknowledged_at: now,
             exists_until: now + lifetime,
             is_shortened: false,
@@ -69,7 +74,7 @@ impl RecentClaims {
     }
 
     /// Notes that the record is about to be completed with this `retention`. On a route with
-    /// `key.window`, that is shorter than the retention of the claim.
+    /// `key.window`, a completed record has a shorter retention than its claim had.
     pub fn complete(&mut self, id: &RecordId, retention: Duration, now: Duration) {
         let Some(claim) = self.claims.iter_mut().rfind(|claim| claim.id == *id) else {
             return;
@@ -84,20 +89,21 @@ impl RecentClaims {
 
     /// Returns whether the record may have expired because a completion shortened its retention.
     ///
-    /// A completion whose reply was lost is sent again. If the first attempt was applied and the
-    /// short retention has passed, the second finds no record, although Redis has lost nothing.
+    /// The backend asks this before it reports that a write found no record. A completion whose
+    /// reply was lost is sent again. If the first attempt was applied and the short retention has
+    /// passed, the second attempt finds no record, although Redis has lost nothing.
     #[must_use]
     pub fn may_have_expired(&self, id: &RecordId, now: Duration) -> bool {
-        let latest = self.claims.iter().rfind(|claim| claim.id == *id);
-        latest.is_some_and(|claim| claim.is_shortened && claim.exists_until <= now)
+        let newest = self.claims.iter().rfind(|claim| claim.id == *id);
+        newest.is_some_and(|claim| claim.is_shortened && claim.exists_until <= now)
     }
 
-    /// Stops tracking a record that was deleted, or that this instance is about to delete.
+    /// Forgets the claims on a record that was deleted, or that this instance is about to delete.
     pub fn forget(&mut self, id: &RecordId) {
         self.forget_where(|claimed| claimed == id);
     }
 
-    /// Stops tracking the records that match `predicate`.
+    /// Forgets the claims on the records that match `predicate`.
     pub fn forget_where(&mut self, predicate: impl Fn(&RecordId) -> bool) {
         self.claims.retain(|claim| !predicate(&claim.id));
     }
@@ -114,7 +120,7 @@ impl RecentClaims {
     pub fn set_verified(&mut self, ids: &[RecordId], connection: ConnectionId) {
         for claim in &mut self.claims {
             if ids.contains(&claim.id) {
-                claim.connection = connection;
+                claim.verified_on = connection;
             }
         }
     }
@@ -131,15 +137,15 @@ impl RecentClaims {
     ) -> bool {
         let mut unverified = self.unverified_claims(connection, now);
         let Some(claim) = unverified.find(|claim| claim.id == *id) else {
-            // While the monitor was reading from Redis, this instance released the claim, or the
-            // record reached the age at which it may expire.
+            // The record is no longer expected. For example, this instance released the claim while
+            // the monitor was reading from Redis, or `exists_until` has passed.
             return false;
         };
 
-        // A tombstone always explains the missing record. A purge explains it only if it may have
-        // followed the record's completion, which may have been at any time since the claim.
-        let age = now.saturating_sub(claim.acknowledged_at);
-        !deletion.explains(Completed::Within(age))
+        // A purge deletes only completed records, so `explains` needs the time of the completion.
+        // All that is known here is that it cannot have preceded the claim.
+        let claim_age = now.saturating_sub(claim.acknowledged_at);
+        !deletion.explains(Completed::Within(claim_age))
     }
 
     fn unverified_claims(
@@ -150,7 +156,7 @@ impl RecentClaims {
         self.claims
             .iter()
             .rev()
-            .filter(move |claim| claim.connection != connection && now < claim.exists_until)
+            .filter(move |claim| claim.verified_on != connection && now < claim.exists_until)
     }
 }
 
@@ -170,6 +176,7 @@ mod tests {
     const OLD: RecordId = RecordId([1; 32]);
     const NEW: RecordId = RecordId([2; 32]);
 
+    // Three connections, in the order in which they were opened.
     const FIRST: ConnectionId = 1;
     const LATER: ConnectionId = 2;
     const LATEST: ConnectionId = 3;
@@ -189,6 +196,7 @@ mod tests {
         assert_eq!(claims.unverified(FIRST, NOW), []);
         assert_eq!(claims.unverified(LATER, NOW), [NEW, OLD]);
 
+        // The monitor skips `NEW`, as it does if that claim is on another primary.
         claims.set_verified(&[OLD], LATER);
 
         assert_eq!(claims.unverified(LATER, NOW), [NEW]);

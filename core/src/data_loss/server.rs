@@ -33,7 +33,7 @@ pub struct ServerHistory {
     evictions: Option<EvictionCount>,
 }
 
-/// Both clocks at one poll.
+/// The Redis clock and oncegate's own at one poll. Only differences between polls are compared.
 #[derive(Clone, Copy, Debug)]
 struct Clocks {
     server: Duration,
@@ -42,7 +42,8 @@ struct Clocks {
 
 impl ServerHistory {
     /// Records `info`, and returns the loss that it reveals. `since_boot` is when `info` was
-    /// requested, as the time since this machine booted.
+    /// requested, as the time since oncegate's host booted. `eviction` says whether the operator
+    /// accepts evicted keys, which then do not count as a loss.
     #[must_use]
     pub fn observe(
         &mut self,

@@ -1,5 +1,5 @@
 //! Identifies an operation. The [`key`] and the [`caller`] select its record, the [`fingerprint`]
-//! tells a retry from another request, and the [`stamp`] marks it in the upstream's data.
+//! tells a retry from another request, and the [`stamp`] lets a probe find it in the upstream.
 
 pub mod caller;
 pub mod digest;

@@ -1,12 +1,13 @@
 //! Reads one named value, such as a key, credential or reference, from the headers, query or body
-//! of an HTTP message.
+//! of an HTTP message. A [`FieldSource`], or *source*, says where the value is. For example, the
+//! source `json:/order/id` reads `7` from the body `{"order": {"id": 7}}`.
 //!
 //! A value is reported as absent only if the message was parsed and does not contain it.
 //! `Content-Type` alone does not decide how a body is parsed, because many applications ignore that
 //! header.
 //!
 //! Anyone can send a body, so a lookup takes time in proportion to its length, and memory that does
-//! not depend on it. The parser of each format takes a list of locations, so that [`Fields`] can
+//! not depend on it. The parser of each format takes a list of sources, so that [`Fields`] can
 //! read several values in one pass. [`FieldSource::extract`] passes a list of one.
 
 mod body;
@@ -54,8 +55,8 @@ pub enum FieldSource {
     /// `query:NAME`: a query parameter.
     #[display("query:{_0}")]
     Query(String),
-    /// `body`: the whole text of a response, without surrounding whitespace. Only a condition can
-    /// name it, so `FromStr` refuses it.
+    /// `body`: the whole text of a response, without surrounding whitespace. Only the conditions
+    /// that classify a response can use it. `FromStr` parses other settings, and so refuses it.
     #[display("body")]
     Body,
 }
@@ -101,7 +102,7 @@ impl FieldSource {
         fields.get(self).scalar.clone().ok().flatten()
     }
 
-    /// Returns the part after the colon in the configuration.
+    /// Returns the part after the colon in the configuration, such as `/id` for `json:/id`.
     pub fn name(&self) -> &str {
         match self {
             Self::Header(name) => name.as_str(),
@@ -192,15 +193,17 @@ pub enum ExtractError {
     /// The body or its `Content-Type` has a syntax error.
     #[error("the body or its Content-Type is malformed")]
     Malformed,
-    /// An XML body has a document type declaration with an internal subset.
+    /// An XML body has an internal subset, as in `<!DOCTYPE a [...]>`. The definitions in the
+    /// brackets could change the value.
     #[error("the XML body has a DOCTYPE with an internal subset")]
     InternalSubset,
-    /// An XML body has a document type declaration, and a parser that loads the DTD could see
-    /// another value of the attribute.
+    /// The value is an XML attribute, and the body has a `DOCTYPE`. A parser that loads the DTD
+    /// could see another value.
     #[error("the DTD of the XML body could supply or change the attribute")]
     DependsOnDtd,
     /// A JSON body has an array where the pointer needs an object, as with `/op` in `[{"op": 1}]`.
-    /// Only `routes::when` returns this error. This module reports the value as absent.
+    /// [`FieldSource::extract`] reports such a value as absent. Only `routes::when`, which selects
+    /// a route by the value, treats it as an error.
     #[error("the body has an array in place of an object")]
     MemberOfArray,
     /// The value depends on a header that `Connection` lists, and that the upstream would therefore
@@ -296,7 +299,8 @@ impl<'a> Message<'a> {
         match at_most_one(values.iter()) {
             Ok(Some(value)) => Ok(value.as_bytes()),
             Ok(None) => Ok(b""),
-            // `Content-Type` is repeated. `Ambiguous` would suggest that the wanted value is.
+            // `Content-Type` is repeated. The error `Ambiguous` is reserved for a repetition of the
+            // wanted value.
             Err(_) => Err(ExtractError::Malformed),
         }
     }
@@ -328,8 +332,8 @@ fn to_text(value: &[u8]) -> Result<String, ExtractError> {
     String::from_utf8(value.to_vec()).map_err(|_| ExtractError::NotText)
 }
 
-/// Returns the result of a parser that was given one location. A parser returns one result for each
-/// location, so the list is never empty, and `Malformed` only avoids a panic.
+/// Returns the result of a parser that was given one source. A parser returns one result for each
+/// source, so the list is never empty, and `Malformed` only avoids a panic.
 fn only_result<T>(results: Vec<Result<T, ExtractError>>) -> Result<T, ExtractError> {
     let first = results.into_iter().next();
     first.unwrap_or(Err(ExtractError::Malformed))
@@ -444,8 +448,8 @@ mod tests {
             ("json:/k", r#"{"k":null,"k":1}"#, Err(Ambiguous)),
             ("json:/a/k", r#"{"a":{},"a":{"k":1}}"#, Err(Ambiguous)),
             ("json:/k", r#"{}{"k":1}"#, Err(Malformed)),
-            // A name with a lone surrogate cannot be decoded. That is an error only if the name is
-            // short enough to be a spelling of the wanted one.
+            // A name with a lone surrogate cannot be decoded. That is an error, unless the name is
+            // too long to be the wanted one even with escapes, and so is skipped without decoding.
             ("json:/kk", r#"{"kk\ud800":1}"#, Err(Malformed)),
             ("json:/k", r#"{"long\ud800":1,"k":2}"#, found("2")),
             ("json:/k", "", Ok(None)),
@@ -537,11 +541,12 @@ mod tests {
 
     #[test]
     fn multipart_fields_cannot_be_hidden_or_repeated() {
-        // `key` is the wanted field `k`. `file` is another field, whose file name is `k`. The decoy
-        // is a `name=f` inside the quoted file name of the wanted field.
+        // This is the wanted field, `k`.
         let key = part("name=\"k\"", "1");
+        // This is the field `f`. Only its file name is `k`.
         let file = part("name=f; filename=\"k\"", &"x".repeat(100_000));
         let file_with_bare_line_feed = format!("{}\n", file.trim_end());
+        // This is the field `k` again. The `name=f` is part of its quoted file name.
         let key_with_decoy = part("filename=\"a; name=f\"; NAME = k\r\nX: y", "1");
 
         let cases = [

@@ -1,19 +1,26 @@
 //! Notices a client that misses a result, and then retries with a new key.
 //!
-//! Identical requests with different keys are usually separate operations. An execution is
-//! therefore a *case* only if its client did not receive the result, an identical request then
-//! succeeded, and its own key has not been sent again.
+//! For example, a client times out on a payment with the key `a`, and sends the same payment with
+//! the key `b`. Both are executed, and the route's report counts the first as a *case*.
 //!
-//! Only *certain* cases can make the report show a problem. A *stranger*, meaning someone without
-//! valid credentials, must not be able to raise that alarm. A case is therefore certain only if a
-//! stranger cannot have caused it with requests that the API refuses.
+//! Identical requests with different keys are usually separate operations, so a case needs all of
+//! the following:
 //!
-//! The retry with the new key often ends before the first attempt, and a correct retry with the
-//! original key can arrive at any time. [`RecentKeys`] therefore keeps the evidence, and counts the
-//! cases only when the report asks for them:
+//! - The request may have been executed, but its client *missed* the result: it got no response
+//!   from the upstream.
+//! - A later request with the same caller and fingerprint may have succeeded. This is the *retry*.
+//! - The first key has not been sent again. A key that is sent again is *repeated*.
+//!
+//! The report shows cases as a note, or as a problem if enough of them are *certain*. A case is
+//! certain only if the upstream accepted the credentials of both requests, so that someone without
+//! valid credentials cannot make the report show a problem.
+//!
+//! The retry with the new key often ends before the first request, and the first key can be
+//! repeated at any time. [`RecentKeys`] therefore keeps the evidence, and counts the cases only
+//! when the report asks for them:
 //!
 //! 1. [`RecentKeys::begin`] adds an entry for each request with a new key. If the key has an entry
-//!    already, its client retries correctly, and that entry can no longer be a case.
+//!    already, it is repeated, and that entry can no longer be a case.
 //! 2. [`RecentKeys::end`] notes a success as a retry of each earlier identical request. It
 //!    keeps the request's own entry only if the client has missed a possible execution.
 //! 3. [`RecentKeys::cases`] counts the entries that have both a missed result and a retry.
@@ -76,21 +83,43 @@ impl KeyedRequest {
     }
 }
 
-/// How a request has ended.
+/// What a request has achieved at the upstream, whether or not its client learned of it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Ending {
-    /// The request was not executed, or the API answered with an error.
+    /// The request was not executed, or the upstream answered with an error.
     #[default]
     NoSuccess,
     /// The outcome is unknown.
     Unknown,
-    /// The response may be a success or a refusal, such as a redirect to a login page.
+    /// The response has no error status, but may be a refusal ([`Acceptance::Doubtful`]).
     PossibleSuccess,
-    /// The API answered with a 2xx that reports no failure.
+    /// The upstream answered with a 2xx that reports no failure.
     Success,
 }
 
-/// Whether a response was tested against all of its route's `outcome` conditions.
+impl Ending {
+    /// Classifies an execution by its `disposition`, which says what becomes of its claim.
+    pub fn of(disposition: &Disposition, check: OutcomeCheck) -> Self {
+        let status = match disposition {
+            Disposition::Complete(stored) => stored.status,
+            Disposition::Unknown { .. } => return Self::Unknown,
+            Disposition::Release => return Self::NoSuccess,
+        };
+
+        match status {
+            Some(status) if status.is_success() || status.is_redirection() => {
+                match Acceptance::of(status, check) {
+                    Acceptance::Doubtful => Self::PossibleSuccess,
+                    Acceptance::Presumed => Self::Success,
+                }
+            }
+            Some(_) | None => Self::NoSuccess,
+        }
+    }
+}
+
+/// Whether a response was tested against all conditions in `outcome.release_if` and
+/// `outcome.unknown_if`, which recognize a failure that is reported inside a 200.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OutcomeCheck {
     /// Every condition was tested, or the route has none.
@@ -110,14 +139,14 @@ impl OutcomeCheck {
     }
 }
 
-/// Whether the API accepted a request to which it did not answer with an error. The variants are
-/// ordered from the weaker to the stronger.
+/// Whether the upstream accepted a request to which it did not answer with an error. The variants
+/// are ordered from the weaker to the stronger.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Acceptance {
     /// The response may be a refusal: a redirect, for example to a login page, or a body that could
     /// not be tested against the route's conditions.
     Doubtful,
-    /// Nothing suggests that the API refused the request.
+    /// Nothing suggests that the upstream refused the request.
     Presumed,
 }
 
@@ -132,29 +161,13 @@ impl Acceptance {
     }
 }
 
-impl Ending {
-    /// Classifies an execution.
-    pub fn of(disposition: &Disposition, check: OutcomeCheck) -> Self {
-        let status = match disposition {
-            Disposition::Complete(stored) => stored.status,
-            Disposition::Unknown { .. } => return Self::Unknown,
-            Disposition::Release => return Self::NoSuccess,
-        };
-
-        match status.map(|status| status.as_u16()) {
-            Some(200..300) if check == OutcomeCheck::Complete => Self::Success,
-            Some(200..400) => Self::PossibleSuccess,
-            Some(_) | None => Self::NoSuccess,
-        }
-    }
-}
-
-/// What is known about a request when both its execution and its client are done.
+/// A request's [`Ending`], and whether its client missed it. Both are known once the execution and
+/// the client are done.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Conclusion {
     /// How the execution has ended.
     pub ending: Ending,
-    /// Whether the client may have received the API's response.
+    /// Whether the client may have received the upstream's response. If not, it missed the result.
     pub is_delivered: bool,
 }
 
@@ -163,9 +176,10 @@ pub struct Conclusion {
 pub struct Cases {
     /// The number of cases.
     pub total: u64,
-    /// The number of cases that a stranger cannot have caused with requests that the API refuses.
+    /// The number of certain cases: the retry definitely succeeded, and the first request had the
+    /// same credentials or succeeded too.
     certain: u64,
-    /// Whether any key has arrived twice, which shows that some client retries correctly.
+    /// Whether any key has been repeated, which shows that some client retries correctly.
     pub has_repeated_key: bool,
 }
 
@@ -182,9 +196,8 @@ impl Cases {
             return;
         };
 
-        // The retry must be a definite success. Both requests have the same caller, but a stranger
-        // can name any caller in an unverified token, and so may have sent the first one. That is
-        // ruled out if the first had the same credentials as the retry, or succeeded too.
+        // Only a definite success shows that the upstream accepted a request's credentials. Having
+        // the same caller is not enough, because anyone can name a caller in an unverified token.
         let is_certain = match retry {
             Retry::PossibleSuccess => false,
             Retry::OtherCredentials => ending == Ending::Success,
@@ -212,7 +225,7 @@ struct Entry {
 enum Progress {
     /// The request is running.
     Running,
-    /// The request is running, and its key has been sent again, so it cannot become a case.
+    /// The request is running, and its key has been repeated, so it cannot become a case.
     RunningWithRepeatedKey,
     /// The request has ended, and its result did not reach the client.
     Missed {
@@ -224,7 +237,7 @@ enum Progress {
 /// A later, identical request of the same caller, from the weakest evidence to the strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Retry {
-    /// The API may have refused the later request.
+    /// The upstream may have refused the later request.
     PossibleSuccess,
     /// The later request succeeded with other credentials, such as a refreshed token.
     OtherCredentials,
@@ -273,7 +286,7 @@ pub struct RecentKeys {
     entries: Vec<Entry>,
     /// The cases whose entries were removed from a full list.
     evicted: Cases,
-    /// Whether any key has arrived twice.
+    /// Whether any key has been repeated.
     has_repeated_key: bool,
 }
 
@@ -284,7 +297,7 @@ impl RecentKeys {
     #[must_use]
     pub fn begin(&mut self, request: KeyedRequest, now: WallMillis) -> bool {
         if let Some(index) = self.position(&request) {
-            self.record_same_key_retry(index);
+            self.rule_out_case(index);
             return false;
         }
 
@@ -301,8 +314,8 @@ impl RecentKeys {
         true
     }
 
-    /// Records that the key of the entry at `index` was sent again, so that it is not a case.
-    fn record_same_key_retry(&mut self, index: usize) {
+    /// Records that the key of the entry at `index` was repeated, so that it is not a case.
+    fn rule_out_case(&mut self, index: usize) {
         self.has_repeated_key = true;
 
         let entry = &mut self.entries[index];
@@ -331,7 +344,8 @@ impl RecentKeys {
         }
     }
 
-    /// Records that a request found its key in the store.
+    /// Records that a request found its key in the store. This covers the repeated keys that
+    /// [`Self::begin`] cannot notice, because they have no entry.
     pub fn record_repeated_key(&mut self) {
         self.has_repeated_key = true;
     }
@@ -400,7 +414,7 @@ mod tests {
     const FIVE_MINUTES: u64 = 300_000;
     const OTHER: ShortHash = ShortHash([9; 8]);
 
-    /// Returns the same caller's same request, with the key `number`.
+    /// Returns a request with the key `number`. These requests differ in nothing else.
     fn request(number: usize) -> KeyedRequest {
         let mut record = [0; 32];
         record[..size_of::<usize>()].copy_from_slice(&number.to_le_bytes());
@@ -538,7 +552,7 @@ mod tests {
             keys.end(&request(2), delivered(Success), WallMillis(delay));
 
             let much_later = WallMillis(10 * FIVE_MINUTES);
-            // A new arrival removes the expired entries, but must keep one that is a case.
+            // A new arrival removes the entries that are too old for a retry, but keeps a case.
             run(&mut keys, request(3), delivered(NoSuccess), much_later);
             assert_eq!(keys.cases().total, total);
             assert_eq!(keys.entries.len() as u64, total);

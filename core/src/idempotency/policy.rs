@@ -35,7 +35,7 @@ pub struct Policy {
     pub scope: ScopeRules,
     /// Which parts of a request must match in a retry.
     pub fingerprint: FingerprintRules,
-    /// How to handle a duplicate while the first request is executing.
+    /// How to handle a retry while the first request is executing.
     pub in_flight: InFlight,
     /// How long a claim stays valid without renewal.
     pub lease: Duration,
@@ -48,7 +48,8 @@ pub struct Policy {
     /// The parts of a request that are stored to identify its record.
     pub reference: Vec<ReferenceSource>,
     /// Whether the request's path is stored as one more reference, until the record is completed.
-    /// This is false if `reference` already has as many entries as a record allows.
+    /// A record has room for only a few references, so this is false, whatever the configuration
+    /// says, if `reference` uses them all.
     pub keep_path: bool,
     /// Which response statuses store the response, release the key or leave the outcome unknown.
     pub outcome: StatusClasses,
@@ -57,7 +58,7 @@ pub struct Policy {
     /// Conditions under which a response leaves the outcome unknown, although `outcome` would store
     /// it.
     pub unknown_if: Vec<Condition>,
-    /// The status of a `key-reused` response: 422 or 409.
+    /// The status for a key that is reused with another fingerprint: 422 or 409.
     pub mismatch_status: StatusCode,
     /// The largest protected request body, in bytes.
     pub max_request_body: u64,
@@ -130,7 +131,11 @@ impl Mode {
     }
 }
 
-/// How a route identifies callers. By default, each caller has a separate key space.
+/// How a route identifies callers.
+///
+/// Two mechanisms keep callers apart. The values of `sources` are part of the record ID by default,
+/// so two callers that send the same key get separate records. The caller tag in a record also
+/// covers other headers ([`CallerHeaders`]), and a retry with another tag is rejected.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScopeRules {
     /// The credentials listed in `scope`. Those present in a request together identify its caller.
@@ -143,8 +148,7 @@ pub struct ScopeRules {
     /// The `forward_auth` settings. They are present if and only if `sources` contains
     /// [`ScopeSource::ForwardAuth`].
     pub forward_auth: Option<ForwardAuth>,
-    /// Adjusts which tenant and credential headers must not differ in a retry. This never affects
-    /// record IDs.
+    /// Which headers the caller tag covers. This never affects record IDs.
     pub caller_headers: CallerHeaders,
 }
 
@@ -194,26 +198,26 @@ pub struct ForwardAuth {
     pub request: AuthorizeRequest,
     /// The header or JSON member of a 2xx response that contains the caller's ID.
     pub identity: FieldSource,
-    /// The credential headers that the request verifies, besides `Authorization` and `Cookie`.
+    /// The credential headers that the upstream checks, besides `Authorization` and `Cookie`.
     pub headers: Vec<HeaderName>,
     /// How long an ID is reused for an identical request. Zero disables the cache.
     pub cache_ttl: Duration,
 }
 
-/// Exceptions to the rule that decides which headers belong to the caller.
+/// Adjusts which headers the caller tag covers, and which therefore must not differ in a retry.
 ///
-/// By that rule, a header whose name suggests a tenant or credential, such as `X-Tenant-Id`, must
-/// not differ in a retry even if `scope` does not list it.
+/// By default, the tag covers each header whose name suggests a tenant or credential, such as
+/// `X-Tenant-Id`, even if `scope` does not list it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CallerHeaders {
-    /// Headers that must not differ in a retry, whatever their name. This list takes precedence
-    /// over `exclude`.
+    /// Headers that are covered whatever their name. This list takes precedence over `exclude`.
     pub include: Vec<HeaderName>,
-    /// Headers that are not compared as part of the caller: `caller_headers.exclude`,
-    /// `fingerprint.headers` and the headers that carry the key.
+    /// Headers that are left out despite their name. Besides those in `caller_headers.exclude`,
+    /// these are the headers that are already part of the fingerprint or carry the idempotency key.
     pub exclude: Vec<HeaderName>,
-    /// Whether a retry must have the same cookies if its key is a `request-hash`. That key is
-    /// computed from the request, so cookies may be all that tells two users apart.
+    /// Whether cookies are covered if the key source is `request-hash`, which uses the fingerprint
+    /// as the key. Two users who send the same request then have the same key, and cookies may be
+    /// all that tells them apart.
     pub compares_cookies: bool,
 }
 
@@ -315,12 +319,14 @@ pub struct FingerprintRules {
     pub ignore: Vec<String>,
     /// Additional headers to include.
     pub headers: Vec<HeaderName>,
-    /// Whether [`BodyFormat::Auto`] recognizes JSON. This is false on a route with `request-hash`,
-    /// where the fingerprint is the key. `Auto` normalizes JSON only up to 64 KiB. If a retry were
-    /// formatted differently and crossed that limit, it would get another fingerprint. It would
-    /// then have another key, and execute again.
+    /// Whether [`BodyFormat::Auto`] normalizes JSON, which it does only up to 64 KiB.
+    ///
+    /// A retry that is formatted differently can cross that limit and get another fingerprint.
+    /// Usually it is then rejected. With the key source `request-hash`, the fingerprint is the key,
+    /// so the retry would execute again. This is therefore false on a route with that source.
     pub detects_json: bool,
-    /// `replay.echo`: the JSON field whose value may differ in a retry, and is put into its replay.
+    /// `replay.echo`: a JSON field, such as the `id` of JSON-RPC, that changes in each attempt. The
+    /// fingerprint omits its value, and a replay gets the value that the retry sent.
     pub echo: Option<JsonPointer>,
 }
 
@@ -346,7 +352,7 @@ pub enum BodyFormat {
 }
 
 impl BodyFormat {
-    /// Returns whether bodies are expected to be in one format, which is normalized.
+    /// Returns whether this is one specific syntax, in which every body is expected to be written.
     pub fn names_a_format(self) -> bool {
         match self {
             Self::Json | Self::Xml | Self::Form | Self::Multipart => true,
@@ -371,7 +377,7 @@ impl fmt::Display for BodyFormat {
     }
 }
 
-/// How to handle a duplicate while the first request is executing.
+/// How to handle a retry while the first request is executing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InFlight {
     /// Respond with 409 immediately.
@@ -384,7 +390,7 @@ pub enum InFlight {
 }
 
 impl InFlight {
-    /// Returns how long a duplicate may wait, which is zero for `Reject`.
+    /// Returns how long a retry may wait, which is zero for `Reject`.
     pub fn wait_timeout(self) -> Duration {
         match self {
             Self::Reject => Duration::ZERO,
@@ -420,9 +426,9 @@ pub enum OnStoreDown {
 /// Header filtering and authorization for replayed responses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplayRules {
-    /// Headers to omit, in addition to the built-in list.
+    /// Headers to omit, besides those that are omitted by default, such as `Date` and `Set-Cookie`.
     pub drop_headers: Vec<HeaderName>,
-    /// Headers to replay even though the built-in list omits them.
+    /// Headers to replay even though they are omitted by default.
     pub keep_headers: Vec<HeaderName>,
     /// An optional upstream request that checks the caller's credentials before each replay.
     pub authorize: Option<AuthorizeRequest>,

@@ -1,6 +1,10 @@
 //! The idempotency record, its three states, the types of its fields, and the summary that listings
 //! show.
 //!
+//! A record's `idle` time is its age: the time since its last write, by the store's clock. Renewing
+//! the lease is a write too. A claim whose `idle` exceeds its lease has an unknown outcome, even
+//! while its stored state is still `Claimed`.
+//!
 //! See [`swap`](super::protocol::swap) for the allowed transitions and [`codec`] for the storage
 //! format.
 
@@ -47,7 +51,8 @@ impl WallMillis {
 pub struct ClaimToken(pub [u8; 16]);
 
 impl ClaimToken {
-    /// Returns a token for a record resolved by `resolver`. `random` makes it unique.
+    /// Returns the token that replaces the claim's when `resolver` completes a record. Its first
+    /// four bytes name the resolver, and `random` makes it unique.
     pub fn for_resolver(resolver: Resolver, random: [u8; 12]) -> Self {
         let prefix = resolver.token_prefix();
 
@@ -65,7 +70,7 @@ impl ClaimToken {
     }
 }
 
-/// Whether an operator or a probe determined the result of a request whose outcome was unknown.
+/// Who *resolved* a record: found out that its request was executed, and completed the record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::Display)]
 pub enum Resolver {
     /// An operator, through the admin API.
@@ -78,7 +83,7 @@ pub enum Resolver {
 
 impl Resolver {
     /// Returns the prefix that marks this resolver's tokens. A random token matches it with
-    /// probability 2^-32, so it is used only for reporting and never for a safety decision.
+    /// probability 2^-32, so the prefix is used only for reporting, never for a safety decision.
     fn token_prefix(self) -> [u8; 4] {
         match self {
             Self::Operator => *b"oper",
@@ -108,8 +113,8 @@ impl RouteName {
 /// The stored state of one operation.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Record {
-    /// The claim's token. It is retained in every state, so that the request that made the claim
-    /// can still store a response after its lease has expired.
+    /// The claim's token, unless a [`Resolver`] has replaced it. Marking the record unknown keeps
+    /// the token, so that the claim holder can still store a response after its lease has expired.
     pub token: ClaimToken,
     /// The fingerprint of the request.
     pub fingerprint: Fingerprint,
@@ -164,8 +169,9 @@ impl Record {
     /// Returns whether an outcome was stored, so that the record remains until it expires or an
     /// operator releases it.
     ///
-    /// This is false for a claim, and for an unknown outcome whose reason is `LeaseExpired`. In
-    /// both cases the holder may still find that the request was not sent, and delete the record.
+    /// `LeaseExpired` does not count, because it says only that the claim holder has stopped
+    /// renewing. As with a live claim, the holder may still find that the request was not sent, and
+    /// delete the record.
     pub fn has_recorded_outcome(&self) -> bool {
         match self.state {
             State::Claimed => false,
@@ -174,7 +180,8 @@ impl Record {
         }
     }
 
-    /// Returns the time and stamp of the request that created the record, also after a takeover.
+    /// Returns the arrival time and stamp of the request that created the record. After a takeover,
+    /// `started_at` belongs to the retry, and the original time is in `details`.
     pub fn first_attempt(&self) -> FirstAttempt {
         let Some(details) = &self.details else {
             return FirstAttempt {
@@ -194,7 +201,7 @@ impl Record {
         }
     }
 
-    /// Returns a copy marked unknown with [`UnknownReason::LeaseExpired`].
+    /// Returns a copy marked unknown with [`UnknownReason::LeaseExpired`], whatever its state was.
     #[must_use]
     pub fn with_lease_expired(&self) -> Self {
         Self {
@@ -206,8 +213,8 @@ impl Record {
         }
     }
 
-    /// Returns a copy in which a claim is marked unknown with [`UnknownReason::LeaseExpired`].
-    /// Other states stay as they are.
+    /// Like [`with_lease_expired`](Self::with_lease_expired), but changes only a claim. A record
+    /// that is already unknown keeps its reason and response, and a completed one stays completed.
     #[must_use]
     pub(super) fn to_unknown(&self) -> Self {
         match self.state {
@@ -219,9 +226,10 @@ impl Record {
     /// Returns a copy completed with a `response` from an operator or probe.
     ///
     /// `token` comes from [`ClaimToken::for_resolver`]. If the original request finishes later, its
-    /// write fails because the token has changed, and its result is then compared with `response`.
+    /// write fails because the token has changed, so it cannot overwrite `response`.
     #[must_use]
     pub fn resolved(&self, token: ClaimToken, response: StoredResponse) -> Self {
+        // To save space, a completed record keeps only some details, such as its references.
         let details = self
             .details
             .as_deref()
@@ -241,7 +249,7 @@ impl Record {
 pub struct FirstAttempt {
     /// When it arrived, by the wall clock of the instance that received it.
     pub started_at: WallMillis,
-    /// See [`RequestDetails::stamp`].
+    /// Its stamp, unless it had none or a retry that took over did not carry the same one.
     pub stamp: Option<Stamp>,
 }
 
@@ -254,7 +262,7 @@ pub enum State {
     /// [`StoredResponse::cancellation`].
     Completed(StoredResponse),
     /// The upstream may have executed the request. The claim holder, a probe or an operator can
-    /// resolve this state.
+    /// still complete the record.
     Unknown {
         /// Why the outcome is unknown.
         reason: UnknownReason,
@@ -365,7 +373,7 @@ impl StoredRecord {
         self.record.is_outcome_unknown_after(self.idle)
     }
 
-    /// Returns how long after it was read the record is certain not to expire.
+    /// Returns how long the record is certain not to expire, counted from when it was read.
     pub fn min_time_to_live(&self) -> Duration {
         /// Allows for drift between the local clock and the store's clock.
         const TOLERANCE: Duration = Duration::from_secs(1);

@@ -2,7 +2,8 @@
 //!
 //! A shadow route forwards every request, and records the decision that enforce mode would have
 //! made. To recognize duplicates, it writes *shadow records*, which hold only the status of a
-//! response and which enforcing routes never read.
+//! response and which enforcing routes never read. For a duplicate, the *first* request is the one
+//! that wrote the shadow record.
 //!
 //! `proxy::shadow` observes the requests, and the admin API and `oncegate report` show the totals.
 
@@ -46,7 +47,7 @@ pub enum ShadowDecision {
         /// The status of the first response, if its record has one.
         first_status: Option<StatusCode>,
     },
-    /// Wait or reject, because the first request was still executing.
+    /// Make the request wait, or reject it as in progress, because the first is still executing.
     Block,
     /// Reject the request, with this [`Rejection::label`].
     Reject(&'static str),
@@ -67,8 +68,8 @@ impl ShadowDecision {
                 first_status: *original_status,
             },
             Decision::Reject(rejection) => Self::Reject(rejection.label()),
-            // Both mean that the first outcome is unknown. Shadow mode sends no probe, so it
-            // predicts the rejection that enforce mode gives if the outcome stays unknown.
+            // Enforce mode takes these steps if the first request's outcome is unknown. Shadow mode
+            // sends no probe, so it predicts the rejection for an outcome that stays unknown.
             Decision::MarkUnknown | Decision::Probe(_) => Self::Reject(OUTCOME_UNKNOWN),
         }
     }
@@ -87,11 +88,11 @@ impl ShadowDecision {
         }
     }
 
-    /// Returns what this request found of the earlier one with its key, as text for the log line
-    /// and [`ShadowStats::add`]. That is a status such as `201`, `running` or `unknown`.
+    /// Returns the outcome of the first request, for the log line and [`ShadowStats::add`]: a
+    /// status such as `201`, or `running`, or `unknown`.
     ///
-    /// Returns an empty string if enforce mode would have executed the request, or rejected it for
-    /// another reason than an unknown outcome. The statistics then do not count it as a duplicate.
+    /// The string is empty for every other decision: an execution, or a rejection such as that of a
+    /// reused key. The statistics count a request as a duplicate only if the text is not empty.
     pub fn first_outcome(&self) -> String {
         let outcome = match self {
             Self::Replay {
@@ -112,7 +113,7 @@ const OUTCOME_UNKNOWN: &str = "outcome-unknown";
 /// and not this crate, so that log filters and existing logs match it.
 pub const LOG_TARGET: &str = "oncegate::shadow";
 
-/// The label used in place of a decision when a request could not be observed.
+/// The label used in place of a [`ShadowDecision::label`] if no decision could be predicted.
 pub const NOT_OBSERVED: &str = "not_observed";
 
 /// Derives the ID of a shadow record. Its namespace contains a newline, which no configured
@@ -148,7 +149,8 @@ impl Buffering {
 /// Returns the buffering that the fingerprint of a request needs. A body is buffered only if the
 /// fingerprint may parse it.
 pub fn buffering_for_fingerprint(rules: &FingerprintRules, headers: &HeaderMap) -> Buffering {
-    // The route says that its bodies are JSON, XML, a form or multipart.
+    // `fingerprint.body` can name a format: JSON, XML, a form or multipart. With `auto`, only
+    // multipart bodies and small JSON bodies are parsed.
     let has_fixed_format = rules.body.names_a_format();
     let detects_multipart = rules.body == BodyFormat::Auto && is_multipart(headers);
     // `replay.echo` names a JSON field whose value may differ between attempts, and is therefore
@@ -188,7 +190,7 @@ impl BodyHasher {
         let mut digest = Digest::new("oncegate/fingerprint/shadow/v1");
         digest.part(&head_fingerprint.0);
         if rules.body == BodyFormat::None {
-            // The route does not compare bodies, so a constant takes the place of the body's hash.
+            // `fingerprint.body = "none"` ignores the body, so a constant replaces its hash.
             digest.number(0);
         } else {
             digest.part(&self.0.finalize());
@@ -209,9 +211,11 @@ pub fn status_only(status: StatusCode) -> StoredResponse {
     }
 }
 
-/// Adapts a claim request for shadow mode. Shadow claims are never renewed, so the lease is
-/// extended to cover `max_execution`, but not beyond the retention. The route name is replaced by
-/// the one that marks a shadow record.
+/// Turns the claim that enforce mode would request into the claim of a shadow record, which has the
+/// route name [`RouteName::SHADOW`].
+///
+/// Shadow claims are never renewed. The lease is therefore extended to `max_execution`, the longest
+/// wait for the upstream, but not beyond the retention.
 pub fn claim_request(
     request: ClaimRequest,
     policy: &Policy,
@@ -308,6 +312,7 @@ mod tests {
             hasher.fingerprint(rules, &head)
         };
 
+        // These rules compare the body.
         let raw = samples::policy().fingerprint;
         assert_eq!(
             fingerprint(&raw, &[b"abc", b"", b"def"]),

@@ -3,25 +3,19 @@
 //! Instances that share a store must derive the same ID for the same request. Otherwise a retry
 //! that reaches another instance finds no record and executes again.
 //!
-//! A route has two kinds of such settings. Its *rules*, such as `scope`, say how it derives an ID.
-//! Its *matcher*, such as `path`, says which requests those rules apply to.
+//! A route has two groups of such settings. Its *rules*, such as `scope`, say how it derives an ID.
+//! Its *matcher*, such as `path`, says which requests those rules apply to. What is stored about a
+//! route depends on its kind:
 //!
-//! | Kind of route | Meaning | What is kept |
+//! | Kind of route | Meaning | What is stored |
 //! |---|---|---|
-//! | *Custom* | It enforces with its own rules. | Its rules and its matcher. |
-//! | *Like the defaults* | It enforces with the rules of `[defaults]`. | Its name. |
+//! | *Custom* | It enforces with other rules than `[defaults]`. | Its rules and its matcher. |
+//! | *Like the defaults* | It enforces with the rules of `[defaults]`. | Only its name. |
 //! | *Unprotected* | It is off, is in shadow mode or has no methods. | Its matcher. |
 //!
-//! What can change a record ID depends on the kind of a route in the old and the new settings:
-//!
-//! | Old | New | What is compared |
-//! |---|---|---|
-//! | Custom | Custom | The rules and the matcher. |
-//! | Custom | Like the defaults, or absent | Its old rules with those of `[defaults]`. |
-//! | Like the defaults, or absent | Custom | The rules of `[defaults]` with its new ones. |
-//! | Custom | Unprotected | The matcher. Such a route is called *disabled*. |
-//!
-//! In every other case, nothing about the route itself is compared.
+//! [`IdSettings::changes_from`] compares new settings with old ones. For example, it reports a
+//! changed `path` of a custom route, because the requests that no longer match may get their IDs
+//! from other rules.
 //!
 //! `store::checks::id_settings`, in the `oncegate` crate, stores the result and acts on
 //! differences.
@@ -36,8 +30,8 @@ use crate::idempotency::HashKey;
 /// Maps the name of a setting to its values, in the configuration syntax.
 type Values = BTreeMap<String, Vec<String>>;
 
-/// The entry of a route's matcher that lists the other routes which are tried first, match some of
-/// the same requests, and have other rules.
+/// The name under which a matcher holds the result of [`overlapping_routes`]. It is not a setting,
+/// but it too determines which requests reach the route.
 const OVERLAPPING_ROUTES: &str = "overlapping routes";
 
 /// The settings of a configuration that determine record IDs. They contain no secrets.
@@ -51,11 +45,10 @@ pub struct IdSettings {
     defaults: Values,
     /// The custom routes, by name.
     routes: BTreeMap<String, RouteSettings>,
-    /// The names of the enforcing routes that derive IDs like `[defaults]`. [`Self::replacing`]
-    /// needs the names to remember that such a route has enforced.
+    /// The names of the routes that are like the defaults. Only [`Self::replacing`] reads them.
     like_defaults: BTreeSet<String>,
-    /// The matchers of the routes that do not enforce, by name. These routes derive no IDs, so
-    /// their rules cannot conflict with those of another instance.
+    /// The matchers of the unprotected routes, by name. Their rules are left out, because these
+    /// routes protect no request.
     unprotected: BTreeMap<String, Values>,
     /// Whether `[defaults]` or any route enforces.
     is_enforcing: bool,
@@ -73,8 +66,8 @@ struct RouteSettings {
 impl IdSettings {
     /// Describes `table`, `store.namespace` and `store.hash_key`.
     pub fn new(table: &RouteTable, namespace: &str, hash_key: &HashKey) -> Self {
-        // The key is a secret, so only its public ID is stored. Without a key, the setting is
-        // empty.
+        // The hash key is a secret, so only its public ID is stored. If there is no hash key, the
+        // list of values is empty.
         let hash_key_id = hash_key.id().map(|id| format!("digest {id}"));
         let mut store = Values::new();
         set(&mut store, "namespace", [namespace]);
@@ -118,7 +111,7 @@ impl IdSettings {
     /// Returns whether these settings may protect requests that `old` did not: a route starts to
     /// enforce, or one that did not enforce is removed. The requests of a removed route then go to
     /// another route, which may enforce.
-    pub fn enforces_more_than(&self, old: &Self) -> bool {
+    pub fn may_protect_more_than(&self, old: &Self) -> bool {
         if !self.is_enforcing {
             return false;
         }
@@ -142,6 +135,16 @@ impl IdSettings {
 
     /// Describes each difference from `old` that can change a record ID, naming the route and the
     /// setting.
+    ///
+    /// `[store]` and `[defaults]` are compared, and then each route that is custom on either side:
+    ///
+    /// | In `old` | In `self` | What is compared |
+    /// |---|---|---|
+    /// | Custom | Custom | The rules and the matcher. |
+    /// | Custom | Like the defaults, or absent | Its old rules with the new `[defaults]`. |
+    /// | Like the defaults, or absent | Custom | The old `[defaults]` with its new rules. |
+    /// | Custom | Unprotected | The matcher. |
+    /// | Unprotected | Custom | Nothing. |
     pub fn changes_from(&self, old: &Self) -> Vec<String> {
         // Settings that protect nothing derive no record IDs, so they cannot conflict.
         if !self.is_enforcing || !old.is_enforcing {
@@ -153,13 +156,13 @@ impl IdSettings {
 
         let custom_names: BTreeSet<&String> = old.routes.keys().chain(self.routes.keys()).collect();
         for name in custom_names {
-            // A route that starts to enforce has derived no IDs so far.
+            // The route protected nothing in `old`, so it has no old rules to compare.
             if old.unprotected.contains_key(name) {
                 continue;
             }
 
             if self.unprotected.contains_key(name) {
-                changes.extend(self.changes_of_disabled_route(old, name));
+                changes.extend(self.changes_of_unprotected_route(old, name));
             } else {
                 changes.extend(self.changes_of_enforcing_route(old, name));
             }
@@ -167,7 +170,8 @@ impl IdSettings {
         changes
     }
 
-    /// Describes how the route `name` differs from `old`. It may have been added or removed.
+    /// Describes the changes of the route `name`, which is unprotected on neither side. It may have
+    /// been added or removed.
     fn changes_of_enforcing_route(&self, old: &Self, name: &str) -> Vec<String> {
         let place = format!("route `{name}`");
 
@@ -189,11 +193,12 @@ impl IdSettings {
         }
     }
 
-    /// Describes how the matcher of the route `name` has changed, if the route enforced in `old`
-    /// and no longer does. If the matcher has become narrower, some of the route's former requests
-    /// go to another route. That route may enforce with other rules, and would not find their
-    /// records.
-    fn changes_of_disabled_route(&self, old: &Self, name: &str) -> Vec<String> {
+    /// Describes how the matcher of the route `name` has changed, if the route is custom in `old`
+    /// and unprotected in `self`.
+    ///
+    /// The matcher still matters. If `/orders/{*rest}` becomes `/orders/new`, the other paths go to
+    /// another route, which may enforce with other rules and would not find their records.
+    fn changes_of_unprotected_route(&self, old: &Self, name: &str) -> Vec<String> {
         let Some(old_route) = old.routes.get(name) else {
             return Vec::new();
         };
@@ -201,8 +206,8 @@ impl IdSettings {
             return Vec::new();
         };
 
-        // The list of overlapping routes depends on the route's rules, which may change while it
-        // does not enforce.
+        // An unprotected route is free to change its rules. That can change its list of overlapping
+        // routes, so the list is not compared.
         let mut before = old_route.matcher.clone();
         let mut after = new_matcher.clone();
         before.remove(OVERLAPPING_ROUTES);
@@ -211,10 +216,12 @@ impl IdSettings {
         compare(&format!("route `{name}`"), &before, &after)
     }
 
-    /// Returns the settings to store in place of `old`. They equal `self`, except that a route that
-    /// has stopped enforcing keeps its entry from `old`. Its records still exist, and other
-    /// instances may still enforce it. If it later enforces again, its rules are compared with that
-    /// entry.
+    /// Returns the settings to store in place of `old`: a copy of `self`, in which a route that has
+    /// become unprotected keeps its entry from `old`.
+    ///
+    /// Such a route's records still exist, and other instances may still enforce it. If it were
+    /// stored as unprotected, its old rules would be forgotten, and it could later enforce with new
+    /// ones without [`Self::changes_from`] reporting them.
     ///
     /// A custom route keeps its entry only if its matcher is unchanged.
     #[must_use]
@@ -222,8 +229,8 @@ impl IdSettings {
         let mut next = self.clone();
 
         for (name, route) in &old.routes {
-            let is_disabled = self.unprotected.contains_key(name);
-            if is_disabled && self.changes_of_disabled_route(old, name).is_empty() {
+            let is_unprotected = self.unprotected.contains_key(name);
+            if is_unprotected && self.changes_of_unprotected_route(old, name).is_empty() {
                 next.unprotected.remove(name);
                 next.routes.insert(name.clone(), route.clone());
             }
@@ -238,8 +245,8 @@ impl IdSettings {
         next
     }
 
-    /// Returns a copy without the routes that are unprotected or like the defaults. If two such
-    /// copies are compared with `==`, those routes do not count as a difference.
+    /// Returns a copy without the routes that are unprotected or like the defaults. Two such copies
+    /// are equal if the settings differ only in those routes, as after adding a shadow route.
     #[must_use]
     pub fn with_custom_routes_only(&self) -> Self {
         Self {
@@ -261,7 +268,7 @@ fn rules_of(route: &Route) -> Values {
     set(&mut rules, "key.per_path", [key.per_path]);
     set(&mut rules, "key.uniqueness", [scope.uniqueness]);
 
-    // With both settings, the ID contains the path with its case folded.
+    // `ignore_case` affects the ID only with `key.per_path`, where it folds the case of the path.
     if key.per_path && route.matcher.ignore_case {
         set(&mut rules, "ignore_case", [true]);
     }
@@ -306,15 +313,15 @@ fn matcher_of(route: &Route, table: &RouteTable) -> Values {
         overlapping_routes(route, table),
     );
 
-    // An empty `when` is omitted, so that the stored form of routes without it stays the same.
+    // An empty `when` is omitted, so that the matcher equals one that was stored without `when`.
     if route.is_conditional() {
         set(&mut values, "when", sorted(&matcher.when));
     }
     values
 }
 
-/// Describes the routes that take requests from `route` and have other rules. Adding such a route
-/// changes the IDs of the requests that it takes.
+/// Describes the routes that are tried before `route`, match some of its requests, and have other
+/// rules. Adding such a route changes the IDs of the requests that it takes from `route`.
 fn overlapping_routes(route: &Route, table: &RouteTable) -> BTreeSet<String> {
     let rules = rules_of(route);
     table

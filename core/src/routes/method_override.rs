@@ -1,4 +1,8 @@
 //! Keeps a header such as `X-HTTP-Method-Override` from bypassing `key.required`.
+//!
+//! The proxy selects a route by the request's actual method, whereas the upstream may act on the
+//! *override*, the method in that header. Suppose that `POST /pay` requires a key. A client could
+//! send `GET /pay` with the override `POST`, and make an unprotected payment.
 
 use http::Method;
 
@@ -8,16 +12,18 @@ use crate::idempotency::{
 };
 
 impl RouteTable {
-    /// Rejects a request whose method override header would bypass `key.required`, whether or not
-    /// the request is protected. An earlier rejection takes precedence. Call this with the final
-    /// result of [`admit`](Self::admit).
+    /// Returns a rejection if an override would bypass `key.required`, even if the request has a
+    /// key. Otherwise, or if `admission` already is a rejection, returns `admission` unchanged.
+    ///
+    /// `admission` is the final result of [`admit`](Self::admit), after any body that it needs has
+    /// been read.
     pub fn check_method_override(&self, head: &RequestHead<'_>, admission: Admission) -> Admission {
         if let Admission::Reject(_) = admission {
             return admission;
         }
 
-        let bypasses_key = |overridden| {
-            self.override_bypasses_key(head.method, head.authority, head.target, &overridden)
+        let bypasses_key = |override_method| {
+            self.override_bypasses_key(head.method, head.authority, head.target, &override_method)
         };
         if overriding_methods(head.headers).any(bypasses_key) {
             return Admission::Reject(Rejection::RequestInvalid(InvalidRequest::MethodOverride));
@@ -25,31 +31,28 @@ impl RouteTable {
         admission
     }
 
-    /// Returns whether a method override, such as `X-HTTP-Method-Override`, would bypass a route
-    /// that requires an idempotency key for the `overridden` method.
-    ///
-    /// The proxy selects a route by the actual method, whereas the upstream may act on the
-    /// override.
+    /// Returns whether a request that is routed by `actual_method` would bypass a route that
+    /// requires a key for `override_method`. A query in `path` is ignored.
     pub(super) fn override_bypasses_key(
         &self,
-        method: &Method,
+        actual_method: &Method,
         authority: &str,
         path: &str,
-        overridden: &Method,
+        override_method: &Method,
     ) -> bool {
-        let actual_routes = self.candidates(method, authority, path);
-        let overridden_routes = self.candidates(overridden, authority, path);
+        // Each method can have several candidates, among which the `when` conditions would choose.
+        let actual_routes = self.candidates(actual_method, authority, path);
+        let override_routes = self.candidates(override_method, authority, path);
 
         let actual_indices = actual_routes.iter().map(|route| route.index);
-        let overridden_indices = overridden_routes.iter().map(|route| route.index);
-        let has_same_routes = actual_indices.eq(overridden_indices);
+        let override_indices = override_routes.iter().map(|route| route.index);
+        let has_same_routes = actual_indices.eq(override_indices);
 
-        // The override bypasses a route that requires a key for the overridden method. There is one
-        // exception: both methods lead to the same routes, and the route requires a key for the
-        // actual method too. The request must then have a key anyway.
-        overridden_routes.iter().any(|route| {
-            let is_required_anyway = has_same_routes && route.requires_key(method);
-            route.requires_key(overridden) && !is_required_anyway
+        // If the candidates are the same, both methods end up on the same route. The override then
+        // bypasses nothing if that route requires a key for the actual method too.
+        override_routes.iter().any(|route| {
+            let is_required_anyway = has_same_routes && route.requires_key(actual_method);
+            route.requires_key(override_method) && !is_required_anyway
         })
     }
 }

@@ -29,7 +29,7 @@ pub fn canonical(path: &str) -> Cow<'_, str> {
 /// Like [`canonical`], but leaves `%2F` inside its segment, as an upstream does if it splits before
 /// decoding. Returns `None` if the path has no `%2F`.
 pub(super) fn canonical_with_encoded_slashes(path: &str) -> Option<String> {
-    // Every unprotected request gets here, and this is the fastest way to rule out most of them.
+    // Routing calls this for every unprotected request, and most paths have no escape at all.
     if !path.contains('%') {
         return None;
     }
@@ -44,7 +44,7 @@ pub(super) fn canonical_with_encoded_slashes(path: &str) -> Option<String> {
 }
 
 /// Returns whether `path` has a dot segment or `%2F` in any spelling. An upstream that does not
-/// resolve them may give the request to another handler than that of the canonical path.
+/// resolve them may give the request to a handler other than that of the canonical path.
 pub(super) fn is_ambiguous(path: &str) -> bool {
     let path = without_query(path);
     if is_canonical(path) {

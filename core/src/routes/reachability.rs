@@ -43,9 +43,10 @@ impl RouteTable {
 }
 
 impl Matcher {
-    /// Returns whether `self` matches every request that `other` does. The two templates must match
-    /// the same paths: a broader one is less specific, so it is tried later and cannot hide
-    /// `other`.
+    /// Returns whether `self` matches every request that `other` does.
+    ///
+    /// The result is `false` if `self` has a broader path template, such as `/orders/{id}` against
+    /// `/orders/new`. Such a route is tried later, so it cannot hide `other` anyway.
     fn covers(&self, other: &Self) -> bool {
         let covers_hosts = match (&self.host, &other.host) {
             (None, _) => true,

@@ -21,16 +21,17 @@ impl RouteTable {
             return None;
         }
 
-        if self.requests_taken_from(old) != reloaded.requests_taken_from(route) {
+        // A route that is tried earlier can take requests from this one. If such routes change,
+        // this one gets other requests even though its own settings are the same.
+        if self.overlapping_routes_before(old) != reloaded.overlapping_routes_before(route) {
             return None;
         }
         Some(old)
     }
 
-    /// Finds the routes that overlap `route` and are tried before it, and returns the matcher and
-    /// methods of each, in file order. If these change, `route` gets other requests even though its
-    /// own settings are the same.
-    fn requests_taken_from(&self, route: &Route) -> Vec<MatchedRequests<'_>> {
+    /// Returns the matcher and methods of each route that overlaps `route` and is tried before it,
+    /// in file order.
+    fn overlapping_routes_before(&self, route: &Route) -> Vec<MatchedRequests<'_>> {
         let others = self.all().filter(|other| other.takes_requests_from(route));
         others.map(MatchedRequests::of).collect()
     }

@@ -34,13 +34,15 @@ pub struct Route {
     /// The index in [`RouteTable::routes`](super::RouteTable::routes). For `[defaults]`, this is
     /// `routes.len()`.
     pub index: usize,
-    /// The fields that the route names itself.
+    /// The route's `reference` and `stamp`, unless it inherits them.
     pub own_fields: OwnFields,
 }
 
 /// The `reference` and `stamp` that are set on a route itself instead of inherited, in
-/// configuration syntax. A route's requests are expected to supply the fields that it names itself.
-/// A field that it inherits from `[defaults]` may be meant for other routes.
+/// configuration syntax.
+///
+/// The route's report warns if its requests never have one of these fields. It does not warn about
+/// a field that is inherited from `[defaults]`, which may be meant for other routes.
 #[derive(Clone, Debug, Default)]
 pub struct OwnFields {
     /// The entries of `reference`.
@@ -134,8 +136,8 @@ impl Route {
 
         // A path is ambiguous if it has a dot segment or `%2F`. The upstream may give such a path
         // to another handler, whose response would then be stored under the key of the canonical
-        // path. It is rejected even if the request has no key. `Admission::Shadow` holds the key or
-        // the rejection that enforce mode would produce.
+        // path. It is rejected even if the request has no key. Shadow mode only records that
+        // rejection.
         if path::is_ambiguous(target) {
             return match self.policy.mode {
                 Mode::Shadow => Admission::Shadow(Err(AMBIGUOUS_PATH)),

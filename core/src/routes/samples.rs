@@ -25,7 +25,7 @@ pub fn route(name: &str, path: &str, methods: &[Method]) -> Route {
     }
 }
 
-/// Returns a table with `routes`, and defaults for POST and PATCH.
+/// Returns a table with `routes`, which it numbers, and a `[defaults]` route for POST and PATCH.
 #[cfg(test)]
 pub(super) fn table(routes: Vec<Route>) -> super::RouteTable {
     use std::sync::Arc;

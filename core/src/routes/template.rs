@@ -1,4 +1,7 @@
 //! Path templates: the `path` setting of a route, and how it matches a [canonical] request path.
+//!
+//! The canonical form gives all spellings of a path the same text. For example, `/api//%70ay;v=1/`
+//! and `/x/../api/pay` both become `/api/pay`.
 
 use std::{cmp::Ordering, iter};
 
@@ -131,7 +134,8 @@ impl PathTemplate {
         let decoded = decode(path, EncodedSlash::Keep);
         let has_normal_segments = normalize_segments(&decoded) == decoded.trim_end_matches('/');
 
-        // A template does not know its route's `ignore_case`, so case is always ignored here.
+        // A template does not know its route's `ignore_case`. Ignoring case accepts every path that
+        // the route matches with either setting.
         if !has_normal_segments || !self.matches(&fold_case(&decoded), Case::Ignored) {
             return None;
         }
@@ -325,7 +329,7 @@ impl Parameter {
     }
 }
 
-/// Literal text, in canonical and case-folded form.
+/// Literal text of a template, in two spellings: one for each [`Case`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Text {
     exact: String,

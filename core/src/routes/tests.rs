@@ -173,9 +173,10 @@ fn encoded_slash_cannot_bypass_required_key() {
     assert!(!override_bypasses_key(&table, path, &Method::PUT));
 }
 
-/// With `%2F` as a separator, the path matches only `_defaults`, which protects a request with a
-/// key. That request must stay there even if `order` requires a key, because the route determines
-/// its record ID. Only the request without a key moves to `order`, and is rejected.
+/// `/orders/2024%2f113` matches `_defaults` if `%2F` is a separator, and `order` if it is not.
+/// `_defaults` protects a request with a key, which must stay there even if `order` requires a key,
+/// because the route determines its record ID. Only a request without a key moves to `order`, and
+/// is rejected.
 #[test]
 fn key_required_does_not_change_route_of_keyed_request() {
     let mut key_header = HeaderMap::new();
@@ -333,7 +334,7 @@ fn route_hidden_by_earlier_routes_is_unreachable() {
 }
 
 /// Returns a route whose key header differs from the defaults, so that it derives record IDs by its
-/// own rules. The tests call it `custom`.
+/// own rules. Such a route is called *custom*.
 fn partners(path: &str, methods: &[Method]) -> Route {
     let mut route = route("partners", path, methods);
     route.policy.key.sources = vec!["header:x-request-key".parse().unwrap()];

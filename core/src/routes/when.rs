@@ -1,20 +1,26 @@
 //! Chooses among the routes of one path by their `when` conditions.
 //!
+//! For example, `POST /rpc` may have one route with the condition `json:/op=pay`, and another with
+//! `json:/op=refund`. The *candidates* of a request are such routes, followed by one route without
+//! conditions.
+//!
 //! A condition is true, false or *undecided*. It is undecided if its field cannot be read, for
 //! example because the body is compressed. The upstream may still be able to read that field, and
 //! execute the operation that it names. If oncegate guessed the route, the request could get the
-//! stamp, probe or record ID of another operation.
+//! stamp, probe or record ID that is meant for another kind of operation.
 //!
 //! An undecided condition therefore selects no route. The candidates are tried in order, up to the
-//! first whose conditions all hold. That route, and each undecided route before it, is *possible*.
+//! first whose conditions are all true. That route is *possible*. So is each earlier route that has
+//! an undecided condition and no false one.
 //!
 //! | Possible routes | Result |
 //! |---|---|
-//! | One. | That route admits the request. |
+//! | One. | That route is selected. |
 //! | Several, and one might protect or reject the request. | It is rejected. |
 //! | Several, and all would only forward it. | It is forwarded unprotected. |
 //!
-//! If only shadow routes might protect the request, its rejection is only reported.
+//! In the second case, if all routes that might do so are in shadow mode, the request is forwarded
+//! and the rejection is only reported.
 
 use std::{cmp::Reverse, sync::Arc};
 
@@ -29,6 +35,7 @@ use crate::idempotency::{
     policy::{Mode, condition::Condition},
 };
 
+/// The rejection of a request for which several routes are possible.
 const UNDECIDED: Rejection = Rejection::RequestInvalid(InvalidRequest::Http(
     "its operation cannot be determined, because a field that names it is repeated, inside an \
      array or left to a DTD, or the body is malformed, compressed, too large or in another format",
@@ -55,7 +62,7 @@ pub enum FailureCause {
 }
 
 impl FailedCondition<'_> {
-    /// Returns whether the route may be the request's after all.
+    /// Returns whether the condition is undecided, so that its route is still possible.
     pub fn is_undecided(&self) -> bool {
         match self.cause {
             FailureCause::False => false,
@@ -64,10 +71,12 @@ impl FailedCondition<'_> {
     }
 }
 
-/// Selects the first of the `candidates` whose conditions hold, and admits the request.
+/// Finds the possible routes among `candidates`, and decides whether the request is protected,
+/// rejected or only forwarded.
 ///
-/// If `body` is `None`, every condition on the body is undecided. The result then applies only if
-/// the body turns out to be larger than [`Routed::body_limit`].
+/// `body` is `None` if it has not been read yet, and every condition on the body is then undecided.
+/// If that leaves several routes possible, [`Routed::body_limit`] asks the proxy to read the body
+/// and call again. The proxy keeps the first result if the body exceeds that limit.
 pub(super) fn select<'t>(
     candidates: &Candidates<'t>,
     head: &RequestHead<'_>,
@@ -99,8 +108,8 @@ pub(super) fn select<'t>(
         };
     }
 
-    // Several routes are possible. If a condition is undecided because `Connection` lists a header
-    // that it needs, the client gets the more specific error for that.
+    // Several routes are possible. `HopByHop` means that `Connection` lists a header that a
+    // condition needs (see `check_headers`). That mistake has a more specific rejection.
     let is_hop_by_hop = failed
         .iter()
         .any(|failure| failure.cause == FailureCause::Undecided(ExtractError::HopByHop));
@@ -143,33 +152,34 @@ fn admit_selected(route: &Route, head: &RequestHead<'_>, body: Option<&[u8]>) ->
 
 /// Admits a request that could belong to any of the `possible` routes, of which there are several.
 /// The request is never protected. It gets `rejection` if one of them might protect or reject it,
-/// and is otherwise forwarded. The route in the result is only the one on which the request is
-/// counted.
+/// and is otherwise forwarded.
+///
+/// The result must still name one route, under which the request appears in logs and metrics.
 fn admit_undecided<'t>(
     possible: &[&'t Arc<Route>],
     head: &RequestHead<'_>,
     rejection: Rejection,
 ) -> Routed<'t> {
-    // Each route is asked what it would do, judging by the head alone. A route that would need the
-    // body to find a key (`NeedsBody`) counts as protecting.
-    let mut protecting = Vec::new();
-    let mut first_without_key = None;
+    // Each route is asked what it would do, judging by the head alone. `NeedsBody` means that the
+    // key may be in the body, so such a route might protect the request.
+    let mut might_protect_or_reject = Vec::new();
+    let mut first_finding_no_key = None;
     for &route in possible {
         match route.admit(head, None) {
             Admission::Passthrough(PassthroughReason::NoKey) => {
-                first_without_key.get_or_insert(route);
+                first_finding_no_key.get_or_insert(route);
             }
             Admission::Passthrough(_) => {}
             Admission::Protect(_)
             | Admission::Reject(_)
             | Admission::Shadow(_)
-            | Admission::NeedsBody => protecting.push(route),
+            | Admission::NeedsBody => might_protect_or_reject.push(route),
         }
     }
 
-    // A route that enforces is stricter than one that does not. After that, a route that requires
-    // a key is stricter. Unlike `max_by_key`, `min_by_key` chooses the first of equal routes.
-    let strictest = protecting.into_iter().min_by_key(|route| {
+    // An enforcing route is preferred to a shadow route, and then one that requires a key. The
+    // earliest route wins a tie, whereas `max_by_key` would return the last.
+    let strictest = might_protect_or_reject.into_iter().min_by_key(|route| {
         let strictness = (route.is_enforcing(), route.policy.key.required);
         Reverse(strictness)
     });
@@ -182,15 +192,14 @@ fn admit_undecided<'t>(
         return Routed::new(route, admission);
     }
 
-    // No route would protect the request, and this one forwards it because it has no key. The
-    // reason `Undecided` lets the metrics and the report count such requests.
-    if let Some(route) = first_without_key {
+    // Every possible route would forward the request. One that does so only for lack of a key is
+    // preferred, because its metrics count the requests that have the reason `Undecided`.
+    if let Some(route) = first_finding_no_key {
         return Routed::new(route, Admission::Passthrough(PassthroughReason::Undecided));
     }
 
-    // Every possible route forwards the request whether or not it has a key, for example because
-    // the route is off. This case comes last, because the report has no counts for a route that is
-    // off.
+    // Every possible route would forward the request even with a key, for example because the route
+    // is off. Any of them will do.
     let route = possible[0];
     Routed::new(route, route.admit(head, None))
 }
@@ -198,43 +207,44 @@ fn admit_undecided<'t>(
 /// Evaluates the conditions of one path's routes for one request.
 struct Evaluator<'t, 'r> {
     head: &'r RequestHead<'r>,
-    has_body: bool,
+    /// Whether the body has been read. It may be empty.
+    is_body_read: bool,
     /// The fields of all conditions. They are read together, so that more routes do not cost more
     /// passes over the body.
     fields: Fields<'t>,
-    /// Whether the body is in a format that some condition reads.
-    is_in_known_format: bool,
+    /// Whether the body could be parsed in the format of at least one condition, such as JSON.
+    is_body_parsed: bool,
 }
 
 impl<'t, 'r> Evaluator<'t, 'r> {
     fn new(routes: &[&'t Arc<Route>], head: &'r RequestHead<'r>, body: Option<&[u8]>) -> Self {
-        let has_body = body.is_some();
+        let is_body_read = body.is_some();
         let conditions = routes
             .iter()
             .flat_map(|&route| &route.matcher.when)
-            .filter(|condition| has_body || !condition.field.reads_body());
+            .filter(|condition| is_body_read || !condition.field.reads_body());
 
         let message = Message::request(head, body.unwrap_or_default());
         let sources = conditions.clone().map(|condition| &condition.field);
         let fields = Fields::read(&message, sources);
 
-        // `Ok` shows that the body was parsed. So do these two errors, which concern only one field
-        // of a body that is otherwise readable.
+        // `Ok` shows that the body was parsed. So do `Ambiguous` (the field is repeated) and
+        // `DependsOnDtd` (an XML DTD could change it), which concern one field and not the body.
         let was_parsed = |condition: &Condition| {
             matches!(
                 condition.holds_for(fields.get(&condition.field)),
                 Ok(_) | Err(ExtractError::Ambiguous | ExtractError::DependsOnDtd)
             )
         };
-        let is_in_known_format = conditions
+        let is_body_parsed = conditions
             .filter(|condition| condition.field.reads_body())
             .any(was_parsed);
 
         Self {
             head,
-            has_body,
+            is_body_read,
             fields,
-            is_in_known_format,
+            is_body_parsed,
         }
     }
 
@@ -266,29 +276,34 @@ impl<'t, 'r> Evaluator<'t, 'r> {
         let field = &condition.field;
         check_headers(field, self.head)?;
 
-        // The body has not been read yet. The caller will read it and select again, unless it is
-        // too large. The error describes that remaining case.
-        if field.reads_body() && !self.has_body {
+        // A result without the body is provisional, unless the body proves too large to be read.
+        // The cause is therefore given as `TooLarge`.
+        if field.reads_body() && !self.is_body_read {
             return Err(ExtractError::TooLarge);
         }
 
-        // `is_member_of_array` means that the pointer needs an object where the body has an array,
-        // which may be a batch of operations.
+        // `json:/op=pay` finds no field in `[{"op": "pay"}]`, but the upstream may execute that
+        // array as a batch of operations. The condition is then undecided if the route's protection
+        // is at stake, and otherwise false.
         let reading = self.fields.get(field);
-        if reading.is_member_of_array && is_bypassed_by_batch(route) {
+        if reading.is_member_of_array && batch_could_bypass(route) {
             return Err(ExtractError::MemberOfArray);
         }
 
         match condition.holds_for(reading) {
             // The body is not in this condition's format, but another condition has parsed it. For
             // example, an `xml:` condition is false for a body that a `json:` condition could read.
-            Err(ExtractError::OtherFormat) if self.is_in_known_format => Ok(false),
+            Err(ExtractError::OtherFormat) if self.is_body_parsed => Ok(false),
             result => result,
         }
     }
 }
 
-/// Fails if the upstream would not see the headers that `field` depends on as the proxy does.
+/// Checks that the upstream will see the same headers as the proxy uses to read `field`.
+///
+/// # Errors
+/// Fails if the request also has the field's header in another spelling, or if `Connection` lists a
+/// needed header, which is then not forwarded.
 fn check_headers(field: &FieldSource, head: &RequestHead<'_>) -> Result<(), ExtractError> {
     let needed: &[&str] = if let FieldSource::Header(name) = field {
         // Many servers read `X_Op` as `X-Op`, but others do not.
@@ -303,7 +318,6 @@ fn check_headers(field: &FieldSource, head: &RequestHead<'_>) -> Result<(), Extr
         return Ok(());
     };
 
-    // The headers that `Connection` lists are not forwarded.
     let is_needed = |listed: &str| needed.iter().any(|name| is_same_name(name, listed));
 
     // `connection_may_list` is also true if `Connection` is too long to be searched.
@@ -315,11 +329,10 @@ fn check_headers(field: &FieldSource, head: &RequestHead<'_>) -> Result<(), Extr
 
 /// Returns whether an operation of `route` could lose its protection by being sent in a batch.
 ///
-/// For example, `json:/op=pay` is false for the body `[{"op": "pay"}]`, so the request would go to
-/// another route, while the upstream may still execute the payment. That matters if `route`
-/// requires a key, reads it from the body or uses `request-hash`, because the other route may do
-/// none of these.
-fn is_bypassed_by_batch(route: &Route) -> bool {
+/// If the condition were false for a batch, the request would get a later route. That route may not
+/// require a key as `route` does, or may miss a key that `route` takes from the body or computes
+/// with `request-hash`.
+fn batch_could_bypass(route: &Route) -> bool {
     let key = &route.policy.key;
     let needs_own_route = key.required || key.has_body_field() || key.has_request_hash();
     route.policy.mode != Mode::Off && needs_own_route

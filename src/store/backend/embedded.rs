@@ -163,6 +163,7 @@ impl EmbeddedBackend {
     }
 }
 
+/// Returns `Frozen`, the error of a store that accepts no writes until the process restarts.
 fn writer_stopped() -> StoreError {
     StoreError::Frozen("the embedded store's writer thread has stopped".to_owned())
 }
@@ -211,6 +212,7 @@ impl Backend for EmbeddedBackend {
             return Ok(None);
         };
 
+        // SQLite's index never lacks a record, which is what `is_complete` says about each page.
         let mut records = Vec::new();
         let mut remaining = limit;
         while remaining > 0 {

@@ -63,8 +63,8 @@ impl Backend for Failpoints {
             change.kind
         };
 
-        // A crash at `Sent` comes after the write, whatever its result, and before the caller sees
-        // that. A crash at `After` happens only if the write was applied.
+        // Both `Sent` and `After` come after the write, and before the caller sees its result.
+        // `Sent` is reached whatever that result is, and `After` only if the write was applied.
         failpoint::hit(Point::Store(kind, Stage::Before));
         let result = self.write_with_defects(id, *predicate, change).await;
         failpoint::hit(Point::Store(kind, Stage::Sent));
@@ -125,6 +125,7 @@ impl Failpoints {
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
         let kind = change.kind;
+        // A change without a row is a deletion, which no defect alters.
         let Some(row) = &change.row else {
             return self.forward(id, predicate, kind, None).await;
         };

@@ -31,6 +31,7 @@ const SWEPT_PER_WRITE: usize = 2;
 pub struct MemoryBackend {
     start: Instant,
     shards: [Mutex<Shard>; SHARDS],
+    /// The encoded ID settings.
     settings: Mutex<Option<Bytes>>,
 }
 
@@ -195,7 +196,7 @@ impl Shard {
 
     /// Stores `row`, and adds it to the indexes. They must not contain an earlier row of `id`.
     fn insert(&mut self, id: &RecordId, row: &NewRow<'_>, now: StoreTime) {
-        // The retention is rounded as in the encoded record.
+        // The encoded record has its retention in whole milliseconds, so the expiry uses that too.
         let retention = Duration::from_millis(codec::millis(row.record.retention));
         let expires_at = StoreTime(now.0.saturating_add(retention));
         self.expiries.insert((expires_at, *id));

@@ -155,7 +155,8 @@ impl Backend for PostgresBackend {
     ) -> Result<Written, StoreError> {
         let is_claim = change.kind.starts_execution();
         if is_claim {
-            // This fails from a write that found the disk full until a test write succeeds.
+            // Once a write has found the disk full, claims are refused until a test write by
+            // `health` succeeds.
             self.capacity.check_disk()?;
         }
 
@@ -187,8 +188,9 @@ impl Backend for PostgresBackend {
         ];
 
         let rows = match part {
+            // This uses at most half of the connections, so that reads cannot hold up writes.
             Part::Head => self.pool.limited_read(READ, params).await?,
-            // `Store` already limits the number of these reads.
+            // These reads need no such limit, because `Store` already limits their number.
             Part::Full(_) => {
                 let session = self.pool.get().await?;
                 session.query_sized(READ, params, max_bytes).await?

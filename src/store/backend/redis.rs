@@ -92,10 +92,13 @@ impl Backend for RedisBackend {
     ) -> Result<Written, StoreError> {
         let key = RecordKey::new(&self.router, id);
         match when {
-            When::Matches(when) if change.kind.starts_execution() => {
-                self.start_execution(&key, key.route(), when, change).await
+            When::Matches(predicate) if change.kind.starts_execution() => {
+                self.start_execution(&key, key.route(), predicate, change)
+                    .await
             }
-            When::Matches(when) => self.update(&key, key.route(), when, change).await,
+            When::Matches(predicate) => self.update(&key, key.route(), predicate, change).await,
+            // An unreadable record is identified by its *head*, its first `HEAD_LEN` bytes. The
+            // only write with this condition is its deletion.
             When::HasHead(head) => Box::pin(key.delete_unreadable(head)).await,
         }
     }

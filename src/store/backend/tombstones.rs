@@ -10,7 +10,8 @@ use oncegate_core::idempotency::{ClaimToken, RecordId};
 
 use super::{Change, When};
 
-/// The most tombstones that are kept. Far fewer executions are ever released while still running.
+/// The most tombstones that are kept. One matters only while its former holder is still executing,
+/// which is true of far fewer.
 const MAX_TOMBSTONES: usize = 4096;
 
 /// The latest tombstones, oldest first.
@@ -18,7 +19,8 @@ const MAX_TOMBSTONES: usize = 4096;
 pub(super) struct Tombstones(VecDeque<(RecordId, ClaimToken)>);
 
 impl Tombstones {
-    /// Returns the token that gets a tombstone if the write is applied.
+    /// Returns the token that gets a tombstone if the write is applied. It is the token of the
+    /// claim that is ended, which the precondition `when` names.
     pub(super) fn token_for(when: When<'_>, change: &Change<'_>) -> Option<ClaimToken> {
         if change.kind.leaves_tombstone() {
             when.token()

@@ -71,8 +71,8 @@ impl HealthTracker {
         let grace_until = self.grace_until.unwrap_or(now).max(reported_end);
         self.grace_until = Some(grace_until);
 
-        // `DataUnverified` is set at startup. It is lifted last, so that no claim starts before the
-        // other reasons are set.
+        // An instance starts with claims suspended for `DataUnverified`. That is lifted only after
+        // the loop above, so that no claim can start on a full store in between.
         if grace_until > now {
             let message =
                 "the store is empty; waiting for other instances to report whether it had records";

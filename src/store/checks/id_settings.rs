@@ -1,19 +1,21 @@
 //! The check that this instance derives record IDs like the instances that used the store before
 //! it.
 //!
-//! The store remembers two sets of [`IdSettings`]: the *accepted* ones, with which any instance may
+//! The store holds two sets of [`IdSettings`]: the *accepted* ones, with which any instance may
 //! start, and the *previous* ones, which were accepted before those. A start with the previous
-//! settings is a *rollback*.
+//! settings is a *rollback*. Any other change of record IDs needs `--accept-config-change`.
 //!
 //! No key is claimed or replayed until the check at startup has passed. Afterwards an instance
 //! compares again only when it reloads its own file, so a deploy of other instances cannot disturb
 //! it.
 //!
 //! The stored value holds the store's [`Identity`] too: its random ID, and the mark of a moved
-//! store, if any. No route starts to enforce on a store that has a mark.
+//! store, if any. No route starts to enforce on a store that has a mark. An instance keeps a copy
+//! of the last readable value, in case the stored one is lost or damaged.
 //!
-//! [`IdCheck`] reads the stored value, [`compare`] gives a verdict on it, and [`decide`] says
-//! whether the instance may go on.
+//! [`IdCheck`] reads the stored value, and [`compare`] says how the instance's settings differ from
+//! it. [`decide`] then applies the check's *permission*, which says what may differ: nothing, only
+//! what a rollback changes, or anything.
 
 mod findings;
 mod stored;
@@ -26,7 +28,7 @@ use oncegate_core::routes::id_settings::IdSettings;
 pub(in crate::store) use self::stored::{check_migration, encode_first};
 pub(crate) use self::{
     findings::diagnose,
-    verdict::{ConfigChange, Mismatch},
+    verdict::{ChangePermission, Mismatch},
 };
 use self::{
     stored::{Comparison, compare},
@@ -41,7 +43,7 @@ use crate::{
     telemetry::log::with_sources,
 };
 
-/// How often a check that failed is repeated.
+/// How often the check at startup is repeated while the store is unavailable.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How many times one check starts over because another instance wrote first.
@@ -66,7 +68,7 @@ pub(crate) struct IdCheck {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StartupCheck {
     /// The store has not answered yet, so the check must be repeated with this permission.
-    Pending(ConfigChange),
+    Pending(ChangePermission),
     Passed,
 }
 
@@ -81,7 +83,7 @@ impl IdCheck {
     pub(crate) async fn start(
         store: Arc<Store>,
         own: IdSettings,
-        permission: ConfigChange,
+        permission: ChangePermission,
     ) -> Result<Self, Mismatch> {
         let mut check = Self {
             store,
@@ -129,9 +131,9 @@ impl IdCheck {
             return Err(Mismatch::of_changes(&changes).reload_error());
         }
 
-        // The settings may still differ in ways that change no record ID, such as a new shadow
-        // route. They are saved too, provided that at least one route enforces. Once the store
-        // lists the shadow route, it can start to enforce without --accept-config-change.
+        // A difference that changes no record ID is saved too. For example, a new route that the
+        // store lists as being in shadow mode is known to have protected nothing, so it can later
+        // start to enforce without --accept-config-change.
         if after_reload != self.own {
             self.check_and_save_reloaded(&after_reload).await?;
         }
@@ -142,23 +144,24 @@ impl IdCheck {
     /// Runs [`check_and_save`](Self::check_and_save) on the settings of a reloaded file, with the
     /// permission that a reload has.
     async fn check_and_save_reloaded(&self, after_reload: &IdSettings) -> Result<(), String> {
-        // This is true if a route starts to enforce, or one that did not enforce is removed.
-        let enforces_more = after_reload.enforces_more_than(&self.own);
-        let permission = if enforces_more {
-            // A rollback is refused here, because it could change record IDs without a restart. An
-            // operator could reload a route into shadow mode, where its rules are not compared, and
-            // then reload it to enforce with its previous rules.
-            ConfigChange::Refused
+        // More requests may be protected if a route starts to enforce. That is also so if a route
+        // that did not enforce is removed, because its requests then go to another route.
+        let may_protect_more = after_reload.may_protect_more_than(&self.own);
+        let permission = if may_protect_more {
+            // Even a rollback is refused, or two reloads could change record IDs: one that puts a
+            // route into shadow mode, and one that enforces it with its previous `scope`. `reload`
+            // sees no change in either, because a shadow route's `scope` is not compared.
+            ChangePermission::Refused
         } else {
             // Other instances may have been deployed with new settings since this one started. Its
             // own settings are then the store's previous ones, and a reload may keep them.
-            ConfigChange::RollbackOnly
+            ChangePermission::RollbackOnly
         };
 
         match self.check_and_save(after_reload, permission).await {
             Ok(()) => Ok(()),
             Err(CheckError::Mismatch(mismatch)) => Err(mismatch.reload_error()),
-            Err(CheckError::Store(error)) if enforces_more => Err(format!(
+            Err(CheckError::Store(error)) if may_protect_more => Err(format!(
                 "cannot compare the settings for record IDs with the store's: {}",
                 with_sources(&error)
             )),
@@ -193,40 +196,40 @@ impl IdCheck {
         Ok(())
     }
 
-    /// Compares `own` with the store, and saves it there if it passes. Does nothing if no route
-    /// enforces, because there are then no record IDs to compare.
+    /// Compares `settings` with the stored ones, and saves them if they pass. Does nothing if no
+    /// route enforces, because there are then no record IDs to compare.
     async fn check_and_save(
         &self,
-        own: &IdSettings,
-        permission: ConfigChange,
+        settings: &IdSettings,
+        permission: ChangePermission,
     ) -> Result<(), CheckError> {
-        if !own.is_enforcing() {
+        if !settings.is_enforcing() {
             return Ok(());
         }
 
-        // The store remembers the last readable value that this instance has seen. If the stored
-        // value was lost, this read writes it back, so that the store is not taken for a new one.
+        // If the stored value was lost, this writes back the instance's copy, so that the store is
+        // not taken for a new one.
         let store = &self.store;
         let mut stored = store.read_or_restore_settings().await?;
         for _ in 0..MAX_ATTEMPTS {
             // A marked store is refused before anything is written, so neither
             // --accept-config-change nor a reload can change settings that have a mark.
             //
-            // A missing or damaged value has no mark, but the remembered one still applies.
+            // A missing or damaged value has no mark, so the mark in the instance's copy applies.
             let identity = Identity::of(stored.as_deref()).unwrap_or_default();
             if let Some(mark) = identity.moved.or_else(|| store.remembered_mark()) {
                 return Err(Mismatch::of_mark(&mark).into());
             }
 
-            let Comparison { verdict, mut next } = compare(own, stored.as_deref());
+            let Comparison { verdict, mut next } = compare(settings, stored.as_deref());
             let warning = decide(verdict, permission)?;
 
-            // A new or damaged value has no store ID. It gets the remembered one, if there is one.
+            // A missing or damaged value has no store ID either. `store.id()` is that of the copy.
             if next.identity.store_id.is_none() {
                 next.identity.store_id = Some(store.id().unwrap_or_else(random_id));
             }
 
-            // The compare-and-swap returns the value that the store holds afterwards.
+            // This is a compare-and-swap, which returns the value that the store holds afterwards.
             let encoded = next.encode();
             if stored.as_ref() != Some(&encoded) {
                 stored = store
@@ -234,8 +237,9 @@ impl IdCheck {
                     .await?;
             }
 
-            // Any other value was written by another instance, and the next attempt compares it.
-            if stored == Some(encoded) {
+            // If another instance wrote first, the next attempt compares with its value.
+            let is_saved = stored == Some(encoded);
+            if is_saved {
                 if let Some(warning) = warning {
                     tracing::warn!("{warning}");
                 }

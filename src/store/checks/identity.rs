@@ -2,7 +2,8 @@
 //! instance up to date with both. `oncegate migrate` sets the *mark* to stop all instances from
 //! using the store, before it copies the records to another one.
 //!
-//! Both are top-level members of the stored [ID settings](super::id_settings). They describe one
+//! Together they are the store's *identity*. They are top-level members of the JSON object that
+//! holds the [ID settings](super::id_settings), here just called the *settings*. They describe one
 //! store, so they are neither compared with a configuration nor copied to another store.
 //!
 //! # Why a migration misses no claim
@@ -56,8 +57,6 @@ pub(in crate::store) const NOTICE_TIME: Duration = Duration::from_secs(10);
 
 /// As the expected value of a swap of the settings, this requires that the store has none.
 const IF_MISSING: Option<&[u8]> = None;
-/// As the new value of such a swap, this makes it a plain read, whatever value is expected.
-const ONLY_READ: Option<&[u8]> = None;
 
 /// The members of the stored settings that describe the store itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,7 +73,8 @@ pub(in crate::store) struct Identity {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "snake_case")]
 pub(in crate::store) enum Mark {
-    /// A run is copying the records, or has failed. Only the run with this random ID can succeed.
+    /// A run of the command is copying the records, or has failed. `run` is its random ID, and no
+    /// other run can make this mark final.
     Copying { run: String },
     /// The store lost records while it was marked, so no run can succeed.
     RecordsLost,
@@ -93,13 +93,13 @@ impl Mark {
 }
 
 impl Identity {
-    /// Reads these members from the stored `settings`, whatever the format of the others. Returns
+    /// Reads the identity from the stored `settings`, and ignores their other members. Returns
     /// `None` if the settings are missing or damaged.
     pub(in crate::store) fn of(settings: Option<&[u8]>) -> Option<Self> {
         serde_json::from_slice(settings?).ok()
     }
 
-    /// Returns `settings`, a JSON object, with these members instead of the ones that it has.
+    /// Returns `settings`, a JSON object, with its identity replaced by this one.
     pub(in crate::store) fn apply_to(&self, settings: &[u8]) -> Bytes {
         let mut members: Map<String, Value> = serde_json::from_slice(settings).unwrap_or_default();
         members.remove("store_id");
@@ -123,9 +123,10 @@ pub(in crate::store) fn random_id() -> String {
 
 /// What an instance has learned from its reads of the stored settings.
 pub(in crate::store) struct IdentityWatch {
-    /// The copy from which lost settings are restored. [`Store::observe`] updates it.
+    /// This holds the mark that the instance obeys, and the copy from which lost settings are
+    /// restored. [`Store::observe`] updates it.
     latest: Mutex<Observation>,
-    /// This is unlimited until [`Store::watch_identity`] revokes it.
+    /// This is unlimited until [`Store::watch_identity`] makes claims depend on reads.
     unmarked_until: Validity,
     /// Allows one warning about a failed read every 90 seconds.
     failure_log: LogLimiter<90>,
@@ -135,7 +136,7 @@ pub(in crate::store) struct IdentityWatch {
 struct Validity(AtomicU64);
 
 impl Validity {
-    /// Returns the validity for a store that is not watched, whose claims need no read.
+    /// Returns a validity that lasts until it is revoked.
     fn unlimited() -> Self {
         Self(AtomicU64::new(u64::MAX))
     }
@@ -186,7 +187,8 @@ impl Observation {
 impl IdentityWatch {
     pub(in crate::store) fn new(location: &Location) -> Self {
         let mut latest = Observation::default();
-        // A memory store is new at each start, even if no route enforces and saves settings in it.
+        // A memory store is new at each start, so it gets its ID at once. It may never hold any
+        // settings, because they are saved only if a route enforces.
         if *location == Location::Memory {
             latest.identity.store_id = Some(random_id());
         }
@@ -198,7 +200,8 @@ impl IdentityWatch {
         }
     }
 
-    /// Returns whether a read that found no mark is still valid, or the store is not watched.
+    /// Returns whether a read that found no mark is still valid. This is always true before
+    /// [`Store::watch_identity`] is called.
     pub(in crate::store) fn is_recently_unmarked(&self) -> bool {
         BootTime::now().as_millis() < self.unmarked_until.end_millis()
     }
@@ -233,11 +236,11 @@ impl Store {
     }
 
     /// Returns the stored settings. If the store has lost them, first writes back the latest ones,
-    /// so that it keeps its ID and its mark, and the next deploy is still checked.
+    /// so that it keeps its identity, and a later change of the ID settings is still detected.
     pub(in crate::store) async fn read_or_restore_settings(
         &self,
     ) -> Result<Option<Bytes>, StoreError> {
-        let stored = self.swap_and_observe_settings(None, ONLY_READ).await?;
+        let stored = self.read_and_observe_settings().await?;
         if stored.is_some() {
             return Ok(stored);
         }
@@ -256,7 +259,7 @@ impl Store {
     /// # Errors
     /// Returns [`StoreError::UnsafeClaim`] unless a new read finds no mark.
     pub(in crate::store) async fn confirm_unmarked(&self) -> Result<(), StoreError> {
-        let read = self.swap_and_observe_settings(None, ONLY_READ).await;
+        let read = self.read_and_observe_settings().await;
 
         // The read has passed what it found to `observe`, so the checks below see its result.
         if self.identity.is_recently_unmarked() {
@@ -279,8 +282,14 @@ impl Store {
         Err(StoreError::UnsafeClaim(SuspendReason::ConfigUnverified))
     }
 
-    /// Like [`swap_settings`](Self::swap_settings), and passes the result to
-    /// [`observe`](Self::observe).
+    /// Reads the settings, and passes them to [`observe`](Self::observe).
+    async fn read_and_observe_settings(&self) -> Result<Option<Bytes>, StoreError> {
+        // A swap without a new value only reads.
+        self.swap_and_observe_settings(None, None).await
+    }
+
+    /// Stores `new` if the settings equal `expected`. Returns the settings that are stored
+    /// afterwards, and passes them to [`observe`](Self::observe).
     pub(in crate::store) async fn swap_and_observe_settings(
         &self,
         expected: Option<&[u8]>,

@@ -81,8 +81,8 @@ impl SuspendReason {
         }
     }
 
-    /// Returns whether a record may be lost, in another store or under another ID, so that its
-    /// absence proves nothing.
+    /// Returns whether the absence of a record proves nothing, because the record may have been
+    /// lost, moved to another store, or stored under another ID.
     pub(in crate::store) fn may_hide_records(self) -> bool {
         match self {
             Self::Moved | Self::ConfigUnverified | Self::DataUnverified | Self::DataLoss => true,
@@ -105,7 +105,8 @@ pub struct Suspensions {
     /// Whether `reasons` is non-empty. Claims read this to avoid the lock.
     suspended: AtomicBool,
     /// The active reasons, each with a limiter that allows one log line every 90 seconds. That is
-    /// longer than the default `store.quarantine`, so that each data loss is logged only once.
+    /// longer than the suspension after a data loss lasts by default (`store.quarantine`), so that
+    /// each loss is logged only once.
     reasons: Mutex<BTreeMap<SuspendReason, LogLimiter<90>>>,
 }
 

@@ -58,12 +58,13 @@ const EXPIRED_CLAIM: &str =
 const EXPIRING: &str =
     "an unresolved record expires soon; resolve it, or a later retry will execute again";
 
-/// A record whose outcome is unknown. Times are by this instance's wall clock, except for
-/// `started_at`.
+/// A record whose outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct UnknownRecord {
     route: RouteName,
+    /// When the request arrived, by the clock of the instance that claimed it.
     started_at: WallMillis,
+    /// When the retention ends, by this instance's clock.
     expires_at: WallMillis,
     /// Whether less than a quarter of the retention remains.
     is_expiring: bool,
@@ -235,12 +236,13 @@ struct Watcher {
     error_log: LogLimiter<600>,
 }
 
-/// Registers the gauges and starts the task. It stops, and releases `store`, when the listener
-/// closes.
+/// Registers the gauges and starts the task. It stops, and drops `store`, when shutdown closes the
+/// listener.
 pub(crate) fn spawn_watcher(store: Arc<Store>, metrics: &Arc<Metrics>, shutdown: Shutdown) {
     let gauges = Arc::new(ArcSwap::from_pointee(Gauges::default()));
 
     let sampled_gauges = Arc::clone(&gauges);
+    // `metrics` owns the sampler, so a strong reference would be a cycle.
     let weak_metrics = Arc::downgrade(metrics);
     metrics.register_sampler(move || match weak_metrics.upgrade() {
         Some(metrics) => sampled_gauges.load().samples(&metrics),
@@ -327,7 +329,8 @@ impl Watcher {
 
         // The first count after an outage can run before the instances have stored the outcomes
         // that they could not write during it. Their claims would be reported as expired.
-        if !previous.is_complete && snapshot.has_new_expired_claim(&previous) {
+        let may_follow_outage = !previous.is_complete;
+        if may_follow_outage && snapshot.has_new_expired_claim(&previous) {
             tracing::info!("waiting for delayed outcomes before counting expired claims");
             sleep(RECOVERY_TIME).await;
             snapshot = Snapshot::read(&self.store).await;

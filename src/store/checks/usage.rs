@@ -1,4 +1,5 @@
-//! Estimates how full the store is between two capacity checks.
+//! Estimates how full the store is between two *checks*, the periodic health checks that measure
+//! its size.
 //!
 //! A flood of large responses can fill a store within one check interval. The estimate therefore
 //! adds this instance's writes to the last measurement, and asks for an early check when they reach
@@ -6,7 +7,8 @@
 
 use parking_lot::Mutex;
 
-/// Smaller responses cannot fill a store between two checks, so the estimate ignores them.
+/// The smallest response whose write is passed to [`UsageEstimate::begin_write`]. Smaller ones
+/// cannot fill a store between two checks.
 pub(in crate::store) const MIN_ESTIMATED_BYTES: usize = 1 << 10;
 
 /// A check is due when the writes since the last one exceed the limit divided by this.
@@ -48,12 +50,15 @@ pub(crate) struct UsageEstimate(Mutex<Counts>);
 
 #[derive(Debug, Default)]
 struct Counts {
+    /// The result of the last successful check. It is `None` if there has been none, or if the
+    /// store has no known limit.
     measured: Option<Space>,
     /// Bytes of the writes that have not finished.
     writing: u64,
-    /// Bytes written since the start of the last successful check.
+    /// Bytes of the finished writes that `measured` may not include: those since its check began.
     written: u64,
-    /// The part of `written` from before the start of the latest check.
+    /// The value of `written` when a newer check began, or 0 if none has. That check measures these
+    /// bytes, so they are subtracted from `written` if it succeeds.
     written_before_check: u64,
 }
 
@@ -111,8 +116,8 @@ impl UsageEstimate {
         counts.written_before_check = counts.written;
     }
 
-    /// Stores a measurement. Writes that finished during the check may be missing from it, so they
-    /// still count.
+    /// Stores the measurement of a successful check. Writes that finished during the check may be
+    /// missing from it, so they still count.
     pub(in crate::store) fn finish_check(&self, measured: Option<Space>) {
         let mut counts = self.0.lock();
         counts.written -= counts.written_before_check;

@@ -1,13 +1,18 @@
-//! Copies the rows of the source to the destination.
+//! Copies the rows of the source store to the destination store, for `oncegate migrate`.
 //!
 //! A *row* is an encoded record. Rows are copied as bytes, so encrypted and unreadable ones stay as
 //! they are. Only a claim is treated differently: the copy waits while its lease is running, and
 //! stores an unknown outcome if it is still a claim afterwards.
 //!
 //! Each row is written like a new claim: only if its ID is free, with the destination's checks for
-//! space and data loss. That restarts its age, which is safe, because it can only delay two things.
-//! One is the record's expiry. The other is the end of `probe.settle`, the time for which an
-//! outcome must have been unknown before a probe can let a retry execute.
+//! space and data loss. The write resets the record's age to zero, which is safe: the record
+//! expires later, and a retry of an unknown outcome waits longer for `probe.settle` to pass.
+//!
+//! A long row is read in up to three steps, each of which returns more of it:
+//!
+//! 1. A listing returns its *summary*: the first [`SUMMARY_LEN`] bytes.
+//! 2. `read_head` returns its head and its length.
+//! 3. If the head is not the whole row, the row is *large*, and one more read returns all of it.
 //!
 //! Tombstones, which restrict the former holder of a claim, concern only running executions. They
 //! are left behind.
@@ -32,8 +37,8 @@ use super::{
 };
 use crate::store::backend::{Change, NewRow, Part, Row, When, Written};
 
-/// The most bytes of large rows that are copied at once. A row is *large* if its head, which is
-/// what a first read returns, is not all of it. A row above this limit is copied alone.
+/// The most bytes of large rows that are copied at once. A row above this limit waits until no
+/// other large row is being copied.
 const MAX_LARGE_BYTES: usize = 8 << 20;
 
 const MAX_LISTED_CONFLICTS: usize = 100;
@@ -79,14 +84,17 @@ impl Tally {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Found {
     Nothing,
+    /// A record with the same claim token, which needs no update.
     Same,
-    /// An earlier run copied the record as an unknown outcome, and its response arrived afterwards.
+    /// An earlier migration copied the record as an unknown outcome, and the source has completed
+    /// it since.
     Outdated,
+    /// Another record, which is left as it is.
     Different,
 }
 
 impl Found {
-    /// Compares the first bytes of the `original` with the destination's row.
+    /// Compares the source's row, `original`, with the destination's. Their summaries are enough.
     fn new(id: &RecordId, original: &[u8], existing: Option<&Row>) -> Self {
         let Some(existing) = existing else {
             return Self::Nothing;
@@ -95,7 +103,7 @@ impl Found {
         let original_header = codec::decode_header(id, original);
         let existing_header = codec::decode_header(id, &existing.bytes);
         let (Ok(original_header), Ok(existing_header)) = (original_header, existing_header) else {
-            // An unreadable record has no token, so its first bytes identify it.
+            // An unreadable record has no token, so its summary identifies it.
             let original_summary = original.iter().take(SUMMARY_LEN);
             let is_same = original_summary.eq(existing.bytes.iter().take(SUMMARY_LEN));
             return if is_same { Self::Same } else { Self::Different };
@@ -113,8 +121,8 @@ impl Found {
     }
 }
 
-/// One pass over the source. The rows of a page are handled concurrently, which fills the batches
-/// of every backend.
+/// One pass over the source. The rows of a page are handled concurrently, so that the
+/// destination can commit their writes in batches.
 pub(super) struct Copier<'a> {
     source: &'a Side,
     destination: &'a Side,
@@ -158,7 +166,8 @@ impl<'a> Copier<'a> {
         Ok(tally)
     }
 
-    /// Copies all rows. Also returns the inventory of what it has copied or found.
+    /// Copies all rows. The [`Inventory`] lists the source's rows as this pass saw them, so that a
+    /// later listing can show whether the source has changed.
     pub(super) async fn copy(&self) -> Result<(Tally, Inventory), MigrateError> {
         let mut tally = Tally::default();
         let mut entries = Vec::new();
@@ -173,8 +182,8 @@ impl<'a> Copier<'a> {
                 }
             }
 
-            // The copy stops if the source's ID settings, including its mark, have changed, or if
-            // the destination is full or has lost data.
+            // The copy stops if the source's ID settings, including its mark, have changed or been
+            // lost, or if the destination is full or has lost data.
             mark::confirm_or_record_loss(self.source).await?;
             self.destination.check_health().await?;
 
@@ -199,8 +208,9 @@ impl<'a> Copier<'a> {
         mut row: Row,
     ) -> Result<Option<Row>, MigrateError> {
         while self.source.is_lease_running(id, &row) {
-            // Waiting helps only if the source is marked. Otherwise the instance that holds this
-            // claim would go on to claim other keys.
+            // A running lease shows that an instance is using the source. If this migration has set
+            // its mark there, that instance only finishes its current requests. Without the mark it
+            // would go on to claim other keys, so waiting would not help.
             if !self.source.has_own_mark {
                 return Err(self.source.running_lease(id));
             }
@@ -217,13 +227,14 @@ impl<'a> Copier<'a> {
         Ok(Some(row))
     }
 
-    /// Copies the row that starts with `listed`. Returns `None` if the source no longer has it.
-    /// `Migration::verify` later fails the move, unless the row may have expired.
+    /// Reads the rest of the `listed` row, and copies it.
+    ///
+    /// Returns `None` if the source no longer has the row. That is not an error here, because the
+    /// row may have expired. If it cannot have, `Migration::verify` fails the migration afterwards.
     async fn copy_row(&self, id: &RecordId, listed: &Row) -> Result<Option<Found>, MigrateError> {
-        // A listing returns only the first bytes of a row. If it returned as many as it can, the
-        // row may be longer, and only a read gives its length.
         let mut row = Some(listed.clone());
-        if listed.bytes.len() >= SUMMARY_LEN {
+        let may_be_truncated = listed.bytes.len() >= SUMMARY_LEN;
+        if may_be_truncated {
             row = self.source.read_head(id).await?;
         }
 
@@ -239,11 +250,13 @@ impl<'a> Copier<'a> {
         let Some(row) = row else {
             return Ok(None);
         };
-        if !row.is_whole() || !row.bytes.starts_with(&listed.bytes) {
+        let has_changed_between_reads = !row.is_whole() || !row.bytes.starts_with(&listed.bytes);
+        if has_changed_between_reads {
             return Err(self.source.changed(&format!("the record {id} has changed")));
         }
 
-        // No claim is running any more, so its copy is an unknown outcome.
+        // If this is still a claim, `wait_for_claim` has found that its lease is not running. It is
+        // copied as an unknown outcome, because the write would otherwise restart the lease.
         let bytes = match decode_claim(id, &row.bytes) {
             Some(claim) => codec::encode(id, &claim.with_lease_expired()).into(),
             None => row.bytes,
@@ -251,7 +264,8 @@ impl<'a> Copier<'a> {
         self.write(id, bytes).await.map(Some)
     }
 
-    /// Stores a row, unless the destination has the same or a different record under its ID.
+    /// Stores a row if the destination has nothing under its ID, or only an outdated copy. Returns
+    /// what the destination had.
     async fn write(&self, id: &RecordId, bytes: Bytes) -> Result<Found, MigrateError> {
         let record = record_for_columns(id, &bytes);
         let row = NewRow {
@@ -267,13 +281,15 @@ impl<'a> Copier<'a> {
         let found = match created.await? {
             Written::Created | Written::Changed => return Ok(Found::Nothing),
             Written::Conflict(Some(existing)) => Found::new(id, &row.bytes, Some(&existing)),
+            // The ID was taken, but that row is already gone.
             Written::Conflict(None) => return Err(changed()),
         };
         if found != Found::Outdated {
             return Ok(found);
         }
 
-        // If the copy stayed unknown, a takeover could execute an operation that has completed.
+        // The outdated copy must be replaced. If it stayed unknown, a takeover could execute an
+        // operation that has completed.
         let if_still_unknown = Predicate {
             phases: &[RecordPhase::Unknown],
             token: Some(record.token),
@@ -314,6 +330,8 @@ impl<'a> Copier<'a> {
 /// An unreadable row gets a placeholder, so that it is indexed as an unknown outcome. The
 /// placeholder has the row's token and retention if its header is readable, and zeros elsewhere.
 fn record_for_columns(id: &RecordId, bytes: &Bytes) -> Record {
+    // The first decoder accepts only a record that has a response, and skips that response, which
+    // may be encrypted. The second one is for the records that have none.
     if let Ok(record) = codec::decode_without_response(id, bytes) {
         return record;
     }

@@ -1,4 +1,7 @@
-//! What a listing of the source found, in 48 bytes per record, for comparison with a later listing.
+//! Remembers the records that one listing of a store found, in 48 bytes each.
+//!
+//! `oncegate migrate` lists the source store several times. It compares the listings to find
+//! records that were added, changed or lost in between.
 
 use std::hash::{DefaultHasher, Hasher};
 
@@ -26,7 +29,8 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    /// Describes a `row` that was read after `requested_at`.
+    /// Describes a `row` that was read after `requested_at`. It expires once `row.idle`, the time
+    /// since its last write, reaches its retention.
     pub(super) fn new(id: &RecordId, row: &Row, requested_at: BootTime) -> Self {
         let summary_len = row.bytes.len().min(SUMMARY_LEN);
         let mut hasher = DefaultHasher::new();
@@ -101,6 +105,8 @@ impl Inventory {
         position.is_ok()
     }
 
+    /// Returns whether an entry has the ID and digest of `other`. A listing can contain a record
+    /// more than once, so the search is not by ID alone.
     fn has_same(&self, other: &Entry) -> bool {
         let key = |entry: &Entry| (entry.id, entry.digest);
         self.entries.binary_search_by_key(&key(other), key).is_ok()

@@ -1,16 +1,22 @@
-//! Sets, checks and removes the source's [`Mark`].
+//! Sets, checks and removes the [`Mark`] of the *source*, the store whose records are being moved.
 //!
-//! The mark is a member of the source's ID settings that stops its instances from using it. A *run*
-//! is one execution of `oncegate migrate`. It sets the mark, waits for the instances to notice,
-//! copies the records, and makes the mark final.
+//! The mark stops all instances from using the source. A *run* is one execution of
+//! `oncegate migrate`. It sets the mark, waits for the instances to notice, copies the records, and
+//! makes the mark final. A read-only source is copied without a mark.
 //!
-//! `source.settings` holds the encoded ID settings as this run first read or last wrote them. Their
-//! [`Identity`] is the store's ID and the mark, and `apply_to` replaces those two members.
-//! `replace_settings` writes only if the source still has `source.settings`.
+//! The source stores its ID settings as one encoded value. Two of its members form the
+//! [`Identity`]: `store_id`, and `moved`, which is the mark. `Identity::apply_to` returns a copy of
+//! the value with these two replaced.
 //!
-//! Each run puts its own random ID into the mark, and every change is a compare-and-swap of the ID
-//! settings. If anyone removes or replaces the mark in between, the run's last swap therefore
-//! fails.
+//! A run remembers that value in `source.settings`, as it first read or last wrote it. Every change
+//! is a compare-and-swap:
+//!
+//! - `source.replace_settings(new)` expects the remembered value, and updates it on success.
+//! - `source.swap_settings(expected, new)` leaves the remembered value alone, and returns the value
+//!   that is stored afterwards.
+//!
+//! Each run puts its own random ID into the mark. If anyone removes or replaces the mark during the
+//! copy, the stored value therefore differs from the remembered one, and [`make_final`] fails.
 
 use bytes::Bytes;
 use oncegate_core::idempotency::RecordId;
@@ -18,17 +24,17 @@ use oncegate_core::idempotency::RecordId;
 use super::{MigrateError, side::Side};
 use crate::store::checks::identity::{Identity, Mark, random_id};
 
-/// As the new value of a swap of the settings, this makes it a plain read.
+/// With this as its new value, `swap_settings` only reads, and ignores the expected value.
 const ONLY_READ: Option<&[u8]> = None;
 
 /// Marks the source for this run, which replaces the mark of an earlier run. A source that has no
-/// ID settings gets `first_settings` to hold the mark.
-pub(super) async fn set(source: &mut Side, first_settings: &[u8]) -> Result<(), MigrateError> {
+/// ID settings gets `fallback_settings` to hold the mark.
+pub(super) async fn set(source: &mut Side, fallback_settings: &[u8]) -> Result<(), MigrateError> {
     let identity = Identity {
         store_id: Some(source.identity().store_id.unwrap_or_else(random_id)),
         moved: Some(Mark::Copying { run: random_id() }),
     };
-    let marked = identity.apply_to(source.settings.as_deref().unwrap_or(first_settings));
+    let marked = identity.apply_to(source.settings.as_deref().unwrap_or(fallback_settings));
 
     let is_stored = source.replace_settings(marked).await?;
     if !is_stored {
@@ -38,9 +44,9 @@ pub(super) async fn set(source: &mut Side, first_settings: &[u8]) -> Result<(), 
     Ok(())
 }
 
-/// Removes the source's mark, which must not be final.
+/// Removes the source's mark, for `--abort`. The mark must not be final.
 pub(super) async fn remove(source: &mut Side) -> Result<(), MigrateError> {
-    let unmarked = settings_with(source, None);
+    let unmarked = settings_with_mark(source, None);
     let is_stored = source.replace_settings(unmarked).await?;
     if !is_stored {
         return Err(changed_meanwhile());
@@ -50,18 +56,21 @@ pub(super) async fn remove(source: &mut Side) -> Result<(), MigrateError> {
 
 /// Makes the mark of this run final. `destination` is the ID of the store that has the records.
 pub(super) async fn make_final(source: &mut Side, destination: String) -> Result<(), MigrateError> {
-    let finished = settings_with(source, Some(Mark::Final { destination }));
+    let finished = settings_with_mark(source, Some(Mark::Final { destination }));
     let is_stored = source.replace_settings(finished).await?;
     if !is_stored {
-        // This gives a more specific error if it can tell what has changed.
+        // The check fails with an error that says what has changed, unless the change was undone.
         confirm_or_record_loss(source).await?;
         return Err(changed_meanwhile());
     }
     Ok(())
 }
 
-/// Checks that the source's ID settings, including any mark, are as this run last saw them. If they
-/// have disappeared, the source has lost data, and this also tries to record that in the mark.
+/// Checks that the source still has the remembered ID settings, including any mark.
+///
+/// # Errors
+/// Fails if they differ or cannot be read. If they have disappeared, the source has lost data, so
+/// this also tries to write them back with [`Mark::RecordsLost`].
 pub(super) async fn confirm_or_record_loss(source: &Side) -> Result<(), MigrateError> {
     let current = source.swap_settings(None, ONLY_READ).await?;
     if current == source.settings {
@@ -70,9 +79,11 @@ pub(super) async fn confirm_or_record_loss(source: &Side) -> Result<(), MigrateE
 
     if current.is_none() {
         let if_still_missing = None;
-        mark_records_lost(source, if_still_missing).await;
+        try_mark_records_lost(source, if_still_missing).await;
         return Err(records_lost("its ID settings disappeared during the copy"));
     }
+
+    // This run is copying without a mark, so it has none to lose.
     if !source.has_own_mark {
         return Err(source.changed("its ID settings are different"));
     }
@@ -80,6 +91,7 @@ pub(super) async fn confirm_or_record_loss(source: &Side) -> Result<(), MigrateE
     // Damaged settings give an empty identity, so they are reported like a removed mark.
     let identity = Identity::of(current.as_deref()).unwrap_or_default();
     let text = match identity.moved {
+        // The loss has been noticed and marked already.
         Some(Mark::RecordsLost) => {
             return Err(records_lost("its ID settings disappeared during the copy"));
         }
@@ -94,13 +106,14 @@ pub(super) async fn confirm_or_record_loss(source: &Side) -> Result<(), MigrateE
     Err(MigrateError::MarkLost(text.to_owned()))
 }
 
-/// Notes in the mark that the record `id` is in neither store, and returns the error for that.
+/// Handles the record `id`, which has vanished from the source without reaching the destination.
+/// Tries to set [`Mark::RecordsLost`], and returns the error that ends the run.
 pub(super) async fn report_lost_record(source: &Side, id: &RecordId) -> MigrateError {
-    mark_records_lost(source, source.settings.as_deref()).await;
+    try_mark_records_lost(source, source.settings.as_deref()).await;
     records_lost(&format!("the record {id} is gone before its expiry"))
 }
 
-/// Returns the error for a source whose mark is [`Mark::RecordsLost`].
+/// Returns the error for a source that has lost records. `evidence` says how that is known.
 pub(super) fn records_lost(evidence: &str) -> MigrateError {
     MigrateError::MarkLost(format!(
         "the source has lost records: {evidence}. Their retries would execute again on either \
@@ -111,18 +124,18 @@ pub(super) fn records_lost(evidence: &str) -> MigrateError {
 /// Changes the mark to [`Mark::RecordsLost`], so that another run cannot copy the remaining records
 /// and report success. Writes only if this run has marked the source, and the source still has the
 /// `expected` settings.
-async fn mark_records_lost(source: &Side, expected: Option<&[u8]>) {
+async fn try_mark_records_lost(source: &Side, expected: Option<&[u8]>) {
     if source.has_own_mark {
-        let lost = settings_with(source, Some(Mark::RecordsLost));
+        let lost = settings_with_mark(source, Some(Mark::RecordsLost));
         // The caller reports the loss, which matters more than a failure of this write.
         let _ = source.swap_settings(expected, Some(&lost)).await;
     }
 }
 
-/// Returns the source's settings with `moved` as their mark.
-fn settings_with(source: &Side, moved: Option<Mark>) -> Bytes {
+/// Returns a copy of the remembered ID settings in which `mark` replaces the mark.
+fn settings_with_mark(source: &Side, mark: Option<Mark>) -> Bytes {
     let identity = Identity {
-        moved,
+        moved: mark,
         ..source.identity()
     };
     identity.apply_to(source.settings.as_deref().unwrap_or_default())

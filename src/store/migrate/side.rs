@@ -1,4 +1,10 @@
 //! The source or the destination of a migration: a backend whose errors name its role.
+//!
+//! A *row* is a record in its encoded form, and its *head* is its first bytes, which include the
+//! record's state. A *run* is one invocation of `oncegate migrate`.
+//!
+//! A store also holds one value with its ID settings, its random ID and any mark. A run sets the
+//! mark in the source by replacing that value, which this file calls the *ID settings* as a whole.
 
 use std::sync::Arc;
 
@@ -44,7 +50,8 @@ pub(super) struct Side {
     /// Whether this is an embedded store. This process then holds the lock on its file, which
     /// proves that no instance is using it.
     pub(super) holds_file_lock: bool,
-    /// The ID settings, as this run first read or last wrote them.
+    /// The encoded ID settings, as this run first read or last wrote them. `None` if the store had
+    /// none.
     pub(super) settings: Option<Bytes>,
     /// Whether this run has marked the store as moved.
     pub(super) has_own_mark: bool,
@@ -85,8 +92,8 @@ impl Side {
         }
 
         // The file is unlocked between closing and reopening it, so another process could change
-        // its settings. The earlier settings stay the expected ones, so that the next swap then
-        // fails.
+        // its ID settings. The value from before is therefore kept, so that `replace_settings`
+        // notices such a change.
         let Self {
             role,
             backend,
@@ -102,12 +109,14 @@ impl Side {
         })
     }
 
-    /// Returns the ID and the mark in [`Self::settings`]. Missing or damaged settings have neither.
+    /// Returns the store's random ID and its mark, from [`Self::settings`]. Missing or damaged ID
+    /// settings have neither.
     pub(super) fn identity(&self) -> Identity {
         Identity::of(self.settings.as_deref()).unwrap_or_default()
     }
 
-    /// See [`Backend::swap_settings`].
+    /// Stores `new` if the stored ID settings equal `expected`, and returns the value that is
+    /// stored afterwards. Unlike [`Self::replace_settings`], it does not update [`Self::settings`].
     pub(super) async fn swap_settings(
         &self,
         expected: Option<&[u8]>,
@@ -122,12 +131,13 @@ impl Side {
         let expected = self.settings.as_deref();
         let stored = match self.backend.swap_settings(expected, Some(&new)).await {
             Ok(stored) => stored,
-            // This has its own error, because a read-only source is copied without a mark.
+            // Instances cannot write to a read-only source either, so it needs no mark. This error
+            // lets the caller warn and go on.
             Err(StoreError::ReadOnly(cause)) => {
                 return Err(MigrateError::ReadOnly(self.role, cause));
             }
-            // Any other refusal may end by itself, as when a replica returns. Instances could then
-            // write again, so the migration fails instead of going on without a mark.
+            // Any other failure may be temporary, such as a missing replica. Instances could then
+            // write again during the copy, so the migration must not go on without a mark.
             Err(error) => return Err(self.failed(error)),
         };
 
@@ -143,8 +153,7 @@ impl Side {
         head.map_err(|error| self.failed(error))
     }
 
-    /// Starts a listing of all rows. The index of unresolved records is advisory, so no decision
-    /// here uses it.
+    /// Starts a listing of all rows.
     pub(super) fn list(&self) -> Listing<'_> {
         Listing {
             side: self,
@@ -166,16 +175,20 @@ impl Side {
 
     /// Returns whether `row` is a claim whose holder may still be executing it.
     pub(super) fn is_lease_running(&self, id: &RecordId, row: &Row) -> bool {
+        // An embedded store's claims are from a process that has ended, or it would have the lock.
         if self.holds_file_lock {
             return false;
         }
         let Some(claim) = decode_claim(id, &row.bytes) else {
             return false;
         };
+
+        // `idle` is the time since the last write, which for a claim is its creation or renewal.
         row.idle.is_ok_and(|idle| idle <= claim.lease)
     }
 
-    /// Fails if the lease of any claim is running.
+    /// Fails if the lease of any claim is running. It lists all rows, because the index of
+    /// unresolved records may be incomplete.
     pub(super) async fn check_no_lease(&self, progress: &dyn Fn(&str)) -> Result<(), MigrateError> {
         let mut count = 0;
         let mut listing = self.list();
@@ -192,8 +205,7 @@ impl Side {
         Ok(())
     }
 
-    /// Fails if the store is low on space or has lost data, which Redis detects from the first
-    /// check on.
+    /// Fails if the store is low on space, has lost data, or refuses claims for another reason.
     pub(super) async fn check_health(&self) -> Result<(), MigrateError> {
         let health = self.backend.health().await;
         let health = health.map_err(|error| self.failed(error))?;
@@ -202,7 +214,7 @@ impl Side {
             return Err(MigrateError::Full(low_capacity.message));
         }
 
-        // This reports the suspended partitions of Redis.
+        // With Redis, a ping also fails if claims are suspended in any partition.
         let ping = self.backend.ping().await;
         ping.map_err(|error| self.failed(error))
     }
@@ -218,6 +230,7 @@ impl Side {
         }
     }
 
+    /// Fails if this run has detected a data loss, or has found the quarantine of an earlier one.
     fn check_no_data_loss(&self, health: &Health) -> Result<(), MigrateError> {
         if health.data_losses > 0 {
             let text = "data loss detected; run this again after store.quarantine".to_owned();
@@ -254,10 +267,10 @@ pub(super) struct Listing<'a> {
     cursor: Option<Cursor>,
 }
 
-/// One page of a listing, with the first bytes of each row (encoded record).
+/// One page of a listing, with the first bytes of each row.
 pub(super) struct ListedPage {
     pub(super) rows: Vec<(RecordId, Row)>,
-    /// The ages of the rows were measured after this time.
+    /// When the page was requested. The store measured each row's `idle` time after this.
     pub(super) requested_at: BootTime,
 }
 
@@ -273,6 +286,7 @@ impl Listing<'_> {
         let scan = side.backend.scan(Selection::All, cursor, MAX_PAGE_SIZE);
         let Some(page) = scan.await.map_err(|error| side.failed(error))? else {
             // The backend no longer recognizes the cursor that it returned for the previous page.
+            // That happens if a Redis cursor names a primary that the store no longer has.
             let text = "its nodes have changed".to_owned();
             return Err(MigrateError::Unavailable(side.role, text));
         };
@@ -285,8 +299,8 @@ impl Listing<'_> {
     }
 }
 
-/// Returns the record if it is a readable claim. That needs no encryption key, and its references
-/// stay encrypted.
+/// Returns the record in `bytes` if it can be decoded and is a claim. Nothing is decrypted, so this
+/// needs no encryption key.
 pub(super) fn decode_claim(id: &RecordId, bytes: &Bytes) -> Option<Record> {
     codec::decode(id, bytes)
         .ok()

@@ -1,4 +1,5 @@
-//! The first listing of the source, which is made before anything is written.
+//! The first listing of the *source*, the store that `oncegate migrate` copies from. It is made
+//! before anything is written.
 
 use oncegate_core::idempotency::{
     RecordPhase,
@@ -16,19 +17,20 @@ use crate::store::rows::encoder::RecordEncoder;
 pub(super) struct Survey {
     /// The number of records in any state.
     pub(super) count: usize,
-    /// The completed records. The others are left out, because running requests may release them.
+    /// The completed records, for checking later that none has vanished from the source. Other
+    /// records are left out, because running requests may release them.
     pub(super) completed: Inventory,
 }
 
 impl Survey {
-    /// Lists the source. Fails if it has encrypted records, and `encoder`, which has the keys in
-    /// the configuration, can decrypt none of them.
+    /// Lists the source. Fails if it has encrypted records, and `encoder`, which has the
+    /// configured encryption keys, has the key for none of them.
     pub(super) async fn take(
         source: &Side,
         encoder: &RecordEncoder,
         progress: &dyn Fn(&str),
     ) -> Result<Self, MigrateError> {
-        let mut has_known_key = false;
+        let mut has_decryptable_row = false;
         let mut missing_key = None;
         let mut count = 0;
         let mut completed = Vec::new();
@@ -41,9 +43,9 @@ impl Survey {
                     completed.push(Entry::new(id, row, page.requested_at));
                 }
 
-                if !has_known_key && Encoding::of(&row.bytes) == Some(Encoding::Encrypted) {
+                if !has_decryptable_row && Encoding::of(&row.bytes) == Some(Encoding::Encrypted) {
                     match encoder.decode_prefix(id, &row.bytes) {
-                        Ok(_) => has_known_key = true,
+                        Ok(_) => has_decryptable_row = true,
                         Err(DecodeError::MissingKey(key)) => missing_key = Some(key),
                         // A damaged record says nothing about the key.
                         Err(_) => {}
@@ -55,7 +57,7 @@ impl Survey {
             progress(&format!("checked {count} records of the source"));
         }
 
-        if !has_known_key && let Some(key) = missing_key {
+        if !has_decryptable_row && let Some(key) = missing_key {
             return Err(MigrateError::Refused(format!(
                 "store.encryption_key decrypts none of the source's encrypted records, so they \
                  could not be replayed; add the key {key} from the source's configuration"

@@ -11,8 +11,8 @@
 //! In this file, a *key* is an entry of `store.encryption_key`, and the *tag* is the authentication
 //! tag of the cipher.
 //!
-//! The record ID and the unencrypted header are authenticated, so a response cannot be moved to
-//! another record or paired with another token, fingerprint, caller or timestamp. The 192-bit
+//! The record ID and all bytes before the response are authenticated, so a response cannot be moved
+//! to another record or paired with another token, fingerprint, caller or timestamp. The 192-bit
 //! nonces are long enough to choose at random.
 //!
 //! Records without a response, such as claims, are not authenticated: an attacker with write access
@@ -87,7 +87,8 @@ impl RecordEncoder {
     }
 
     /// Decodes what a listing shows: the record without its response. It is like
-    /// [`codec::decode_summary`], and also decrypts the references.
+    /// [`codec::decode_summary`], and also decrypts the references. `idle` is the time since the
+    /// record's last write.
     pub(crate) fn decode_summary(
         &self,
         id: &RecordId,
@@ -177,8 +178,8 @@ impl RecordEncoder {
         Ok(plain.into())
     }
 
-    /// Decrypts the references in `details`. On failure they stay encrypted, and the record can
-    /// still be resolved.
+    /// Decrypts the references in `details`. On failure they stay encrypted, so that the rest
+    /// of the record remains usable.
     fn decrypt_references(&self, id: &RecordId, details: &mut Option<Arc<RequestDetails>>) {
         let Some(details) = details else {
             return;

@@ -16,7 +16,8 @@ use tokio::sync::OnceCell;
 #[derive(Debug, Default)]
 pub(super) struct SharedReads(Mutex<HashMap<ReadKey, Weak<OnceCell<Record>>>>);
 
-/// Uniquely identifies a completed record.
+/// Uniquely identifies a completed record. The token tells it apart from a later record that reuses
+/// the ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct ReadKey {
     pub(super) id: RecordId,
@@ -28,7 +29,7 @@ pub(super) struct ReadKey {
 pub(super) struct SharedRead<'a> {
     reads: &'a SharedReads,
     key: ReadKey,
-    /// `None` only during drop, which must release it under the map's lock.
+    /// The shared cell. It is an `Option` so that `drop` can give it up while the map is locked.
     record: Option<Arc<OnceCell<Record>>>,
 }
 

@@ -2,8 +2,9 @@
 //!
 //! Keys are scoped to a caller, so that one client cannot receive another's stored response. The
 //! caller is a hash of the request's credentials, as listed in the route's `scope` setting. Header
-//! and cookie values are treated as secrets and compared without verification. Identities that were
-//! verified elsewhere are passed in as a [`VerifiedIdentity`].
+//! and cookie values are treated as secrets and compared without verification. What the proxy has
+//! verified is passed in as a [`VerifiedIdentity`]: a JWT, a client certificate, or the user ID
+//! that an upstream endpoint such as `GET /me` returned for the credentials (`forward-auth`).
 //!
 //! A [`Caller`] has two hashes. The [`CallerId`] goes into the [`RecordId`], and so selects the
 //! record. The [`CallerTag`] is stored in the record and must match for a replay. They are separate
@@ -56,7 +57,7 @@ const TAG_DOMAIN: &str = "oncegate/caller-tag/v1";
 /// The client that an idempotency key is scoped to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller {
-    /// The hash of the credentials that goes into the record ID. For an unverified JWT or a request
+    /// The caller's ID, which goes into the record ID. For an unverified JWT or a request
     /// signature, only the user or signer is hashed, so a retry with a new credential finds the
     /// same record.
     identity: CallerId,
@@ -102,8 +103,8 @@ impl Caller {
     ) -> Result<Self, CallerError> {
         let mut caller = Self::from_scope(rules, headers, query, verified)?;
 
-        // The same user ID from another `forward-auth` endpoint can belong to another user, so the
-        // tag covers the endpoint.
+        // If `forward-auth` identified the user, the tag covers the endpoint that was asked. At
+        // another endpoint, the same user ID can belong to another user.
         if let Some(auth) = &rules.forward_auth
             && verified.upstream.is_some()
         {
@@ -132,8 +133,8 @@ impl Caller {
             return Ok(Self::shared("everyone", rules.uniqueness));
         }
 
-        // These are the entries of `scope` for which the request has a credential, in a fixed
-        // order.
+        // Each value is an entry of `scope` and the request's credential for it. Entries without a
+        // credential are omitted, and the order does not depend on that of `scope`.
         let values = scope_values(rules, headers, query, verified)?;
         if !values.is_empty() {
             return Ok(Self::from_values(&values, rules.uniqueness));
@@ -155,7 +156,7 @@ impl Caller {
         digests.add_to_both(name.as_bytes());
 
         Self {
-            identity: CallerId(digests.identity.finish()),
+            identity: CallerId(digests.id.finish()),
             tag: CallerTag(digests.tag.finish()),
             by_unverified_jwt: false,
             is_verified: false,
@@ -168,7 +169,7 @@ impl Caller {
     fn from_values(values: &[ScopeValue<'_>], uniqueness: Uniqueness) -> Self {
         let mut digests = CallerDigests::new();
         digests.add_to_both(b"sources");
-        digests.identity.number(values.len());
+        digests.id.number(values.len());
         digests.tag.number(values.len());
 
         for value in values {
@@ -186,7 +187,7 @@ impl Caller {
             .any(|value| matches!(value.source, ScopeSource::TrustedHeader(_)));
 
         Self {
-            identity: CallerId(digests.identity.finish()),
+            identity: CallerId(digests.id.finish()),
             tag: CallerTag(digests.tag.finish()),
             by_unverified_jwt,
             is_verified,
@@ -238,22 +239,22 @@ impl Caller {
     }
 }
 
-/// The unfinished hashes of a caller's ID and tag. `identity` becomes the [`CallerId`].
+/// The unfinished hashes of a caller's ID and tag.
 struct CallerDigests {
-    identity: Digest,
+    id: Digest,
     tag: Digest,
 }
 
 impl CallerDigests {
     fn new() -> Self {
         Self {
-            identity: Digest::new(CALLER_ID_DOMAIN),
+            id: Digest::new(CALLER_ID_DOMAIN),
             tag: Digest::new(TAG_DOMAIN),
         }
     }
 
     fn add_to_both(&mut self, part: &[u8]) {
-        self.identity.part(part);
+        self.id.part(part);
         self.tag.part(part);
     }
 
@@ -263,6 +264,8 @@ impl CallerDigests {
     /// token, so only the identical credential shows that a retry has the same sender. A verified
     /// identity cannot be forged, so the ID and the tag get the same values.
     fn add_credential(&mut self, credential: &Credential<'_>) {
+        // Each arm starts with a label, which keeps different kinds of credential distinct. `text`
+        // is the whole credential as it was sent.
         match credential {
             Credential::Opaque(text) => {
                 self.add_to_both(b"as sent");
@@ -271,23 +274,25 @@ impl CallerDigests {
             Credential::UnverifiedJwt { claims, text } => {
                 match &claims.issuer {
                     Issuer::Text(issuer) => {
-                        self.identity.part(b"jwt");
-                        self.identity.part(issuer.as_bytes());
+                        self.id.part(b"jwt");
+                        self.id.part(issuer.as_bytes());
                     }
+                    // The `iss` claim is not a string, so its JSON text is hashed.
                     Issuer::Other(json) => {
-                        self.identity.part(b"jwt of an issuer in JSON");
-                        self.identity.part(json.as_bytes());
+                        self.id.part(b"jwt of an issuer in JSON");
+                        self.id.part(json.as_bytes());
                     }
                 }
-                self.identity.part(claims.subject.as_bytes());
+                self.id.part(claims.subject.as_bytes());
 
                 // The case of `Bearer` and the spaces after it must not change the tag.
                 let token = jwt::strip_bearer(text).unwrap_or(text);
                 self.tag.part(b"jwt").part(token);
             }
+            // A request signature changes with each request, and is not verified.
             Credential::Signed { signer, text } => {
                 let signer_values = signer.iter().map(Vec::as_slice);
-                self.identity.part(b"signer").list(signer_values);
+                self.id.part(b"signer").list(signer_values);
                 self.tag.part(b"as sent").part(text);
             }
             Credential::Upstream(user) => {
@@ -321,7 +326,8 @@ impl CallerTag {
         Self(hmac_key.apply("oncegate/caller-tag/keyed/v1", self.0))
     }
 
-    /// Returns a tag that also covers the endpoint and the field that reported the user's ID.
+    /// Returns a tag that also covers the `forward-auth` endpoint, and the field of its response
+    /// that holds the user ID (`auth.identity`).
     #[must_use]
     fn with_endpoint(self, auth: &ForwardAuth) -> Self {
         let mut digest = Digest::new(TAG_DOMAIN);
@@ -358,7 +364,7 @@ impl CallerTag {
     }
 }
 
-/// A hash that identifies a caller across keys and credentials.
+/// A hash that identifies a caller. Unlike the tag, it survives a new JWT or request signature.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, derive_more::Debug)]
 #[debug("CallerId(…)")]
 pub struct CallerId(pub(crate) [u8; 32]);

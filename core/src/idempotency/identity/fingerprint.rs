@@ -50,7 +50,7 @@ impl Fingerprint {
     ///    remove by redirecting.
     /// 4. `Content-Type` without a multipart boundary, and `Content-Encoding`.
     /// 5. The headers in `rules.headers`, sorted by name.
-    /// 6. The body, without the value of the field in `rules.echo`.
+    /// 6. The body, without the value of the JSON field `rules.echo`, which may differ in a retry.
     ///
     /// All values of a header are included, with surrounding whitespace trimmed. An absent header
     /// differs from an empty one.
@@ -58,17 +58,18 @@ impl Fingerprint {
     /// The body is normalized according to `rules.body`. Its raw bytes are hashed instead if it:
     ///
     /// - has a content encoding other than `identity`;
-    /// - has a syntax error, a duplicate JSON member or a repeated ignored XML element;
+    /// - has a syntax error, a duplicate JSON member, or a repeated XML element that `rules.ignore`
+    ///   names;
     /// - is expected to be a form, but has another content type or over 10,000 fields;
-    /// - is JSON, XML or a form of over 1 MiB, or JSON of over 64 KiB with `auto`.
+    /// - is JSON, XML or a form of over 1 MiB, or JSON of over 64 KiB if `rules.body` is `Auto`.
     pub fn compute(rules: &FingerprintRules, head: &RequestHead<'_>, body: &[u8]) -> Self {
         hash_request(rules, head, body).fingerprint
     }
 
     /// Like [`compute`](Self::compute), but returns `None` if a non-empty body is not in the format
     /// that `rules.body` names, or cannot be normalized. An equivalent request could then have
-    /// another fingerprint. `request-hash` uses the fingerprint as the key, so such a retry would
-    /// execute again.
+    /// another fingerprint. The key source `request-hash` uses the fingerprint as the key, so such
+    /// a retry would execute again.
     pub(crate) fn compute_normalized(
         rules: &FingerprintRules,
         head: &RequestHead<'_>,
@@ -91,8 +92,8 @@ impl Fingerprint {
     }
 }
 
-/// This and all other literals that are hashed in this module are frozen, because records store
-/// fingerprints.
+/// Separates fingerprints from other hashes. Like every literal that this module hashes, it must
+/// never change, because records store fingerprints.
 const DOMAIN: &str = "oncegate/fingerprint/v1";
 
 /// The result of [`hash_request`].

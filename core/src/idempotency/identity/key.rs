@@ -64,7 +64,8 @@ pub enum KeyError {
     /// The key cannot be read from the query or body.
     #[error("{0}")]
     Unreadable(ExtractError),
-    /// The key would be a `request-hash`, but `fingerprint.body` cannot normalize the body.
+    /// The key would be a `request-hash`, but the body cannot be parsed as the setting
+    /// `fingerprint.body` requires.
     #[error(
         "the request is identified by its content, but the body is compressed, malformed or too \
          large"
@@ -186,7 +187,7 @@ impl IdempotencyKey {
         Ok(Self { text, path: None })
     }
 
-    /// Returns the key, for hashing and for the probe path. Do not log it.
+    /// Returns the key, for hashing and for a probe's URL. Do not log it.
     pub fn as_str(&self) -> &str {
         &self.text
     }

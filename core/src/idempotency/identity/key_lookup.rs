@@ -9,7 +9,8 @@
 //! | `request-hash` | Always. | The request's fingerprint. |
 //!
 //! An invalid value is an error, and the later sources are not tried. A field that needs another
-//! format than the body has, such as `json:/id` with a form, is skipped.
+//! format than the body has, such as `json:/id` with a form, is skipped. If no key is found and
+//! every field that was looked for in the body was skipped, that is an error too.
 
 use super::{
     fingerprint::Fingerprint,
@@ -39,7 +40,7 @@ pub enum KeyLookup<'r> {
 ///
 /// # Errors
 /// Fails if that key is invalid or ambiguous, if the body may contain a key but cannot be parsed,
-/// or if `request-hash` cannot normalize it.
+/// or if `request-hash` cannot normalize the body.
 pub fn find_key<'r>(
     rules: &'r KeyRules,
     fingerprint: &FingerprintRules,

@@ -1,8 +1,10 @@
 //! The `stamp` setting: a random UUID that oncegate adds to a forwarded request, so that a probe or
 //! an operator can tell its operation from every other one.
 //!
-//! A stamp is only inserted. Every byte of the client's request is forwarded, in its original
-//! order. [`Insertion::find`] decides where the stamp goes, by the first rule that applies:
+//! For example, `stamp = "json:/ref"` turns the body `{"a":1}` into `{"a":1,"ref":"UUID"}`. The
+//! body is not serialized again, so every byte that the client sent is forwarded, in its order.
+//!
+//! [`Insertion::find`] decides where in a body the stamp goes, by the first rule that applies:
 //!
 //! 1. A request that seems to be signed gets no stamp.
 //! 2. Neither does a request that already has a field of that name, in its query or body.
@@ -25,13 +27,13 @@ const URL_ENCODED_FORM: &[u8] = b"application/x-www-form-urlencoded";
 pub struct Stamp {
     /// The value that the upstream received.
     pub uuid: [u8; 16],
-    /// A hash of the field that carried it. The setting can change before a retry, and a probe
-    /// would then look for the value in the wrong place.
+    /// A hash of the field that carried it. It reveals that the `stamp` setting has changed since
+    /// then, in which case a probe would look for the UUID in the wrong field.
     pub field_hash: [u8; 4],
 }
 
 impl Stamp {
-    /// Returns a version 4 UUID (RFC 9562 §5.4) for `field`.
+    /// Returns a stamp for `field`, with a version 4 UUID (RFC 9562 §5.4) made from `random`.
     pub fn new(field: &FieldSource, random: [u8; 16]) -> Self {
         let uuid = uuid::Builder::from_random_bytes(random).into_uuid();
 
@@ -60,13 +62,13 @@ fn hash_field(field: &FieldSource) -> [u8; 4] {
 /// Why a request is forwarded without a stamp. The messages contain no request data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotStamped {
-    /// The client's own value, even `null`, must reach the upstream.
+    /// The client has set the field, and its value, even `null`, must reach the upstream.
     #[error("the request already has the field")]
     Present,
     /// An edit would invalidate the digest or signature.
     #[error("the request has a digest or signature")]
     Signed,
-    /// There is no JSON object or form for the field.
+    /// There is no JSON object or form to which the field can safely be added.
     #[error("the body has no object or form to add the field to")]
     NoParent,
     /// The request cannot be parsed.
@@ -103,7 +105,8 @@ impl Insertion {
             return Err(NotStamped::Present);
         }
 
-        // `in_json` looks for an existing value itself, because `extract` takes `null` for absent.
+        // JSON is handled before the next check, because `extract` would take an existing `null`
+        // for an absent field.
         if let FieldSource::Json(pointer) = field {
             return Self::in_json(pointer, &request);
         }
@@ -111,7 +114,7 @@ impl Insertion {
             return Err(NotStamped::Present);
         }
 
-        // Besides JSON, only a form can carry a stamp.
+        // Besides JSON, only a form can have a stamp inserted into its body.
         let FieldSource::Form(name) = field else {
             return Err(NotStamped::NoParent);
         };
@@ -127,7 +130,7 @@ impl Insertion {
         format!("{}{stamp}{}", self.before, self.after)
     }
 
-    /// Adds a last member to the object that is the parent of `pointer`.
+    /// Returns the edit that adds a last member to the parent object of `pointer`.
     fn in_json(pointer: &JsonPointer, request: &Message<'_>) -> Result<Self, NotStamped> {
         if request.body.is_empty() {
             return Err(NotStamped::NoParent);
@@ -146,7 +149,8 @@ impl Insertion {
             return Err(NotStamped::NoParent);
         };
 
-        // The parser borrows its values, so `members` is a slice of the body.
+        // `members` is a slice of the body, so its end is the address of the parent's closing
+        // brace.
         let members_end = members.as_ptr_range().end.addr();
         let body_end = body.content.as_ptr_range().end.addr();
 
@@ -161,7 +165,7 @@ impl Insertion {
         })
     }
 
-    /// Adds the only field to an empty body, if the headers let it be read as a URL-encoded form.
+    /// Returns the edit for an empty body, if the headers describe a readable URL-encoded form.
     fn in_empty_form(name: &str, request: &Message<'_>) -> Result<Self, NotStamped> {
         let Ok(body) = request.typed_body() else {
             return Err(NotStamped::NoParent);
@@ -173,7 +177,7 @@ impl Insertion {
         Ok(Self::in_url_encoded("", name))
     }
 
-    /// Adds a last field to a URL-encoded or multipart form that is not empty.
+    /// Returns the edit that adds a last field to a URL-encoded or multipart form with a body.
     fn in_form(name: &str, request: &Message<'_>) -> Result<Self, NotStamped> {
         let body = request.typed_body()?;
         let boundary = body.parameter("boundary")?;
@@ -192,7 +196,7 @@ impl Insertion {
         Err(NotStamped::NoParent)
     }
 
-    /// Adds `separator` and a field at the end of a URL-encoded form.
+    /// Returns the edit that appends `separator` and a field to a URL-encoded form.
     fn in_url_encoded(separator: &str, name: &str) -> Self {
         let encoded_name: String = form_urlencoded::byte_serialize(name.as_bytes()).collect();
 
@@ -203,9 +207,11 @@ impl Insertion {
         }
     }
 
-    /// Adds a part before the closing delimiter of a multipart form (RFC 7578).
+    /// Returns the edit that adds a part before the closing delimiter of a multipart form
+    /// (RFC 7578), or `None` if there is no such delimiter or `name` cannot be written safely.
     fn in_multipart(name: &str, boundary: &str, content: &[u8]) -> Option<Self> {
-        // Parsers disagree about escapes in a name, and a part must not contain the delimiter.
+        // A quote or backslash would need an escape, which parsers read differently. `--` could
+        // start the delimiter, which a part must not contain.
         if name.contains(['"', '\\']) || name.contains("--") {
             return None;
         }
@@ -230,9 +236,11 @@ impl Insertion {
 fn has_name_elsewhere(field: &FieldSource, request: &Message<'_>) -> bool {
     // The name of `json:/ref` is `/ref`, which corresponds to `ref` in a query or form.
     let name = field.name().trim_start_matches('/');
-    let is_in = |other: FieldSource| other != *field && may_be_present(&other, request);
 
-    is_in(FieldSource::Query(name.to_owned())) || is_in(FieldSource::Form(name.to_owned()))
+    // `field` itself is skipped, because `Insertion::find` checks it separately.
+    let clashes = |other: FieldSource| other != *field && may_be_present(&other, request);
+
+    clashes(FieldSource::Query(name.to_owned())) || clashes(FieldSource::Form(name.to_owned()))
 }
 
 /// Returns whether `field` has a value, even an unusable one, or the request is too large to tell.
@@ -246,9 +254,10 @@ fn may_be_present(field: &FieldSource, request: &Message<'_>) -> bool {
     )
 }
 
-/// Returns whether a header or query parameter looks like a digest or signature of the request. A
-/// false match only costs the stamp, whereas the upstream would refuse a request that was edited
-/// after it was signed.
+/// Returns whether a header or query parameter looks like a digest or signature of the request.
+///
+/// This errs towards `true`. A request that is wrongly taken for signed only loses its stamp,
+/// whereas the upstream would refuse a signed request that was edited.
 fn is_signed(request: &Message<'_>) -> bool {
     let mut header_names = request.headers.keys();
     if header_names.any(|name| suggests_signature(name.as_str())) {

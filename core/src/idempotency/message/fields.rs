@@ -1,7 +1,10 @@
 //! Reads the fields that conditions test, with one search of the query and of each body format.
 //!
-//! A *condition* is an entry of a setting such as `when` or `outcome.release_if`. It tests whether
-//! a field is present, or what value it has, and a [`Reading`] answers both questions.
+//! A *field* is a place in a request or response, such as `header:x-op` or `json:/op`. A
+//! *condition* is an entry of a setting such as `when` or `outcome.release_if`. It tests whether a
+//! field is present (`json:/op`), or what value it has (`json:/op=pay`).
+//!
+//! [`Fields::read`] returns a [`Reading`] for each field, which answers both questions.
 
 use std::collections::{HashMap, HashSet};
 
@@ -15,15 +18,18 @@ use super::{
 };
 
 /// What a condition can learn about one field of a message.
+///
+/// An error means "cannot tell", and may affect only one answer. For example, a repeated header or
+/// XML element is certainly present, but has no single value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Reading {
-    /// Whether the message has the field, with any value except a JSON `null`, `false` or `[]`. A
-    /// header or an XML element may be repeated.
+    /// Whether the message has the field, with any value except a JSON `null`, `false` or `[]`.
     pub(crate) is_present: Result<bool, ExtractError>,
-    /// The decoded value. A JSON number or boolean is as it is written, and a JSON object or array
-    /// is `None`.
+    /// The decoded value, or `None` if the field is absent or is a JSON object or array. A JSON
+    /// number or boolean keeps its spelling, so `1.0` differs from `1`.
     pub(crate) scalar: Result<Option<String>, ExtractError>,
-    /// Whether the field is absent because a JSON array is where the pointer needs an object.
+    /// Whether the field is absent because its JSON Pointer names a member where the body has an
+    /// array, as with `json:/op` and `[{"op": "pay"}]`. Such an array may be a batch of operations.
     pub(crate) is_member_of_array: bool,
 }
 
@@ -73,12 +79,14 @@ impl Reading {
             Err(error) => return Self::unreadable(error),
         };
 
-        // The document's DTD, which is not loaded, could add an attribute `a` to an element that
-        // lacks it. If the element has a prefixed `p:a`, which the path selects too, the field is
-        // present either way, and only its value is in doubt.
+        // A DTD can supply a default for a missing attribute. oncegate does not load DTDs, but the
+        // recipient may. Suppose that the path is `/order/@id`, and `<order>` has no plain `id`.
         if selection.dtd_may_add_it {
             return match selection.node {
+                // The element has `p:id`, which matches because paths ignore prefixes. The field is
+                // present, but a default `id` would give it a second value.
                 Some(_) => Self::present(Err(ExtractError::DependsOnDtd)),
+                // The field is present only if the DTD has a default.
                 None => Self::unreadable(ExtractError::DependsOnDtd),
             };
         }
@@ -101,8 +109,8 @@ impl Reading {
         }
     }
 
-    /// Turns a result that says "absent" into `error`, for a body in which the field may have been
-    /// missed. A field that was found is unchanged.
+    /// Replaces the answers "not present" and "no value" with `error`, for a body in which the
+    /// field may have been missed.
     fn doubt_absence(&mut self, error: ExtractError) {
         if self.is_present == Ok(false) {
             self.is_present = Err(error);
@@ -121,7 +129,7 @@ fn is_set(value: &RawValue) -> bool {
     }
 }
 
-/// Returns the [`scalar`] text of `value`. Fails if that is too long to be copied.
+/// Converts a JSON value for [`Reading::scalar`]. Fails if it is too long to be copied.
 fn limited_scalar(value: &RawValue) -> Result<Option<String>, ExtractError> {
     // An object or array is not copied, so it may have any length.
     if value.get().starts_with(['{', '[']) {
@@ -149,8 +157,8 @@ impl<'f> Fields<'f> {
         let mut in_json = Group::new();
         let mut in_xml = Group::new();
 
-        // A header and the whole body are read at once. Each other field joins the group of its
-        // format, so that one search finds them all.
+        // A header, or the body as a whole, needs no search and is read immediately. Each other
+        // field joins the group of its format, so that one search finds them all.
         let distinct: HashSet<&FieldSource> = fields.into_iter().collect();
         for field in distinct {
             match field {
@@ -213,7 +221,8 @@ fn read_body<L>(
         Err(error) => return all(Reading::unreadable(error)),
     };
 
-    // In a charset such as UTF-16, a field may be present although it was not found.
+    // In a charset such as UTF-16, a field's name has other bytes than those that were searched
+    // for, so the field may be present although it was not found.
     if let Err(error) = body.check_charset() {
         for reading in &mut readings {
             reading.doubt_absence(error);
@@ -239,7 +248,8 @@ fn read_xml(body: &Body<'_>, paths: &[&XmlPath]) -> Result<Vec<Reading>, Extract
     Ok(selections.into_iter().map(Reading::from_xml).collect())
 }
 
-/// The fields of one format. `L` is the location of a field, as that format's parser takes it.
+/// The fields of one format, with their locations in the same order. A location (`L`) is what that
+/// format's search takes: a name, the segments of a JSON Pointer, or an XML path.
 struct Group<'f, L> {
     fields: Vec<&'f FieldSource>,
     locations: Vec<L>,
@@ -258,14 +268,14 @@ impl<'f, L> Group<'f, L> {
         self.locations.push(location);
     }
 
-    /// Returns each field with its reading. `parse` returns one reading for each location, and is
+    /// Returns each field with its reading. `search` returns one reading for each location, and is
     /// not called if there are none.
-    fn read(self, parse: impl FnOnce(&[L]) -> Vec<Reading>) -> Vec<(&'f FieldSource, Reading)> {
+    fn read(self, search: impl FnOnce(&[L]) -> Vec<Reading>) -> Vec<(&'f FieldSource, Reading)> {
         if self.fields.is_empty() {
             return Vec::new();
         }
 
-        let readings = parse(&self.locations);
+        let readings = search(&self.locations);
         self.fields.into_iter().zip(readings).collect()
     }
 }

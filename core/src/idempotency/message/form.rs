@@ -33,13 +33,14 @@ pub(super) fn find_all(body: &Body<'_>, names: &[&str]) -> Result<Vec<Value>, Ex
         return find_in_multipart(body.content, &boundary, names);
     }
 
-    find_in_unlabelled(body, names)
+    find_in_possible_form(body, names)
 }
 
 /// Returns the value of each of `names` in a body that may be a URL-encoded form with the wrong
 /// `Content-Type`.
-fn find_in_unlabelled(body: &Body<'_>, names: &[&str]) -> Result<Vec<Value>, ExtractError> {
-    // A URL inside another format must not be mistaken for a form.
+fn find_in_possible_form(body: &Body<'_>, names: &[&str]) -> Result<Vec<Value>, ExtractError> {
+    // Another format can contain a URL with `&name=value`, which must not be mistaken for a field.
+    // A form escapes whitespace, non-ASCII bytes and `<`, so this check excludes prose and XML.
     let is_form_byte = |byte: &u8| byte.is_ascii_graphic() && *byte != b'<';
     if body.resembles_json() || !body.content.iter().all(is_form_byte) {
         return Err(ExtractError::OtherFormat);
@@ -104,7 +105,7 @@ fn find_in_multipart(
 
     // `split` calls the closure with each part, and returns `None` if the delimiters are malformed.
     // The closure cannot stop it, so a malformed part is remembered in a flag.
-    let envelope = multipart::split(content, boundary.as_bytes(), |part| {
+    let delimited = multipart::split(content, boundary.as_bytes(), |part| {
         if has_malformed_part {
             return;
         }
@@ -113,7 +114,7 @@ fn find_in_multipart(
             None => has_malformed_part = true,
         }
     });
-    if envelope.is_none() || has_malformed_part {
+    if delimited.is_none() || has_malformed_part {
         return Err(ExtractError::Malformed);
     }
 
@@ -128,7 +129,7 @@ struct Field<'a> {
 }
 
 /// Parses a part of a multipart form (RFC 7578 §4.2). Returns `None` if it has no name, or if
-/// another parser could find a different one.
+/// another parser could find a different name.
 fn parse_part(part: &[u8]) -> Option<Field<'_>> {
     // The headers end with the CRLF of their last line, and an empty line follows them.
     let last_line_ending = part

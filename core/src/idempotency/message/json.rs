@@ -141,7 +141,8 @@ impl<'de> Visitor<'de> for ChildSelector<'_> {
         let mut found = ByName::new(segments);
 
         // A name with an unpaired surrogate, such as `"id\ud800"`, cannot be decoded here, but a
-        // lenient parser could read it as one of the segments. Only its length is kept.
+        // lenient parser, such as the upstream's, could read it as one of the segments. Only its
+        // length is kept.
         let mut undecodable_lengths = BTreeSet::new();
 
         while let Some((quoted, value)) = members.next_entry::<&'de RawValue, &'de RawValue>()? {
@@ -158,8 +159,8 @@ impl<'de> Visitor<'de> for ChildSelector<'_> {
         }
 
         let select = |segment: &&str| {
-            // An undecodable name could be this segment if a spelling of the segment has its
-            // length.
+            // The segment has many spellings, with and without escapes. An undecodable name with
+            // the length of one of them could be read as this segment.
             let mut similar = undecodable_lengths.range(quoted_lengths(segment));
             let may_be_confused = similar.next().is_some();
             if may_be_confused {

@@ -1,5 +1,5 @@
-//! The head of an HTTP request, and helpers for its headers: filtering, name aliases, whitespace,
-//! parameters and quoted strings (RFC 9110 §5.6).
+//! The head of an HTTP request, and helpers for its headers: filtering, comparing names,
+//! whitespace, parameters and quoted strings (RFC 9110 §5.6).
 //!
 //! Values are handled as bytes. Converting them to text and skipping failures would let an attacker
 //! hide a header by adding a non-ASCII byte.
@@ -207,6 +207,7 @@ pub fn connection_lists(headers: &HeaderMap, predicate: impl Fn(&str) -> bool) -
 }
 
 /// Like [`connection_lists`], but also returns `true` if `Connection` is too long to be searched.
+///
 /// The limit bounds the work that a client can cause, because routing repeats the search for every
 /// route that could match.
 pub(crate) fn connection_may_list(headers: &HeaderMap, predicate: impl Fn(&str) -> bool) -> bool {

@@ -27,8 +27,8 @@ use super::{
 const WHITESPACE: [char; 4] = [' ', '\t', '\r', '\n'];
 
 /// The location of an element, such as `/Envelope/Body/Transfer`, or of an attribute, such as
-/// `/order/@id`. Each step is a local name, and matches in any namespace. The default path selects
-/// nothing.
+/// `/order/@id`. Each step is a local name, and matches in any namespace. `XmlPath::default()`
+/// selects nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct XmlPath {
     text: String,
@@ -92,8 +92,8 @@ impl XmlPath {
     }
 }
 
-/// Returns the text of `body` without the nodes at the `ignored` paths. A path that is invalid or
-/// selects nothing has no effect.
+/// Returns the text of `body` without the nodes at the `ignored` paths, for its fingerprint. A path
+/// that is invalid or selects nothing has no effect.
 ///
 /// # Errors
 /// Fails if the body cannot be read as XML, or if an ignored node or an element that contains it is
@@ -135,8 +135,8 @@ fn locate(document: &str, paths: &[String]) -> Result<Vec<Range<usize>>, Extract
             continue;
         };
 
-        // Only the range is needed, so other errors of the value do not matter. The range of a
-        // repeated node, however, covers only its first occurrence.
+        // `Ambiguous` means that the node is repeated, and its range covers only the first
+        // occurrence. Other errors of the value do not matter, because only the range is needed.
         if node.value == Err(Ambiguous) {
             return Err(Ambiguous);
         }
@@ -392,8 +392,8 @@ mod tests {
                 format!("<x>{long}<![CDATA[{long}]]></x><k>1</k><x/><!--{long}-->"),
                 found("1"),
             ),
-            // The open elements may take 1 MiB. Each `<x>` takes 9 bytes, for its name and an
-            // offset, so the limit is a depth of about 116,000.
+            // The stack of open elements may take 1 MiB. Each `<x>` takes 9 bytes, for its name and
+            // an offset, so the limit is a depth of about 116,000.
             (format!("{}<k>1</k>", nested(100_000)), found("1")),
             (nested(120_000), Err(TooLarge)),
             (format!("<k>{long}</k>"), Err(TooLarge)),

@@ -108,8 +108,8 @@ impl fmt::Display for Condition {
     }
 }
 
-/// Parses the field of a condition. Unlike any other setting, a condition can name the whole
-/// `body`.
+/// Parses the field of a condition. `FieldSource::from_str` does not accept `body`, because only a
+/// condition can name the whole body.
 fn parse_field(text: &str) -> Result<FieldSource, String> {
     if text == "body" {
         return Ok(FieldSource::Body);

@@ -61,7 +61,7 @@ impl KeyRules {
         self.sources.iter().flat_map(KeySource::fields)
     }
 
-    /// Lists the sources for a message, as in `a or b and c`. `describe_field` names each field.
+    /// Lists the sources for people, as in `a or b and c`. `describe_field` names each field.
     pub fn describe(&self, describe_field: impl Fn(&FieldSource) -> String) -> String {
         let mut alternatives = Vec::new();
 

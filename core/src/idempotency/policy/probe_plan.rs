@@ -1,8 +1,15 @@
 //! Probe settings: how to query the upstream about an unknown outcome.
 //!
-//! There are two kinds of probe. In a *probe by status*, the status of the response decides the
-//! verdict. A *search*, which has `probe.match`, looks for the operation among the *elements* of a
-//! JSON body. [`verdict`](crate::idempotency::probe::verdict) has the rules for both.
+//! A conclusive probe has one of two *verdicts*: "executed" or "not executed". There are two kinds
+//! of probe, and [`verdict`](crate::idempotency::probe::verdict) has the rules for both:
+//!
+//! - In a *probe by status*, the status of the response decides. For example, `GET /orders/{key}`
+//!   answers 200 if the operation was executed, and 404 if it was not.
+//! - A *search*, which has `probe.match`, looks for the operation among the *elements* of a JSON
+//!   body. For example, `GET /orders` lists orders, and the probe looks for the one whose member
+//!   `reference` is the request's stamp.
+//!
+//! `{key}` is a [`Placeholder`], which is replaced with a value of the operation in question.
 
 mod template;
 
@@ -17,26 +24,29 @@ use crate::idempotency::message::{FieldSource, JsonPointer};
 /// A route's `probe` settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProbePlan {
-    /// The URL of the lookup service that gets the requests instead of the API.
+    /// The URL of a lookup service that receives the probes, or `None` to probe the upstream.
     pub upstream: Option<String>,
-    /// The target of the `GET` request.
+    /// The path and query of the `GET` request.
     pub path: ProbePath,
-    /// Statuses meaning that the operation was executed or, for a search, that the body has the
-    /// results.
+    /// In a probe by status, the statuses that mean "executed". In a search, the statuses of a
+    /// response whose body can be searched.
     pub executed: Vec<StatusPattern>,
-    /// Statuses meaning that the operation was not executed. Empty for a search.
+    /// In a probe by status, the statuses that mean "not executed". Empty for a search.
     pub not_executed: Vec<StatusPattern>,
     /// How to read the body, or `None` for a probe by status.
     pub search: Option<Box<Search>>,
-    /// The status to replay in place of the probe's own.
+    /// After the verdict "executed", what the probe found is replayed to retries. This is the
+    /// status of that replay, such as 201, in place of the status of the probe's response.
     pub status: Option<StatusCode>,
     /// How long an outcome must have been unknown before the verdict "not executed" lets a retry
     /// execute. Until then, the first request may still take effect. If this is `None`, that
     /// verdict never lets a retry execute.
     pub settle: Option<Duration>,
-    /// `probe.verify`: whether oncegate tests the probe. "Executed" then counts only if a control
-    /// does not get that verdict too, and "not executed" only if the probe has passed its checks
-    /// against real traffic.
+    /// Whether oncegate tests the probe before it trusts a verdict:
+    ///
+    /// - "Executed" counts only if the same probe does not also find an invented operation.
+    /// - "Not executed" lets a retry execute only if the probe finds operations that are known to
+    ///   have succeeded. oncegate tries that in the background.
     pub verify: bool,
 }
 
@@ -48,11 +58,14 @@ pub struct Search {
     pub results: Option<JsonPointer>,
     /// `probe.match`: the members that the operation's element has, and their values.
     pub conditions: Vec<MatchCondition>,
-    /// `probe.timestamp`: the member with the time at which an element was created or changed.
+    /// `probe.timestamp`: the member with the time at which an element was created or changed. An
+    /// element that predates the operation's first attempt is not the operation's.
     pub timestamp: Option<JsonPointer>,
-    /// `probe.total`: the location of the number of elements on all pages.
+    /// `probe.total`: where the response states the number of elements on all pages. That shows
+    /// whether the operation could be on another page.
     pub total: Option<FieldSource>,
-    /// `probe.fetch`: the target whose response is replayed instead of the element.
+    /// `probe.fetch`: the path and query of a second request. Its response is replayed instead of
+    /// the element that was found.
     pub fetch: Option<ProbePath>,
 }
 
@@ -92,7 +105,7 @@ impl ProbePlan {
     }
 
     /// Returns whether the verdict depends on the upstream's clock, because the probe uses
-    /// `probe.timestamp` or `{since}`.
+    /// `probe.timestamp` or `{since}`, a time shortly before the operation's first attempt.
     pub(crate) fn depends_on_time(&self) -> bool {
         if let Some(search) = &self.search
             && search.timestamp.is_some()

@@ -3,21 +3,24 @@
 //! Some APIs report failures inside a 200. `release_if` names the failures that have no effect, so
 //! that the key is released. `unknown_if` names those that may have one.
 //!
-//! A field can be unreadable, so a condition has three results: true, false and unreadable. An
-//! unreadable field never releases a key, and never lets a probe prove anything.
+//! A condition is `FIELD`, such as `json:/errors`, which holds if the field is present, or
+//! `FIELD=VALUE`, such as `json:/code=Busy`. It has three results: true (it *holds*), false, and
+//! unreadable, for example if the body is truncated. It is *certainly false* if it is false and no
+//! JSON array can hide its field (see `array_may_hide_field`).
 //!
-//! In this file, a status *is stored* if the route's `outcome` puts it in [`StatusClass::Store`],
-//! as it does with 200 by default. The conditions can change only the class of such a response:
+//! A response's status selects its [`StatusClass`]: the response is stored, releases the key, or
+//! makes the outcome unknown. The conditions can change only the class `Store`, which 200 has by
+//! default:
 //!
 //! | `release_if` | `unknown_if` | Class |
 //! |---|---|---|
 //! | One holds. | Every `FIELD=VALUE` is certainly false. | Release |
-//! | One holds. | Some `FIELD=VALUE` may hold. | Unknown |
+//! | One holds. | Some `FIELD=VALUE` is not certainly false. | Unknown |
 //! | None holds. | One holds. | Unknown |
-//! | None holds. | None holds. | Unchanged |
+//! | None holds. | None holds. | Store |
 //!
-//! The API can report the same failures in a response to a probe. Such a response therefore counts
-//! only if every condition on the body is false ([`Policy::rule_out_probe_failure`]).
+//! The API can report the same failures in a response to a probe. Such a response is therefore
+//! proof only if every condition on the body is false ([`Policy::rule_out_probe_failure`]).
 
 use std::sync::LazyLock;
 
@@ -83,7 +86,7 @@ pub enum ReleaseCause {
     Condition(Condition),
 }
 
-/// Why the body of a probe's response proves nothing. The messages quote only the configuration.
+/// Why a response's body may report a failure. The messages never quote the body.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PossibleFailure {
     /// This condition holds.
@@ -92,7 +95,7 @@ pub enum PossibleFailure {
     /// The field of this condition cannot be read.
     #[error("the body cannot be read for `{0}` in outcome.unknown_if or outcome.release_if")]
     Unreadable(Condition),
-    /// The route has conditions on the body, but a 200 has no document to which they apply.
+    /// The route has conditions on the body, but the body of a probe's 200 is empty or HTML.
     #[error(
         "the body is empty or an HTML page, so outcome.unknown_if and outcome.release_if cannot \
          rule out a failure"
@@ -101,8 +104,8 @@ pub enum PossibleFailure {
 }
 
 impl Policy {
-    /// Returns the class that the conditions give a response whose status is stored, or `None` if
-    /// they leave it stored.
+    /// Returns the class that the conditions give a response whose status has the class `Store`, or
+    /// `None` if they do not change it. This is the table in the module's documentation.
     pub fn class_by_conditions(&self, response: ResponseFields<'_>) -> Option<StatusClass> {
         if response.first_match(&self.release_if).is_some() {
             return if self.may_override_release(response) {
@@ -129,10 +132,11 @@ impl Policy {
             .any(|condition| !response.is_certainly_false(condition))
     }
 
-    /// Returns the cause for a response that is known to have released its key.
+    /// Returns why a response released its key. The caller must know that it did.
     pub fn release_cause(&self, status: StatusCode, response: ResponseFields<'_>) -> ReleaseCause {
         let condition = match self.outcome.class(status, response.headers) {
             StatusClass::Store => response.first_match(&self.release_if),
+            // The conditions do not apply to these classes, so they cannot be the cause.
             StatusClass::Release | StatusClass::Unknown => None,
         };
 
@@ -145,7 +149,7 @@ impl Policy {
     /// Checks that the body of a response does not report a failure.
     ///
     /// # Errors
-    /// Fails unless every condition on the body, in both lists, is certainly false.
+    /// Fails unless every condition on the body, in `unknown_if` and `release_if`, is false.
     pub(crate) fn rule_out_failure(
         &self,
         response: ResponseFields<'_>,
@@ -174,15 +178,15 @@ impl Policy {
     ) -> Result<(), PossibleFailure> {
         self.rule_out_failure(response)?;
 
-        // A route has conditions on the body because its API can report a failure with a 200. A 200
-        // alone therefore proves nothing. An empty body or an HTML page matches no condition, but
-        // does not show a success either. Other statuses, such as 204, need no document: by listing
+        // If the route has conditions on the body, its API can report a failure with a 200, so the
+        // proof must be a document in the body. Other statuses, such as 204, need none: by listing
         // one in `probe.executed`, the operator relies on the status itself.
         let needs_document = status == StatusCode::OK && self.outcome_reads_body();
         if !needs_document {
             return Ok(());
         }
 
+        // Every condition may be false for such a body, although it does not show a success.
         if response.content.is_some_and(is_blank_or_html) || response.is_html_fragment() {
             return Err(PossibleFailure::NoDocument);
         }
@@ -208,7 +212,7 @@ impl ResponseFields<'_> {
         starts_with_tag && is_labelled_html
     }
 
-    /// Returns the first of `conditions` that certainly holds.
+    /// Returns the first of `conditions` that holds.
     fn first_match(self, conditions: &[Condition]) -> Option<&Condition> {
         conditions
             .iter()
@@ -235,7 +239,8 @@ impl ResponseFields<'_> {
             return Truth::Unreadable;
         };
 
-        // The content is already decoded, so it is read without `Content-Encoding`.
+        // Only `Content-Type` is passed on, for the format and charset. `Content-Encoding` must be
+        // left out, because the content is already decoded.
         let mut headers = HeaderMap::new();
         if let Some(content_type) = self.headers.get(header::CONTENT_TYPE) {
             headers.insert(header::CONTENT_TYPE, content_type.clone());
@@ -277,10 +282,10 @@ fn is_json_or_xml(message: &Message<'_>) -> bool {
         return true;
     }
 
-    // The default path selects nothing, but extracting it parses the whole document. That succeeds
-    // only for well-formed XML.
-    let any_xml = FieldSource::Xml(XmlPath::default());
-    any_xml.extract(message).is_ok()
+    // Extracting any XML field parses the whole document, and succeeds only if that is well-formed.
+    // The value is not needed, so the path is one that selects nothing.
+    let no_field = FieldSource::Xml(XmlPath::default());
+    no_field.extract(message).is_ok()
 }
 
 /// Returns whether `content` is empty, is only whitespace, or is a whole HTML page.

@@ -13,7 +13,7 @@ const ERRORS_AFTER_COMMIT: [StatusCode; 3] = [
 ];
 
 /// A setting that allows a second execution, a false success, or a replay to another caller.
-/// `Display` says which.
+/// `Display` explains the consequence to the operator.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum Risk {
     /// `scope = []`, without a `key.pattern` that could make keys hard to guess.
@@ -127,7 +127,8 @@ impl Risk {
     }
 }
 
-/// Returns the lowest status that releases the key although it can follow a commit.
+/// Returns the lowest status that releases the key although the upstream may have committed the
+/// operation before sending it.
 fn first_unsafe_release(policy: &Policy) -> Option<StatusCode> {
     let successes = (200..300).filter_map(|code| StatusCode::from_u16(code).ok());
     successes

@@ -28,10 +28,13 @@ pub(crate) fn is_slash_redirect(
     let requested = Url::new(request.authority, request.target);
     let redirected = Url::from_location(location, request.authority);
 
+    // `https://api.test` has an empty path. That is the same URL as `/`, and so corrects nothing.
+    let has_absolute_path = redirected.path.starts_with('/');
+
     // `normalize_authority` ignores case and the ports 80 and 443.
     normalize_authority(redirected.authority) == normalize_authority(requested.authority)
         && redirected.query == requested.query
-        && redirected.path.starts_with('/')
+        && has_absolute_path
         && differ_by_trailing_slash(redirected.path, requested.path)
 }
 

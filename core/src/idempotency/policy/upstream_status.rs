@@ -57,7 +57,8 @@ impl Preset {
 pub struct StatusClasses {
     /// A preset classifies every status, so `lists` is empty if there is one.
     preset: Option<Preset>,
-    /// The route's own lists, which are free of conflicts and take precedence over the defaults.
+    /// The entries of the route's `outcome.store`, `outcome.release` and `outcome.unknown`. They
+    /// are free of conflicts and take precedence over the defaults.
     lists: Vec<(StatusPattern, StatusClass)>,
 }
 

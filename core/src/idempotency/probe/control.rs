@@ -1,8 +1,10 @@
-//! The negative control: the probe, repeated for an operation that does not exist.
+//! The control: a probe, repeated for an operation that does not exist.
 //!
-//! A catch-all page, or a lookup that answers 200 with `null`, says "executed" about anything. Only
-//! a control tells such a response from a real one. It replaces each value that identifies the
-//! operation with a [decoy](super::decoy), which is a random value in the same format.
+//! Suppose that the probe `GET /payments/{key}` gets 200, which means "executed". A catch-all page,
+//! or an API that answers 200 with `null`, would say that about any key. The control therefore
+//! repeats the probe with a [decoy](super::decoy) as the key: a random value in the same format. If
+//! that gets 200 too, the probe's verdict proves nothing. The control *passes* if the API looks the
+//! decoy up, and the response does not mean "executed".
 
 use http::StatusCode;
 
@@ -19,37 +21,33 @@ use crate::idempotency::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Control {
-    /// The probe says "not executed", so it can show absence.
+    /// The probe says "not executed", which is correct. The control passes.
     NotExecuted,
-    /// The probe gives neither verdict, as for a list without a total. It can only confirm
-    /// executions.
+    /// The probe gives neither verdict. The control passes, but does not show that the probe can
+    /// recognize an operation that was not executed.
     Inconclusive,
     /// The probe says "executed", so the same verdict about a real operation proves nothing.
     Executed,
 }
 
 impl Control {
-    /// Returns what the control still shows if its body may report a failure of the API, such as an
-    /// error inside a 200.
-    ///
-    /// Such a response cannot show that the probe detects absence, so the result is at best
-    /// `Inconclusive`.
-    ///
-    /// For `Executed`, the result is `None`, which means that the control shows nothing. The
-    /// failure may have caused that verdict, but the probe may also give it once the failure is
-    /// over.
+    /// Corrects the result of a control whose response may report a failure of the API, such as a
+    /// 200 with an error in its body. Returns `None` if the control neither passes nor fails.
     #[must_use]
     pub fn despite_failure(self) -> Option<Self> {
         match self {
+            // The failure may be the only reason for "executed", so the probe may be sound. But it
+            // may also say "executed" when the API works, so the control cannot pass.
             Self::Executed => None,
+            // The probe did not say "executed", but the failure may be why it found nothing.
             Self::NotExecuted | Self::Inconclusive => Some(Self::Inconclusive),
         }
     }
 }
 
 impl Placeholder {
-    /// Returns whether the value identifies an operation under these `key` rules, so that a control
-    /// replaces it.
+    /// Returns whether this placeholder of a probe, such as `{key}`, identifies the operation, so
+    /// that a control fills it with a decoy. A request field does so if the key is read from it.
     pub fn identifies_operation(&self, key: &KeyRules) -> bool {
         match self {
             Self::Stamp | Self::RecordId | Self::Key => true,
@@ -83,15 +81,15 @@ impl ProbePlan {
         match self.verdict(started_at, values, response) {
             Ok(Verdict::Executed(_)) => Ok(Control::Executed),
             Ok(Verdict::NotExecuted) => Ok(Control::NotExecuted),
-            // The status says "executed" about an operation that does not exist, and only an
-            // unusable `Date` prevented that verdict. `Inconclusive` would let the probe confirm
-            // executions, so this is an error.
+            // A probe that depends on time gives no verdict without a usable `Date` header. Here
+            // the status alone would have said "executed", so the control must not pass, as it
+            // would with `Inconclusive`.
             Err(InconclusiveReason::ExecutedWithoutDate(error)) => Err(error.to_string()),
             Err(_) => Ok(Control::Inconclusive),
         }
     }
 
-    /// Returns whether `status` shows that the API has looked the value up.
+    /// Returns whether `status` shows that the API has looked the decoy up.
     fn is_lookup_status(&self, status: StatusCode) -> bool {
         status.is_success()
             || status == StatusCode::NOT_FOUND
@@ -144,7 +142,7 @@ mod tests {
     }
 
     /// Returns the control for a response without headers or body, or `None` for an error. For this
-    /// probe, status 200 means "executed" and 410 means "not executed".
+    /// probe, status 200 means "executed", 410 means "not executed", and any other means neither.
     fn control(path: &str, status: u16) -> Option<Control> {
         let plan = ProbePlan {
             path: ProbePath::parse(path).unwrap(),

@@ -1,12 +1,15 @@
 //! Makes the values with which a [control](super::control) asks about an operation that does not
 //! exist.
+//!
+//! Such a value is a *decoy*. If a probe looks up `order-1`, its control may look up
+//! `order-583920417`.
 
 use std::iter;
 
 use uuid::Uuid;
 
-/// The fewest random characters in a [`decoy`]. Nine digits are the most that always fit a 32-bit
-/// integer.
+/// A shorter value is padded to this many digits and letters, so that its [`decoy`] is unlikely to
+/// exist. Nine digits are the most that always fit a 32-bit integer.
 const MIN_RANDOM_CHARACTERS: usize = 9;
 
 // A decoy replaces each character with another from the same alphabet. Hexadecimal letters have
@@ -50,6 +53,7 @@ pub fn decoy(original: &str, random: [u8; 16]) -> String {
 
     let uuid = UuidLayout::of(original);
     let prefix_length = match uuid {
+        // The first group of a UUID can consist of letters, but is not a prefix.
         Some(_) => 0,
         None => word_prefix_length(original),
     };
@@ -71,8 +75,8 @@ pub fn decoy(original: &str, random: [u8; 16]) -> String {
     result
 }
 
-/// Returns the text inside one pair of double quotes. Nested pairs are refused, which bounds the
-/// recursion of [`decoy`].
+/// Returns the text inside a pair of double quotes, so that a decoy's padding goes inside them.
+/// Returns `None` for nested pairs, which bounds the recursion of [`decoy`].
 fn strip_quotes(text: &str) -> Option<&str> {
     let unquoted = text.strip_prefix('"')?.strip_suffix('"')?;
     if unquoted.starts_with('"') {
@@ -112,8 +116,8 @@ fn word_prefix_length(text: &str) -> usize {
     }
 }
 
-/// Returns the characters of `text`, and repeats its last digit or letter until there are
-/// [`MIN_RANDOM_CHARACTERS`] of those.
+/// Returns the characters of `text`, padded to [`MIN_RANDOM_CHARACTERS`] digits and letters: `a-7`
+/// becomes `a-77777777`. The padding only selects the alphabet from which [`decoy`] replaces it.
 fn padded(text: &str) -> impl Iterator<Item = char> {
     let replaceable = text.chars().filter(char::is_ascii_alphanumeric).count();
     let missing = MIN_RANDOM_CHARACTERS.saturating_sub(replaceable);
@@ -126,8 +130,8 @@ fn padded(text: &str) -> impl Iterator<Item = char> {
 /// Replaces the first digit of a value of `length` bytes. The value may be a number, which must
 /// neither start with zero nor exceed its integer type.
 fn leading_digit(old: char, length: usize, random_byte: u8) -> char {
-    // A value of up to nine bytes is padded to at most nine digits, which always fit. A longer one
-    // could overflow, so it starts with the lowest digit that is allowed.
+    // Nine digits always fit. A longer number may not: `2147483647` fits an `i32`, but `9147483647`
+    // does not. It therefore starts with 1, even if the original does too.
     if length > MIN_RANDOM_CHARACTERS {
         '1'
     } else {

@@ -1,5 +1,8 @@
 //! Compares the response that a probe would replay with the real response to the same operation.
 //!
+//! If a probe finds that an operation was executed, the probe's response can be replayed in place
+//! of the real one, which was lost.
+//!
 //! Clients are written for the real response, so they may fail on a replay with another shape. The
 //! shape is the status, the media type, and the [`paths`] of the members or elements in the body.
 
@@ -107,13 +110,13 @@ pub fn difference(replay: &Sample, real: &Sample) -> Option<Difference> {
 
     let missing = real_paths.missing_from(&replay_paths);
     if !missing.is_empty() {
-        phrases.push(format!("lacks {}", name_some(&missing)));
+        phrases.push(format!("lacks {}", list_paths(&missing)));
         is_lacking = true;
     }
 
     let added = replay_paths.missing_from(&real_paths);
     if !added.is_empty() {
-        phrases.push(format!("adds {}", name_some(&added)));
+        phrases.push(format!("adds {}", list_paths(&added)));
     }
 
     if phrases.is_empty() {
@@ -126,7 +129,7 @@ pub fn difference(replay: &Sample, real: &Sample) -> Option<Difference> {
 }
 
 /// Lists the first few of `paths`, and counts the rest.
-fn name_some(paths: &[&str]) -> String {
+fn list_paths(paths: &[&str]) -> String {
     let named = paths.iter().copied().take(MAX_NAMED_PATHS);
     let list = named.map(quote).collect::<Vec<_>>().join(", ");
 
@@ -207,7 +210,7 @@ mod tests {
 
     #[test]
     fn description_is_bounded() {
-        let description = name_some(&["/a"; 12]);
+        let description = list_paths(&["/a"; 12]);
         assert_eq!(description, ["`/a`"; 10].join(", ") + " and 2 more");
 
         // The name is cut to 200 characters, between two backticks.

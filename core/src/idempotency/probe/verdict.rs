@@ -1,13 +1,21 @@
 //! Decides what the response to a probe proves. `docs/reference/probes.md` has the same rules as
 //! tables, with examples.
 //!
-//! In a probe by status, the status decides. A search, which has `probe.match`, looks for the
-//! operation among the *elements* of a JSON body: those of the array at `probe.results`, or else
-//! the body itself.
+//! There are two kinds of probe:
 //!
-//! An element *matches* if it satisfies `probe.match`. It is *recent* if the operation's first
-//! attempt may have created or changed it, and *old* if it certainly predates that attempt. Without
-//! `probe.timestamp`, every element is recent.
+//! - A *probe by status*, such as `GET /payments/{key}`, is decided by the response's status.
+//! - A *search*, such as `GET /payments?reference={stamp}`, has the setting `probe.match`. It looks
+//!   for the operation among the *elements* of a JSON body: those of the array at `probe.results`,
+//!   or else the body itself. Error messages call the elements "results".
+//!
+//! An element *matches* if it has every value that `probe.match` lists. It *nearly matches* if it
+//! has no certainly different value, for example `10.50` where `10.5` is expected.
+//!
+//! `probe.timestamp` names the member with an element's time. An element is *recent* if the
+//! operation's first attempt may have created or changed it, and *old* if it certainly predates
+//! that attempt. Without `probe.timestamp`, every element is recent.
+//!
+//! A probe *depends on time* if it has `probe.timestamp` or uses the placeholder `{since}`.
 //!
 //! The first of these rules that applies decides:
 //!
@@ -18,8 +26,8 @@
 //! | 3 | The probe is by status. | That of the status |
 //! | 4 | Its elements cannot be read, or a matching one is neither recent nor old. | None |
 //! | 5 | Exactly one element matches and is recent. | Executed |
-//! | 6 | Several do, or an element that is not old nearly matches. | None |
-//! | 7 | It shows that no element was left out ([`Search::prove_absence`]). | Not executed |
+//! | 6 | Several match and are recent, or one nearly matches and is not old. | None |
+//! | 7 | It shows that the operation has no element ([`Search::prove_absence`]). | Not executed |
 //! | 8 | Anything else. | None |
 //!
 //! Times are compared in whole seconds, which is the resolution of `Date` and of many APIs.
@@ -37,10 +45,10 @@ use crate::idempotency::{
 /// How far the upstream's clock may differ from ours, in seconds.
 const MAX_SKEW: i64 = 2;
 
-/// How much older than its attempt the operation's own element can appear, in seconds.
+/// How much older than the first attempt the operation's own element can appear, in seconds.
 ///
-/// This is the sum of [`MAX_SKEW`] between the upstream and this instance, the same skew between
-/// two instances, and one second of rounding.
+/// The upstream's clock gave the element its time, and another instance's clock may have timed the
+/// attempt. Each can differ from ours by [`MAX_SKEW`], and rounding adds one second.
 const MAX_BACKDATING: i64 = 5;
 
 /// The response to `probe.path`.
@@ -72,13 +80,14 @@ pub enum InconclusiveReason {
     /// The status is in neither `probe.executed` nor `probe.not_executed`.
     #[error("probe.path: status {} is not in probe.executed", .0.as_u16())]
     UnlistedStatus(StatusCode),
-    /// A probe by status would say "executed", but it depends on time and its `Date` is unusable.
+    /// Like [`Self::Date`], for a probe by status whose status says "executed". A control needs
+    /// this distinction: it passes on other inconclusive responses, but must not pass on this one.
     #[error(transparent)]
     ExecutedWithoutDate(DateError),
-    /// Any other probe depends on time, and its `Date` is unusable.
+    /// The probe depends on time, and the response's `Date` is unusable.
     #[error(transparent)]
     Date(#[from] DateError),
-    /// The body of a search was not read.
+    /// The body of a search was too large to be read.
     #[error("the search results exceed max_response_body")]
     BodyTooLarge,
     /// A placeholder in `probe.match` has no usable value. The text names the placeholder.
@@ -99,13 +108,13 @@ pub enum InconclusiveReason {
     /// Several recent elements match.
     #[error("{0}")]
     SeveralMatches(MatchCounts),
-    /// No element matches exactly, but one may still be the operation's.
+    /// No recent element matches, but one that is not old nearly matches.
     #[error("a result differs from probe.match only in the format of a number or member")]
     NearMatch,
     /// No recent element matches, but the other elements do not prove absence.
     #[error("{0}")]
     AbsenceUnproven(MatchCounts),
-    /// No recent element matches, and the total shows that this page is not the whole list.
+    /// No recent element matches, and `probe.total` shows that this page is not the whole list.
     #[error("{counts}, but probe.total is {total}")]
     TotalDiffers {
         /// The elements on this page.
@@ -155,8 +164,7 @@ impl ProbePlan {
             return Err(InconclusiveReason::UnlistedStatus(status));
         }
 
-        // An unusable `Date` prevents every verdict. If the status alone would have said
-        // "executed", the reason shows that, because a control must not pass in that case.
+        // In a search, a status in `probe.executed` only means that the body can be examined.
         let status_says_executed = self.search.is_none() && is_executed_status;
         let date = match self.date_if_needed(response) {
             Ok(date) => date,
@@ -170,12 +178,12 @@ impl ProbePlan {
             None if is_executed_status => Ok(Verdict::Executed(None)),
             None => Ok(Verdict::NotExecuted),
             Some(search) => {
-                let clock = ElementClock {
+                let age_rule = AgeRule {
                     timestamp: search.timestamp.as_ref(),
                     attempt: unix_seconds(started_at),
                     date,
                 };
-                search.verdict(&clock, values, response)
+                search.verdict(&age_rule, values, response)
             }
         }
     }
@@ -200,7 +208,7 @@ impl Search {
     /// Returns what the elements in the body of `response` prove.
     fn verdict<'b>(
         &self,
-        clock: &ElementClock<'_>,
+        age_rule: &AgeRule<'_>,
         values: Values<'_>,
         response: &ProbeResponse<'b>,
     ) -> Result<Verdict<'b>, InconclusiveReason> {
@@ -208,7 +216,7 @@ impl Search {
         let expected = self.expected(values)?;
         let elements = self.elements(body)?;
 
-        let recent_matches = recent_matches(&elements, &expected, clock)?;
+        let recent_matches = recent_matches(&elements, &expected, age_rule)?;
         let counts = MatchCounts {
             recent_matches: recent_matches.len(),
             elements: elements.len(),
@@ -221,7 +229,7 @@ impl Search {
 
         // Neither verdict is safe while an element may still be the operation's.
         for element in &elements {
-            if clock.age(element) != Age::Old && expected.nearly_matches(element) {
+            if age_rule.age(element) != Age::Old && expected.nearly_matches(element) {
                 return Err(InconclusiveReason::NearMatch);
             }
         }
@@ -231,41 +239,44 @@ impl Search {
             query: "",
             body,
         };
-        self.prove_absence(&elements, counts, clock, &message)?;
+        self.prove_absence(&elements, counts, age_rule, &message)?;
         Ok(Verdict::NotExecuted)
     }
 
-    /// Checks that the operation cannot exist, given that none of `elements` is its own.
+    /// Checks that the operation has no element at all, given that none of `elements` is its own.
     fn prove_absence(
         &self,
         elements: &[&RawValue],
         counts: MatchCounts,
-        clock: &ElementClock<'_>,
+        age_rule: &AgeRule<'_>,
         response: &Message<'_>,
     ) -> Result<(), InconclusiveReason> {
         // Without `probe.results`, the body is the one object that the operation would change. It
         // shows that the operation did not run only if its last change predates the attempt.
         if self.results.is_none() {
-            if elements.iter().all(|object| clock.age(object) == Age::Old) {
+            let is_old = |object: &&RawValue| age_rule.age(object) == Age::Old;
+            if elements.iter().all(is_old) {
                 return Ok(());
             }
             return Err(InconclusiveReason::AbsenceUnproven(counts));
         }
 
-        if let Some(total) = &self.total {
-            return check_total(total, response, counts);
+        // `probe.total` names the field of the response that counts the elements on all pages.
+        if let Some(total_field) = &self.total {
+            return check_total(total_field, response, counts);
         }
 
         // Without a total, only an empty array proves absence. If it has other elements, the API
-        // may have ignored the filter, and the operation's element may be on a later page.
+        // may have ignored the probe's query, and the operation's element may be on a later page.
         if elements.is_empty() {
             return Ok(());
         }
         Err(InconclusiveReason::AbsenceUnproven(counts))
     }
 
-    /// Describes how the element that is closest to satisfying `probe.match` differs from it, and
-    /// its time. The lines quote the request and the response, so they must not be logged.
+    /// Finds the element with the fewest differences from `probe.match`. Returns a line for each
+    /// difference, and one with the element's `probe.timestamp`. The lines quote the request and
+    /// the response, so they must not be logged.
     pub fn describe_closest(&self, body: &[u8], values: Values<'_>) -> Vec<String> {
         let (Ok(expected), Ok(elements)) = (self.expected(values), self.elements(body)) else {
             return Vec::new();
@@ -329,7 +340,7 @@ impl Search {
 fn recent_matches<'b>(
     elements: &[&'b RawValue],
     expected: &Expected<'_>,
-    clock: &ElementClock<'_>,
+    age_rule: &AgeRule<'_>,
 ) -> Result<Vec<&'b RawValue>, InconclusiveReason> {
     let mut recent = Vec::new();
 
@@ -337,7 +348,7 @@ fn recent_matches<'b>(
         if !expected.matches(element) {
             continue;
         }
-        match clock.age(element) {
+        match age_rule.age(element) {
             Age::Recent => recent.push(element),
             Age::Old => {}
             Age::Unclear => return Err(InconclusiveReason::UnclearAge),
@@ -391,7 +402,7 @@ impl<'s> Expected<'s> {
         self.members.iter().all(|member| member.is_in(element))
     }
 
-    /// Returns whether no member of `element` certainly has another value than expected.
+    /// Returns whether each member that `element` does not have exactly may still be in it.
     fn nearly_matches(&self, element: &RawValue) -> bool {
         self.differences(element)
             .all(|member| member.may_be_in(element))
@@ -433,8 +444,8 @@ fn is_same_number(one: &str, other: &str) -> bool {
     one == other
 }
 
-/// Compares the times of elements with that of the attempt.
-struct ElementClock<'s> {
+/// Determines the [`Age`] of elements.
+struct AgeRule<'s> {
     /// `probe.timestamp`: the member with an element's time.
     timestamp: Option<&'s JsonPointer>,
     /// When the first attempt arrived, in Unix seconds.
@@ -444,7 +455,7 @@ struct ElementClock<'s> {
     date: Option<i64>,
 }
 
-/// The time of an element, compared with that of the attempt.
+/// The time of an element, compared with that of the operation's first attempt.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Age {
     /// The attempt may have created or changed the element.
@@ -456,7 +467,7 @@ enum Age {
     Unclear,
 }
 
-impl ElementClock<'_> {
+impl AgeRule<'_> {
     fn age(&self, element: &RawValue) -> Age {
         // Without `probe.timestamp`, any element can be the operation's.
         let (Some(timestamp), Some(date)) = (self.timestamp, self.date) else {
@@ -467,7 +478,9 @@ impl ElementClock<'_> {
             return Age::Unclear;
         };
 
-        let recent_times = self.attempt..=date + MAX_SKEW;
+        // An element cannot have changed after the response was sent, except by clock skew.
+        let latest_possible = date + MAX_SKEW;
+        let recent_times = self.attempt..=latest_possible;
         if recent_times.contains(&time) {
             Age::Recent
         } else if time < self.attempt - MAX_BACKDATING {
@@ -478,8 +491,8 @@ impl ElementClock<'_> {
     }
 }
 
-/// Returns the value of `{since}`: the earliest time that the element of an attempt made at
-/// `started_at` can have.
+/// Returns the value of the placeholder `{since}`, with which a probe asks only for new elements.
+/// It is the earliest time that the element of an attempt made at `started_at` can have.
 pub fn since(started_at: WallMillis) -> WallMillis {
     let backdating_millis = MAX_BACKDATING.unsigned_abs() * 1000;
     WallMillis(started_at.0.saturating_sub(backdating_millis))
@@ -527,11 +540,12 @@ mod tests {
     /// The attempt arrives at 1000.7 s.
     const ATTEMPT: WallMillis = WallMillis(1_000_700);
 
-    /// The probe's response arrives 0.3 s after this second.
+    /// The probe's response arrives at 1100.3 s, which is in this second.
     const NOW: u64 = 1100;
 
-    /// The stamp is a number that `f64` cannot tell from its successor.
+    /// Every placeholder has this value: a number that `f64` cannot tell from its successor.
     const VALUES: Values<'static> = &|_| Some("12345678901234567890123".to_owned());
+    // The member `/r` of the operation's element, and that of another operation's element.
     const MATCHING_MEMBER: &str = r#""r":12345678901234567890123"#;
     const OTHER_MEMBER: &str = r#""r":12345678901234567890124"#;
 

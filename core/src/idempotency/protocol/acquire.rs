@@ -8,21 +8,26 @@
 //! |---|---|
 //! | No record | `Claim`, `Execute` |
 //! | A completed record | `Claim`, `Replay` |
-//! | A live claim | `Claim`, `Reject`; or `Claim`, `Wait`, and then from the start |
-//! | An unknown outcome, with `"hold"` | `Claim`, `MarkExpired` for an expired claim, `Reject` |
-//! | An unknown outcome, with `"retry"` | `Claim`, `Claim` as a takeover, `Execute` |
-//! | By a probe, that the operation ran | `Claim`, `Probe`, `Resolve`, `Read`, `Replay` |
-//! | By a probe, that it did not | `Claim`, `Probe`, `Claim` as a takeover, `Execute` |
+//! | A live claim | `Claim`, `Reject`; or `Claim`, `Wait`, and `Claim` again |
+//! | An unknown outcome | See the next table. |
+//!
+//! | The route's `unknown` setting | Steps |
+//! |---|---|
+//! | `"hold"` | `Claim`, `MarkExpired` if the record is an expired claim, `Reject` |
+//! | `"retry"` | `Claim`, `Claim` as a takeover, `Execute` |
+//! | `"probe"`, and the operation ran | `Claim`, `Probe`, `Resolve`, `Read`, `Replay` |
+//! | `"probe"`, and it did not run | `Claim`, `Probe`, `Claim` as a takeover, `Execute` |
 //!
 //! A refused `Claim` returns the existing record, so it also serves as a read. A request uses
 //! `Read` instead if it must not create a record, which is so in three cases ([`IfAbsent`]):
 //!
 //! 1. This process is already executing the key.
 //! 2. A new execution would exceed a limit.
-//! 3. The request has seen an outcome whose record should still exist.
+//! 3. The request knows that the key must have a record, because it has read one that cannot have
+//!    expired yet, or because its probe found the operation.
 //!
-//! A [cancellation](super::cancel) takes the steps of a retry, but never replaces an outcome that
-//! may have been an execution.
+//! A [cancellation](super::cancel) takes the same steps as any other request, but takes over an
+//! unknown outcome only if a probe shows that the operation did not run.
 //!
 //! Two settings matter below:
 //!
@@ -49,16 +54,15 @@ use crate::idempotency::{
 /// is ready to be sent, too little of its lease is left.
 const MAX_STARTS: u8 = 4;
 
-/// The number of write conflicts after which a request is rejected. It prevents an endless loop if
-/// the store misbehaves.
+/// The number of conflicts after which a request is rejected. Each [`Acquire::try_again`] and each
+/// takeover counts as one. The limit prevents an endless loop if the store misbehaves.
 const MAX_CONFLICTS: u8 = 32;
 
-/// How many times one request may query the upstream about an unknown outcome. A second query is
-/// needed if the record changed during the first.
+/// How many times one request may probe an unknown outcome. A second probe is needed if the record
+/// changed during the first.
 const MAX_PROBES: u8 = 2;
 
-/// How many times a duplicate request may use [`Step::Renew`] to recreate a claim that the store
-/// has lost.
+/// How many times one request may use [`Step::Renew`] to recreate a claim that the store has lost.
 const MAX_RENEWALS: u8 = 3;
 
 /// How many times per `key.window` a waiting request reads the record of a `request-hash` key.
@@ -66,7 +70,7 @@ const READS_PER_WINDOW: u32 = 4;
 
 /// How much the local clock may gain on the store's clock during a probe, by drift and rounding.
 /// [`Acquire::on_not_executed`] subtracts it, so that an unchanged record is not refused as too
-/// young. A rewritten record is still refused, as long as `probe.settle` is longer than this.
+/// young for a takeover. A rewritten record is still refused if `probe.settle` is longer than this.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(50);
 
 /// An action that the driver must perform. Any step that uses the store can also result in
@@ -98,11 +102,12 @@ pub enum Step {
     /// or `Conflict`.
     Resolve(Box<Record>, StoredResponse),
     /// The key is claimed, so carry out the request's [`Intent`]: send it to the upstream, or store
-    /// its cancellation. Report `Conflict` instead if this process turns out to be executing the
-    /// key already, or `LimitReached` if a limit was reached while the claim was being written.
+    /// its cancellation. This step is final, unless the driver cannot begin it. It then reports
+    /// `Conflict` if this process turns out to be executing the key already, or `LimitReached` if a
+    /// limit was reached while the claim was being written.
     Execute,
-    /// Release the claim, which must not be executed. Report `Done`, even if that has to be
-    /// repeated in the background.
+    /// Release this request's claim without executing. Report `Done`, even if the release failed
+    /// and has to be repeated in the background.
     Release,
     /// Final: replay this response.
     Replay(StoredResponse),
@@ -171,14 +176,14 @@ pub struct Situation<'a> {
     pub request: &'a ClaimRequest,
     /// Time since the previous call to `next`.
     pub elapsed: Duration,
-    /// This process's other execution of the key, if any.
+    /// The state of another request that is executing the same key in this process, if any.
     pub local: Option<LocalExecution>,
     /// The resource limit that a new execution would exceed, if any.
     pub exceeded_limit: Option<Overload>,
 }
 
-/// The state of one request's attempts to claim its key. Restarting does not reset the wait timeout
-/// or retry counts.
+/// The state of one request that tries to claim its key. A repeated [`Event::Start`] resets neither
+/// the wait timeout nor the counts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Acquire {
     intent: Intent,
@@ -188,8 +193,8 @@ pub struct Acquire {
     /// Whether this request has ever seen a record for its key. If so, it must not bypass the
     /// store.
     has_seen_record: bool,
-    /// For how much longer the outcome that this request last read cannot expire. If its record is
-    /// missing before then, it was released or lost. Zero means that no record has to exist.
+    /// For how much longer the record that this request last read cannot expire. If it is missing
+    /// before then, it was deleted or lost. This is zero if that record was only a claim.
     outcome_ttl: Duration,
     /// Whether a probe has confirmed that the operation was executed. If so, this request never
     /// executes it.
@@ -214,14 +219,16 @@ enum Pending {
     Read(IfAbsent),
     Renew,
     Wait {
+        /// When the request that holds the claim arrived.
         started_at: WallMillis,
     },
     MarkExpired {
+        /// When the request whose claim has expired arrived.
         started_at: WallMillis,
     },
     Probe {
         record: Box<Record>,
-        /// As it was when the probe was sent.
+        /// Whether `probe.settle` had passed before the probe was sent.
         settlement: Settlement,
     },
     Resolve,
@@ -232,7 +239,7 @@ enum Pending {
 /// How to continue once an unused claim has been released.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum AfterRelease {
-    /// Start again from the current record.
+    /// Claim or read the key again.
     Retry,
     /// Reject the request because of this limit.
     Overloaded(Overload),
@@ -248,8 +255,8 @@ enum IfAbsent {
     InProgress,
     /// Reject the request, because a new execution would exceed this limit.
     Overloaded(Overload),
-    /// Claim the key, provided that the outcome which this request saw earlier may have expired by
-    /// now.
+    /// Claim the key if the record that this request read earlier may have expired by now.
+    /// Otherwise reject the request.
     Claim,
 }
 
@@ -278,7 +285,7 @@ impl Acquire {
             (Pending::Claim | Pending::Takeover, Event::Found(found)) => match found {
                 Some(current) => self.on_record(*current, situation),
                 // The write's precondition failed, but there is no record now.
-                None => self.retry(situation),
+                None => self.try_again(situation),
             },
             (Pending::Claim, Event::StoreFailed(StoreFailure::Unreachable))
                 if self.may_bypass(situation) =>
@@ -299,7 +306,7 @@ impl Acquire {
             }
 
             (Pending::Release(after_release), Event::Done) => match after_release {
-                AfterRelease::Retry => self.retry(situation),
+                AfterRelease::Retry => self.try_again(situation),
                 AfterRelease::Overloaded(limit) => Step::Reject(Rejection::Overloaded(limit)),
                 AfterRelease::Unavailable => Step::Reject(Rejection::StoreUnavailable),
             },
@@ -321,15 +328,16 @@ impl Acquire {
             (Pending::MarkExpired { started_at }, Event::Done | Event::StoreFailed(_)) => {
                 outcome_unknown(started_at)
             }
-            (Pending::MarkExpired { .. }, Event::Conflict) => self.retry(situation),
+            (Pending::MarkExpired { .. }, Event::Conflict) => self.try_again(situation),
 
             (Pending::Probe { record, settlement }, Event::Probed(outcome)) => {
                 self.on_probe(outcome, record, settlement, situation)
             }
-            (Pending::Probe { .. }, Event::Conflict) => self.retry(situation),
+            (Pending::Probe { .. }, Event::Conflict) => self.try_again(situation),
 
-            // The record is read again, so that only a stored response is replayed.
-            (Pending::Resolve, Event::Done | Event::Conflict) => self.retry(situation),
+            // The probe's response is not replayed directly. The record is read again, so that the
+            // client gets the response that is in the store, whoever wrote it.
+            (Pending::Resolve, Event::Done | Event::Conflict) => self.try_again(situation),
             (Pending::Resolve, Event::StoreFailed(failure)) => Step::Reject(failure.rejection()),
 
             // The event does not belong to the step, so it is not safe to execute.
@@ -337,19 +345,20 @@ impl Acquire {
         }
     }
 
-    /// Returns whether the request was rejected because its record changed during every attempt.
+    /// Returns whether the request has had too many conflicts, and so is rejected.
     pub fn is_exhausted(&self) -> bool {
         self.conflicts >= MAX_CONFLICTS
     }
 
+    /// Begins, or starts over after the driver has released a claim with too little lease left.
     fn start(&mut self, situation: &Situation<'_>) -> Step {
         if self.starts >= MAX_STARTS {
             return Step::Reject(Rejection::Overloaded(Overload::StaleClaims));
         }
         self.starts += 1;
 
-        // Any outcome seen so far is forgotten. This request may itself have taken over that record
-        // and released it, so a missing record would not indicate data loss.
+        // A request that starts over may have replaced the record that it read with its own claim,
+        // and then released that claim. A missing record would therefore not indicate data loss.
         self.outcome_ttl = Duration::ZERO;
 
         self.claim_or_read(situation)
@@ -358,16 +367,16 @@ impl Acquire {
     /// Claims the key if this request may create a record. Otherwise only reads the record, so that
     /// a stored response can still be replayed.
     fn claim_or_read(&mut self, situation: &Situation<'_>) -> Step {
-        let is_running_here = match situation.local {
+        let is_blocked_by_local_execution = match situation.local {
             Some(LocalExecution::Executing | LocalExecution::Persisting) => true,
-            // The request is still running, but its claim is gone, for example because an operator
-            // released it. A retry may then execute again. A cancellation must not claim the key,
-            // because it would report that the running operation never ran.
+            // The other request is still running, but its claim is gone, for example because an
+            // operator released it. This request may then execute again. But a cancellation must
+            // not claim the key, because it would report that the running operation never ran.
             Some(LocalExecution::ClaimLost) => self.intent == Intent::Cancel,
             None => false,
         };
         // A key that this process is executing is not claimed, even if the store lost its record.
-        if is_running_here {
+        if is_blocked_by_local_execution {
             return self.read(IfAbsent::InProgress);
         }
 
@@ -375,9 +384,9 @@ impl Acquire {
             return self.read(IfAbsent::Overloaded(limit));
         }
 
-        // This request has seen an outcome that should still exist. If the store has lost it, a
-        // claim would succeed and execute again, whereas a read reveals the loss.
-        if self.has_seen_outcome() {
+        // If the store has lost the record, a claim would succeed and execute again, whereas a read
+        // reveals the loss.
+        if self.record_must_exist() {
             return self.read(IfAbsent::Claim);
         }
 
@@ -388,8 +397,8 @@ impl Acquire {
         self.issue(Pending::Claim, step)
     }
 
-    /// Counts a conflict and tries again, unless that was the last attempt.
-    fn retry(&mut self, situation: &Situation<'_>) -> Step {
+    /// Counts a conflict, and claims or reads the key again unless there have been too many.
+    fn try_again(&mut self, situation: &Situation<'_>) -> Step {
         self.conflicts = self.conflicts.saturating_add(1);
         if self.is_exhausted() {
             return Step::Reject(Rejection::StoreUnavailable);
@@ -417,9 +426,9 @@ impl Acquire {
             return self.issue(Pending::Renew, Step::Renew);
         }
 
-        // The record was released or lost. Treating the key as new could execute the operation
+        // The record was deleted or lost. Treating the key as new could execute the operation
         // twice.
-        if self.has_seen_outcome() {
+        if self.record_must_exist() {
             return Step::Reject(Rejection::StoreUnavailable);
         }
 
@@ -428,7 +437,7 @@ impl Acquire {
                 started_at: situation.request.started_at,
             }),
             IfAbsent::Overloaded(limit) => Step::Reject(Rejection::Overloaded(limit)),
-            IfAbsent::Claim => self.retry(situation),
+            IfAbsent::Claim => self.try_again(situation),
         }
     }
 
@@ -492,11 +501,13 @@ impl Acquire {
         record: Record,
         request: &ClaimRequest,
     ) -> Step {
-        // A webhook route may take over the record of a different request (see
-        // `decide::existing`). But a record ID does not include the route, so this record may
-        // come from another route, which may not allow executing again. A record of another route
-        // is therefore taken over only by the same request.
-        if record.route != request.route && record.fingerprint != request.fingerprint {
+        // The fingerprints can differ only on a webhook route, where a forged delivery must not
+        // block the real one with the same key. That exception is limited to the route's own
+        // records. A record ID does not include the route, so this record may belong to another
+        // route, which may forbid executing again.
+        let is_from_other_route = record.route != request.route;
+        let is_other_request = record.fingerprint != request.fingerprint;
+        if is_from_other_route && is_other_request {
             let rejection = if record.caller == request.caller {
                 Rejection::KeyReused
             } else {
@@ -581,7 +592,8 @@ impl Acquire {
             return outcome_unknown(record.started_at);
         };
 
-        // This process may still be sending the request, or an earlier probe has found it.
+        // The verdict is not trusted while another request in this process is executing the key, or
+        // if it contradicts an earlier probe.
         if situation.local.is_some() || self.is_execution_confirmed {
             return outcome_unknown(record.started_at);
         }
@@ -589,7 +601,8 @@ impl Acquire {
         // The verdict applies only to the record as it was before the probe. If that is unchanged,
         // its outcome has by now been unknown for `unknown_for` plus the duration of the probe. Any
         // write in between has reset that age to zero. Requiring the full age therefore makes the
-        // takeover fail if the record was rewritten.
+        // takeover fail if the record was rewritten. The last step was the probe, so `elapsed` is
+        // its duration.
         let probe_duration = situation.elapsed.saturating_sub(CLOCK_TOLERANCE);
         let min_age = unknown_for + probe_duration;
         self.take_over(Expect::UnknownFor(record.token, min_age), record)
@@ -609,14 +622,14 @@ impl Acquire {
         step
     }
 
-    /// Returns whether this request knows of an earlier outcome whose record should still exist.
-    /// Unlike `has_seen_record`, this ignores claims, and a stored outcome that may have expired.
-    fn has_seen_outcome(&self) -> bool {
+    /// Returns whether the key must have a record, because a probe has found the operation or the
+    /// record that this request last read cannot have expired yet.
+    fn record_must_exist(&self) -> bool {
         self.is_execution_confirmed || !self.outcome_ttl.is_zero()
     }
 
-    /// Notes that the key has a record, and how long it must still exist. For a claim that is zero,
-    /// because its holder may release it at any time.
+    /// Notes that the key has a record, and how long that must still exist. The time is zero for a
+    /// claim, even one whose lease has expired, because its holder may release it at any moment.
     fn remember_record(&mut self, current: &StoredRecord, situation: &Situation<'_>) {
         self.has_seen_record = true;
 

@@ -6,7 +6,15 @@
 //!
 //! A cancellation that finds no record tells its client that the operation never ran. That is true
 //! only if every execution leaves a record under the ID that the cancellation looks up. Wherever a
-//! route or a request cannot ensure that, the cancellation is refused.
+//! route or a request cannot ensure that, the cancellation is refused. It is also refused unless
+//! its caller is verified, because strangers could otherwise fill the store and block keys.
+//!
+//! The proxy uses the methods of [`CancelHeader`] in this order:
+//!
+//! 1. `take` reads the header, before the request is routed.
+//! 2. `admit` refuses a cancellation that would be forwarded without protection.
+//! 3. `on_unidentified` chooses the error if the caller cannot be identified.
+//! 4. `intent` checks the route's settings, the key and the caller.
 //!
 //! [`StoredResponse::cancellation`]: crate::idempotency::StoredResponse::cancellation
 
@@ -73,22 +81,28 @@ impl CancelHeader {
         if is_valid { Self::Valid } else { Self::Invalid }
     }
 
-    /// Adjusts the `admission` of a request on a route with this `policy`, so that a request with
-    /// the header is never forwarded. A protected request must also pass [`Self::intent`].
+    /// Adjusts `admission`, the route's decision to protect, reject or only forward the request.
+    ///
+    /// Forwarding a cancellation would execute the operation, so it is rejected instead. A
+    /// protected request is left for [`Self::intent`] to check.
     pub fn admit(self, policy: &Policy, admission: Admission) -> Admission {
         if self == Self::Absent {
             return admission;
         }
 
         let refusal = match admission {
+            // A shadow route forwards the request, whatever key it finds in the body.
             Admission::NeedsBody if policy.mode == Mode::Shadow => CancelRefusal::Shadow,
             Admission::Shadow(_) => CancelRefusal::Shadow,
+            // A cancellation without a key gets one error, whether or not the route requires a key.
             Admission::Reject(Rejection::KeyMissing) => CancelRefusal::NoKey,
             Admission::Passthrough(reason) => match reason {
                 PassthroughReason::Off => CancelRefusal::Off,
+                // A shadow route might apply, but the proxy stopped waiting for the body.
                 PassthroughReason::NotObserved => CancelRefusal::Shadow,
                 PassthroughReason::Method | PassthroughReason::Preflight => CancelRefusal::Method,
                 PassthroughReason::Grpc => CancelRefusal::Grpc,
+                // `Undecided` is a request without a key whose route could not be determined.
                 PassthroughReason::NoKey | PassthroughReason::Undecided => CancelRefusal::NoKey,
             },
             Admission::Protect(_) | Admission::Reject(_) | Admission::NeedsBody => {
@@ -98,11 +112,12 @@ impl CancelHeader {
         Admission::Reject(refusal.into())
     }
 
-    /// Returns the rejection for a request whose caller could not be identified because of
-    /// `rejection`.
+    /// Adjusts the `rejection` of a request whose caller could not be identified.
     ///
-    /// A cancellation without credentials (`CallerUnknown`) is refused as unsupported. Every other
-    /// rejection is unchanged, so that a client with an invalid token, for example, refreshes it.
+    /// `CallerUnknown` means that the request has none of the credentials in `scope`. A
+    /// cancellation is told instead that only a verified caller can cancel. Every other rejection
+    /// is unchanged. For example, a client whose JWT is missing or expired must learn that, so that
+    /// it can get a new one.
     #[must_use]
     pub fn on_unidentified(self, rejection: Rejection) -> Rejection {
         if self != Self::Absent && rejection == Rejection::CallerUnknown {
@@ -129,9 +144,13 @@ impl CancelHeader {
         }
 
         check_route(policy)?;
+
+        // A route can list several key sources and credentials. `check_route` has found a suitable
+        // one of each, but this request may have used another.
         if key.is_request_hash() {
             return Err(CancelRefusal::RequestHash);
         }
+        // `is_verified` covers all sources in `verifies_caller` except a trusted header.
         if !caller.is_verified() && !caller.has_trusted_header() {
             return Err(CancelRefusal::UnverifiedCaller);
         }
@@ -150,13 +169,16 @@ pub fn check_route(policy: &Policy) -> Result<(), CancelRefusal> {
         Mode::Shadow => return Err(CancelRefusal::Shadow),
         Mode::Off => return Err(CancelRefusal::Off),
     }
-    // Without a field to read a key from, the route's only key source is `request-hash`.
+
+    // Without a field to read a key from, the route's only key source is `request-hash`. Such a
+    // record lasts only for `key.window`, so its absence does not show that nothing was executed.
     if policy.key.fields().next().is_none() {
         return Err(CancelRefusal::RequestHash);
     }
 
     // In both of the next cases, an operation can have an effect and leave no record. A bypass
-    // forwards the request without the store, and a webhook route releases a failed attempt.
+    // forwards the request while the store is down. A route with `outcome = "webhook"` releases the
+    // claim after a failed attempt, even if the handler has done part of its work.
     if policy.store_down == OnStoreDown::Bypass {
         return Err(CancelRefusal::Bypass);
     }
@@ -186,7 +208,10 @@ fn verifies_caller(source: &ScopeSource) -> bool {
     }
 }
 
-/// Returns whether `source` is a token or a session, whose renewal changes the record ID.
+/// Returns whether the value of `source` is a token or session that the client may refresh. The
+/// value is part of the record ID, so a later cancellation could miss the operation's record.
+///
+/// `Jwt` is not refreshable in this sense, because its value is one JWT claim, such as `sub`.
 fn is_refreshable(source: &ScopeSource) -> bool {
     match source {
         ScopeSource::Header(name) | ScopeSource::TrustedHeader(name) => {
@@ -312,6 +337,7 @@ mod tests {
 
     #[test]
     fn missing_credentials_are_a_refusal_but_a_missing_token_is_not() {
+        // This is the rejection on a route that requires a JWT.
         let no_token = Rejection::CallerUnverified(TokenRejection::Missing);
 
         for header in [CancelHeader::Valid, CancelHeader::Invalid] {

@@ -1,5 +1,7 @@
 //! A claim on an idempotency key, and the store writes that acquire, renew and end it.
-//! Operators refer to a claim by its [`Attempt`].
+//!
+//! A [`ClaimRequest`] holds what a request contributes to its record. Adding a token makes it a
+//! [`Claim`]. An [`Attempt`] is the public ID by which operators refer to one claim.
 
 use std::{ops::Deref, str::FromStr, sync::Arc, time::Duration};
 
@@ -18,8 +20,8 @@ use crate::idempotency::{
     },
 };
 
-/// The data needed to claim a key for a request. Each claim attempt adds its own token to form a
-/// [`Claim`].
+/// The data needed to claim a key for a request. A request that tries more than once makes a new
+/// [`Claim`] from it each time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClaimRequest {
     /// The ID of the record to claim.
@@ -36,22 +38,25 @@ pub struct ClaimRequest {
     pub lease: Duration,
     /// See [`Record::retention`].
     pub retention: Duration,
-    /// For a `request-hash` key, the retention of the completed record. Other states keep
-    /// `retention`, so that neither a long execution nor an unknown outcome expires early.
+    /// `key.window`, if the key is computed from the request (`request-hash`). It replaces
+    /// `retention` in the completed record, and so limits how long an identical request is a retry.
+    /// Other states keep `retention`, so that neither a long execution nor an unknown outcome
+    /// expires early.
     pub window: Option<Duration>,
     /// See [`Record::details`].
     pub details: Option<Arc<RequestDetails>>,
 }
 
 impl ClaimRequest {
-    /// Creates a claim attempt. `token` must never have been used before. `previous` is the record
+    /// Creates a claim. `token` must never have been used before. `previous` is the record
     /// that the claim takes over, if any.
     #[must_use]
     pub fn to_claim(&self, token: ClaimToken, previous: Option<Box<Record>>) -> Claim {
         let mut request = self.clone();
 
         // A retry may omit headers, so details that it lacks, such as the request ID, come from the
-        // record that it takes over. The first attempt's time is kept too, for probes.
+        // record that it takes over. The details also keep the arrival time of the request that
+        // created the record, because a probe looks for that request.
         if let Some(previous) = &previous
             && let Some(own_details) = &self.details
         {
@@ -81,18 +86,18 @@ impl ClaimRequest {
     }
 }
 
-/// One attempt to claim a key. It builds every write for that claim, from acquisition to the final
-/// outcome.
+/// A claim on a key, which the store may not have accepted yet. It builds each of its own writes,
+/// from acquisition to the final outcome.
 ///
 /// It dereferences to its [`ClaimRequest`], so `claim.id` is short for `claim.request.id`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claim {
-    /// The request that makes this attempt.
+    /// The request that makes this claim.
     pub request: ClaimRequest,
-    /// The fencing token of this attempt.
+    /// The fencing token of this claim.
     pub token: ClaimToken,
-    /// The unknown-outcome record that this claim replaces. It is restored if the claim is
-    /// released.
+    /// The record that this claim takes over. It is either marked unknown or a claim whose lease
+    /// has expired, and is restored if this claim is released.
     pub previous: Option<Box<Record>>,
 }
 
@@ -158,7 +163,7 @@ impl Claim {
     }
 
     /// Returns the write that releases a claim whose request was not executed. If the claim
-    /// replaced a record with an unknown outcome, the write restores that record.
+    /// took over a record, the write restores that record.
     pub fn release(&self) -> Write {
         match &self.previous {
             None => Write::Delete,
@@ -198,10 +203,11 @@ impl Disposition {
 
 /// A public identifier of a claim, which does not reveal its token.
 ///
-/// A record ID stays the same when a key is released and executed again. An operator's verdict is
-/// about one attempt, so it must not be applied to a later attempt whose outcome is also unknown.
+/// The record ID cannot identify a claim, because all claims of a key share it. For example, while
+/// an operator investigates an unknown outcome, a retry may take over the record and also end
+/// unknown. The attempt keeps the operator's decision from being applied to the retry.
 ///
-/// The prefix of its text form keeps a spreadsheet from converting it to a number or a date.
+/// The text form starts with `at_`, so that a spreadsheet does not convert it to a number or date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 #[display("at_{:x}_{token_hash:016x}", started_at.0)]
 pub struct Attempt {
@@ -229,9 +235,11 @@ impl Attempt {
         }
     }
 
-    /// Returns whether both attempts have the same start time. Unlike equality, this still holds
-    /// after resolving a record has replaced its token. It relies on wall clocks, so use it only
-    /// for reporting.
+    /// Returns whether both attempts seem to belong to one request, because they have the same
+    /// start time. Two requests can arrive in the same millisecond, so use this only for reporting.
+    ///
+    /// An operator or probe that completes a record replaces its token but keeps its start time.
+    /// The record's attempts before and after are then unequal, but this method returns `true`.
     pub fn is_same_request(self, other: Self) -> bool {
         self.started_at == other.started_at
     }

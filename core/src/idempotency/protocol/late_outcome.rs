@@ -1,7 +1,15 @@
-//! Judges a request that finishes after its record was resolved or claimed again.
+//! Judges a *late* request: one that finishes after it has lost its claim.
 //!
-//! The final write of such a request is refused. Comparing that write with the current record shows
-//! whether an operation ran twice, or whether clients were given a wrong result.
+//! For example, the request's lease expires while the upstream is still working on it. Before the
+//! response arrives, one of two things happens:
+//!
+//! - A retry claims the key, to execute the operation or to cancel it.
+//! - An operator or a probe, the [`Resolver`], *resolves* the record: it declares that the
+//!   operation was executed, and may supply a response for replays.
+//!
+//! The store then refuses the late request's final write. Comparing that write with the current
+//! record shows whether the operation may have run twice, or whether clients get a wrong result.
+//! The proxy only logs the answer.
 
 use super::swap::Write;
 use crate::idempotency::record::{
@@ -9,8 +17,7 @@ use crate::idempotency::record::{
     response::{StoredBody, StoredResponse},
 };
 
-/// How a request's result compares with its record, when the record was resolved or claimed again
-/// before the request finished.
+/// How the outcome of a late request compares with the current record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[must_use]
 pub enum LateOutcome {
@@ -28,13 +35,13 @@ pub enum LateOutcome {
     WronglyCancelled,
 }
 
-/// Compares a claim holder's final `write` with the `current` record that it conflicted with.
+/// Compares a late request's refused `write` with the `current` record.
 ///
-/// The write shows what became of the holder's request: `Complete` means executed or cancelled,
+/// The write shows what became of the late request: `Complete` means executed or cancelled,
 /// `MarkUnknown` means perhaps executed, and `Delete` and `Restore` mean not executed.
 pub fn classify_late_outcome(write: &Write, current: &Record) -> LateOutcome {
-    // This is `Some` if an operator or probe completed the record as executed, and `None` if the
-    // record belongs to a request.
+    // A resolver writes a token with a recognizable prefix. A request's token is random, and gives
+    // `None`.
     let resolver = current.token.resolver();
 
     match write {
@@ -51,16 +58,18 @@ pub fn classify_late_outcome(write: &Write, current: &Record) -> LateOutcome {
             // This request was not executed, so it cannot duplicate a later claim's execution.
             None => LateOutcome::Consistent,
         },
-        // An abandoned takeover says nothing about the earlier attempt, which was the one resolved.
+        // This request took over an earlier attempt's unknown outcome, and was not executed. The
+        // earlier attempt may have been, so a record that says "executed" can still be right.
         Write::Restore(_) => LateOutcome::Consistent,
         // These writes report no outcome.
         Write::Claim(_) | Write::Renew(_) => LateOutcome::Consistent,
     }
 }
 
-/// Compares the completed record that a claim holder could not write with the `current` one.
+/// Compares the completed record that a late request could not write with the `current` one.
 fn classify_late_completion(late: &Record, current: &Record) -> LateOutcome {
-    // A cancellation executes nothing, and its client was not told that it succeeded.
+    // A late cancellation has no effect. It executes nothing, and its client is told "cancelled"
+    // only if the store accepts the write.
     if late.state.is_cancelled() {
         return LateOutcome::Consistent;
     }
@@ -68,12 +77,13 @@ fn classify_late_completion(late: &Record, current: &Record) -> LateOutcome {
         return LateOutcome::WronglyCancelled;
     }
 
-    // Unless an operator or probe wrote the record, another request has claimed the key.
+    // The late request was executed. If no resolver wrote the record, another request has claimed
+    // the key.
     let Some(resolver) = current.token.resolver() else {
         return LateOutcome::MayHaveRunTwice;
     };
 
-    // A resolution without a status has no response that could differ.
+    // The status is `None` if the resolver supplied no response, and then nothing can differ.
     if let State::Completed(actual) = &late.state
         && let State::Completed(resolved) = &current.state
         && resolved.status.is_some()
@@ -85,8 +95,8 @@ fn classify_late_completion(late: &Record, current: &Record) -> LateOutcome {
     LateOutcome::Consistent
 }
 
-/// Compares two responses. Headers are ignored, because an operator supplies at most one, and a
-/// probe's headers belong to a different resource.
+/// Compares the upstream's response with the resolver's. Their headers are expected to differ: an
+/// operator supplies at most one, and a probe's are those of its own GET response.
 fn same_status_and_body(actual: &StoredResponse, resolved: &StoredResponse) -> bool {
     let body = |response: &StoredResponse| match &response.body {
         StoredBody::Full { bytes, .. } => Some(bytes.clone()),
@@ -186,8 +196,7 @@ mod tests {
             (&released, &probed, WronglyMarkedExecuted(Probe)),
             (&released, &reclaimed, Consistent),
             (&released, &re_executed, Consistent),
-            // An aborted takeover does not contradict a resolution, which concerns the earlier
-            // execution.
+            // The takeover was not executed, but the attempt before it may have been.
             (&restored, &probed, Consistent),
             (&restored, &reclaimed, Consistent),
         ] {

@@ -34,8 +34,8 @@ pub enum OperatorAction {
 pub enum Resolution {
     /// The upstream did not and will not execute the request. The key becomes free.
     NotExecuted,
-    /// The upstream executed the request. Retries receive this response, or `response-not-stored`
-    /// if there is none.
+    /// The upstream executed the request. Retries receive this response, or the error
+    /// `response-not-stored` if there is none.
     Executed(Option<StoredResponse>),
 }
 
@@ -65,8 +65,8 @@ pub enum ActionError {
 
 /// Returns the swap that performs `action`.
 ///
-/// A forced release of a live claim takes two calls. The first marks the record unknown, which
-/// stops its holder from renewing it, and the second deletes it.
+/// A forced release of a live claim takes two swaps, and so two calls of this function. The first
+/// swap marks the record unknown, which stops its holder from renewing it. The second deletes it.
 ///
 /// `token` must be a fresh [`ClaimToken::for_resolver`]. It replaces the token of a resolved
 /// record. If the original request finishes later, its write therefore fails, and its result is
@@ -114,8 +114,8 @@ fn on_completed(action: &OperatorAction, record: &Record) -> Result<(Expect, Wri
 fn on_live_claim(action: &OperatorAction, record: &Record) -> Result<(Expect, Write), ActionError> {
     match action {
         OperatorAction::Release { force: true } => {
-            // This is the first of the two swaps. It uses the holder's token, because only `HeldBy`
-            // can mark a live claim unknown.
+            // This is the first of the two swaps. Only a holder may mark a live claim unknown, so
+            // the swap acts as the holder, with its token.
             let write = Write::MarkUnknown(record.with_lease_expired());
             Ok((Expect::HeldBy(record.token), write))
         }

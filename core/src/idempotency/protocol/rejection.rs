@@ -102,15 +102,17 @@ pub enum TokenRejection {
     Missing,
     /// Verification failed. The message never includes data from the token.
     Invalid(&'static str),
-    /// The JWT lacks a claim that is listed in `scope`.
+    /// The JWT's payload lacks a member that `scope` lists as `jwt:NAME`.
     MissingClaim,
 }
 
 /// The way in which a request is malformed or ambiguous.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InvalidRequest {
-    /// `Connection` lists the key header, a credential header from `scope`, `Host`, a framing
-    /// header, a fingerprinted header or one that `when` reads, or is too long to be searched.
+    /// `Connection` lists a header on which the request's protection depends, or is too long to be
+    /// searched. A proxy removes the listed headers, so the upstream would see another request.
+    /// Examples are the key header, a credential header from `scope`, `Host`, a framing header, a
+    /// fingerprinted header and one that `when` reads.
     HopByHopAbuse,
     /// A header or cookie listed in `scope` appears more than once.
     DuplicateCredential,

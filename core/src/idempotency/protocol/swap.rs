@@ -8,9 +8,15 @@
 //!
 //! 1. It determines the record's [`RecordPhase`] by its own clock, and evaluates the predicate.
 //! 2. If the predicate holds, it writes or deletes the record.
-//! 3. If that ends someone else's claim, it also keeps a *tombstone* for that claim's token. A
-//!    former holder that finds no record can then tell whether the store has lost it (`Absent`) or
-//!    someone has ended the claim on purpose (`Released`).
+//! 3. If that ends someone else's claim, it also keeps a *tombstone* for that claim's token.
+//!
+//! A claim's *holder* is the request that wrote it. If the holder later finds no record, the
+//! tombstone tells two cases apart. Without one (the phase `Absent`), the store has lost the
+//! record, and the holder may recreate it. With one (the phase `Released`), someone has ended the
+//! claim on purpose, and the holder may only store the upstream's response.
+//!
+//! Two periods start at each write of a record. When the *lease* expires, a claim's outcome becomes
+//! unknown, but the record stays. When the *retention* ends, the record counts as absent.
 //!
 //! Nothing here depends on a route's policy, which [`decide`](super::decide) applies.
 
@@ -23,19 +29,19 @@ use crate::idempotency::record::{
 /// The precondition of a swap. If it does not hold, the result is [`SwapResult::Conflict`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Expect {
-    /// There is no record, or the record has expired.
+    /// There is no record, or its retention has ended.
     Absent,
     /// The record has this token. Used by the claim holder to renew or release its claim, or to
     /// store the outcome.
     HeldBy(ClaimToken),
     /// The record has this token and its outcome is unknown at the time of the swap. Used to take
-    /// over a claim, mark an expired lease, or resolve a record.
+    /// over a claim, mark an expired lease, or let a probe or an operator *resolve* the record by
+    /// completing it. An operator's release can use it too.
     OutcomeUnknown(ClaimToken),
     /// Like `OutcomeUnknown`, and the outcome has been unknown for at least this long.
     ///
-    /// Used to claim the key again after a probe reports "not executed". Any write resets the
-    /// record's age, so the minimum age excludes a record that was rewritten after the probe was
-    /// sent.
+    /// Used to claim the key again after a probe reports "not executed". Any write restarts this
+    /// time, so the minimum excludes a record that was rewritten after the probe was sent.
     UnknownFor(ClaimToken, Duration),
     /// The record has this token, in any state including completed. Used only for an operator's
     /// release.
@@ -60,7 +66,7 @@ impl Expect {
     /// Returns how long the outcome must have been unknown.
     fn min_unknown_for(self) -> Duration {
         match self {
-            Self::UnknownFor(_, min_age) => min_age,
+            Self::UnknownFor(_, minimum) => minimum,
             Self::Absent
             | Self::HeldBy(_)
             | Self::OutcomeUnknown(_)
@@ -91,8 +97,8 @@ pub enum Write {
     /// never deletes a completed record. An operator uses `OutcomeUnknown`, `AnyState` or
     /// `Unreadable`.
     Delete,
-    /// Puts back the unknown-outcome record that a retry's claim replaced, when the retry was
-    /// provably not executed.
+    /// Puts back the record that a takeover replaced, when the request that took over was provably
+    /// not executed.
     ///
     /// Valid with `HeldBy`. Never overwrites a completed record and never creates a missing one.
     Restore(Record),
@@ -127,15 +133,15 @@ impl Write {
     /// [`StoredBody::NotLoaded`]: crate::idempotency::StoredBody::NotLoaded
     pub fn needs_response(&self, current: &Record) -> bool {
         match self {
-            // A claim that replaces an `Unknown` record also needs its response, in case it must
-            // restore that record.
+            // `current` may also be an `Unknown` record with a response. The retry may go on to
+            // take it over, and needs that response in case it must restore the record.
             Self::Claim(claim) => {
                 let is_retry = claim.token != current.token
                     && claim.caller == current.caller
                     && claim.fingerprint == current.fingerprint;
                 is_retry && current.state.response().is_some()
             }
-            Self::Complete(late) => current.state.is_completed() && late.token != current.token,
+            Self::Complete(own) => current.state.is_completed() && own.token != current.token,
             Self::Renew(_) | Self::MarkUnknown(_) | Self::Delete | Self::Restore(_) => false,
         }
     }
@@ -176,8 +182,8 @@ impl Write {
 pub enum SwapResult {
     /// The write was applied, or it repeats a `Complete` write that was applied earlier.
     Applied,
-    /// A `HeldBy` write found no record, because the store lost or expired it. The record was
-    /// written again.
+    /// A `HeldBy` write found no record, because the store lost it or its retention ended. The
+    /// record was written again.
     Recreated,
     /// The precondition or the record's state does not allow the write. Nothing changed.
     Conflict {
@@ -219,11 +225,11 @@ impl SwapResult {
 /// What a record ID holds at one time on the store's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RecordPhase {
-    /// No record, or an expired one.
+    /// There is no record, or its retention has ended.
     Absent,
     /// There is no record, and the predicate's token has a
     /// [tombstone](WriteKind::leaves_tombstone). Someone else has ended that claim, so its record
-    /// was not lost.
+    /// was not lost. A holder's own release leaves no tombstone, and so leads to `Absent`.
     Released,
     /// A claim whose last write is at most one lease old.
     Running,
@@ -269,8 +275,8 @@ pub struct Predicate {
 }
 
 impl Predicate {
-    /// Returns whether the write is allowed on an unexpired record that was last written `idle`
-    /// ago.
+    /// Returns whether the write is allowed on a record that was last written `idle` ago, and whose
+    /// retention has not ended.
     #[must_use]
     pub fn matches_record(&self, header: &Header, idle: Duration) -> bool {
         let phase = header.phase_after(idle);
@@ -301,16 +307,17 @@ impl Predicate {
     }
 }
 
-/// The fields of a record that a [`Predicate`] and expiry depend on.
+/// The fields of a record that a backend needs to evaluate a [`Predicate`] and to apply the
+/// retention. They are unrelated to HTTP headers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
     /// The phase at the time of the write: `Running`, `Unknown` or `Completed`.
     pub phase: RecordPhase,
-    /// See [`Record::token`].
+    /// The token of the claim that the record belongs to.
     pub token: ClaimToken,
-    /// See [`Record::lease`].
+    /// How long after the write a claim stays `Running`.
     pub(crate) lease: Duration,
-    /// See [`Record::retention`].
+    /// How long after the write the record exists.
     pub retention: Duration,
 }
 
@@ -363,9 +370,11 @@ pub enum WriteKind {
     MarkExpired,
     /// A probe or an operator replaces an unknown outcome with a response.
     Resolution,
-    /// An operator deletes a record that may belong to a running execution.
+    /// An operator deletes a record that may belong to a running execution, so this leaves a
+    /// tombstone.
     OperatorRelease,
-    /// An operator deletes a completed or unreadable record.
+    /// An operator deletes a completed or unreadable record, without a tombstone. `Store` makes
+    /// these writes without [`Transition::new`].
     Purge,
 }
 
@@ -396,8 +405,8 @@ impl WriteKind {
             | Self::MarkUnknown
             | Self::MarkExpired
             | Self::Resolution => true,
-            // A lost renewal is repeated anyway, and a lost deletion only leaves a record that
-            // blocks its key.
+            // A lost renewal is repeated anyway. Losing one of the others only leaves a record that
+            // blocks its key, and cannot cause a second execution.
             Self::Renewal | Self::Release | Self::Restore | Self::OperatorRelease | Self::Purge => {
                 false
             }
@@ -466,8 +475,8 @@ impl Transition {
                 Complete(record) if record.state.is_cancelled() => {
                     allow(Kind::Completion, &[Running, LeaseExpired, Unknown])
                 }
-                // If someone else released the claim (`Released`), the holder may only store the
-                // response, since that is the real outcome.
+                // This is the only write that is allowed despite a tombstone (`Released`), because
+                // the upstream's response is the real outcome.
                 Complete(_) => allow(
                     Kind::Completion,
                     &[Running, LeaseExpired, Unknown, Absent, Released],
@@ -513,10 +522,10 @@ impl Transition {
 /// against it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecordSlot {
-    /// The record, even if it has expired, and the time of its last write.
+    /// The record, even if its retention has ended, and the time of its last write.
     pub entry: Option<(Record, StoreTime)>,
-    /// The tokens that have a tombstone. A backend may forget them once their records would have
-    /// expired.
+    /// The tokens that have a tombstone. A backend may forget one when the retention of its record
+    /// would have ended.
     pub tombstones: Vec<ClaimToken>,
 }
 
@@ -529,7 +538,7 @@ impl RecordSlot {
         }
     }
 
-    /// Returns the record, unless it has expired by `now`.
+    /// Returns the record, unless its retention has ended by `now`.
     pub fn get(&self, now: StoreTime) -> Option<StoredRecord> {
         let (record, written_at) = self.entry.as_ref()?;
         let idle = now.since(*written_at);

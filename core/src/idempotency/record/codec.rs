@@ -1,11 +1,11 @@
 //! The binary record format.
 //!
-//! A record starts with a fixed-size header, so that a backend can evaluate a predicate without
-//! decoding the rest:
+//! A record starts with a *header* of 123 bytes, so that a backend can evaluate a swap's predicate
+//! without decoding the rest. The headers of the stored response are called *HTTP headers* here.
 //!
 //! ```text
 //! 0..1      the oldest format version that can read the record
-//! 1..2      state: I (claimed), C (completed) or U (unknown)
+//! 1..2      state: I (claimed, "in progress"), C (completed) or U (unknown)
 //! 2..18     claim token
 //! 18..26    lease in ms
 //! 26..34    retention in ms
@@ -13,25 +13,30 @@
 //! 50..82    fingerprint
 //! 82..114   caller tag (a hash of the caller's credentials)
 //! 114..122  start time in ms since the Unix epoch
-//! 122..123  encoding of the response
+//! 122..123  encoding of the response: plain, encrypted or compressed
 //! 123..     route name (length, UTF-8)
-//!           request details (length, fields), empty if there are none
+//!           request details (length, fields), described at `encode_details`
 //! if C      response
 //! if U      unknown reason, a flag (1 if a response follows, otherwise 0), and that response
 //! ```
 //!
-//! A response consists of the status (`u16`, 0 for none), the headers, the body kind and, for a
-//! full body, its bytes and trailers. Fixed-size integers are big-endian; lengths and counts are
-//! LEB128. Each plain record has exactly one representation. The time of the last write is not
-//! encoded: each backend tracks it separately.
+//! Everything up to and including the unknown reason is the record's *metadata*.
+//!
+//! This module reads and writes only [plain](Encoding::Plain) responses. Such a response consists
+//! of the status (`u16`, 0 for none), the HTTP headers, the body kind and, for a full body, its
+//! bytes and trailers. The store may encrypt or compress it afterwards.
+//!
+//! Fixed-size integers are big-endian; lengths and counts are LEB128. Each plain record has exactly
+//! one representation. The time of the last write is not encoded: each backend tracks it
+//! separately.
 //!
 //! A store reads no more of a record than it needs, so there are four decoders:
 //!
 //! | Function | Input | Use |
 //! |---|---|---|
-//! | [`decode_header`] | The fixed-size header. | Evaluating a predicate. |
-//! | [`decode_summary`] | The bytes before the response. | Listing records. |
-//! | [`decode_without_response`] | The same bytes. | A record whose response is not needed. |
+//! | [`decode_header`] | The header. | Evaluating a predicate. |
+//! | [`decode_summary`] | The metadata. | Listing records. |
+//! | [`decode_without_response`] | The bytes before the response. | Skipping a large response. |
 //! | [`decode`] | The whole record. | Everything else. |
 //!
 //! The format is frozen. A later release may append fields to the request details, which this one
@@ -57,18 +62,19 @@ use crate::idempotency::{
     protocol::swap::{Header, RecordPhase},
 };
 
-/// The format version that this build writes, and the highest that it reads. `write.lua` repeats
-/// it.
+/// The format version that this build writes, and the highest that it reads. The Redis backend's
+/// script `write.lua` has a copy of this number.
 pub(crate) const VERSION: u8 = 1;
 
-/// Length in bytes of the fixed header, which a store may read without decoding the rest.
+/// Length in bytes of the header, which a store may read without decoding the rest.
 pub const HEADER_LEN: usize = 123;
 
-/// A prefix length that is sufficient for [`decode_summary`], even with the longest encrypted
-/// references.
+/// How many bytes at the start of a record are sure to contain its metadata, even with the longest
+/// encrypted references. [`decode_summary`] needs no more.
 pub const SUMMARY_LEN: usize = 4096;
 
-/// The room that [`SUMMARY_LEN`] leaves for [`RequestDetails::later_fields`], in bytes.
+/// How many bytes later releases may append to the request details, as
+/// [`RequestDetails::later_fields`]. [`SUMMARY_LEN`] leaves room for them.
 pub const MAX_LATER_FIELDS_LEN: usize = 256;
 
 // The positions of two fields in the header, as in the table above.
@@ -80,15 +86,17 @@ pub const ID_PREFIX_LEN: usize = 16;
 
 /// The maximum lease or retention, about 8,900 years. Longer durations are clamped.
 ///
-/// A Lua number represents this value exactly, and adding it to a timestamp cannot overflow.
+/// The Lua scripts in Redis compute with `f64`, which represents this value exactly. Adding it to a
+/// timestamp cannot overflow.
 pub const MAX_MILLIS: u64 = 1 << 48;
 
 /// The retention that a record with an invalid header gets when it is copied to another store. Its
-/// expiry is not known, so it stays until it is released.
+/// expiry is not known, so it stays until an operator deletes it.
 pub const UNREADABLE_RETENTION: Duration = Duration::from_millis(MAX_MILLIS);
 
-/// The maximum number of headers, or of trailers, in a record. No upstream response exceeds it:
-/// HTTP/1.1 is limited to 500 headers, and HTTP/2 to 256 KiB at a minimum of 32 bytes each.
+/// The maximum number of HTTP headers, or of trailers, in a record. No upstream response has more:
+/// oncegate accepts 500 over HTTP/1.1, and 256 KiB over HTTP/2, where each counts as at least 32
+/// bytes.
 const MAX_HEADERS: usize = 8192;
 
 /// The state byte of a claimed record.
@@ -152,7 +160,7 @@ pub enum DecodeError {
          different record ID"
     )]
     DecryptionFailed(KeyId),
-    /// The response is in plaintext, but the configuration requires encryption.
+    /// The response is not encrypted, but the configuration requires encryption.
     #[error(
         "the stored response is not encrypted, but store.encryption_key is set (add an empty \
          string to the end of that list to accept unencrypted records)"
@@ -210,7 +218,7 @@ pub fn encode(id: &RecordId, record: &Record) -> Vec<u8> {
     let response = record.state.response();
     let mut out = Vec::with_capacity(estimate_len(&details, response));
 
-    put_fixed_header(&mut out, id, record);
+    put_header(&mut out, id, record);
     put_bytes(&mut out, record.route.0.as_bytes());
     put_bytes(&mut out, &details);
 
@@ -231,8 +239,9 @@ pub fn encode(id: &RecordId, record: &Record) -> Vec<u8> {
 /// Returns a capacity that is usually enough for a record with these parts.
 fn estimate_len(details: &[u8], response: Option<&StoredResponse>) -> usize {
     const ROUTE_NAME_ROOM: usize = 64;
-    // These two allow for the length prefixes and the status.
+    // An HTTP header has a length before its name, and another before its value.
     const ROOM_PER_HEADER: usize = 4;
+    // A response also has a status, a body kind and a few lengths and counts.
     const RESPONSE_ROOM: usize = 32;
 
     let response_len = match response {
@@ -245,7 +254,7 @@ fn estimate_len(details: &[u8], response: Option<&StoredResponse>) -> usize {
 }
 
 /// Writes the first [`HEADER_LEN`] bytes of a record.
-fn put_fixed_header(out: &mut Vec<u8>, id: &RecordId, record: &Record) {
+fn put_header(out: &mut Vec<u8>, id: &RecordId, record: &Record) {
     let state = match record.state {
         State::Claimed => STATE_CLAIMED,
         State::Completed(_) => STATE_COMPLETED,
@@ -281,24 +290,24 @@ fn put_unknown_reason(out: &mut Vec<u8>, reason: UnknownReason) {
 fn put_response(out: &mut Vec<u8>, response: &StoredResponse) {
     let status = response.status.map_or(NO_STATUS, |status| status.as_u16());
     out.extend_from_slice(&status.to_be_bytes());
-    put_headers(out, &response.headers);
+    put_http_headers(out, &response.headers);
 
     match &response.body {
         StoredBody::Full { bytes, trailers } => {
             out.push(BODY_FULL);
             put_bytes(out, bytes);
-            put_headers(out, trailers);
+            put_http_headers(out, trailers);
         }
         StoredBody::NotStored(NotStored::TooLarge) => out.push(BODY_TOO_LARGE),
         StoredBody::NotStored(NotStored::Streamed) => out.push(BODY_STREAMED),
-        // `NotLoaded` should never be written. If it is, it must not decode as a replayable
-        // response.
+        // `NotLoaded` comes from `decode_without_response`, and should never be written back. If it
+        // is, it must not decode as a replayable response.
         StoredBody::NotStored(NotStored::Broken) | StoredBody::NotLoaded => out.push(BODY_BROKEN),
         StoredBody::NotStored(NotStored::Resolved) => out.push(BODY_RESOLVED),
     }
 }
 
-fn put_headers(out: &mut Vec<u8>, headers: &HeaderList) {
+fn put_http_headers(out: &mut Vec<u8>, headers: &HeaderList) {
     put_length(out, headers.len());
     for (name, value) in headers {
         put_bytes(out, name.as_str().as_bytes());
@@ -322,7 +331,8 @@ fn put_length(out: &mut Vec<u8>, mut length: usize) {
     out.push(length as u8);
 }
 
-/// Decodes the record stored under `id`. The body and header values share memory with `bytes`.
+/// Decodes the record stored under `id`. The body and HTTP header values share memory with
+/// `bytes`.
 ///
 /// Safe for untrusted input: it never panics, and allocates at most a small multiple of the input
 /// length.
@@ -335,7 +345,7 @@ pub fn decode(id: &RecordId, bytes: &Bytes) -> Result<Record, DecodeError> {
         return Err(INVALID_ENCODING);
     }
 
-    let has_response = reader.response_flag(metadata.state)?;
+    let has_response = reader.response_follows(metadata.state)?;
     let response = if has_response {
         Some(reader.response()?)
     } else {
@@ -348,19 +358,18 @@ pub fn decode(id: &RecordId, bytes: &Bytes) -> Result<Record, DecodeError> {
     metadata.into_record(response)
 }
 
-/// Decodes a record of any encoding from a prefix of its bytes, leaving the response as
-/// [`StoredBody::NotLoaded`].
+/// Decodes a record that has a response, of any encoding, without reading that response. The result
+/// has [`StoredBody::NotLoaded`] in its place. `prefix` may be only the start of the stored value.
 ///
 /// # Errors
-/// Fails if the bytes before the response are invalid.
-///
-/// Also fails, with "trailing bytes", if the record has no response. The stored value is assumed to
-/// be longer than `prefix`, and only a response could account for the rest of it.
+/// Fails if the bytes before the response are invalid, or if the record has no response.
 pub fn decode_without_response(id: &RecordId, prefix: &Bytes) -> Result<Record, DecodeError> {
     let (metadata, mut reader) = decode_metadata(id, prefix)?;
 
-    let has_response = reader.response_flag(metadata.state)?;
+    let has_response = reader.response_follows(metadata.state)?;
     if !has_response {
+        // A store reads only a prefix if the value is long. Without a response, nothing accounts
+        // for the rest of that value.
         return Err(TRAILING_BYTES);
     }
 
@@ -380,7 +389,7 @@ pub fn decode_without_response(id: &RecordId, prefix: &Bytes) -> Result<Record, 
 pub fn response_offset(id: &RecordId, bytes: &Bytes) -> Result<Option<usize>, DecodeError> {
     let (metadata, mut reader) = decode_metadata(id, bytes)?;
 
-    let has_response = reader.response_flag(metadata.state)?;
+    let has_response = reader.response_follows(metadata.state)?;
     if !has_response {
         return Ok(None);
     }
@@ -394,7 +403,7 @@ pub fn response_offset(id: &RecordId, bytes: &Bytes) -> Result<Option<usize>, De
 /// `idle` is the time since the record's last write.
 ///
 /// # Errors
-/// Fails if the metadata or the [`UnknownReason`] is invalid. The response is not validated.
+/// Fails if the metadata is invalid. The response is not validated.
 pub fn decode_summary(
     id: &RecordId,
     bytes: &Bytes,
@@ -416,6 +425,9 @@ pub fn decode_summary(
 }
 
 /// Decodes the fields that a backend needs from the first [`HEADER_LEN`] bytes of a record.
+///
+/// A claim always gets the phase [`RecordPhase::Running`]. Whether its lease has expired depends on
+/// the record's age, which is not encoded.
 ///
 /// # Errors
 /// Fails if those bytes are invalid, or belong to another record ID.
@@ -440,6 +452,7 @@ pub fn decode_header(id: &RecordId, bytes: &[u8]) -> Result<Header, DecodeError>
     let lease = decode_duration(fields.get_u64())?;
     let retention = decode_duration(fields.get_u64())?;
 
+    // The next field is the record ID prefix.
     if !fields.starts_with(id_prefix(id)) {
         return Err(DecodeError::WrongId);
     }
@@ -496,6 +509,7 @@ impl Metadata {
 fn decode_metadata(id: &RecordId, bytes: &Bytes) -> Result<(Metadata, Reader), DecodeError> {
     let header = decode_header(id, bytes)?;
 
+    // `decode_header` has checked the header's length, and has read the fields before this offset.
     let mut reader = Reader {
         rest: bytes.slice(FINGERPRINT_OFFSET..),
     };
@@ -513,7 +527,7 @@ fn decode_metadata(id: &RecordId, bytes: &Bytes) -> Result<(Metadata, Reader), D
     let state = match header.phase {
         RecordPhase::Completed => StateKind::Completed,
         RecordPhase::Unknown => StateKind::Unknown(reader.unknown_reason()?),
-        // Of these, `decode_header` returns only `Running`.
+        // `decode_header` returns `Running` for a claim, and never the other three phases.
         RecordPhase::Absent
         | RecordPhase::Released
         | RecordPhase::Running
@@ -558,6 +572,8 @@ impl Reader {
             let byte = self.byte()?;
             let bits = u64::from(byte & LEB128_VALUE);
 
+            // A shift loses the bits that do not fit into a `u64`. A last byte of zero adds
+            // nothing, so a shorter encoding exists.
             let overflows = (bits << shift) >> shift != bits;
             let is_redundant = byte == 0 && shift > 0;
             if overflows || is_redundant {
@@ -636,7 +652,7 @@ impl Reader {
 
     /// Reads whether a response follows. Only an unknown outcome has a flag byte for this, so
     /// nothing is consumed in the other states.
-    fn response_flag(&mut self, kind: StateKind) -> Result<bool, DecodeError> {
+    fn response_follows(&mut self, kind: StateKind) -> Result<bool, DecodeError> {
         match kind {
             StateKind::Claimed => Ok(false),
             StateKind::Completed => Ok(true),
@@ -650,11 +666,11 @@ impl Reader {
 
     fn response(&mut self) -> Result<StoredResponse, DecodeError> {
         let status = self.status()?;
-        let headers = self.headers()?;
+        let headers = self.http_headers()?;
         let body = match self.byte()? {
             BODY_FULL => StoredBody::Full {
                 bytes: self.bytes()?,
-                trailers: self.headers()?,
+                trailers: self.http_headers()?,
             },
             BODY_TOO_LARGE => StoredBody::NotStored(NotStored::TooLarge),
             BODY_STREAMED => StoredBody::NotStored(NotStored::Streamed),
@@ -670,8 +686,8 @@ impl Reader {
         })
     }
 
-    /// Reads headers or trailers.
-    fn headers(&mut self) -> Result<HeaderList, DecodeError> {
+    /// Reads a list of HTTP headers or trailers.
+    fn http_headers(&mut self) -> Result<HeaderList, DecodeError> {
         /// The size of two length prefixes and a name of one byte.
         const MIN_HEADER_LEN: usize = 3;
 
@@ -686,15 +702,15 @@ impl Reader {
 
         let mut headers = Vec::with_capacity(count);
         for _ in 0..count {
-            let header = self.header()?;
+            let header = self.http_header()?;
             headers.push(header);
         }
         Ok(headers)
     }
 
-    /// Reads one header or trailer. It is validated like network input, so that an attacker with
-    /// write access to the store cannot inject a line break into a replay.
-    fn header(&mut self) -> Result<(HeaderName, HeaderValue), DecodeError> {
+    /// Reads one HTTP header or trailer. It is validated like network input, so that an attacker
+    /// with write access to the store cannot inject a line break into a replay.
+    fn http_header(&mut self) -> Result<(HeaderName, HeaderValue), DecodeError> {
         const INVALID_NAME: DecodeError = DecodeError::Corrupt("invalid header name");
         const INVALID_VALUE: DecodeError = DecodeError::Corrupt("invalid header value");
 
@@ -711,15 +727,15 @@ impl Reader {
     }
 }
 
-/// Encodes the request details. Each of the first five parts has a length prefix, and is empty if
-/// its value is absent.
+/// Encodes the request details: what a record keeps about its request for operators and probes.
+/// Each of the first five parts starts with its length, and is empty if its value is absent.
 ///
 /// ```text
 /// method
 /// request ID
 /// trace ID
 /// stamp (UUID, then the hash of its field)
-/// time of the first attempt
+/// time of the first attempt, if this record took over an earlier one
 /// flag that says whether the references are encrypted
 /// references (length, bytes)
 /// fields of later releases, up to the end

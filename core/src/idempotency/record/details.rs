@@ -69,8 +69,8 @@ pub struct Reference {
 impl RequestDetails {
     /// Returns the details that a completed record keeps, or `None` if it keeps nothing.
     ///
-    /// Almost all records in a store are completed, so their size matters most. They keep only what
-    /// the route has opted into, which is its references and the stamp, and any later fields.
+    /// Almost all records in a store are completed, so their size matters most. They keep only
+    /// `later_fields` and what the route has opted into: its references and the stamp.
     pub(crate) fn after_completion(&self) -> Option<Arc<Self>> {
         let mut references = self.references.clone();
         if let References::Plain(list) = &mut references {

@@ -1,8 +1,8 @@
 //! Stored responses, and the rules for which headers are replayed.
 //!
 //! oncegate also stores its own metadata among a response's headers, such as [`TRACE_LINK_HEADER`].
-//! Their names start with [`METADATA_PREFIX`], so a later release can add some that this one does
-//! not replay.
+//! Their names start with [`METADATA_PREFIX`], and no such header is replayed. A later version of
+//! oncegate can therefore add metadata without this version sending it to clients.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header::CONTENT_TYPE};
@@ -20,13 +20,13 @@ pub const TRACE_LINK_HEADER: &str = "oncegate.trace";
 /// does not compare bodies. It is used only to report replays to a request with a different body.
 pub const BODY_HASH_HEADER: &str = "oncegate.body-hash";
 
-/// The header name under which a record stores a hash of the `replay.echo` value of the request to
-/// which the upstream responded.
+/// The header name under which a record stores a hash of the first request's `replay.echo` field,
+/// such as its JSON-RPC `id`. It shows whether the stored response suits a retry without a rewrite.
 pub const ECHO_HASH_HEADER: &str = "oncegate.echo";
 
-/// The header name that marks a stored response whose content coding the first request did not
-/// accept. The upstream sends that coding regardless of `Accept-Encoding`, so a replay never
-/// decodes it.
+/// The header name that marks a response which the upstream compressed although the first request
+/// did not accept that coding. A replay is normally decompressed for a client that does not accept
+/// its coding. This one is not, so that a retry gets what the first request got.
 pub const UNREQUESTED_CODING_HEADER: &str = "oncegate.unrequested-coding";
 
 /// The header name under which a record stores the reason phrase, unless that is the standard one
@@ -42,8 +42,8 @@ pub const STATUS_HEADER: &str = "idempotency-status";
 /// The response header that marks a replay.
 pub const REPLAYED_HEADER: &str = "idempotent-replayed";
 
-/// The largest body that `detach` copies. Larger bodies fill most of their read buffer, so copying
-/// them would save little memory.
+/// The largest body that [`StoredResponse::detach`] copies. Larger bodies fill most of their read
+/// buffer, so copying them would save little memory.
 const MAX_DETACHED_BODY: usize = 64 << 10;
 
 /// Headers or trailers in order, including repeated names.
@@ -108,13 +108,13 @@ impl NotStored {
 impl StoredResponse {
     /// Returns what is stored for an operation that was cancelled before it was executed.
     ///
-    /// This release reads only the header `oncegate.cancelled`. The rest is a complete 410
-    /// response, so that a release which does not know that header replays an error instead of
+    /// This version of oncegate reads only the header `oncegate.cancelled`. The rest is a complete
+    /// 410 response, so that a version which does not know that header replays an error instead of
     /// reporting an execution.
     pub fn cancellation() -> Self {
-        let mark = HeaderName::from_static(CANCELLED_HEADER);
+        let cancelled = HeaderName::from_static(CANCELLED_HEADER);
         let headers = vec![
-            (mark, HeaderValue::from_static("true")),
+            (cancelled, HeaderValue::from_static("true")),
             (CONTENT_TYPE, HeaderValue::from_static("text/plain")),
         ];
         let body = StoredBody::Full {
@@ -130,7 +130,7 @@ impl StoredResponse {
     }
 
     /// Returns whether this is a [`cancellation`](Self::cancellation). No response of the upstream
-    /// can be one, because [`is_replayable`] keeps that header from being stored.
+    /// can be one, because [`is_replayable`] keeps `oncegate.cancelled` from being stored.
     pub fn is_cancellation(&self) -> bool {
         self.headers
             .iter()

@@ -1,8 +1,16 @@
 //! Counts the decisions of a shadow route, and the duplicates that reached the upstream.
 //!
-//! A *duplicate* is a request that enforce mode would have replayed, blocked, or rejected because
-//! the first outcome is unknown. Shadow mode forwards it anyway. A *repeat* is a duplicate, or
-//! a request that reuses a key with other credentials.
+//! A shadow route forwards every request, and notes what enforce mode would have done. A request is
+//! a *duplicate* if enforce mode would have stopped it because of the first request with its key:
+//!
+//! | The first request | Decision for the duplicate |
+//! |---|---|
+//! | Has completed. | `would_replay` |
+//! | Is still executing. | `would_block` |
+//! | Has an unknown outcome. | `would_reject`, with the reason `outcome-unknown` |
+//!
+//! A request that reuses a key with other credentials is not counted as a duplicate, but it too may
+//! execute an operation again. A *repeat* is either such a request or a duplicate.
 
 use std::collections::BTreeMap;
 
@@ -26,14 +34,14 @@ pub struct ShadowStats {
     pub would_reject: BTreeMap<String, u64>,
     /// Requests without a key on a route that does not require one.
     pub without_key: u64,
-    /// Requests that were skipped because the store was slow or unavailable, or too many were being
-    /// observed.
+    /// Requests that were forwarded without a decision, for example because the store was slow or
+    /// unavailable, or too many requests were being observed.
     pub not_observed: u64,
     /// Counts of duplicates that reached the upstream. Each map key is the first request's outcome
     /// followed by the duplicate's status, such as `201 -> 201`.
     pub duplicates: BTreeMap<String, u64>,
-    /// Repeats that the upstream did not [refuse](LoggedRequest::is_refused). The report shows even
-    /// one as a problem, and its JSON omits the count itself.
+    /// Repeats that reached the upstream, except for [harmless](LoggedRequest::is_harmless) ones.
+    /// The report lists a problem if there are any. It has no JSON member for this count.
     #[serde(skip)]
     pub accepted_repeats: u64,
 }
@@ -66,15 +74,17 @@ impl LoggedRequest<'_> {
         self.is_duplicate() || self.reason == Rejection::CallerChanged.label()
     }
 
-    /// Returns whether the upstream answered this request with a 4xx, and is not known to have
-    /// answered the first one with a 2xx or 3xx.
+    /// Returns whether the upstream refused this repeat with a 4xx, and the first request is not
+    /// known to have succeeded. Anyone can cause that by sending a request twice with invented
+    /// credentials, so it is not reported as a problem.
     ///
-    /// Anyone can cause that by sending a request twice with invented credentials, so it is not
-    /// reported as a problem.
-    fn is_refused(&self) -> bool {
+    /// A 4xx after a success is not harmless: enforce mode would have replayed the success.
+    fn is_harmless(&self) -> bool {
         let first_status = self.first_outcome.parse::<StatusCode>();
         let first_has_succeeded = first_status.is_ok_and(is_success);
-        !first_has_succeeded && matches!(self.status, Some(400..500))
+        let is_refused = matches!(self.status, Some(400..500));
+
+        is_refused && !first_has_succeeded
     }
 }
 
@@ -96,7 +106,7 @@ impl ShadowStats {
         if request.is_duplicate() {
             self.count_duplicate(request.first_outcome, request.status);
         }
-        if request.is_repeat() && !request.is_refused() {
+        if request.is_repeat() && !request.is_harmless() {
             self.accepted_repeats += 1;
         }
         true
@@ -185,7 +195,7 @@ mod tests {
 
     #[test]
     fn duplicate_that_only_ever_got_refusals_is_not_accepted() {
-        // The last column is the number of accepted repeats.
+        // The last column is 1 for a repeat that is not harmless.
         for (decision, reason, first_outcome, status, expected) in [
             ("would_execute", "", "", Some(201), 0),
             ("would_replay", "", "201", Some(201), 1),

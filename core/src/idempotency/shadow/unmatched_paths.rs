@@ -38,8 +38,8 @@ impl UnmatchedPaths {
             return;
         }
 
-        // The map is full. Dropping this request and one of each counted path evicts the rare
-        // paths.
+        // The map is full. This request is not counted, and every count goes down by one. That
+        // removes the rare paths, and makes room for others.
         self.counts.retain(|_, count| {
             *count -= 1;
             *count > 0

@@ -1,10 +1,15 @@
 //! Opens, recovers, checkpoints and closes the SQLite database.
 //!
 //! A commit appends the changed pages to the write-ahead log (WAL), as one *frame* each. A
-//! *checkpoint* copies them into the database file, after which the WAL starts again. Each new WAL
-//! gets a [`Generation`], with which [`integrity`] checks that the two files belong together. A
-//! generation is a count of checkpoints plus a flag that says whether the database file needs its
-//! WAL. It is stored as SQLite's `user_version`.
+//! *checkpoint* copies them into the database file, after which the WAL starts again.
+//!
+//! SQLite does not notice if the WAL is missing, or belongs to another store. Each new WAL
+//! therefore starts with a [`Generation`], stored as SQLite's `user_version`. Like any write, it
+//! reaches the database file with the next copy. At startup, [`integrity`] checks its two parts:
+//!
+//! - A count of checkpoints shows whether the two files belong together.
+//! - The flag `needs_wal` shows whether the database file is incomplete without its WAL. It is set
+//!   by [`Database::attach_wal`], and cleared by [`Database::detach_wal`].
 
 use std::{io, path::Path};
 
@@ -54,11 +59,13 @@ pub(super) struct Database {
     pub(super) connection: Connection,
     /// This is declared after the connection, so that the lock is released last.
     pub(super) files: Files,
+    /// The store's clock. Each commit saves its reading, for the next start.
     pub(super) clock: Clock,
-    /// A copy of the `settings` table.
+    /// The stored ID settings, as a copy of the `settings` table.
     pub(super) settings: Option<Bytes>,
     /// The size of the pages in use, as of the last commit.
     pub(super) used_bytes: u64,
+    /// The latest generation, which the database file may not have yet.
     generation: Generation,
 }
 
@@ -75,7 +82,7 @@ impl Database {
         let mut database = Self::load(files, startup)?;
         let now = database.clock.now();
         if tables::exist(&database.connection)? {
-            // Reading the claims is the last check, so it comes before the first write.
+            // Reading the claims can still reveal damage, so it comes before the first write.
             let claims = tables::open_claims(&database.connection, now)?;
             database.attach_wal()?;
             database.mark_unknown(claims, now)?;
@@ -124,8 +131,9 @@ impl Database {
         })
     }
 
-    /// Starts a WAL, and records in the database file that it is incomplete without it.
+    /// Starts a WAL, and sets `needs_wal` in the database file.
     fn attach_wal(&mut self) -> Result<(), FileError> {
+        // From now on, only `close` may let SQLite delete the WAL.
         self.connection
             .set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
         self.connection.pragma_update(None, "journal_mode", "WAL")?;
@@ -135,10 +143,10 @@ impl Database {
         self.connection
             .pragma_query_one::<i32>(None, "user_version")?;
 
-        // The database file must say that it needs the WAL before any record is written to the WAL.
-        // Otherwise a lost WAL would go unnoticed. `restart_wal` writes that flag to the WAL, and
-        // the checkpoint copies it into the file.
-        self.restart_wal(self.generation.needing_wal())?;
+        // The flag must be in the database file before any record is written to the WAL. Otherwise
+        // a lost WAL would go unnoticed. The checkpoint copies it there.
+        self.copy_wal()?;
+        self.start_wal(self.generation.needing_wal())?;
         self.checkpoint()?;
 
         self.files.sync_and_track_wal()?;
@@ -147,13 +155,13 @@ impl Database {
 
     /// Replaces the previous process's `claims` with unknown outcomes.
     ///
-    /// This needs no encryption key, because neither a claim nor its replacement contains a
-    /// response, and encrypted references are only copied.
+    /// This needs no encryption key. Only responses and references are encrypted: a claim has no
+    /// response, and its references are copied as they are.
     fn mark_unknown(&mut self, claims: Vec<Entry>, now: StoreTime) -> rusqlite::Result<()> {
         let mut unknown = Vec::new();
         for Entry { id, row } in claims {
-            // An expired claim is left for the sweep. An unreadable one stays too, and blocks its
-            // key until it expires.
+            // A claim whose retention has ended has no `row`, and is deleted later. An unreadable
+            // claim stays as it is, and blocks its key until its retention ends.
             if let Some(row) = row
                 && let Ok(claim) = codec::decode(&id, &row.bytes)
             {
@@ -213,16 +221,21 @@ impl Database {
         Ok(())
     }
 
-    /// Copies the WAL into the database file, and counts that checkpoint.
+    /// Copies the WAL into the database file, and starts a new WAL with the next count.
     fn checkpoint(&mut self) -> rusqlite::Result<()> {
-        self.restart_wal(self.generation.next())
+        self.copy_wal()?;
+        self.start_wal(self.generation.next())
     }
 
-    /// Copies the WAL into the database file, then starts a new WAL with `generation`. That value
-    /// thus reaches the file only with the next copy. A copy is never partial, because there is no
-    /// other connection.
-    fn restart_wal(&mut self, generation: Generation) -> rusqlite::Result<()> {
-        self.connection.execute_batch("PRAGMA wal_checkpoint")?;
+    /// Copies the whole WAL into the database file. SQLite would stop early only for the sake of
+    /// another connection, and there is none.
+    fn copy_wal(&self) -> rusqlite::Result<()> {
+        self.connection.execute_batch("PRAGMA wal_checkpoint")
+    }
+
+    /// Writes `generation` as the first commit of a new WAL. Call this right after
+    /// [`Self::copy_wal`], when SQLite writes the WAL from its beginning again.
+    fn start_wal(&mut self, generation: Generation) -> rusqlite::Result<()> {
         self.generation = generation;
         self.connection
             .pragma_update(None, "user_version", generation.to_user_version())
@@ -230,9 +243,10 @@ impl Database {
 
     /// Makes the database file complete without its WAL. Nothing may be committed afterwards.
     pub(super) fn detach_wal(&mut self) -> rusqlite::Result<()> {
-        // As in `attach_wal`, the flag goes to the WAL first, and the checkpoint copies it.
-        self.restart_wal(self.generation.self_contained())?;
-        self.connection.execute_batch("PRAGMA wal_checkpoint")
+        // The first copy moves the records into the file, and the second one clears `needs_wal`.
+        self.copy_wal()?;
+        self.start_wal(self.generation.self_contained())?;
+        self.copy_wal()
     }
 
     /// Closes the database cleanly, which deletes the WAL.

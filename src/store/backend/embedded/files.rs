@@ -76,8 +76,8 @@ impl From<rusqlite::Error> for FileError {
 ///
 /// Two locks protect the file. An `flock` on `database` keeps other oncegate processes out, and
 /// SQLite's own POSIX lock keeps other SQLite programs out. A process loses its POSIX locks when it
-/// closes any descriptor of the file. `database` must therefore stay open for as long as the
-/// connection.
+/// closes any descriptor of the file. `database` must therefore stay open for as long as the SQLite
+/// connection does.
 pub(super) struct Files {
     pub(super) path: PathBuf,
     pub(super) wal_path: PathBuf,
@@ -119,7 +119,8 @@ impl Files {
 
         let mut files = Self::lock_open_file(path, File::open(path)?)?;
         if !is_missing_or_empty(&wal_path)? {
-            // Applying the WAL needs write access, so `lock` reports why that is missing.
+            // Applying the WAL needs write access. The store is therefore opened for writing after
+            // all, so that the user gets the error that says why it cannot be written.
             drop(files);
             return Self::lock(path);
         }

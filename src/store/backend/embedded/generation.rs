@@ -1,28 +1,32 @@
 //! The value that links the database file to its write-ahead log (WAL).
 //!
+//! The latest records are only in the WAL, and SQLite would open the file without them if the WAL
+//! were missing or belonged to another backup. This value lets startup detect both cases.
+//!
 //! A *checkpoint* copies the WAL into the database file, after which a new WAL starts. The first
 //! transaction of every WAL writes only a [`Generation`], as SQLite's `user_version`. There are
 //! thus two values to compare: the one in the file, and the one that SQLite reads through the WAL.
 //!
-//! They change as follows, where N is the count of checkpoints and `*` is the flag `needs_wal`:
+//! A new value thus appears in the WAL first, and reaches the file with the next checkpoint. In
+//! this example, the count starts at 7, and `*` is the flag `needs_wal`:
 //!
-//! | After | File | WAL |
+//! | Step | File | WAL |
 //! |---|---|---|
-//! | A clean close | N | No WAL |
-//! | Startup has started a WAL | N | N `*` |
-//! | A checkpoint has copied it | N `*` | N `*` |
-//! | The next WAL has started | N `*` | N + 1 `*` |
-//! | Closing has made a checkpoint and started a last WAL | N + 1 `*` | N + 1 |
-//! | Closing has copied that one too | N + 1 | N + 1 |
+//! | 1. The store was closed cleanly. | `7` | No WAL |
+//! | 2. Startup sets the flag in a new WAL. | `7` | `7*` |
+//! | 3. A checkpoint copies the WAL. | `7*` | `7*` |
+//! | 4. A new WAL starts with the next count, and takes records. | `7*` | `8*` |
+//! | 5. Closing copies the WAL, and clears the flag in a new one. | `8*` | `8` |
+//! | 6. Closing copies that WAL too. | `8` | `8` |
 //!
-//! While the store is open, each checkpoint repeats the third and fourth rows. A crash can leave
-//! the files in any row.
+//! Steps 3 and 4 repeat while the store is open. A crash can follow any step, but the WAL's count
+//! is always the file's count or the next one.
 
 /// A count of checkpoints, and whether the database file is incomplete without its WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Generation {
-    /// This starts at a random number, so that the WAL of another store does not match. It has 31
-    /// bits, and wraps around.
+    /// The count starts at a random number, so that the WAL of another store does not match. It
+    /// has 31 bits, and wraps around.
     checkpoints: u32,
     /// This is set from startup until a clean close.
     pub(super) needs_wal: bool,
@@ -30,9 +34,9 @@ pub(super) struct Generation {
 
 /// How the generation in a WAL relates to that of the database file.
 pub(super) enum WalRelation {
-    /// The WAL was started after the file's last checkpoint.
+    /// The WAL has the next count, as in step 4.
     Next,
-    /// Both have the same count. A checkpoint may have been interrupted, or there is no WAL.
+    /// Both have the same count, as in every other step. A checkpoint may have been interrupted.
     Same,
     /// The WAL belongs to another store or backup.
     Unrelated,
@@ -83,8 +87,9 @@ impl Generation {
     }
 
     /// Compares this generation, which is the file's, with the one read through the `wal`. The
-    /// WAL's flag is ignored, because it changes before the file's does.
+    /// flags need not be equal, because they differ in steps 2 and 5.
     pub(super) fn relation_of(self, wal: Self) -> WalRelation {
+        // The count advances only in step 4, when the file already has the flag.
         if self.needs_wal && wal.checkpoints == self.next().checkpoints {
             WalRelation::Next
         } else if wal.checkpoints == self.checkpoints {

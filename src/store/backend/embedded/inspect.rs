@@ -116,14 +116,14 @@ fn check_file(path: &Path, max_size: u64) -> Result<Finding, FileError> {
         return Ok(Finding::warning(check, message, remedy));
     }
 
-    let usage = describe_usage(&metadata, &wal_path)?;
+    let in_use = describe_whether_in_use(&metadata, &wal_path)?;
     let max_mib = max_size / MIB;
-    let message = format!("{location}, {size} (store.max_size is {max_mib} MiB), {usage}");
+    let message = format!("{location}, {size} (store.max_size is {max_mib} MiB), {in_use}");
     Ok(Finding::ok(check, message))
 }
 
 /// Says whether an instance is using the database file that has this `metadata`.
-fn describe_usage(metadata: &fs::Metadata, wal_path: &Path) -> io::Result<String> {
+fn describe_whether_in_use(metadata: &fs::Metadata, wal_path: &Path) -> io::Result<String> {
     let Some(is_in_use) = is_locked(metadata) else {
         return Ok("cannot determine whether it is in use".to_owned());
     };

@@ -1,15 +1,18 @@
 //! Checks that the database and its write-ahead log (WAL) are complete and belong together.
 //!
 //! The WAL consists of *frames*, each a copy of one page. A *checkpoint* copies them into the
-//! database file, after which the WAL starts again. Both files contain a [`Generation`]: a count of
-//! checkpoints, and a flag that says whether the database file needs its WAL.
+//! database file, after which the WAL starts again.
+//!
+//! oncegate writes a [`Generation`] into both files, as SQLite's `user_version`. It consists of a
+//! count of checkpoints and the flag `needs_wal`, which is set from startup until a clean close.
+//! The WAL's count is equal to that of its database file, or one higher.
 //!
 //! SQLite tolerates three faults that would silently lose claims:
 //!
 //! | SQLite | Detected by |
 //! |---|---|
-//! | Treats a missing WAL as empty | The flag |
-//! | Applies any WAL that it finds | Comparing the two counts |
+//! | Treats a missing WAL as empty | `needs_wal` in the database file |
+//! | Applies a WAL of another database | Comparing the two counts of checkpoints |
 //! | Stops reading a WAL at the first damaged frame | Counting the commits after that frame |
 //!
 //! [`check_header`] runs before SQLite opens the files, and [`Header::check_contents`] afterwards.
@@ -27,7 +30,8 @@ use super::{
 /// The size of a database page in bytes.
 pub(super) const PAGE_SIZE: u64 = 4096;
 
-/// SQLite's `application_id`: a fixed prefix, and the oldest format version that can use the file.
+/// SQLite's `application_id`: a fixed prefix, and a format version. A file with any other version
+/// is refused.
 pub(super) const APPLICATION_ID: [u8; 4] = [b'o', b'c', b'g', 1];
 
 /// Larger databases are not scanned for damaged pages, because that would delay startup.
@@ -51,9 +55,9 @@ const FRAME_HEADER_LEN: usize = 24;
 const FRAME_DATABASE_SIZE: Range<usize> = 4..8;
 const FRAME_SALT: Range<usize> = 8..16;
 
-/// The state of the database file without its WAL.
+/// What the database file says about itself, before SQLite applies the WAL.
 pub(super) struct Header {
-    generation: Generation,
+    file_generation: Generation,
     /// The length of the file in bytes, according to its header.
     expected_len: u64,
     actual_len: u64,
@@ -79,15 +83,16 @@ pub(super) fn check_header(file: &File, wal_path: &Path) -> Result<Header, FileE
     let user_version = i32::from_be_bytes(field(USER_VERSION_OFFSET));
     let page_count = u32::from_be_bytes(field(PAGE_COUNT_OFFSET));
     let header = Header {
-        generation: Generation::from_user_version(user_version),
+        file_generation: Generation::from_user_version(user_version),
         expected_len: u64::from(page_count) * PAGE_SIZE,
         actual_len: file.metadata()?.len(),
     };
 
     if is_missing_or_empty(wal_path)? {
-        if header.generation.needs_wal {
+        if header.file_generation.needs_wal {
             return Err(FileError::MissingWal(wal_path.to_owned()));
         }
+        // Without a WAL, every page must be in the file.
         header.check_length()?;
     }
     Ok(header)
@@ -100,16 +105,21 @@ impl Header {
         connection: &Connection,
         wal_path: &Path,
     ) -> Result<Generation, FileError> {
+        // SQLite reads through the WAL, so this is the WAL's generation if there is a WAL.
         let user_version = connection.pragma_query_one(None, "user_version")?;
         let current = Generation::from_user_version(user_version);
-        match self.generation.relation_of(current) {
+
+        match self.file_generation.relation_of(current) {
+            // The WAL's count is one higher. It started after a checkpoint had finished, so the
+            // file must have its full length.
             WalRelation::Next => self.check_length()?,
-            // An interrupted checkpoint may not have extended the file yet, so it may be short.
+            // The counts are equal, so a crash may have interrupted a checkpoint. The file may then
+            // be shorter than its header says, and the WAL still has the missing pages.
             WalRelation::Same => {}
             WalRelation::Unrelated => return Err(FileError::WrongWal(wal_path.to_owned())),
         }
 
-        if self.generation.needs_wal {
+        if self.file_generation.needs_wal {
             check_wal(connection, wal_path)?;
         }
         if self.actual_len <= MAX_SCANNED_BYTES {
@@ -118,6 +128,7 @@ impl Header {
         Ok(current)
     }
 
+    /// Fails if the file is shorter than its header says.
     fn check_length(&self) -> Result<(), FileError> {
         if self.actual_len < self.expected_len {
             let damage = format!(
@@ -151,7 +162,7 @@ fn check_wal(connection: &Connection, wal_path: &Path) -> Result<(), FileError> 
     Ok(())
 }
 
-/// Returns the number of committed frames in the WAL.
+/// Returns the number of committed frames that SQLite has accepted from the WAL.
 pub(super) fn wal_frames(connection: &Connection) -> rusqlite::Result<u32> {
     // This mode makes no checkpoint. The second column of the result is the number of frames.
     connection
@@ -162,10 +173,12 @@ pub(super) fn wal_frames(connection: &Connection) -> rusqlite::Result<u32> {
 /// Returns whether the WAL's header is invalid, or SQLite discarded an acknowledged commit when it
 /// accepted only the first `valid_frames`.
 ///
-/// This counts the commits after those frames. A power loss can leave the last commit incomplete,
-/// but that one was never acknowledged, so one discarded commit is accepted. Each commit is synced
-/// before the next begins. If there are two, the first was therefore complete, and has been damaged
-/// since.
+/// This counts the commits that follow those frames:
+///
+/// - One is harmless. A power loss can leave the last commit incomplete, but that commit was never
+///   acknowledged.
+/// - Two or more are damage. Each commit is synced before the next begins, so the first of them was
+///   once complete.
 fn is_wal_damaged(wal: &File, valid_frames: u32) -> io::Result<bool> {
     const FRAME_LEN: u64 = FRAME_HEADER_LEN as u64 + PAGE_SIZE;
 
@@ -196,7 +209,7 @@ fn is_wal_header_valid(header: &[u8; WAL_HEADER_LEN]) -> bool {
         return false;
     }
 
-    // The lowest bit of the next byte selects the byte order of the checksummed words.
+    // The lowest bit of the byte after `WAL_MAGIC` selects the byte order of the checksummed words.
     let is_big_endian = header[WAL_MAGIC.len()] & 1 == 1;
     let decode_word = if is_big_endian {
         u32::from_be_bytes

@@ -1,8 +1,11 @@
 //! The schema of the embedded store, and its queries.
 //!
-//! An encoded record is *large* above [`HEAD_LEN`] bytes. A large one is split into two columns:
-//! the `head`, which is enough to decode everything but the response, and the `tail`. Any other
-//! record is all in `head`. To *sweep* is to delete the expired records.
+//! A row of up to [`HEAD_LEN`] bytes (16 KiB) is stored whole in the column `head`. A longer one is
+//! *large*, and is split so that a query can skip its response. `head` then has only the first
+//! `codec::SUMMARY_LEN` bytes (4 KiB), which are enough to decode everything but the response, and
+//! `tail` has the rest.
+//!
+//! To *sweep* is to delete the expired records.
 
 use std::time::Duration;
 
@@ -13,6 +16,8 @@ use rusqlite::{Connection, OptionalExtension, Result, ffi, params};
 use super::clock::ClockSample;
 use crate::store::backend::{HEAD_LEN, Row, Selection};
 
+/// The statements that create the tables.
+///
 /// Record IDs are random, so a table ordered by ID would write a different page for every change.
 /// `records` is in insertion (rowid) order instead: concurrent requests share its last pages, and
 /// only the ID index is written at random, once per record.
@@ -20,7 +25,8 @@ use crate::store::backend::{HEAD_LEN, Row, Selection};
 /// Times are on the store's clock, in nanoseconds unless noted. Queries name their columns, so that
 /// a later release can add some.
 ///
-/// SQLite stores each `CREATE` statement as it is written, so its layout is part of the file.
+/// SQLite stores the text of each `CREATE` statement, so reformatting one changes new database
+/// files.
 pub(super) const SCHEMA: &str = "
     CREATE TABLE records (
         id         BLOB NOT NULL UNIQUE,
@@ -39,7 +45,7 @@ pub(super) const SCHEMA: &str = "
 ";
 
 /// Selects the claimed rows. The first condition is redundant, but SQLite needs it to use the
-/// partial index.
+/// partial index `unresolved`. [`to_entry`] explains the columns.
 pub(super) const OPEN_CLAIMS: &str = "
     SELECT id, updated_at, head, length(tail), NULL
     FROM records
@@ -49,22 +55,21 @@ pub(super) const OPEN_CLAIMS: &str = "
 /// it.
 const MAX_SWEPT_BYTES: i64 = 8 << 20;
 
-/// How much of a large row to read. It is split into a head and a tail, so that writes and listings
-/// skip its response.
+/// How much of a large row to read. Any other row is always read whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Load {
     Head,
     Full,
 }
 
-/// A row of the table `records`.
+/// One result of a query on the table `records`.
 pub(super) struct Entry {
     pub(super) id: RecordId,
     /// This is `None` if the record has expired, but has not been deleted yet.
     pub(super) row: Option<Row>,
 }
 
-/// Returns whether the [`SCHEMA`] has been created.
+/// Returns whether the tables of [`SCHEMA`] exist.
 pub(super) fn exist(connection: &Connection) -> Result<bool> {
     let mut statement = connection.prepare("SELECT 1 FROM sqlite_schema")?;
     statement.exists([])
@@ -89,7 +94,8 @@ pub(super) fn get(
     Ok(entry.and_then(|entry| entry.row))
 }
 
-/// Returns the heads of up to `limit` rows in ID order, starting after `after`.
+/// Returns the heads of up to `limit` rows in ID order, starting after `after`. [`to_entry`]
+/// explains the columns.
 pub(super) fn list(
     connection: &Connection,
     which: Selection,
@@ -142,10 +148,11 @@ fn to_entry(columns: &rusqlite::Row<'_>, now: StoreTime) -> Result<Entry> {
     let tail_len: Option<u32> = columns.get(3)?;
     let tail = columns.get_ref(4)?.as_blob_or_null()?.unwrap_or_default();
 
+    // `idle` is the time since the last write.
     let idle = now.since(updated_at);
     let is_expired = match codec::decode_header(&id, head) {
         Ok(header) => idle >= header.retention,
-        // An unreadable row blocks its key until it is swept.
+        // An unreadable row is never treated as absent. It blocks its key until it is deleted.
         Err(_) => false,
     };
     if is_expired {
@@ -179,6 +186,8 @@ pub(super) fn put(
         Ok(header) => (header.phase, header.retention),
         Err(_) => (RecordPhase::Unknown, codec::UNREADABLE_RETENTION),
     };
+    // A header alone gives every claim the phase `Running`, because expiry depends on the time. The
+    // other stored phases are written by name, as `unknown` or `completed`.
     let state: &str = if phase == RecordPhase::Running {
         "claimed"
     } else {
@@ -190,8 +199,8 @@ pub(super) fn put(
     // The extra second rounds up, so that the sweep never deletes a record early.
     let expires_at = to_seconds(retention_end).saturating_add(1);
 
-    // Only a large record is split. Its head keeps just the prefix that a listing needs to decode.
-    let (head, tail) = if row.len() > HEAD_LEN {
+    let is_large = row.len() > HEAD_LEN;
+    let (head, tail) = if is_large {
         let (head, tail) = row.split_at(codec::SUMMARY_LEN);
         (head, Some(tail))
     } else {
@@ -242,8 +251,9 @@ pub(super) fn expired(
     Ok(ids)
 }
 
-/// Deletes a row that [`expired`] returned. Fails if the ID index lacks it, because sweeping would
-/// never finish.
+/// Deletes a row that [`expired`] returned. If nothing is deleted, the index by expiry has a row
+/// that the ID index lacks. That is reported as corruption, because the sweep would otherwise find
+/// the same row forever.
 pub(super) fn delete_expired(connection: &Connection, id: &RecordId) -> Result<()> {
     delete(connection, id)?;
 
@@ -254,7 +264,8 @@ pub(super) fn delete_expired(connection: &Connection, id: &RecordId) -> Result<(
     Ok(())
 }
 
-/// Returns the store's clock as of the last commit.
+/// Returns the store's clock as of the last commit. SQLite's integers are signed, so `boot_id` is
+/// stored as the `i64` with the same bits.
 pub(super) fn clock(connection: &Connection) -> Result<ClockSample> {
     connection.query_row(
         "SELECT time, boot_id, since_boot FROM clock",

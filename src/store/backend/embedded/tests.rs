@@ -318,6 +318,7 @@ fn commits_are_synced_to_a_write_ahead_log() {
         let journal_mode: String = connection.pragma_query_one(None, "journal_mode").unwrap();
         assert_eq!(journal_mode, "wal", "{case}");
         assert_eq!(number("synchronous"), SYNCHRONOUS_FULL, "{case}");
+        // The store runs its own checkpoints, because SQLite's automatic ones ignore I/O errors.
         assert_eq!(number("wal_autocheckpoint"), 0, "{case}");
 
         let file_count = fs::read_dir(&dir).unwrap().count();
@@ -492,6 +493,8 @@ async fn store_time_ignores_backward_clock_jump() {
 #[tokio::test]
 async fn forward_clock_jump_between_restarts_expires_nothing() {
     let dir = tempdir().unwrap();
+    // Every open reports the same boot ID, so the store can measure its downtime without the wall
+    // clock.
     let open_without_reboot = |wall| {
         let startup = StartupTime {
             wall,
@@ -644,6 +647,7 @@ async fn sweep_keeps_a_claim_that_replaces_an_expired_record() {
 
     let database = open_database(&dir);
     assert_eq!(count_rows(&database), 1);
+    // The claim has survived the sweep, and recovery has made it unknown.
     let store = start(database);
     assert_eq!(state(&store, 5).await, Some(LEASE_EXPIRED));
 }

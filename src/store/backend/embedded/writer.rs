@@ -6,7 +6,7 @@
 //! 1. Wait for a command, and check the files and the free space if that is due.
 //! 2. Evaluate the waiting commands against the committed state. A write whose precondition holds
 //!    is *staged* in memory. Every other command gets its reply at once, so a replay does not wait
-//!    for a sync.
+//!    for the disk.
 //! 3. Commit the staged writes, and *sweep*: delete some expired records in the same transaction.
 //! 4. Reply to the staged writes.
 //!
@@ -67,7 +67,8 @@ pub(super) type ReplyReceiver<T> = oneshot::Receiver<Result<T, StoreError>>;
 pub(super) enum Command {
     /// A conditional write of a record. If it is applied, it is committed with its batch.
     Write(Box<WriteRequest>),
-    /// Any other operation. It does not wait for the batch, and sends its own reply.
+    /// Any other operation, such as [`Writer::read`]. It does not wait for the batch, and sends its
+    /// own reply.
     Immediate(Box<dyn FnOnce(&mut Writer) + Send>),
 }
 
@@ -85,17 +86,18 @@ pub(super) struct WriteRequest {
     reply_to: ReplySender<Written>,
 }
 
-/// Whether a write starts an execution. Only such a write is rejected for lack of time or space,
-/// which leaves the disk to the requests in flight.
+/// Whether a write starts an execution. Only such a write is rejected for lack of time or space, so
+/// that running executions can still store their outcomes.
 #[derive(Clone, Copy)]
 pub(super) enum Purpose {
-    /// A claim or takeover. It is rejected if it is still queued at its `deadline`.
+    /// A claim or takeover. It is rejected if it is still queued at its `deadline`, which is
+    /// shortly before its caller times out. The caller thus learns that it was not written.
     Claim { deadline: Instant },
     /// Any other write.
     Other,
 }
 
-/// A [`When`] that owns its data.
+/// A [`When`], the precondition of a write, that owns its data.
 enum OwnedWhen {
     Matches(Predicate),
     HasHead(Vec<u8>),
@@ -144,7 +146,7 @@ struct Batch {
 struct StagedChange {
     /// The encoded record, or `None` to delete the row.
     row: Option<Bytes>,
-    /// The time at which the write's precondition held.
+    /// The time at which the write's precondition held. It is stored as the time of the write.
     time: StoreTime,
 }
 
@@ -227,8 +229,8 @@ impl Writer {
                 last_maintenance = Instant::now();
             }
 
-            // A failed commit or a panic drops the batch's reply channels.
-            // `EmbeddedBackend::wait_for` reports that to the callers as `Indeterminate`.
+            // A failed commit or a panic drops the batch's reply channels. Their receiver,
+            // `EmbeddedBackend::wait_for`, turns a closed channel into `Indeterminate`.
             let result = catch_unwind(AssertUnwindSafe(|| self.run_batch(&mut backlog, queue)));
             match result {
                 Ok(Ok(())) => {}
@@ -295,7 +297,7 @@ impl Writer {
     }
 
     /// Adds the request's change to `batch`, and records its tombstone, if any. Replies at once if
-    /// the write is refused or fails. Drops a claim whose caller has gone.
+    /// the write conflicts or fails. Drops a claim whose caller has gone.
     fn stage_write(&mut self, request: WriteRequest, batch: &mut Batch) {
         // A claim whose caller has gone would only expire into an unknown outcome. Other writes are
         // still useful.
@@ -380,15 +382,15 @@ impl Writer {
     }
 
     /// Commits the batch along with some deletions of expired records, then sends its replies.
-    /// Makes a checkpoint afterwards if one is due. A frozen writer commits nothing, and rejects
-    /// every write.
+    /// Afterwards, it copies the write-ahead log into the store file (a checkpoint) if that is due.
+    /// A frozen writer commits nothing, and rejects every staged write.
     fn commit(&mut self, batch: Batch) -> rusqlite::Result<()> {
         let Batch {
             changes, replies, ..
         } = batch;
         if let Some(reason) = &self.frozen_because {
             for reply in replies {
-                let _ = reply.reply_to.send(Err(frozen(reason)));
+                let _ = reply.reply_to.send(Err(frozen_error(reason)));
             }
             return Ok(());
         }
@@ -442,8 +444,8 @@ impl Writer {
         after: Option<RecordId>,
         limit: usize,
     ) -> Result<ListStep, StoreError> {
-        // An extra row shows that more follow.
         let now = self.database.clock.now();
+        // One extra row is requested, which shows whether more follow.
         let mut entries = tables::list(&self.database.connection, which, after, limit + 1, now)
             .map_err(|error| self.freeze_after("read", &error))?;
 
@@ -455,6 +457,7 @@ impl Writer {
 
         let mut records = Vec::new();
         for entry in entries {
+            // An expired entry has no row.
             if let Some(row) = entry.row {
                 records.push((entry.id, row));
             }
@@ -465,7 +468,8 @@ impl Writer {
         })
     }
 
-    /// See [`Backend::swap_settings`](crate::store::Backend::swap_settings).
+    /// Stores the ID settings `new`, if given, provided that the stored ones equal `expected`.
+    /// Returns those that are stored afterwards. The change is committed at once, not in a batch.
     pub(super) fn swap_settings(
         &mut self,
         expected: Option<Bytes>,
@@ -494,13 +498,13 @@ impl Writer {
     /// Fails if the writer is frozen.
     pub(super) fn check_writable(&self) -> Result<(), StoreError> {
         match &self.frozen_because {
-            Some(reason) => Err(frozen(reason)),
+            Some(reason) => Err(frozen_error(reason)),
             None => Ok(()),
         }
     }
 
-    /// Freezes the writer if a file was removed or replaced, because the next process would not see
-    /// further claims.
+    /// Freezes the writer if the store file or its write-ahead log was removed or replaced. Writes
+    /// would still succeed on the open file, but the next process would not see them.
     fn freeze_if_file_is_gone(&mut self) {
         if !self.database.files.has_database() {
             self.freeze("the file was removed or replaced while it was open");
@@ -508,7 +512,7 @@ impl Writer {
         }
 
         if self.frozen_because.is_none() && !self.database.files.has_wal() {
-            // The open descriptor still works, so the log's contents can be saved.
+            // The log is still open, so `detach_wal` can copy its commits into the store file.
             if let Err(error) = self.database.detach_wal() {
                 tracing::error!("cannot copy the write-ahead log into the store file: {error}");
             }
@@ -516,9 +520,9 @@ impl Writer {
         }
     }
 
-    /// Freezes the writer, and returns [`StoreError::Indeterminate`] for the caller whose `action`
-    /// failed. The operation reached the file, but has no usable result. Later writes get
-    /// [`StoreError::Frozen`].
+    /// Freezes the writer after the failure of an immediate command, and returns that command's
+    /// error. It is [`StoreError::Indeterminate`] even for a read, because the command was
+    /// attempted and has no usable result. `action` is a verb for the message.
     fn freeze_after(&mut self, action: &str, error: &rusqlite::Error) -> StoreError {
         let message = format!("cannot {action} the store file: {error}");
         self.freeze(&message);
@@ -542,6 +546,6 @@ impl Writer {
 }
 
 /// Returns the error for a write that was not attempted, because the writer is frozen.
-fn frozen(reason: &str) -> StoreError {
+fn frozen_error(reason: &str) -> StoreError {
     StoreError::Frozen(format!("the store file cannot be written: {reason}"))
 }

@@ -92,7 +92,8 @@ impl Batcher {
                 Err(_) => {
                     let was_queued = shared.queue.lock().remove(ticket).is_some();
                     if was_queued {
-                        // The write was never sent, so it certainly is not applied.
+                        // The write was never sent, so it certainly is not applied. It is
+                        // reported like any operation that got no connection in time.
                         return Err(shared.pool.no_connection_error());
                     }
                     // The write has been sent, and its batch has a timeout of its own.
@@ -227,6 +228,8 @@ impl Shared {
             (&replicate, Type::BOOL_ARRAY),
             (&tombstone, Type::BOOL_ARRAY),
         ];
+
+        // A large batch is allowed more time.
         let size = writes.iter().map(Write::size).sum();
         session.query_sized(WRITE, params, size).await
     }
@@ -262,13 +265,14 @@ fn per_new_row<'w, T>(writes: &'w [Write], value: impl Fn(&'w Columns) -> T) -> 
 struct Write {
     id: RecordId,
     kind: WriteKind,
-    /// The names of the phases that match, separated by spaces.
+    /// The phases that the record may be in, such as absent or completed, separated by spaces.
     if_phases: String,
     /// The token that an existing record must have, or `None` for any.
     if_token: Option<ClaimToken>,
     /// The least time for which the outcome must have been unknown. Zero sets no minimum.
     if_unknown_for: Duration,
-    /// The first bytes that the record must have. If set, it replaces the other conditions.
+    /// The first bytes that the record must have. This replaces the other conditions when an
+    /// unreadable record is deleted, because its phase and token cannot be trusted.
     if_head: Option<Vec<u8>>,
     /// `None` deletes the record.
     new_row: Option<Columns>,

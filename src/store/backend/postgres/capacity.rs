@@ -29,13 +29,10 @@ const MIN_TEST_SIZE: usize = 1 << 20;
 /// The least time between two test writes.
 const TEST_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Sets the resolution of the size estimate, which `oncegate.estimate_size` makes from a sample of
-/// rows.
-///
-/// A *step* is `store.max_size` divided by this number. The sample has at most about one row for
-/// each step of stored bytes. With a limit of 1 GiB, that is one row per 64 KiB, so the estimate
-/// reads almost nothing in a nearly empty store.
-const STEPS_PER_LIMIT: u64 = 16_384;
+/// `oncegate.estimate_size` reads a sample of the rows, each of which stands for at least
+/// `store.max_size` divided by this number. With a limit of 1 GiB, it reads at most about one row
+/// per 64 KiB of records, and so almost nothing in a nearly empty store.
+const SAMPLE_RESOLUTION: u64 = 16_384;
 
 /// The time limit of the statements here, unless `store.timeout` is longer. No request waits for
 /// them.
@@ -131,8 +128,8 @@ impl Capacity {
 
     /// Returns the approximate size of all records in bytes.
     async fn estimate_size(&self, pool: &Pool, time_limit: Duration) -> Result<u64, StoreError> {
-        let step = (self.max_size / STEPS_PER_LIMIT) as f64;
-        let params: &Params<'_> = &[(&step, Type::FLOAT8)];
+        let min_bytes_per_sample = (self.max_size / SAMPLE_RESOLUTION) as f64;
+        let params: &Params<'_> = &[(&min_bytes_per_sample, Type::FLOAT8)];
 
         let session = pool.get().await?;
         let rows = session

@@ -43,25 +43,25 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The idle time before a TCP keepalive is sent, so that firewalls do not drop the connection.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 
-/// How a new connection treats the schema.
+/// How a new connection treats the schema `oncegate`, which holds the store's tables.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Schema {
-    /// Create it if it is missing, and check it.
+    /// Creates it if it is missing, and checks it.
     Create,
-    /// Leave it to the caller.
+    /// Neither creates nor checks it. Diagnostics use this, because they must change nothing.
     Ignore,
 }
 
 /// An open connection. Dropping it closes the socket, even if a statement is running.
 pub(super) struct Connection {
     pub(super) client: Client,
-    /// The state of the server when the connection was opened.
+    /// The version, settings and schema that the server had when the connection was opened.
     pub(super) server: Server,
     warning: LatestWarning,
     _task: AbortOnDropHandle<()>,
 }
 
-/// The latest warning from the server.
+/// The latest `WARNING` notice from the server. The task that drives the connection writes it.
 type LatestWarning = Arc<Mutex<Option<String>>>;
 
 /// A connection whose server has accepted the login, but has not been checked.
@@ -95,7 +95,7 @@ pub(super) struct Connector {
     has_seen_schema: AtomicBool,
     /// The index of the host that worked last. It is tried first, so a dead host does not delay
     /// every connection.
-    primary: AtomicUsize,
+    last_working_host: AtomicUsize,
 }
 
 impl Connector {
@@ -112,7 +112,7 @@ impl Connector {
             credentials: settings.rotation.url.clone(),
             schema,
             has_seen_schema: AtomicBool::new(false),
-            primary: AtomicUsize::new(0),
+            last_working_host: AtomicUsize::new(0),
         })
     }
 
@@ -124,11 +124,11 @@ impl Connector {
             .credentials
             .candidates(&self.address.credentials, self.timeout)
             .await;
-        let default_limit = CONNECT_TIMEOUT.max(self.timeout);
-        let limit = self.address.connect_timeout.unwrap_or(default_limit);
+        let default_timeout = CONNECT_TIMEOUT.max(self.timeout);
+        let limit = self.address.connect_timeout.unwrap_or(default_timeout);
 
         let hosts = &self.address.hosts;
-        let first = self.primary.load(Relaxed);
+        let first = self.last_working_host.load(Relaxed);
         let mut messages = Vec::new();
         let mut causes = Vec::new();
         for offset in 0..hosts.len() {
@@ -138,7 +138,7 @@ impl Connector {
             let attempt = timeout(limit, self.connect_to(host, *port, &candidates)).await;
             let error = match attempt {
                 Ok(Ok(connection)) => {
-                    self.primary.store(index, Relaxed);
+                    self.last_working_host.store(index, Relaxed);
                     return Ok(connection);
                 }
                 Ok(Err(error)) => error,
@@ -150,7 +150,8 @@ impl Connector {
             causes.push(error.cause);
         }
 
-        // The causes are ordered so that the most significant one is the least.
+        // The message names every host, but the error has only one cause. `Cause` declares its
+        // variants in order of precedence, so the minimum is the one to report.
         let cause = causes.into_iter().min().unwrap_or(Cause::Unusable);
         Err(ConnectError::new(cause, messages.join(". ")))
     }
@@ -202,8 +203,8 @@ impl Connector {
         Err(rejection)
     }
 
-    /// Logs in. As in libpq, the modes `allow` and `prefer` try the other transport if TLS fails or
-    /// `pg_hba.conf` rejects their first choice.
+    /// Logs in with `credentials`. As in libpq, `sslmode=allow` and `sslmode=prefer` try the other
+    /// transport if TLS fails, or if the server's `pg_hba.conf` rejects their first choice.
     async fn log_in(
         &self,
         host: &str,
@@ -233,7 +234,8 @@ impl Connector {
         };
 
         // Reporting that the server also rejects plain text would hide why TLS failed.
-        if transports.first == Negotiation::Prefer && is_rejected_by_pg_hba(&second_error) {
+        let tried_tls_first = transports.first == Negotiation::Prefer;
+        if tried_tls_first && is_rejected_by_pg_hba(&second_error) {
             return Err(classify(&first_error));
         }
         Err(classify(&second_error))
@@ -298,9 +300,9 @@ impl Connector {
             return Err(ConnectError::new(Cause::Unusable, refusal));
         }
 
-        // A read-only server can still serve replays, so it is accepted, with three exceptions:
-        // `store.url` demands a writable server, another host may now be the primary, or the tables
-        // have yet to be created.
+        // A primary can be read-only too, through `default_transaction_read_only`. It can still
+        // serve replays, so it is accepted, with three exceptions: `store.url` demands a writable
+        // server, another host may now be the primary, or the tables have yet to be created.
         let has_other_hosts = self.address.hosts.len() > 1;
         let needs_writes = self.address.requires_writes || has_other_hosts || !server.has_tables();
         if server.is_read_only && needs_writes {
@@ -342,6 +344,7 @@ async fn describe_server(client: &Client) -> Result<Server, ConnectError> {
 async fn create_schema(client: &Client, before: &Server) -> Result<Server, ConnectError> {
     let created = client.batch_execute(&before.create_schema_sql()).await;
     if created.is_err() {
+        // The failed transaction is still open, and would make the next query fail.
         let rolled_back = client.batch_execute("ROLLBACK").await;
         rolled_back.map_err(|error| classify(&error))?;
     }
@@ -400,7 +403,7 @@ impl Transports {
 
 /// Returns whether a login that failed with `transport` might succeed with the other one.
 fn is_transport_error(error: &Error, transport: Negotiation) -> bool {
-    // A pooler that insists on TLS reports a protocol violation.
+    // A connection pooler, such as PgBouncer, that insists on TLS reports a protocol violation.
     let pooler_requires_tls =
         transport == Negotiation::Disable && error.code() == Some(&SqlState::PROTOCOL_VIOLATION);
     tls::find_tls_error(error).is_some() || is_rejected_by_pg_hba(error) || pooler_requires_tls

@@ -15,15 +15,16 @@ pub(super) struct ConnectError {
     pub(super) message: String,
 }
 
-/// The kind of a [`ConnectError`]. If several hosts fail, the earliest variant is reported.
+/// The kind of a [`ConnectError`]. If several hosts fail, the cause that is declared first here is
+/// reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Cause {
     /// The server rejected the login or the TLS handshake.
     Rejected,
     /// The server takes no connections for now, for example because it has too many.
     Busy,
-    /// The server did not reply. This precedes the causes below, which a standby also gives,
-    /// because the host that is down may be the primary, and may come back.
+    /// The server did not reply. This precedes `ReadOnly` and `Unusable`, which may come from a
+    /// standby while the primary is down, because the primary may come back.
     Unreachable,
     /// The server is read-only, and another one may be or become the primary.
     ReadOnly,

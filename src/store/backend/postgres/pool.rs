@@ -186,6 +186,7 @@ impl Pool {
         if state == SqlState::DISK_FULL {
             return StoreError::Suspended(SuspendReason::Full);
         }
+        // `Refused` says that the statement had no effect. `Indeterminate` leaves that open.
         match class {
             Some(
                 INVALID_TRANSACTION_STATE
@@ -287,7 +288,7 @@ struct Problems {
     connect_error: Option<ConnectError>,
     /// Whether the server of the latest connection could lose records in a failover.
     has_failover_risk: bool,
-    /// Limits the warnings about failed statements.
+    /// Limits the warnings about failed statements to one in 10 seconds.
     failure_log: LogLimiter<10>,
 }
 

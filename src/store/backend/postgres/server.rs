@@ -3,6 +3,10 @@
 //!
 //! A check can find two kinds of problem. A *refusal* means that the server must not be used at
 //! all. A *write obstacle* only prevents writes for now.
+//!
+//! The *schema* is oncegate's tables and functions. They are in the SQL schema `oncegate`, which
+//! PostgreSQL's catalogs, and the names here, call a *namespace*. It is unrelated to
+//! `store.namespace`.
 
 use serde::Deserialize;
 use tokio_postgres::SimpleQueryMessage;
@@ -13,7 +17,8 @@ use crate::store::StoreError;
 /// Describes the server and the schema as one JSON object, with the fields of [`Server`].
 ///
 /// It reads only catalogs, so it works whatever the schema contains and waits for no table lock.
-/// Sent as one simple query, the two statements form one transaction, also through a pooler.
+/// Sent as one simple query, the two statements form one transaction, so `SET LOCAL` applies to the
+/// `SELECT` even through a connection pooler.
 ///
 /// The aliases are `n` for the schema, `r` and `s` for the tables `records` and `settings`, and `f`
 /// for the seven functions in `schema.sql`. The outer joins start from the single row `one`, so

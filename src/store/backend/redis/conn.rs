@@ -3,17 +3,19 @@
 //!
 //! | Connection | Carries |
 //! |---|---|
-//! | Small | Most commands, unless the current thread has a connection of its own. |
 //! | One per worker thread | That worker's small commands, to avoid waking another thread. |
-//! | Large | Records over `HEAD_LEN` (16 KiB), which would delay small commands. |
+//! | Small | The small commands of all threads that have no connection of their own. |
+//! | Large | Transfers of records over 16 KiB, which would delay small commands. |
 //! | Replica wait | `WAIT`, which blocks its connection. Only with `store.wait_replicas`. |
 //!
-//! All connections must report the same `run_id`, which identifies the server process. An address
-//! can switch to another server at any time. A write could then go to the old server and its `WAIT`
-//! to the new one, whose replicas may not have that write.
+//! An address can switch to another server while the connections are being opened. A write could
+//! then go to the old server and its `WAIT` to the new one, whose replicas may not have that write.
+//! All connections must therefore report the same `run_id`, which identifies the server process.
 //!
-//! Each connection has a *driver*, the task that performs its I/O. A *heartbeat* is a periodic
-//! `PING` that detects a connection that is open but no longer gets replies.
+//! [`Drivers`] is the set of background tasks behind the connections. They perform the I/O, wait
+//! for replicas, and send the workers' *heartbeats*: periodic `PING`s that detect a connection that
+//! is open but no longer gets replies. When any of these tasks exits, all of the node's connections
+//! are replaced.
 
 mod batching;
 pub(super) mod connect;
@@ -83,13 +85,14 @@ pub(super) struct NodeConnections {
     pub(super) endpoint: RedisEndpoint,
     /// The ID of the server process, or an empty string if `INFO` omits it.
     pub(super) run_id: String,
-    small: SharedConnection,
-    large: SharedConnection,
+    small: BatchedConnection,
+    large: BatchedConnection,
     /// Each worker's replacement for `small`, or `None` if it could not connect.
-    per_worker: Vec<Option<SharedConnection>>,
+    per_worker: Vec<Option<BatchedConnection>>,
     /// `None` unless `store.wait_replicas` is set.
     replicas: Option<ReplicaWaitQueue>,
-    /// Why Redis accepts only reads, if the last check of the server found that it does.
+    /// The error with which Redis rejects writes, or `None` if it accepts them. The periodic checks
+    /// in the `preflight` module find it out.
     write_error: Mutex<Option<String>>,
 }
 
@@ -101,8 +104,8 @@ impl NodeConnections {
         options: &ConnectOptions,
     ) -> Result<(Self, Drivers), RedisError> {
         let mut drivers = Drivers::new();
-        let small = SharedConnection::open(endpoint, options, &mut drivers).await?;
-        let large = SharedConnection::open(endpoint, options, &mut drivers).await?;
+        let small = BatchedConnection::open(endpoint, options, &mut drivers).await?;
+        let large = BatchedConnection::open(endpoint, options, &mut drivers).await?;
 
         let info: String = query(&small.connection, &cmd("INFO"), options).await?;
         let run_id = info_field(&info, "run_id").unwrap_or_default();
@@ -142,23 +145,23 @@ impl NodeConnections {
         size: Size,
         commands: &Pipeline,
     ) -> Result<Vec<Value>, RedisError> {
-        let shared = match size {
+        let batched = match size {
             Size::Small => self.current_worker_connection().unwrap_or(&self.small),
             Size::Large => &self.large,
         };
-        shared.is_used.store(true, Ordering::Relaxed);
-        // While several operations hold this guard, the driver combines their socket writes.
-        let _in_flight = shared.batcher.enter();
+        batched.is_used.store(true, Ordering::Relaxed);
+        // While several calls hold such a guard, their socket writes are combined.
+        let _in_flight = batched.batcher.enter();
 
         let skipped_replies = 0;
-        let mut connection = shared.connection.clone();
+        let mut connection = batched.connection.clone();
         connection
             .send_packed_commands(commands, skipped_replies, commands.len())
             .await
     }
 
     /// Returns the connection of the current thread, if it is a worker that has one.
-    fn current_worker_connection(&self) -> Option<&SharedConnection> {
+    fn current_worker_connection(&self) -> Option<&BatchedConnection> {
         // Workers are numbered from 1, and all other threads have the number 0.
         let index = workers::current_index().checked_sub(1)?;
         self.per_worker.get(index)?.as_ref()
@@ -169,16 +172,18 @@ impl NodeConnections {
         self.per_worker.iter().flatten().count() as u64
     }
 
-    /// Returns the shared connection for small commands.
+    /// Returns the small connection, regardless of the current thread.
     pub(super) fn connection(&self) -> MultiplexedConnection {
         self.small.connection.clone()
     }
 
-    /// Pings the small and the large connection. Workers ping their own, so that a busy worker is
-    /// not mistaken for an outage.
+    /// Pings the small and the large connection.
+    ///
+    /// Each worker pings its own connection instead. Its I/O runs on the worker's thread, so from
+    /// here a busy worker would look like an outage of Redis.
     pub(crate) async fn ping(&self) -> Result<(), StoreError> {
-        for shared in [&self.small, &self.large] {
-            shared.ping().await.map_err(to_store_error)?;
+        for batched in [&self.small, &self.large] {
+            batched.ping().await.map_err(to_store_error)?;
         }
         Ok(())
     }
@@ -206,7 +211,7 @@ impl NodeConnections {
         self.replicas.as_ref()?.last_error()
     }
 
-    /// Returns why Redis accepts only reads, if the last preflight check found that it does.
+    /// Returns the error with which Redis rejected writes when it was last checked, if any.
     pub(crate) fn write_error(&self) -> Option<String> {
         self.write_error.lock().clone()
     }
@@ -216,16 +221,17 @@ impl NodeConnections {
     }
 }
 
-/// A connection that concurrent operations share, and its write batcher.
+/// A connection that combines the socket writes of concurrent commands, to save system calls.
 #[derive(Clone, Debug)]
-struct SharedConnection {
+struct BatchedConnection {
     connection: MultiplexedConnection,
     batcher: WriteBatcher,
-    /// Whether a command was sent since the last heartbeat.
+    /// Whether a command was sent in this heartbeat interval. It is read only for a worker's
+    /// connection, which is pinged less often while it is unused.
     is_used: Arc<AtomicBool>,
 }
 
-impl SharedConnection {
+impl BatchedConnection {
     async fn open(
         endpoint: &RedisEndpoint,
         options: &ConnectOptions,
@@ -273,21 +279,22 @@ impl SharedConnection {
 
 /// A connection whose drivers run on a worker thread.
 struct WorkerConnection {
-    shared: SharedConnection,
+    batched: BatchedConnection,
     drivers: Drivers,
 }
 
 impl WorkerConnection {
     /// Opens a connection on `worker`'s runtime.
     ///
-    /// Returns `None` if the worker is busy, connecting fails, or the server's `run_id` differs.
+    /// Returns `None` if the worker is blocked, connecting fails, or the server's `run_id` differs.
     async fn open_on(
         worker: &Handle,
         endpoint: &RedisEndpoint,
         options: &ConnectOptions,
         run_id: &str,
     ) -> Option<Self> {
-        // A worker that cannot run even an empty task in time is blocked, and is skipped.
+        // A worker that cannot run even an empty task in time is blocked. Skipping it here keeps it
+        // from delaying the whole node for the much longer `limit` below.
         let empty_task = worker.spawn(async {});
         let Ok(Ok(())) = timeout(options.timeout / 2, empty_task).await else {
             return None;
@@ -314,11 +321,12 @@ impl WorkerConnection {
         run_id: String,
     ) -> Result<Self, RedisError> {
         let mut drivers = Drivers::new();
-        let shared = SharedConnection::open(&endpoint, &options, &mut drivers).await?;
-        check_run_id(&shared.connection, &run_id, &options).await?;
+        let batched = BatchedConnection::open(&endpoint, &options, &mut drivers).await?;
+        check_run_id(&batched.connection, &run_id, &options).await?;
 
-        drivers.spawn(shared.clone().wait_until_unresponsive(options.timeout));
-        Ok(Self { shared, drivers })
+        // This task exits if the connection hangs, so that the node's connections are replaced.
+        drivers.spawn(batched.clone().wait_until_unresponsive(options.timeout));
+        Ok(Self { batched, drivers })
     }
 }
 
@@ -328,7 +336,7 @@ async fn connect_workers(
     options: &ConnectOptions,
     run_id: &str,
     node_drivers: &mut Drivers,
-) -> Vec<Option<SharedConnection>> {
+) -> Vec<Option<BatchedConnection>> {
     let attempts = options
         .workers
         .iter()
@@ -337,8 +345,8 @@ async fn connect_workers(
     let mut per_worker = Vec::new();
     for opened in join_all(attempts).await {
         let Some(WorkerConnection {
-            shared,
-            mut drivers,
+            batched,
+            drivers: mut worker_drivers,
         }) = opened
         else {
             per_worker.push(None);
@@ -348,9 +356,9 @@ async fn connect_workers(
         // This task owns the worker's drivers and exits when one of them does, so all of the
         // node's connections close together.
         node_drivers.spawn(async move {
-            drivers.join_next().await;
+            worker_drivers.join_next().await;
         });
-        per_worker.push(Some(shared));
+        per_worker.push(Some(batched));
     }
 
     if per_worker.iter().any(Option::is_none) {

@@ -8,9 +8,14 @@
 //! member. The removal of an old member can therefore be delayed, without any risk of removing that
 //! of the new claim.
 //!
-//! A set is *complete* if it lists every unresolved record of its partition. A special member, the
-//! *marker*, says so. Because the marker is in the set, a set that Redis has lost never looks
-//! complete.
+//! A member is *stale* if its record is completed or gone, or if its claim lost to an existing
+//! record. Its removal is queued, and sent with a later claim or listing. A *listing* reads the
+//! members and then their records, and also removes each member whose record is completed or gone.
+//!
+//! A set is *complete* if it has a member for every unresolved record of its partition. A special
+//! member, the *marker*, says whether it is complete or being rebuilt. Because the marker is in the
+//! set, a set that Redis has lost never looks complete. A *rebuild* scans all records, and adds
+//! members for the unresolved ones.
 //!
 //! This file adds and removes members. [`listing`] reads them, and [`rebuild`] completes the sets.
 
@@ -38,16 +43,15 @@ use super::{
 };
 use crate::store::{StoreError, backend::Row};
 
-/// The marker of a set that lists every unresolved record. Markers start with `~`, so they sort
-/// after all IDs.
+/// The marker of a complete set. Markers start with `~`, so they sort after all IDs.
 const COMPLETE: &str = "~complete";
 /// The marker of a set that a running rebuild will complete.
 const BUILDING: &str = "~building";
 /// How many queued members a claim's pipeline removes with one `ZREM`. The pipeline adds only one
 /// member, so removals keep up with additions.
 const REMOVALS_PER_COMMAND: usize = 8;
-/// The most removals that are queued for one partition. Any more are dropped, and the next listing
-/// prunes their members instead.
+/// The most removals that are queued for one partition. Any more are dropped, which leaves their
+/// members for a listing to remove.
 const MAX_QUEUED_REMOVALS: usize = 128;
 
 /// Members and markers as Redis returns them.
@@ -56,12 +60,11 @@ type RawMembers = Vec<Vec<u8>>;
 /// Updates, lists and rebuilds the index.
 pub(super) struct Index {
     router: Arc<Router>,
-    /// By partition, the members whose claim attempt found an existing record, or whose record was
-    /// resolved.
+    /// By partition, the stale members that are queued for removal.
     removals: [Mutex<Vec<Member>>; PARTITIONS],
-    /// Whether the index may lack one of this instance's claims, even though it is marked complete.
-    /// That causes a rebuild. Retrying the addition instead would cost every request a round trip
-    /// while the failure lasts.
+    /// Whether this instance has failed to add a member, so that a set may be wrongly marked as
+    /// complete. That causes a rebuild. Retrying the addition instead would cost every request a
+    /// round trip while the failure lasts.
     has_missed_claim: AtomicBool,
     /// Whether the last listing was complete and fit on one page. Only then does the next one read
     /// all sets with a single `ZUNION`, whose reply cannot be limited.
@@ -97,27 +100,30 @@ impl Index {
 
         let mut removals = self.removals[partition.number].lock();
         if removals.len() >= REMOVALS_PER_COMMAND {
-            let kept = removals.len() - REMOVALS_PER_COMMAND;
-            commands.zrem(&partition.index_key, &removals[kept..]);
-            removals.truncate(kept);
+            let batch_start = removals.len() - REMOVALS_PER_COMMAND;
+            commands.zrem(&partition.index_key, &removals[batch_start..]);
+            removals.truncate(batch_start);
         }
     }
 
     /// Checks the reply to the `ZADD` of a claim that succeeded. The reply is the number of new
     /// members, which is normally 1. An error reply means that the claim is not indexed.
     pub(super) async fn confirm_addition(&self, key: &RecordKey<'_>, reply: &Value) {
-        if *reply == Value::Int(0) {
-            // The member was in the set already, for example from an earlier attempt with the same
-            // token. A listing may have seen it while there was no record, and be about to remove
-            // it. A second, random member keeps the record listed.
+        let was_added = *reply == Value::Int(1);
+        let was_present = *reply == Value::Int(0);
+
+        if was_present {
+            // An earlier attempt with the same token may have added the member. A listing may then
+            // have seen it while there was no record, and be about to remove it as stale. A second
+            // member keeps the record in the index.
             Box::pin(self.add(key)).await;
-        } else if *reply != Value::Int(1) {
+        } else if !was_added {
             self.has_missed_claim.store(true, Relaxed);
         }
     }
 
-    /// Adds a member in a separate round trip, for the rare write that no claim pipeline has
-    /// indexed.
+    /// Adds a member with a random token, in a separate round trip. This is rare. For example, it
+    /// follows a write that recreates a lost record, whose old member may have been removed.
     pub(super) async fn add(&self, key: &RecordKey<'_>) {
         // The timeout is short, because a request is waiting and its lease is running.
         let route = Route {
@@ -139,8 +145,8 @@ impl Index {
         }
     }
 
-    /// Returns whether one command shows that every set is complete. That saves reading each
-    /// marker, and some providers charge for each command.
+    /// Returns `true` if every set is complete, and `false` if one is not or a single command
+    /// cannot tell. This saves reading each marker, and some providers charge for each command.
     async fn are_all_complete(&self) -> bool {
         // A record is in only one partition, so the sets can have only a marker in common.
         let common_members = self.combine_sets("ZINTER").await;
@@ -165,8 +171,11 @@ impl Index {
         self.route(&partitions[0]).command(command).await.ok()
     }
 
-    /// Returns a route to the node that has `partition`. With `Purpose::Listing`, a command that
-    /// Redis rejects does not delay claims.
+    /// Returns a handle that sends commands to the Redis node that has `partition`. This kind of
+    /// [`Route`] is unrelated to the routes of the configuration.
+    ///
+    /// A rejected command can make claims wait while the node's permissions are checked.
+    /// `Purpose::Listing` prevents that, because the index needs permissions that requests do not.
     fn route<'a>(&'a self, partition: &'a Partition) -> Route<'a> {
         Route {
             purpose: Purpose::Listing,
@@ -175,7 +184,7 @@ impl Index {
     }
 }
 
-/// Adds a random member for the record `id`, even if Redis is full.
+/// Adds a member with a random token for the record `id`, even if Redis is full.
 async fn add_member(
     route: Route<'_>,
     partition: &Partition,
@@ -212,9 +221,11 @@ fn is_complete_marker(reply: &[Vec<u8>]) -> bool {
 
 /// Returns the command that reads a set's marker.
 fn read_marker(partition: &Partition) -> Cmd {
-    // This range holds everything from `~` on, which is only the marker.
+    // Only the marker starts with `~`, and nothing sorts after it.
+    let from_tilde = "[~";
+    let to_end = "+";
     let limit = 1;
-    zrange(partition, "BYLEX", "[~", "+", limit)
+    zrange(partition, "BYLEX", from_tilde, to_end, limit)
 }
 
 /// Returns the command that reads up to `limit` members between two bounds. `order` is `BYLEX` or

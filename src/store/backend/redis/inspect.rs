@@ -72,6 +72,7 @@ async fn connect_and_ping(
     endpoint: &RedisEndpoint,
     options: &ConnectOptions,
 ) -> Result<(), RedisError> {
+    // The connection stays open for as long as `drivers` holds the task that drives it.
     let mut drivers = Drivers::new();
     let connection = open(endpoint, options, &mut drivers).await?;
     query(&connection, &cmd("PING"), options).await
@@ -171,8 +172,8 @@ fn primary_details(reply: &PeerReply) -> Option<Vec<String>> {
     from_redis_value(details.clone()).ok()
 }
 
-/// Returns the primaries and a finding on slot coverage, as reported by the first seed that
-/// replies.
+/// Returns the primaries and a finding on slot coverage, as reported by the first of the `seeds`
+/// (the nodes in `store.url`) that gives a valid reply.
 async fn inspect_cluster(seeds: &[(String, u16)], options: ConnectOptions) -> Discovered {
     let check = "store cluster";
     let mut discovery = Discovery::new(seeds, options.clone());
@@ -208,7 +209,8 @@ async fn inspect_cluster(seeds: &[(String, u16)], options: ConnectOptions) -> Di
     }
 }
 
-/// Returns the first valid view among the replies, or the last error if there is none.
+/// Returns the first valid *view*, which is the cluster's topology as one seed reports it. Returns
+/// the last error if there is none.
 fn first_view(
     replies: Vec<(RedisEndpoint, PeerReply)>,
     options: &ConnectOptions,

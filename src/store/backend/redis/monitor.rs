@@ -3,14 +3,14 @@
 //! [`oncegate_core::data_loss`] explains each check and makes the decisions. The monitor sends the
 //! commands, parses the replies, and applies those decisions to its state of each partition.
 //!
-//! A *poll* is one round of those checks on one primary. A partition is *verified* on a connection
-//! once a poll has completed on it. That is repeated for each new connection, which may lead to a
-//! restarted or promoted server.
+//! A *poll* is one round of those checks on one primary. It runs once per second, and before the
+//! first claim on a new connection, which may lead to a restarted or promoted server. When a poll
+//! completes, the primary's partitions are *verified* on that connection, which may then carry
+//! their claims.
 //!
-//! - [`poll`] runs the checks on one primary. That happens once per second, and before the first
-//!   claim on a new connection.
-//! - [`epoch`], [`counter`] and [`capacity`] are steps of a poll, and [`replies`] parses what they
-//!   read. [`primary_log`] logs what a poll has found.
+//! - [`poll`] runs a poll. Among its steps, [`epoch`] compares the epochs, [`counter`] raises a
+//!   number in Redis that reveals a return to older data, and [`capacity`] checks the free memory.
+//! - [`replies`] parses what a poll reads, and [`primary_log`] logs what it has found.
 //! - [`claims`] checks and tracks the claims that this instance writes.
 //! - [`migration`] looks for interrupted slot migrations in a cluster.
 //! - [`new_store`] sets up an empty store, before the first poll.
@@ -43,7 +43,7 @@ use oncegate_core::data_loss::{
 };
 use parking_lot::{Mutex, MutexGuard};
 
-use self::{migration::Migrations, poll::Server};
+use self::{migration::Migrations, poll::PrimaryState};
 use super::{
     conn::{errors, with_deadline},
     partition::{PARTITIONS, Partition},
@@ -55,27 +55,34 @@ use crate::store::{
 };
 
 /// Polls the primaries, and admits claims based on the results.
+///
+/// The monitor is *started* by the first [`check`](Self::check) that reaches Redis. Until then, it
+/// refuses no claim.
 pub(super) struct Monitor {
     router: Arc<Router>,
     /// When the store was opened. It is the origin of [`now`](Self::now).
     opened_at: Instant,
-    /// A random ID in the name of this instance's counters.
+    /// A random ID that gives this instance its own [`counter`] key on each primary.
     instance_id: u64,
-    /// When claims may start, which is later than startup if the store was empty (see
-    /// [`new_store`]). The first [`check`](Self::check) that reaches the store sets it, and the
-    /// monitor counts as *started* from then on.
-    starts_at: OnceLock<Instant>,
+    /// The end of the *grace period*, which is unset until the monitor has started.
+    ///
+    /// An empty Redis may be new, or may have lost everything. Claims may then have to wait for
+    /// this period, so that an instance that used it earlier can report the loss. The `Store`
+    /// enforces the wait.
+    grace_until: OnceLock<Instant>,
     partitions: [Mutex<PartitionState>; PARTITIONS],
-    /// The state of each primary, by its node's description. A Sentinel failover does not change
-    /// the description, so the new primary is compared with the old one's history.
-    servers: Mutex<HashMap<String, Arc<Server>>>,
+    /// What earlier polls found on each primary. The key is `node.description`, the primary's name
+    /// in messages. A Sentinel failover does not change that name, so the new primary is compared
+    /// with the old one.
+    primary_states: Mutex<HashMap<String, Arc<PrimaryState>>>,
+    /// This instance's latest claims. After a reconnect, a missing one reveals a loss.
     recent_claims: Mutex<RecentClaims>,
     losses: Mutex<LossCounter>,
     migrations: tokio::sync::Mutex<Migrations>,
 }
 
 impl Monitor {
-    /// Creates a monitor, which starts at the first [`check`](Self::check).
+    /// Creates a monitor that has not started.
     ///
     /// # Errors
     /// Fails if the OS random number generator fails.
@@ -85,26 +92,26 @@ impl Monitor {
             router,
             opened_at,
             instance_id: getrandom::u64()?,
-            starts_at: OnceLock::new(),
+            grace_until: OnceLock::new(),
             partitions: std::array::from_fn(|_| Mutex::default()),
-            servers: Mutex::default(),
+            primary_states: Mutex::default(),
             recent_claims: Mutex::default(),
             losses: Mutex::default(),
             migrations: tokio::sync::Mutex::new(migrations),
         })
     }
 
-    /// Polls all primaries and returns the store's health. The first call that reaches the store
-    /// also starts the monitor.
+    /// Starts the monitor if necessary, polls all primaries, and returns the store's health.
     ///
     /// # Errors
-    /// Fails only if no poll succeeds. An unreachable primary blocks only its own partitions.
+    /// Fails if the monitor cannot start, or if no poll succeeds. After the start, an unreachable
+    /// primary blocks only its own partitions.
     pub(super) async fn check(&self) -> Result<Health, StoreError> {
-        let starts_at = self.start().await?;
+        let grace_until = self.start().await?;
 
         let mut primaries = self.router.primaries();
         primaries.retain(|primary| !primary.partitions.is_empty());
-        self.forget_servers_except(&primaries);
+        self.forget_primaries_except(&primaries);
 
         let polls = join_all(
             primaries
@@ -121,18 +128,18 @@ impl Monitor {
 
         let capacities = results.into_iter().filter_map(Result::ok);
         Ok(Health {
-            grace_period: starts_at.saturating_duration_since(Instant::now()),
+            grace_period: grace_until.saturating_duration_since(Instant::now()),
             space: fullest(capacities.filter_map(|capacity| capacity.space)),
             data_losses: self.update_loss_count(),
-            // A report here would suspend claims in the whole store. A full primary instead
-            // suspends only its own partitions, through their `is_full`.
+            // Setting this would suspend claims in the whole store. A full primary suspends only
+            // its own partitions, because its poll sets their `is_full`.
             low_capacity: None,
         })
     }
 
     /// Returns what a claim in `partition` must satisfy: the connection that it must use, and the
-    /// epoch that it must read. Returns `None` if the monitor has not started, as in a command-line
-    /// tool.
+    /// epoch that it must read. Returns `None` if the monitor has not started, in which case the
+    /// claim has no conditions.
     ///
     /// # Errors
     /// Returns the reason for which the partition accepts no claim.
@@ -140,7 +147,7 @@ impl Monitor {
         &self,
         partition: &Partition,
     ) -> Result<Option<Preconditions>, SuspendReason> {
-        if self.starts_at.get().is_none() {
+        if self.grace_until.get().is_none() {
             return Ok(None);
         }
 
@@ -157,10 +164,10 @@ impl Monitor {
         self.preconditions(partition).err()
     }
 
-    /// Polls the partition's primary, unless that has been done on its current connection.
+    /// Polls the partition's primary, unless the partition is verified on the current connection.
     ///
-    /// `Ok` admits no claim, because the poll may have found a loss or ended early. The caller must
-    /// ask for the [`preconditions`](Self::preconditions) again.
+    /// `Ok` does not mean that the claim may be sent, because the poll may have found a loss or
+    /// ended early. The caller must ask for the [`preconditions`](Self::preconditions) again.
     pub(super) async fn poll_for_claim(
         &self,
         partition: &Partition,
@@ -185,18 +192,21 @@ impl Monitor {
         self.state(partition).is_full = true;
     }
 
-    /// Starts the monitor unless it has started, and returns when claims may start.
+    /// Starts the monitor unless it has started, and returns the end of the grace period.
     async fn start(&self) -> Result<Instant, StoreError> {
-        if let Some(starts_at) = self.starts_at.get() {
-            return Ok(*starts_at);
+        if let Some(grace_until) = self.grace_until.get() {
+            return Ok(*grace_until);
         }
 
         let grace_period = self.set_up_if_new().await?;
-        Ok(*self.starts_at.get_or_init(|| Instant::now() + grace_period))
+        let grace_until = self
+            .grace_until
+            .get_or_init(|| Instant::now() + grace_period);
+        Ok(*grace_until)
     }
 
-    fn forget_servers_except(&self, primaries: &[Primary<'_>]) {
-        self.servers.lock().retain(|description, _| {
+    fn forget_primaries_except(&self, primaries: &[Primary<'_>]) {
+        self.primary_states.lock().retain(|description, _| {
             primaries
                 .iter()
                 .any(|primary| primary.node.description == *description)
@@ -214,8 +224,8 @@ impl Monitor {
 
         let mut losses = self.losses.lock();
         if let Some(latest) = latest {
-            // One loss can be detected many times, so `observe` counts this quarantine only if it
-            // ends sufficiently long after the one that was counted last.
+            // One loss can be detected many times, and each detection extends the quarantine.
+            // `observe` counts detections that are close together as one loss.
             losses.observe(latest, self.router.settings.quarantine);
         }
         losses.count()
@@ -229,7 +239,8 @@ impl Monitor {
         }
     }
 
-    /// Returns a route that fails if the partition is no longer served through `connection`.
+    /// Returns a way to send commands to `partition` that fails if the partition is no longer
+    /// served through `connection`.
     fn route_on<'a>(&'a self, partition: &'a Partition, connection: ConnectionId) -> Route<'a> {
         Route {
             required_connection: Some(connection),
@@ -241,13 +252,13 @@ impl Monitor {
         self.partitions[partition.number].lock()
     }
 
-    fn server(&self, primary: &Primary<'_>) -> Arc<Server> {
-        let mut servers = self.servers.lock();
-        let server = servers.entry(primary.node.description.clone()).or_default();
-        Arc::clone(server)
+    fn primary_state(&self, primary: &Primary<'_>) -> Arc<PrimaryState> {
+        let mut states = self.primary_states.lock();
+        let state = states.entry(primary.node.description.clone()).or_default();
+        Arc::clone(state)
     }
 
-    /// Returns the time on the monotonic clock that `data_loss` calls `now`.
+    /// Returns the time since the store was opened. `data_loss` takes this as the current time.
     fn now(&self) -> Duration {
         self.opened_at.elapsed()
     }

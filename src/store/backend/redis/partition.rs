@@ -13,7 +13,7 @@
 //! - `unresolved` holds the [`index`](super::index). In the first partition, `reindex` holds the
 //!   progress of its rebuild.
 //! - `watermark` holds a dummy value that is written before a wait for replicas.
-//! - `test` never exists. Commands are tested on this key.
+//! - `test` never exists. Commands are sent for this key to find out whether they are permitted.
 
 use oncegate_core::idempotency::RecordId;
 

@@ -50,8 +50,8 @@ impl NodeError {
         }
     }
 
-    /// Returns the same variant with `context` before the message. Only the message of a refusal
-    /// is kept.
+    /// Returns the same variant with `context` before the message. A [`Refusal`] is rebuilt from
+    /// that text, so it loses its `kind`.
     #[must_use]
     pub(super) fn context(self, context: &str) -> Self {
         let text = format!("{context}: {self}");
@@ -84,6 +84,7 @@ pub(super) fn classify_error(error: &RedisError, options: &ConnectOptions) -> No
     } else if errors::is_misconfiguration(error) {
         NodeError::Unusable(refusal)
     } else if error.code().is_some() {
+        // Only a reply from Redis has an error code, so the node is reachable.
         NodeError::NotReady(refusal)
     } else {
         NodeError::Unreachable(refusal.message)
@@ -341,6 +342,7 @@ pub(super) async fn check_commands(
     conns: &NodeConnections,
     options: &ConnectOptions,
 ) -> Result<Option<String>, NodeError> {
+    // Requests work without the permissions that only serve to index and list records.
     let permissions = acl::required(options).filter(|permission| permission.need != Need::Listing);
     let tested = acl::test(&mut conns.connection(), options, permissions).await;
     let result = tested.map_err(|error| classify_error(&error, options))?;
@@ -353,8 +355,8 @@ pub(super) async fn check_commands(
         return Err(NodeError::Unreachable(error.to_string()));
     }
 
-    // This wait tells the first claim whether replicas are missing. Their absence does not fail the
-    // check, because it is transient and is logged separately.
+    // `conns` remembers whether this wait failed, so that even the first claim is refused if
+    // replicas are missing. That is transient, so only a missing permission fails the check.
     if let Err(StoreError::Refused(refusal)) = conns.wait_for_replicas().await {
         return Err(missing_permission(&refusal, options));
     }

@@ -1,11 +1,20 @@
 //! The commands that read, write and delete one record. Every write except a new claim runs a Lua
 //! script.
 //!
-//! A record's *head* is its first [`HEAD_LEN`] bytes, or all of it if it is shorter. A record that
-//! is longer than its head is *large*. In this file, "key" means a Redis key.
+//! In this file, "key" means a Redis key. A [`Route`] is not a route of the configuration: it says
+//! where to send commands, on which connection, and by what deadline.
 //!
-//! A *tombstone* is a second key, which shows that a record was deleted deliberately. See
-//! [`deletion`].
+//! A *row* is an encoded record, which is the value of its key. Three prefixes of a row have names.
+//! A short row can end within its summary or its head.
+//!
+//! | Prefix | Length | Content |
+//! |---|---|---|
+//! | Header | [`codec::HEADER_LEN`] | Fixed fields, such as the state, token and retention. |
+//! | Summary | [`codec::SUMMARY_LEN`] | At least everything that precedes the stored response. |
+//! | Head | [`HEAD_LEN`] | As much as a first read returns. A longer row is *large*. |
+//!
+//! A record's *tombstone* is a second key. It lists the tokens of claims that someone other than
+//! their holder has ended, and shows that a deletion was not data loss. See [`deletion`].
 //!
 //! Futures on rare paths are boxed with `Box::pin`, so that they do not enlarge the future of every
 //! request.
@@ -40,7 +49,8 @@ pub(super) const PTTL_MISSING: i64 = -2;
 /// Bytes per read of a large record. Each read must finish within `store.timeout`, so it is small:
 /// a chunk takes about 65 ms on a 1 MB/s link, which concurrent readers share.
 const CHUNK_SIZE: isize = 64 << 10;
-/// The most commands in a claim's pipeline, including those for the index and the epoch.
+/// The capacity of a claim's pipeline. It has room for the commands that the caller appends to
+/// update the index and to read the partition's epoch.
 const MAX_CLAIM_COMMANDS: usize = 6;
 /// The length of a record's state and token, which follow the version byte of its header.
 const STATE_AND_TOKEN_LEN: usize = 1 + size_of::<ClaimToken>();
@@ -103,11 +113,12 @@ impl<'a> RecordKey<'a> {
         self.router.route(&self.partition.prefix)
     }
 
-    /// Reads up to `max_len` bytes of the record, and its age.
+    /// Reads up to `max_len` bytes of the record, and its *idle time*: the time since its last
+    /// write, which is derived from the TTL.
     ///
     /// A pipeline is not atomic, so the TTL can belong to a write that followed the read of the
-    /// bytes. That is safe, because every action that depends on the age is a write whose condition
-    /// Redis evaluates again.
+    /// bytes. That is safe, because every action that depends on the idle time is a write whose
+    /// condition Redis evaluates again.
     pub(super) async fn read(
         &self,
         route: Route<'_>,
@@ -133,10 +144,10 @@ impl<'a> RecordKey<'a> {
             Err(error) => return Err(error),
         };
 
-        // `GETRANGE` returns an empty string both for a missing key and for an empty value, which
-        // is an unreadable row. The key was missing if `PTTL` says so, or if `STRLEN` finds a
-        // record, which must then have been written after the `GETRANGE`.
-        let was_missing = head.is_empty() && (pttl == PTTL_MISSING || strlen > 0);
+        // `GETRANGE` returns an empty string both for a missing key and for an empty value. An
+        // empty value is an unreadable row, so the other two replies must tell the cases apart.
+        let was_created_after_getrange = head.is_empty() && strlen > 0;
+        let was_missing = (head.is_empty() && pttl == PTTL_MISSING) || was_created_after_getrange;
         if was_missing {
             return Ok(None);
         }
@@ -147,12 +158,11 @@ impl<'a> RecordKey<'a> {
     /// connection, so that it does not delay claims. Each chunk has its own timeout.
     ///
     /// Returns `None` if the record was deleted meanwhile. If it was replaced, the result has only
-    /// the first bytes of the new record.
+    /// the summary of the new record.
     ///
-    /// A record can change between chunks, so its *summary*, the first bytes that include its state
-    /// and token, is read again after each chunk. It cannot have changed and then changed back,
-    /// because a stored outcome is final and a token is never reused after deletion. If it is
-    /// unchanged, the chunk therefore belongs to the same record.
+    /// A record can change between chunks, so its summary is read again after each chunk. If the
+    /// summary is the same, the chunk belongs to the same record. It cannot have changed and then
+    /// changed back, because a stored outcome is final and a token is never reused after deletion.
     pub(super) async fn read_full(&self, head: &Row) -> Result<Option<Row>, StoreError> {
         let summary = &head.bytes[..head.bytes.len().min(codec::SUMMARY_LEN)];
         let mut bytes = Vec::with_capacity(head.length);
@@ -174,7 +184,8 @@ impl<'a> RecordKey<'a> {
                 route.query(&commands).await?;
 
             let has_changed = new_summary != summary || length != head.length || chunk.is_empty();
-            if has_changed && new_summary.is_empty() {
+            let was_deleted = has_changed && new_summary.is_empty();
+            if was_deleted {
                 return Ok(None);
             }
             if has_changed {
@@ -235,6 +246,7 @@ impl<'a> RecordKey<'a> {
     ) -> Result<Written, StoreError> {
         let existing = match (replies.set, replies.head, replies.pttl) {
             (Value::Okay, ..) => return Ok(Written::Created),
+            // The key existed, and the pipeline has read the head of its record.
             (Value::Nil, Value::BulkString(head), Value::Int(pttl)) if !head.is_empty() => {
                 // If `GETRANGE` returned as much as was asked for, the record may be longer.
                 let length = match head.len() {
@@ -244,15 +256,16 @@ impl<'a> RecordKey<'a> {
                 let head = std::mem::take(head);
                 length.map(|length| Some(to_row(&self.id, head, *pttl, length)))
             }
-            // The key was deleted after the `SET`, or its value is empty or could not be read.
+            // The key existed, but it was deleted after the `SET`, or its value is empty or could
+            // not be read. A separate read tells which.
             (Value::Nil, ..) => Box::pin(self.read(self.route(), HEAD_LEN)).await,
             _ => Err(errors::unexpected_reply()),
         };
 
         existing
             .map(Written::Conflict)
-            // A record exists, so an error must not let the request bypass the store. This turns
-            // errors such as `Unreachable` into `Indeterminate`.
+            // With `store_down = "bypass"`, `Unreachable` would let the request execute although it
+            // has a record. This turns such errors into `Indeterminate`.
             .map_err(StoreError::for_existing_record)
     }
 
@@ -293,7 +306,6 @@ impl<'a> RecordKey<'a> {
             }
         }
 
-        // The general script is rarely needed, so it is boxed to keep this future small.
         let leaves_tombstone = change.kind.leaves_tombstone();
         let arguments = (
             self.predicate_arguments(when),
@@ -306,6 +318,7 @@ impl<'a> RecordKey<'a> {
         let written = parse_written(&self.id, replies.take_last()?)?;
 
         // `write.lua` normally writes the tombstone itself, but cannot during a slot migration.
+        // The reply does not say whether it did, so a missing tombstone is created here.
         if leaves_tombstone && written == Written::Changed {
             Box::pin(self.ensure_tombstone(token_bytes(when))).await;
         }
@@ -319,7 +332,8 @@ impl<'a> RecordKey<'a> {
     fn predicate_arguments(&self, when: &Predicate) -> impl ToRedisArgs {
         let phase_names: Vec<&str> = when.phases.iter().map(<&str>::from).collect();
 
-        // For the script, 0 means no minimum, but `millis` would round it up to 1.
+        // The write may require that the outcome has been unknown for some time. For the script, 0
+        // means no such minimum, but `millis` would round a zero duration up to 1.
         let min_unknown_ms = if when.min_unknown_for.is_zero() {
             0
         } else {
@@ -328,6 +342,7 @@ impl<'a> RecordKey<'a> {
 
         let phases = phase_names.join(",");
         let token = token_bytes(when);
+        // A header holds the start of its record's ID. The script refuses a header with another.
         let id_prefix = codec::id_prefix(&self.id);
         (phases, token, id_prefix, min_unknown_ms)
     }
@@ -349,15 +364,17 @@ impl<'a> RecordKey<'a> {
     }
 }
 
-/// Returns the token of the claim that `replace_claim.lua` may replace, if it can make the write.
-/// That script checks neither the lease nor an age, and it cannot delete or leave a tombstone.
+/// Returns the token of the claim to replace, or `None` if this write needs `write.lua`.
+///
+/// `replace_claim.lua` only checks that the record is a claim with a given token, and overwrites
+/// it. It cannot check the lease or the idle time, delete a record, or leave a tombstone.
 fn replaceable_claim(when: &Predicate, change: &Change<'_>) -> Option<ClaimToken> {
-    let matches_at_any_age = when.phases.contains(&RecordPhase::Running)
+    let ignores_idle_time = when.phases.contains(&RecordPhase::Running)
         && when.phases.contains(&RecordPhase::LeaseExpired)
         && when.min_unknown_for.is_zero();
     let only_replaces = change.row.is_some() && !change.kind.leaves_tombstone();
 
-    if matches_at_any_age && only_replaces {
+    if ignores_idle_time && only_replaces {
         when.token
     } else {
         None
@@ -380,15 +397,14 @@ fn token_bytes(when: &Predicate) -> &[u8] {
     }
 }
 
-/// Builds a row from its *head* (the first `HEAD_LEN` bytes, or all if fewer) and the replies to
-/// `PTTL` and `STRLEN`.
+/// Builds a row from its head and the replies to `PTTL` and `STRLEN`.
 fn to_row(id: &RecordId, head: Vec<u8>, pttl: i64, strlen: usize) -> Row {
     let idle = idle_time(id, &head, pttl);
 
     let length = match head.len() {
-        // A full head with a smaller `STRLEN` means that the record was replaced between the two
-        // commands, so the head's own length is unknown. Any length above `HEAD_LEN` marks the row
-        // as incomplete, and `read_full` then detects the replacement.
+        // `STRLEN` is less than what `GETRANGE` returned, so the record was replaced or deleted
+        // between them. The length of the row that `head` came from is unknown. Any length above
+        // `HEAD_LEN` shows that bytes may be missing, and `read_full` then detects the change.
         HEAD_LEN if strlen < HEAD_LEN => HEAD_LEN + 1,
         HEAD_LEN => strlen,
         // A short head is the whole record.

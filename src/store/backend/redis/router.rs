@@ -1,12 +1,12 @@
 //! Knows which Redis node serves each partition, for standalone Redis, Sentinel and Cluster.
 //!
-//! A caller gets a [`Route`] from the [`Router`], adjusts its fields if necessary, and sends a
-//! pipeline on it. In this file, "key" means a Redis key, and a route is a way to a Redis node, not
-//! a rule of the configuration.
+//! To send commands, get a [`Route`] from the [`Router`], and call its `send`, `query` or
+//! `command`. A `Route` says which node gets the commands, on which connection, and by when. It is
+//! unrelated to the routes of the configuration. Likewise, "key" means a Redis key in this file.
 //!
 //! - [`route`] sends the commands, and follows redirects.
-//! - [`supervisor`] keeps one primary connected.
-//! - [`sentinel`] and [`cluster`] find the primaries, and query their servers with [`discovery`].
+//! - [`supervisor`] keeps one primary connected, as a [`SupervisedNode`] that reconnects by itself.
+//! - [`sentinel`] and [`cluster`] find the primaries. Both use [`discovery`] to ask the servers.
 //! - [`slots`] hashes keys to cluster slots, and parses slot maps and redirects.
 
 pub(super) mod cluster;
@@ -49,7 +49,7 @@ pub(super) struct Router {
 /// The primaries of each type of deployment.
 enum Nodes {
     Standalone(Arc<SupervisedNode>),
-    /// The same [`SupervisedNode`] stands for each primary that the Sentinels elect.
+    /// After a failover, this node reconnects to the primary that the Sentinels have elected.
     Sentinel(Arc<SupervisedNode>),
     Cluster(Box<Cluster>),
 }
@@ -95,15 +95,18 @@ pub(super) struct Primary<'a> {
 
 /// The result of one `SCAN` command.
 pub(super) struct ScanStep {
-    /// The visited keys that are in the namespace.
+    /// The keys that this step has found in `store.namespace`.
     pub(super) keys: Vec<Vec<u8>>,
     /// The position of the next step, or `None` after the last primary.
     pub(super) next: Option<ScanPosition>,
 }
 
 impl Router {
-    /// Connects to the configured deployment, with an additional connection for each runtime in
-    /// `workers`. Fails only if a node is misconfigured.
+    /// Connects to the configured deployment. Each worker thread, whose runtime is in `workers`,
+    /// gets its own connection to each primary.
+    ///
+    /// # Errors
+    /// Fails only if a node is misconfigured. An unreachable node is retried in the background.
     pub(super) async fn connect(
         settings: &Settings,
         workers: &Arc<[Handle]>,
@@ -128,7 +131,8 @@ impl Router {
         &self.partitions[Partition::number_of(id)]
     }
 
-    /// Returns a route for commands on `key` or, if it has a hash tag, on any keys with that tag.
+    /// Returns a route to the primary that serves `key`. It also works for the other keys of the
+    /// same partition, because they share a cluster slot.
     pub(super) fn route<'a>(&'a self, key: &'a str) -> Route<'a> {
         self.route_to(Destination::Key(key))
     }
@@ -138,6 +142,7 @@ impl Router {
         self.route_to(Destination::Node(node))
     }
 
+    /// Returns a route with the defaults for an ordinary command. Its timeout starts now.
     fn route_to<'a>(&'a self, destination: Destination<'a>) -> Route<'a> {
         let deadline = Instant::now() + self.settings.timeout;
         Route {
@@ -178,7 +183,7 @@ impl Router {
             .find(|primary| primary.partitions.contains(&partition))
     }
 
-    /// Like [`primaries`](Self::primaries), but fails unless they serve every key.
+    /// Like [`primaries`](Self::primaries), but fails unless every key has a usable primary.
     pub(super) fn all_primaries(&self) -> Result<Vec<Primary<'_>>, StoreError> {
         if let Nodes::Cluster(cluster) = &self.nodes {
             cluster.check_coverage()?;
@@ -190,12 +195,17 @@ impl Router {
     pub(super) async fn ping(&self) -> Result<(), StoreError> {
         for primary in self.all_primaries()? {
             let mut route = self.route_to_node(&primary.node);
-            // With this purpose, the ping fails whenever the node's state would refuse a claim.
+            // The ping is treated like a claim, so it fails whenever the node could not take one,
+            // for example because replicas are missing.
             route.purpose = Purpose::Claim;
 
+            // Large transfers have a connection of their own, so both connections are pinged.
             for size in [Size::Small, Size::Large] {
                 route.size = size;
                 let replies = route.send(pipe().ping()).await?;
+
+                // A `PING` does not test writes. Periodic checks do, and keep their last error with
+                // the node's connections.
                 if let Some(text) = replies.conns.write_error() {
                     return Err(StoreError::Refused(text.into()));
                 }
@@ -206,7 +216,8 @@ impl Router {
 
     /// Runs one step of a `SCAN` over each primary in turn. A step visits about `count` keys.
     ///
-    /// Returns `None` if `position` names no primary.
+    /// `position` consists of an index into the primaries, and a `SCAN` cursor on that primary.
+    /// Returns `None` if the index is out of range.
     pub(super) async fn scan(
         &self,
         position: ScanPosition,
@@ -224,13 +235,15 @@ impl Router {
         scan.arg("MATCH").arg(pattern);
         scan.arg("COUNT").arg(count);
 
+        // The Redis user may lack permission for `SCAN`. With this purpose, that error does not
+        // delay claims.
         let route = Route {
             purpose: Purpose::Listing,
             ..self.route_to_node(&primary.node)
         };
         let (cursor, keys) = route.command(scan).await?;
 
-        // In Redis, the cursor 0 both ends a scan and starts one.
+        // The cursor 0 means that this primary is done. It also starts the scan of the next one.
         let mut next = ScanPosition { cursor, ..position };
         if cursor == 0 {
             next.node += 1;
@@ -243,14 +256,17 @@ impl Router {
         }))
     }
 
-    /// Returns a hash of which server process has which partitions. A scan can miss keys if the
-    /// hash changes.
+    /// Returns a hash of which server process has which partitions.
+    ///
+    /// A restart, a failover or a moved partition changes the hash. A [`scan`](Self::scan) that
+    /// continues across such a change can miss keys.
     pub(super) async fn layout(&self) -> Result<String, StoreError> {
         let mut hash = Sha256::new();
         for Primary { node, partitions } in self.all_primaries()? {
             let deadline = Instant::now() + self.settings.timeout;
             let conns = node.wait_for_connections(deadline).await?;
 
+            // Redis chooses a new run ID each time its process starts.
             hash.update(conns.run_id.as_bytes());
             for partition in partitions {
                 hash.update(&partition.prefix);

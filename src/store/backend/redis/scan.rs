@@ -25,7 +25,7 @@ use crate::store::{
 
 const MAX_SCANS_PER_PAGE: usize = 16;
 /// How many records are read at once. They share a connection with claims.
-const READS_PER_STEP: usize = 100;
+const MAX_CONCURRENT_READS: usize = 100;
 
 /// Returns up to `limit` records from `cursor` on, or `None` if the cursor is not from this store.
 ///
@@ -80,6 +80,7 @@ pub(super) async fn page(
     Ok(Some(Page {
         records,
         next: next_cursor,
+        // This does not mean the last page. Only a page from the index can lack records.
         is_complete: true,
     }))
 }
@@ -112,9 +113,9 @@ pub(super) async fn read_summaries(
 ) -> Result<Vec<(RecordId, Row)>, StoreError> {
     let mut records = Vec::with_capacity(ids.len());
 
-    for step in ids.chunks(READS_PER_STEP) {
-        let rows = try_join_all(step.iter().map(|id| read_summary(router, id))).await?;
-        for (id, row) in step.iter().zip(rows) {
+    for batch in ids.chunks(MAX_CONCURRENT_READS) {
+        let rows = try_join_all(batch.iter().map(|id| read_summary(router, id))).await?;
+        for (id, row) in batch.iter().zip(rows) {
             if let Some(row) = row {
                 records.push((*id, row));
             }
@@ -126,6 +127,7 @@ pub(super) async fn read_summaries(
 
 async fn read_summary(router: &Router, id: &RecordId) -> Result<Option<Row>, StoreError> {
     let key = RecordKey::new(router, id);
+    // With this purpose, a read that Redis rejects for a missing permission does not delay claims.
     let route = Route {
         purpose: Purpose::Listing,
         ..key.route()

@@ -21,8 +21,8 @@ static ALLOW_OOM: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("scripts/allow_oom.lua")));
 static SWAP: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/swap.lua")));
 
-/// The number of arguments and the bytes that a call reserves, which suffice for a typical
-/// completed record.
+/// The initial capacity of a command's buffers, in arguments and in bytes. It suffices to write a
+/// typical completed record without reallocating.
 const RESERVED_ARGUMENTS: usize = 12;
 const RESERVED_BYTES: usize = 1 << 10;
 
@@ -40,7 +40,8 @@ impl Script {
         }
     }
 
-    /// Runs the script on `key`. The result has one value.
+    /// Runs the script on `key`. `route` says where and how to send Redis commands, and is
+    /// unrelated to HTTP routes. The result has one value.
     pub(super) async fn run(
         &self,
         route: Route<'_>,

@@ -1,7 +1,8 @@
 //! Writes a record, together with what the monitor, the index and the replicas require.
 //!
-//! A claim or a takeover starts an execution, so it must not be used if Redis may have lost an
-//! earlier record of the operation. [`RedisBackend::start_execution`] takes these steps:
+//! A *new claim* is written where no record exists, and a takeover replaces an unknown outcome.
+//! Both start an execution, so neither may be used if Redis may have lost an earlier record of the
+//! operation. [`RedisBackend::start_execution`] writes both, in these steps:
 //!
 //! 1. It asks the monitor for the partition's [`Preconditions`]. They name the *verified*
 //!    connection, on which the monitor has polled the server for signs of data loss, and the epoch
@@ -13,7 +14,13 @@
 //! A command-line tool may not have started the monitor. There are then no preconditions, and only
 //! the write and the wait remain.
 //!
-//! Every other write, and steps 2 and 3 of a takeover, are made by [`RedisBackend::update`].
+//! [`RedisBackend::update`] makes all other writes, and also steps 2 and 3 of a takeover.
+//!
+//! The monitor *tracks* this instance's recent claims, and reports data loss if the record of one
+//! disappears. It must therefore be told of every write that removes a record on purpose.
+//!
+//! A [`Route`] here is not a route of the configuration. It says where commands are sent in Redis,
+//! and by which deadline.
 //!
 //! Futures on rare paths are boxed with `Box::pin`, so that they do not enlarge the future of every
 //! request.
@@ -45,7 +52,7 @@ use crate::{
 
 /// The most attempts to write one claim. An attempt is repeated only if it found its connection
 /// unverified, and so wrote nothing.
-const MAX_VERIFICATIONS: usize = 4;
+const MAX_CLAIM_ATTEMPTS: usize = 4;
 
 impl RedisBackend {
     /// Writes a claim or a takeover, but only on a verified connection. If the connection is not
@@ -57,7 +64,7 @@ impl RedisBackend {
         when: &Predicate,
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
-        for _ in 0..MAX_VERIFICATIONS {
+        for _ in 0..MAX_CLAIM_ATTEMPTS {
             match self.write_if_verified(key, &route, when, change).await {
                 Ok(written) => {
                     // The monitor may have detected a loss while the claim was being written. The
@@ -96,6 +103,8 @@ impl RedisBackend {
             .monitor
             .preconditions(key.partition)
             .map_err(StoreError::Suspended)?;
+
+        // With `required_connection`, the router sends nothing on any other connection.
         let route = Route {
             purpose: Purpose::Claim,
             required_connection: preconditions.map(|preconditions| preconditions.connection),
@@ -103,15 +112,14 @@ impl RedisBackend {
         };
 
         let (WriteKind::Claim, Some(row)) = (change.kind, &change.row) else {
-            // A takeover replaces a record, so it needs a script.
+            // This is a takeover. It replaces a record, which the `SET NX` of a new claim cannot.
             return Box::pin(self.update(key, route, when, change)).await;
         };
-        let written_on = self.claim(key, route, row, preconditions).await?;
+        let written_on = self.write_new_claim(key, route, row, preconditions).await?;
         let written = replicate(key, written_on, change, route.deadline).await?;
 
-        // The monitor remembers a *tracked* claim, and reports data loss if that claim disappears.
-        // Tracking therefore starts only after replication. Before that, a failover may lose the
-        // claim harmlessly, because its request has not been sent.
+        // Tracking starts only after replication. Before that, a failover may lose the claim
+        // harmlessly, because its request has not been sent.
         if let Some(connection) = route.required_connection
             && is_row_stored(&key.id, &written, row)
         {
@@ -121,11 +129,15 @@ impl RedisBackend {
         Ok(written)
     }
 
-    /// Writes the claim if no record exists, and returns the existing record otherwise, in one
-    /// round trip. The pipeline also updates the index, on which no decision depends, and ends with
-    /// a read of the partition's epoch. Without `preconditions`, the epoch is neither read nor
-    /// checked.
-    async fn claim(
+    /// Writes a new claim if no record exists, and returns the existing record otherwise. The
+    /// result includes the connections to the node that replied, for [`replicate`].
+    ///
+    /// One pipeline holds these commands, in this order:
+    ///
+    /// 1. The `SET NX` of the claim, and a read of the record that exists afterwards.
+    /// 2. The addition to the index of unresolved records, unless `row` is completed.
+    /// 3. A read of the partition's epoch, if there are `preconditions`.
+    async fn write_new_claim(
         &self,
         key: &RecordKey<'_>,
         route: Route<'_>,
@@ -133,13 +145,14 @@ impl RedisBackend {
         preconditions: Option<Preconditions>,
     ) -> Result<WrittenOn, StoreError> {
         let partition = key.partition;
-        let member = Member::new(&key.id, row.record.token);
-        // `oncegate migrate` writes completed records in the same way.
+        let index_entry = Member::new(&key.id, row.record.token);
+        // `row` is completed only for `oncegate migrate`, which copies records as new claims.
         let is_indexed = !is_completed(row.record);
 
         let mut commands = key.claim_commands(row);
         if is_indexed {
-            self.index.add_commands(partition, &member, &mut commands);
+            self.index
+                .add_commands(partition, &index_entry, &mut commands);
         }
         if preconditions.is_some() {
             commands.get(&partition.epoch_key);
@@ -160,25 +173,25 @@ impl RedisBackend {
         let written = key.claim_result(claim_replies).await?;
         if !is_row_stored(&key.id, &written, row) {
             // The pipeline indexed this attempt although it lost to an existing record.
-            self.index.queue_removal(partition, member);
+            self.index.queue_removal(partition, index_entry);
             return Ok(WrittenOn { written, conns });
         }
 
-        // The first command after those of the claim adds it to the index.
+        // `later_replies` belongs to parts 2 and 3 of the pipeline.
         if is_indexed && let Some(addition) = later_replies.first() {
             self.index.confirm_addition(key, addition).await;
         }
 
         if let Some(preconditions) = preconditions {
-            // The last command reads the epoch. Unless it is the one that the poll found, the claim
-            // fails, and a different or missing epoch also quarantines the partition.
+            // The claim fails unless it has read the epoch that the poll found. A different or
+            // missing epoch also quarantines the partition.
             let epoch = later_replies.last();
             self.monitor
                 .confirm_claim(partition, preconditions, epoch)?;
 
-            // If the slot's migration was interrupted, an earlier record may be on a node that the
-            // claim did not reach. The refresh then suspends the partition, and `start_execution`
-            // rejects the claim.
+            // Redis Cluster is moving the partition to another node. If that move was interrupted,
+            // an earlier record may be on a node that the claim did not reach. The refresh then
+            // suspends the partition, and `start_execution` rejects the claim.
             if preconditions.is_migrating {
                 Box::pin(self.monitor.refresh_migrations()).await;
             }
@@ -197,13 +210,15 @@ impl RedisBackend {
         let record = change.row.as_ref().map(|row| row.record);
         // A record that is completed or deleted no longer belongs in the index.
         let is_resolved = record.is_none_or(is_completed);
+        // A purge is an operator's bulk deletion of completed records.
         let is_purge = change.kind == WriteKind::Purge;
 
-        // A monitor could mistake a record for a lost one if it was deleted, or if it expired early
-        // after its completion. The write may be applied even if no reply arrives, so it is
-        // announced first: to this instance's monitor, and for a purge also to all others.
+        // A deletion removes the record, and a completion may shorten its retention. Neither must
+        // look like data loss. The write may be applied even if no reply arrives, so it is
+        // announced first.
         self.announce_to_monitor(&key.id, record);
         if is_purge {
+            // This leaves the time of the purge in Redis, for the monitors of other instances.
             Box::pin(key.mark_purge()).await?;
         }
 
@@ -212,12 +227,13 @@ impl RedisBackend {
         match written_on.written {
             Written::Changed => {
                 // A purged record was completed, so it has left the index already.
+                // `when.token` is the token of the record that was replaced.
                 if is_resolved
                     && !is_purge
                     && let Some(token) = when.token
                 {
-                    let member = Member::new(&key.id, token);
-                    self.index.queue_removal(key.partition, member);
+                    let index_entry = Member::new(&key.id, token);
+                    self.index.queue_removal(key.partition, index_entry);
                 }
             }
             // The record was missing, and its holder's write has recreated it.
@@ -248,21 +264,25 @@ impl RedisBackend {
         }
     }
 
-    /// Reports data loss after a holder found its record missing, unless the record was deleted
-    /// deliberately or has expired.
+    /// Reports data loss after the write of `record` found the stored record missing, unless that
+    /// has an explanation.
+    ///
+    /// An operator may have deleted the record. Or this write may repeat a completion whose reply
+    /// was lost, and the completed record has expired or been purged since.
     async fn report_unexplained_absence(&self, key: &RecordKey<'_>, record: &Record) {
         if self.monitor.may_have_expired(&key.id) {
             return;
         }
 
-        // A failed read yields no evidence of a deletion.
+        // This reads whether the record has a tombstone, and when its partition was last purged. A
+        // failed read counts as no evidence of a deletion.
         let deletion = key.read_deletion(key.route()).await.unwrap_or_default();
 
-        // `deletion` explains the missing record if it shows a tombstone, or a purge that came
-        // after the record was completed. The latter is possible if this write repeats a completion
-        // that was applied and then purged. A completion follows the start of its execution.
+        // A tombstone always explains the absence. A purge does so only if the record may have been
+        // completed by then, which is at the earliest when its execution started.
         let completed = if is_completed(record) {
-            Completed::Within(timestamp::now().since(record.started_at))
+            let since_start = timestamp::now().since(record.started_at);
+            Completed::Within(since_start)
         } else {
             Completed::Never
         };
@@ -272,7 +292,8 @@ impl RedisBackend {
     }
 }
 
-/// Waits for the replicas of the node that made a write, if the caller is about to rely on it.
+/// Waits for the replicas of the node that made a write, if the write was stored and must survive
+/// a failover. Renewals, releases and purges need not survive one.
 async fn replicate(
     key: &RecordKey<'_>,
     WrittenOn { written, conns }: WrittenOn,
@@ -289,8 +310,8 @@ async fn replicate(
     let wait = Box::pin(async { with_deadline(deadline, pin!(conns.wait_for_replicas())).await });
     match wait.await {
         Some(Ok(())) => Ok(written),
-        // The write is on the primary but could be lost in a failover. A `Refused` error would say
-        // that nothing was written, so it becomes `Indeterminate`.
+        // The write is on the primary but could be lost in a failover. An error such as `Refused`
+        // would say that nothing was written, so `for_existing_record` makes it `Indeterminate`.
         Some(Err(error)) => Err(error.for_existing_record()),
         None => Err(errors::timed_out()),
     }

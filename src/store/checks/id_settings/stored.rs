@@ -4,8 +4,9 @@
 //! start, and the *previous* ones, which were accepted before those. A start with the previous
 //! settings is a *rollback*.
 //!
-//! The stored settings also list the routes that do not enforce keys now. If such a route has
-//! enforced before, they keep its earlier settings, which are compared when it enforces again.
+//! A route is *custom* if it derives record IDs differently from `[defaults]`, for example with its
+//! own `scope`. The ID settings describe custom routes in full. They also list the other routes,
+//! which either derive IDs like `[defaults]` or do not enforce.
 //!
 //! The stored value holds the store's [`Identity`] too: its random ID, and the mark of a moved
 //! store, if any.
@@ -29,8 +30,8 @@ struct Version {
 /// The value in the store, encoded as JSON.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Stored {
-    /// The oldest [`FORMAT_VERSION`] that can read the value, and that derives the same record IDs
-    /// from it.
+    /// A release with a lower [`FORMAT_VERSION`] must not use the store. It might misread this
+    /// value, or derive other record IDs from the same settings.
     minimum_reader: u32,
     /// The settings with which any instance may start.
     accepted: IdSettings,
@@ -76,6 +77,7 @@ impl Stored {
         }
     }
 
+    /// Classifies `own` as the accepted settings, a rollback, or neither.
     fn verdict(&self, own: &IdSettings) -> Verdict {
         // `changes_from` describes each difference that can change a record ID, and ignores others.
         let changes = own.changes_from(&self.accepted);
@@ -88,9 +90,9 @@ impl Stored {
             .previous
             .as_ref()
             .is_some_and(|previous| own.changes_from(previous).is_empty());
-        // Suppose that `store.hash_key` was added months ago, and is now missing by accident. These
-        // settings then equal the previous ones, but starting with them would change every record
-        // ID. Dropping that key therefore never counts as a rollback.
+        // Suppose that `store.hash_key` was added months ago, and is now missing by accident. Then
+        // `own` equals the previous settings, but starting with it would change every record ID.
+        // Dropping that key therefore never counts as a rollback.
         if is_previous && !own.drops_hash_key(&self.accepted) {
             Verdict::Rollback(mismatch)
         } else {
@@ -103,20 +105,16 @@ impl Stored {
     /// A rollback exchanges the accepted and previous settings. Old and new instances can therefore
     /// both restart during a deploy, and every start that switches between the two logs a warning.
     fn accept(self, own: &IdSettings) -> Self {
-        // `replacing` returns a copy of `own`, with one exception. A route that used to enforce,
-        // and is now off or in shadow mode, keeps its entry from the old accepted settings, because
-        // its records still exist. One with its own rules does so only if it matches the same
-        // requests as before.
+        // This is a copy of `own`, except that a route which has stopped enforcing keeps its old
+        // entry. Its records still exist, so that entry is compared if the route enforces again.
         let accepted = own.replacing(&self.accepted);
 
-        // If only routes without rules of their own differ, for example because a shadow route was
-        // added, the previous settings stay, so that a rollback to them remains possible.
-        let enforced_before = self.accepted.with_custom_routes_only();
-        let previous = if accepted.with_custom_routes_only() == enforced_before {
-            self.previous
-        } else {
-            Some(enforced_before)
-        };
+        // Adding a shadow route, for example, must not use up the one rollback. The old settings
+        // therefore become the previous ones only if more than the list of non-custom routes has
+        // changed. These copies leave that list out, and keep `[store]` and `[defaults]`.
+        let old = self.accepted.with_custom_routes_only();
+        let new = accepted.with_custom_routes_only();
+        let previous = if new == old { self.previous } else { Some(old) };
 
         Self {
             accepted,
@@ -147,7 +145,8 @@ pub(super) fn compare(own: &IdSettings, stored: Option<&[u8]>) -> Comparison {
             verdict: decoded.verdict(own),
             next: decoded.accept(own),
         },
-        // `next` is used only if the value is damaged and `--accept-config-change` replaces it.
+        // With `--accept-config-change`, `next` replaces a damaged value. It never replaces that of
+        // a newer release, because the instance then refuses to start.
         Err(mismatch) => Comparison {
             verdict: Verdict::Incompatible(mismatch),
             next: Stored::first(own),
@@ -169,8 +168,8 @@ pub(in crate::store) fn check_migration(
 ) -> Result<(), String> {
     check_same_ids(own, source, "the source and the configuration")?;
 
-    // The destination gets the source's settings, which can cover routes that `own` does not
-    // enforce.
+    // The migration copies the source's settings, so the destination is compared with those. Unlike
+    // `own`, they can still have the entry of a route that has stopped enforcing.
     let decoded_source = source.and_then(|value| serde_json::from_slice::<Stored>(value).ok());
     let copied = match &decoded_source {
         Some(stored) => &stored.accepted,
@@ -179,13 +178,13 @@ pub(in crate::store) fn check_migration(
     check_same_ids(copied, destination, "the destination and the source")
 }
 
-/// Fails if `settings` derive other record IDs than the `stored` value. `names` says what the two
-/// are, and completes the message "the ID settings of … differ".
-fn check_same_ids(settings: &IdSettings, stored: Option<&[u8]>, names: &str) -> Result<(), String> {
+/// Fails if `settings` derive other record IDs than the `stored` value. `sides` names the two,
+/// and completes the message "the ID settings of … differ".
+fn check_same_ids(settings: &IdSettings, stored: Option<&[u8]>, sides: &str) -> Result<(), String> {
     match compare(settings, stored).verdict {
         Verdict::New | Verdict::Same => Ok(()),
         Verdict::Rollback(mismatch) | Verdict::Incompatible(mismatch) => Err(format!(
-            "the ID settings of {names} differ: {mismatch}. Move with the source's settings into \
+            "the ID settings of {sides} differ: {mismatch}. Move with the source's settings into \
              an unused namespace or one that has them, and change them afterwards"
         )),
     }

@@ -1,8 +1,10 @@
 //! Decides whether an instance may use its ID settings, given how they relate to the stored ones.
 //!
 //! The store remembers the *accepted* settings, and the *previous* ones that were accepted before
-//! those. A start with the previous settings is a *rollback*. A *mark* shows that
-//! `oncegate migrate` is moving the store's records, or has moved them.
+//! those. A start with the previous settings is a *rollback*.
+//!
+//! A [`Verdict`] says how the instance's settings differ from the stored ones, and a
+//! [`ChangePermission`] says which differences are permitted. [`decide`] combines the two.
 
 use super::stored::FORMAT_VERSION;
 use crate::store::checks::identity::Mark;
@@ -14,25 +16,22 @@ const CONSEQUENCE: &str = "A retry of an earlier request whose record ID changes
 const NEEDLESS_FLAG: &str =
     "the store already has these settings; omit --accept-config-change on the next deploy";
 
-/// The warning about a store that has no settings yet. `oncegate doctor` reports this text and the
-/// remedy separately. [`decide`] joins them into one log line, which reads "initialising a new
-/// namespace: the store is new, …; unless this is a first deployment, …".
+/// The warning about a store that has no settings yet. [`decide`] puts "initialising a" before it.
 pub(super) const NEW_STORE: &str =
     "new namespace: the store is new, so retries of requests that used another one execute again";
+/// The advice that follows [`NEW_STORE`]. `oncegate doctor` shows the two texts separately.
 pub(super) const NEW_STORE_REMEDY: &str = "unless this is a first deployment, check `store.url` \
      and `store.namespace`, or copy the old store's records with `oncegate migrate --from URL`";
 
-/// The permission that a check has to let an instance use settings that differ from the accepted
-/// ones. It does not say whether they do differ, which is the [`Verdict`]. [`decide`] combines the
-/// two.
+/// Whether an instance may use settings that derive other record IDs than the accepted ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ConfigChange {
-    /// No difference is permitted. This applies to a reload that protects more requests.
+pub(crate) enum ChangePermission {
+    /// It may not. This applies to a reload that may protect more requests, for example because a
+    /// route starts to enforce. Even a rollback could then change record IDs without a restart.
     Refused,
-    /// Only the previous settings are permitted. This applies to any other reload, and to a normal
-    /// start.
+    /// It may use the previous settings. This applies to a normal start, and to any other reload.
     RollbackOnly,
-    /// Any settings are permitted, because the operator has passed `--accept-config-change`.
+    /// It may use any settings, because the operator has passed `--accept-config-change`.
     Allowed,
 }
 
@@ -43,18 +42,18 @@ pub enum Mismatch {
     /// differences, or reports the damage.
     #[error("the configuration changes record IDs: {0}. {CONSEQUENCE}")]
     Changed(String),
-    /// Only a release that supports this format version can use the stored settings.
-    /// `--accept-config-change` does not replace them, because this release may derive other record
-    /// IDs from the same configuration.
+    /// The stored settings need a newer release of oncegate. The number is the format version that
+    /// it must support. `--accept-config-change` does not override this, because the running
+    /// release may derive other record IDs from the same configuration.
     #[error(
         "the store's settings need a newer release of oncegate: minimum reader {0}, but this is \
          {FORMAT_VERSION}"
     )]
     NewerRelease(u32),
-    /// The store has a mark that is not final.
+    /// `oncegate migrate` has marked the store, but has not finished copying its records.
     #[error("the store is marked as moved by an `oncegate migrate` that has not succeeded yet")]
     Moving,
-    /// The store has a final mark.
+    /// `oncegate migrate` has copied the records to another store, and made its mark final.
     #[error(
         "the store was moved by `oncegate migrate`, and lacks the records written since, so their \
          retries would execute again"
@@ -92,6 +91,7 @@ impl Mismatch {
         format!("{self}. To apply the change, {remedy}")
     }
 
+    /// Returns why a store that has `mark` cannot be used.
     pub(super) fn of_mark(mark: &Mark) -> Self {
         if mark.is_final() {
             Self::Moved
@@ -106,7 +106,7 @@ impl Mismatch {
 pub(super) enum Verdict {
     /// The store has no settings yet.
     New,
-    /// They derive the same record IDs as the accepted settings.
+    /// The instance's settings derive the same record IDs as the accepted ones.
     Same,
     /// They differ from the accepted settings, but derive the same record IDs as the previous ones.
     Rollback(Mismatch),
@@ -117,11 +117,14 @@ pub(super) enum Verdict {
 
 /// Decides whether an instance may use its settings. `Ok` means that it may, and holds the warning
 /// to log, if there is one.
+///
+/// The caller has already refused a store that has a mark, so `verdict` never holds
+/// [`Mismatch::Moving`] or [`Mismatch::Moved`].
 pub(super) fn decide(
     verdict: Verdict,
-    permission: ConfigChange,
+    permission: ChangePermission,
 ) -> Result<Option<String>, Mismatch> {
-    use ConfigChange::{Allowed, Refused, RollbackOnly};
+    use ChangePermission::{Allowed, Refused, RollbackOnly};
 
     let warning = match (verdict, permission) {
         (Verdict::New, Refused | RollbackOnly | Allowed) => {

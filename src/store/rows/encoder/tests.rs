@@ -19,7 +19,7 @@ use super::*;
 
 const ID: RecordId = RecordId([0xA5; 32]);
 
-/// The position of the record ID's prefix in the header.
+/// Where the fixed-size header of an encoded record holds the first bytes of the record's ID.
 const ID_PREFIX_OFFSET: usize = 34;
 
 fn secret(seed: u8) -> StoreKey {
@@ -201,6 +201,7 @@ fn moved_or_modified_record_is_rejected() {
         unauthentic
     );
 
+    // Any changed byte is detected. The loop starts after the first byte, the format version.
     for offset in 1..encrypted.len() {
         let mut changed = encrypted.clone();
         changed[offset] ^= 1;
@@ -258,7 +259,7 @@ fn prefix_decoding_checks_key_and_encryption() {
     let with_other_key = encoder([Some(secret(2))]);
     let with_key_or_plaintext = encoder([Some(secret(1)), None]);
     let without_key = encoder([]);
-    // A prefix is a record that is cut off within its response.
+    // `decode_prefix` reads a record that is cut off within its response.
     let prefix_of = |bytes: &Bytes| bytes.slice(..bytes.len() - 8);
 
     for record in [completed(), unknown(Some(response()))] {
@@ -354,6 +355,7 @@ fn longest_details_fit_in_a_summary_in_every_encoding() {
         assert_eq!(are_references_hidden, has_key);
         assert!(!format!("{record:?}").contains(REFERENCE_TEXT));
 
+        // A summary is the record without its response, decoded from its first bytes alone.
         let prefix = bytes.slice(..codec::SUMMARY_LEN.min(bytes.len()));
         let summary = encoder.decode_summary(&ID, &prefix, Duration::ZERO);
         assert_eq!(summary.unwrap().details, record.details);
@@ -379,6 +381,7 @@ fn undecryptable_references_are_hidden_and_survive_a_rewrite() {
     let read_by_other = other.decode(&ID, &stored).unwrap();
     assert!(!has_readable_references(&read_by_other));
 
+    // An instance that cannot decrypt the references writes them back unchanged.
     let rewritten = Bytes::from(other.encode(&ID, &read_by_other.with_lease_expired()));
     let read_by_owner = owner.decode(&ID, &rewritten).unwrap();
     assert_eq!(read_by_owner.details, claim.details);

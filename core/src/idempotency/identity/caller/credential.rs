@@ -35,9 +35,9 @@ pub(super) enum Credential<'a> {
     Signed { signer: Signer, text: Cow<'a, [u8]> },
     /// The user that the `forward-auth` endpoint reported.
     Upstream(UpstreamIdentity),
-    /// The name in a verified client certificate, which stays the same when that is renewed.
+    /// The name in a verified client certificate, which survives a renewal of the certificate.
     Certificate(&'a CertificateName),
-    /// The claim of a verified JWT that `scope` lists, which stays the same when that is refreshed.
+    /// The claim of a verified JWT that `scope` lists, which survives a refresh of the token.
     VerifiedClaim {
         issuer: &'a str,
         value: &'a ClaimValue,
@@ -46,7 +46,8 @@ pub(super) enum Credential<'a> {
 
 impl<'a> Credential<'a> {
     /// Recognizes the structure of a header, cookie or query value, or returns `None` if it is
-    /// empty. A Kerberos token counts as `Signed`, because it too changes with each request.
+    /// empty. A Kerberos token counts as `Signed`, because it changes with each request, as a
+    /// signature does.
     fn from_text(text: Cow<'a, [u8]>) -> Option<Self> {
         if text.is_empty() {
             return None;

@@ -135,7 +135,8 @@ pub fn is_credential_header(name: &HeaderName) -> bool {
 }
 
 /// Returns whether the header is a CSRF token, such as WordPress's `X-WP-Nonce`, without which the
-/// upstream may ignore a session cookie.
+/// upstream may ignore a session cookie. Unlike `classify`, this searches the name with its
+/// punctuation.
 pub fn is_csrf_header(name: &HeaderName) -> bool {
     contains_any(name.as_str(), CSRF_WORDS)
 }

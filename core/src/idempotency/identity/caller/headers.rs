@@ -1,11 +1,15 @@
 //! Decides which headers outside `scope` belong to the caller.
 //!
-//! A tenant or credential header can change whom the upstream acts for even if `scope` does not
-//! list it. Such a header is hashed into the caller tag, but not into the record ID. A retry in
-//! which it differs therefore finds the record and is refused: neither replayed nor executed again.
-//! These headers are called *compared* headers.
+//! A tenant header such as `X-Tenant-Id`, or a credential header such as `X-Auth-Token`, can change
+//! whom the upstream acts for even if `scope` does not list it. [`classify`] recognizes both kinds
+//! by their names. Most of them are *compared*: hashed into the caller tag, but not into the record
+//! ID. A retry in which a compared header differs therefore finds the record and is refused. It is
+//! neither replayed nor executed again.
 //!
-//! The first row that matches a header decides:
+//! With `forward-auth` in `scope`, oncegate sends a request's credentials to an *auth endpoint* of
+//! the upstream, which verifies them and replies with the caller's ID.
+//!
+//! The first row that matches a header decides whether it is compared:
 //!
 //! | The header | Compared |
 //! |---|---|
@@ -13,9 +17,10 @@
 //! | Is listed in `caller_headers.include`. | Yes |
 //! | Has a name that suggests neither a tenant nor a credential. | No |
 //! | Is listed in `caller_headers.exclude` or `fingerprint.headers`, or carries the key. | No |
-//! | Is listed in `forward_auth.headers`, so that the endpoint verifies it. | No |
+//! | Is listed in `forward_auth.headers`, so the auth endpoint verifies it. | No |
 //! | Names a tenant. | Yes |
-//! | Is a credential, and `scope` is empty or has a verified identity in its place. | No |
+//! | Is a credential, and `scope` is empty. | No |
+//! | Is a credential that `scope` replaces, as `jwt:sub` replaces `Authorization`. | No |
 //! | Is any other credential. | Yes |
 //!
 //! The tests of the parent module cover this file.
@@ -25,16 +30,17 @@ use http::{HeaderMap, HeaderName, header};
 use super::header_names::{Kind, classify, is_credential_header};
 use crate::idempotency::policy::{ScopeRules, ScopeSource};
 
-/// Returns whether the upstream may use the header `name` to determine the caller or tenant. Unlike
-/// the [`compared_headers`], this includes the headers in `scope` and those that may differ in a
-/// retry.
+/// Returns whether the upstream may use the header `name` to determine the caller or tenant.
+///
+/// The table above does not apply here. For example, this is true for `Authorization` even if
+/// `scope` lists it, although it is then not compared.
 pub(crate) fn is_caller_header(rules: &ScopeRules, name: &HeaderName) -> bool {
     if rules.caller_headers.include.contains(name) || is_in_scope(rules, name) {
         return true;
     }
 
-    // The `forward-auth` request carries the cookies and `forward_auth.headers`, so the endpoint
-    // may identify the caller by them.
+    // The auth endpoint receives the cookies and `forward_auth.headers`, so it may identify the
+    // caller by them.
     if let Some(auth) = &rules.forward_auth
         && (*name == header::COOKIE || auth.headers.contains(name))
     {
@@ -44,8 +50,7 @@ pub(crate) fn is_caller_header(rules: &ScopeRules, name: &HeaderName) -> bool {
     classify(name).is_some()
 }
 
-/// Returns the request's tenant and credential headers that are not listed in `scope` and must not
-/// differ in a retry, sorted by name.
+/// Returns the names of the request's compared headers, sorted.
 pub fn compared_headers<'a>(rules: &ScopeRules, headers: &'a HeaderMap) -> Vec<&'a HeaderName> {
     let mut names: Vec<&HeaderName> = headers
         .keys()
@@ -69,7 +74,7 @@ fn is_compared(rules: &ScopeRules, headers: &HeaderMap, name: &HeaderName) -> bo
         return false;
     };
 
-    // This list also has `fingerprint.headers` and the key's headers.
+    // Besides the setting of that name, `exclude` has `fingerprint.headers` and the key's headers.
     if rules.caller_headers.exclude.contains(name) {
         return false;
     }
@@ -84,14 +89,17 @@ fn is_compared(rules: &ScopeRules, headers: &HeaderMap, name: &HeaderName) -> bo
         // With an empty `scope`, the route does not tell callers apart by their credentials.
         Kind::Credential if rules.sources.is_empty() => false,
         Kind::Credential => {
-            let mut sources = rules.sources.iter();
-            !sources.any(|source| replaces_credential(source, headers, name))
+            let is_replaced = rules
+                .sources
+                .iter()
+                .any(|source| replaces_credential(source, headers, name));
+            !is_replaced
         }
     }
 }
 
 /// Like [`classify`], but `X-Forwarded-Host` names a tenant on a route with `forward-auth`. The
-/// endpoint receives that header, and the same user ID can mean different users on two hosts.
+/// auth endpoint receives that header, and the same ID can mean different callers on two hosts.
 fn kind_on_route(rules: &ScopeRules, name: &HeaderName) -> Option<Kind> {
     if rules.forward_auth.is_some() && name.as_str() == "x-forwarded-host" {
         return Some(Kind::Tenant);
@@ -111,21 +119,23 @@ fn is_in_scope(rules: &ScopeRules, name: &HeaderName) -> bool {
     })
 }
 
-/// Returns whether `source` provides a verified identity in place of the credential header `name`.
-/// The caller is then known without that header, so a retry may carry a renewed credential in it.
+/// Returns whether `source`, an entry of `scope`, yields a verified ID that replaces the credential
+/// header `name`. That ID stays the same when the credential is renewed, so a retry may carry
+/// another value in the header.
 fn replaces_credential(source: &ScopeSource, headers: &HeaderMap, name: &HeaderName) -> bool {
     match source {
         ScopeSource::Jwt(_) => *name == header::AUTHORIZATION,
-        // The `forward-auth` endpoint does not say which credential it has checked. It is assumed
-        // to check `Authorization`. Another header counts as checked only if the request has no
-        // other credential that could have identified the user.
+        // The auth endpoint does not say which credential it has verified. It is assumed to verify
+        // `Authorization`. Another header counts as verified only if the request has no other
+        // credential that could have identified the caller.
         ScopeSource::ForwardAuth => {
             *name == header::AUTHORIZATION || !has_other_credential(headers, name)
         }
-        // If a trusted proxy has named the user, that name replaces every credential header.
+        // A trusted proxy puts the caller's ID in this header. If it has done so, that ID replaces
+        // every credential header.
         ScopeSource::TrustedHeader(trusted) => {
-            let user = headers.get(trusted);
-            user.is_some_and(|value| !value.as_bytes().trim_ascii().is_empty())
+            let caller_id = headers.get(trusted);
+            caller_id.is_some_and(|value| !value.as_bytes().trim_ascii().is_empty())
         }
         ScopeSource::Header(_)
         | ScopeSource::Cookie(_)

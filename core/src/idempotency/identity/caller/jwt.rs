@@ -21,11 +21,12 @@ use serde_json::Value;
 
 use super::jwt_subject::substitute_subject;
 
-/// Whom a JWT claims to identify.
+/// Whom a JWT names, without proof.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct UnverifiedJwt {
     pub(super) issuer: Issuer,
-    /// The `sub` claim or a substitute for it. Empty if the token has neither.
+    /// The `sub` claim, or a substitute made from claims such as `user_id`. Empty if the token has
+    /// neither.
     pub(super) subject: String,
 }
 

@@ -68,7 +68,7 @@ impl FlatClaim {
 }
 
 /// Returns a substitute for `sub`, made of the user's ID and the tenant if there is one. The
-/// substitute is equal for all tokens of one user. It is empty if no claim is recognized.
+/// substitute should be equal in all tokens of a user. It is empty if no claim is recognized.
 ///
 /// Only claims with known names are used, because the two possible mistakes are not equally bad:
 ///
@@ -115,7 +115,8 @@ fn flatten(path: &str, value: &Value, claims: &mut Vec<FlatClaim>) {
 
 /// Returns `prefix`, followed by the lowercase letters and digits of a member's `name`.
 fn member_path(prefix: &str, name: &str) -> String {
-    // A namespace is ignored, as in `https://example.com/user_id` or `cognito:username`.
+    // A namespace is ignored, as in `https://example.com/user_id`, `cognito:username` or
+    // `x-hasura-user-id`.
     let last_segment = name.rsplit(['/', ':']).next().unwrap_or_default();
     let local_name = last_segment.trim_start_matches("x-hasura-");
 

@@ -24,8 +24,8 @@ pub fn credential_headers(policy: &Policy, headers: &HeaderMap) -> HeaderMap {
         is_caller_header(&policy.scope, name) && !carries_key(name)
     });
 
-    // `Cookie` is already selected, with all of its cookies, if the route uses `forward-auth` or
-    // lists the whole header.
+    // `is_caller_header` has selected `Cookie`, with all of its cookies, if the route uses
+    // `forward-auth` or lists the whole header.
     if !selected.contains_key(header::COOKIE)
         && let Some(cookies) = listed_cookies(&policy.scope, headers)
     {
@@ -54,8 +54,8 @@ fn listed_cookies(rules: &ScopeRules, headers: &HeaderMap) -> Option<HeaderValue
     HeaderValue::from_bytes(&joined).ok()
 }
 
-/// Returns `target` with the parameters of `query` that `scope` lists, for sending a request on the
-/// caller's behalf.
+/// Appends to `target` the parameters of the caller's `query` that `scope` lists. `target` is the
+/// path and query of a request that oncegate sends on the caller's behalf.
 pub fn with_query_credentials(rules: &ScopeRules, target: &str, query: &str) -> String {
     let mut extended = target.to_owned();
 

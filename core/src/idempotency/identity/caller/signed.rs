@@ -1,8 +1,9 @@
 //! Finds the signer in credentials that are computed anew for each request, such as AWS Signature
 //! Version 4.
 //!
-//! The signer is the account name or key ID in the credential. The signature is not verified, so
-//! the signer only determines the record ID. A replay requires the identical credential.
+//! The signer is the account name or key ID in the credential. It stays the same when a retry is
+//! signed again, so the record ID is derived from it. But the signature is not verified, and anyone
+//! could name a signer. A stored response is therefore replayed only for the identical credential.
 //!
 //! `signer` recognizes three forms of an `Authorization` value, and tries them in this order:
 //!
@@ -215,8 +216,8 @@ pub(super) fn message_signature(headers: &HeaderMap) -> Option<MessageSignature>
 struct Parameters<'a>(Vec<&'a [u8]>);
 
 impl<'a> Parameters<'a> {
-    /// Splits `text` at each separator in turn. Text with an unterminated quoted string has no
-    /// parameters.
+    /// Splits `text` at the separators outside quotes. Text with an unterminated quoted string has
+    /// no parameters.
     fn parse(text: &'a [u8]) -> Self {
         let mut pieces = vec![text];
         for separator in *b",;&" {

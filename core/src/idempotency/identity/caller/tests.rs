@@ -3,6 +3,10 @@
 //! A caller has two hashes. Its *ID* goes into the record ID, and so selects the record. Its *tag*
 //! is stored in the record, and a retry with another tag gets 409 `caller-changed`. The same ID
 //! with a different tag therefore means that a retry is refused instead of executed again.
+//!
+//! A *source* is an entry of the `scope` setting, and `rules` are a route's settings for
+//! identifying callers. In this file, a *claim* is always a member of a JWT's payload. A credential
+//! is *opaque* if oncegate does not look inside it.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
@@ -34,6 +38,7 @@ fn cookie(name: &str) -> ScopeSource {
     ScopeSource::Cookie(name.to_owned())
 }
 
+/// Returns rules with `sources` as their `scope`.
 fn rules(sources: impl IntoIterator<Item = ScopeSource>) -> ScopeRules {
     ScopeRules {
         sources: sources.into_iter().collect(),
@@ -41,6 +46,7 @@ fn rules(sources: impl IntoIterator<Item = ScopeSource>) -> ScopeRules {
     }
 }
 
+/// Returns rules whose `scope` lists `Authorization` and `X-Api-Key`.
 fn default_rules() -> ScopeRules {
     rules([header("authorization"), header("x-api-key")])
 }
@@ -295,6 +301,7 @@ fn duplicate_source_header_is_rejected() {
 
 #[test]
 fn unrelated_header_may_repeat() {
+    // Only a header that `scope` lists must be unique.
     let lines = [("authorization", "a"), ("x-tenant", "b"), ("x-tenant", "c")];
 
     assert!(identify(&default_rules(), &lines).is_ok());
@@ -364,13 +371,14 @@ fn query_parameter_is_a_credential_after_decoding() {
 
 // Signed requests
 
+/// A signature changes with each request, so the ID is derived from the signer that it names.
 #[test]
 fn new_signature_has_same_id_and_different_tag() {
     let aws_version_4 = "AWS4-HMAC-SHA256 Credential=USER/NONCE/s3, Signature=NONCE";
     let http_signature = "Signature keyId=a/USER, signature=NONCE";
 
     // In a template, `USER` stands for the signer, and `NONCE` for the parts that change with each
-    // request.
+    // request. If there is no `Authorization` header, a `Signature` header stands in for it.
     for (header_in_scope, sent_header, template) in [
         ("authorization", "authorization", aws_version_4),
         ("authorization", "authorization", http_signature),
@@ -473,7 +481,7 @@ fn caller_headers_are_recognized_or_configured() {
     }
 }
 
-// Requests on the caller's behalf
+// The credentials that oncegate copies into requests of its own, such as for `forward-auth`
 
 #[test]
 fn only_caller_headers_and_listed_cookies_are_passed_on() {
@@ -481,7 +489,7 @@ fn only_caller_headers_and_listed_cookies_are_passed_on() {
     let all_cookies = ("cookie", "a=1; b=2; c=3");
     let sent = headers([token, all_cookies, ("accept", "x"), ("x-key", "k")]);
 
-    // The name of the key's header looks like that of a credential.
+    // `X-Key` looks like a credential, but carries the idempotency key, and so is not passed on.
     let key = KeyRules {
         sources: vec![KeySource::header(HeaderName::from_static("x-key"))],
         ..KeyRules::default()
@@ -678,6 +686,10 @@ fn empty_scope_is_shared_by_all() {
 }
 
 // Unverified JWTs
+//
+// If a credential is a JWT, the caller's ID is derived from its issuer and subject, without
+// checking the signature. A refreshed token thus finds the same record. A forged one does too, but
+// the tag covers the whole token, so neither gets the stored response.
 
 #[test]
 fn refreshed_jwt_has_same_id_and_different_tag() {
@@ -874,6 +886,7 @@ fn subject_is_taken_from_known_claims_if_sub_is_missing() {
         (r#"{"sub":"7","org":"a"}"#, "7"),
         (r#"{"sub":"","uid":"7"}"#, "7"),
         (r#"{"sub":7,"jti":"x"}"#, "7"),
+        // The user's ID is `user.id`, and neither `id` nor `user_agent`.
         (
             r#"{"id":1,"user":{"name":"a","id":7},"user_agent":"0"}"#,
             "7",
@@ -1077,7 +1090,8 @@ fn record_id_is_displayed_in_hex() {
 
 // Verified identities
 
-/// The sample stores in `tests/fixtures/formats` cover the credentials that need no verification.
+/// Records store these hashes, so they must not change. For unverified credentials, the sample
+/// stores in `tests/fixtures/formats` check that.
 #[test]
 fn verified_callers_are_stable_across_versions() {
     let trusted = ScopeSource::TrustedHeader("x-user".parse().unwrap());
@@ -1163,12 +1177,12 @@ fn forward_auth_verifies_the_caller_and_its_tag_covers_the_endpoint() {
     };
 
     let one = identify("/me", "7");
-    let moved = identify("/whoami", "7");
+    let at_other_endpoint = identify("/whoami", "7");
 
     assert!(one.is_verified());
     assert_ne!(one.id(), identify("/me", "8").id());
-    assert_eq!(one.id(), moved.id());
-    assert_ne!(one.tag, moved.tag);
+    assert_eq!(one.id(), at_other_endpoint.id());
+    assert_ne!(one.tag, at_other_endpoint.tag);
 }
 
 #[test]

@@ -1,4 +1,6 @@
 //! Caller identities that the `jwt` and `tls` modules or the upstream have verified.
+//!
+//! In this file, a *claim* is a member of a JWT's payload.
 
 use std::sync::Arc;
 

@@ -3,15 +3,16 @@
 //! To *normalize* a body is to remove differences that do not change its meaning, such as the order
 //! of JSON members. [`hash`] takes these steps:
 //!
-//! 1. If the body has the field that `replay.echo` names, the field's pointer is hashed. A client
-//!    changes its value in each attempt, so the later steps leave that value out.
+//! 1. `replay.echo` can name a JSON member that a client changes in each attempt, such as the `id`
+//!    of JSON-RPC. If the body has it, its location is hashed, and later steps leave its value out.
 //! 2. With `fingerprint.body = "none"`, no byte of the body is hashed.
-//! 3. Otherwise the normalized body is hashed, if there is one.
-//! 4. Otherwise the raw bytes are hashed.
+//! 3. Otherwise the body is normalized and hashed. The setting names the format, or is `"auto"`,
+//!    which recognizes multipart and small JSON bodies.
+//! 4. If the setting is `"raw"`, or the body cannot be normalized, its bytes are hashed as sent.
 //!
-//! Each form starts with its own tag, such as `json` or `raw`, so that two forms cannot collide.
-//! The tags are frozen, because records store fingerprints. The tests of the parent module cover
-//! this file.
+//! A label such as `json` or `raw` is hashed before the body, so that bodies in different formats
+//! cannot collide. The labels must never change, because records store fingerprints. The tests of
+//! the parent module cover this file.
 
 use http::HeaderMap;
 
@@ -35,12 +36,15 @@ pub(crate) const MAX_DETECTED_JSON_BYTES: usize = 64 << 10;
 /// How a body was added to a fingerprint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HashedAs {
+    /// No byte of it was hashed.
     Ignored,
+    /// It was parsed and normalized first.
     Normalized,
+    /// It was hashed as sent.
     Raw,
 }
 
-/// The error for a body that has no normalized form. Nothing was added to the hash.
+/// The error for a body that cannot be normalized. Nothing was added to the hash.
 struct NotNormalized;
 
 /// Adds the body of `request` to `digest`.
@@ -100,13 +104,13 @@ fn hash_normalized(
         BodyFormat::Json => hash_json(digest, body, &rules.ignore),
         BodyFormat::Xml => hash_xml(digest, request, &rules.ignore),
         BodyFormat::Form if content_type.may_be_form() => hash_form(digest, body, &rules.ignore),
-        // Besides JSON, `Auto` recognizes only multipart.
+        // `format_of` has not detected JSON, so multipart is all that is left for `Auto` to try.
         BodyFormat::Multipart | BodyFormat::Auto => hash_multipart(digest, body, content_type),
         BodyFormat::Form | BodyFormat::Raw | BodyFormat::None => Err(NotNormalized),
     }
 }
 
-/// Hashes the canonical form of a JSON body.
+/// Hashes a normalized JSON body, without the members that `fingerprint.ignore` lists.
 fn hash_json(digest: &mut Digest, body: &[u8], ignore: &[String]) -> Result<(), NotNormalized> {
     let canonical = json::canonical(body, ignore).ok_or(NotNormalized)?;
 
@@ -114,7 +118,10 @@ fn hash_json(digest: &mut Digest, body: &[u8], ignore: &[String]) -> Result<(), 
     Ok(())
 }
 
-/// Hashes the canonical form of a JSON body, with a placeholder instead of the value of `echo`.
+/// Hashes a normalized JSON body, with a placeholder instead of the value of `echo`.
+///
+/// This does not use [`hash_normalized`], because the size limits apply to the body after that
+/// replacement.
 fn hash_json_without_echo(
     digest: &mut Digest,
     rules: &FingerprintRules,
@@ -179,8 +186,8 @@ fn hash_multipart(
     let mut with_parts = digest.clone();
     with_parts.part(b"multipart");
 
-    // The number of parts is not known in advance. Each is therefore hashed as a present optional
-    // value, and an absent one ends the list.
+    // The number of parts is not known in advance, so it cannot be hashed first. Instead, each part
+    // is hashed as `Some`, and `None` marks the end of the list.
     let add_part = |part: &[u8]| {
         with_parts.optional(Some(part));
     };
@@ -197,8 +204,9 @@ fn hash_multipart(
 
 /// Hashes the body byte for byte.
 fn hash_raw(digest: &mut Digest, body: &[u8], content_type: &ContentType<'_>) {
-    // The hash of `Content-Type` leaves a multipart boundary out. If the body contains the
-    // boundary, it is hashed here, because it determines how these bytes are split into parts.
+    // The fingerprint includes `Content-Type`, but not its multipart boundary, which a client may
+    // choose anew for a retry. If the body contains the boundary, it is hashed here, because the
+    // same bytes with another boundary would be split into other parts.
     let used_boundary = match content_type.boundary() {
         Some(boundary) if multipart::contains_delimiter(body, boundary) => Some(boundary),
         Some(_) | None => None,
@@ -214,8 +222,8 @@ fn hash_raw_without_echo(digest: &mut Digest, body: &[u8], echo: &Echo) {
     digest.part(b"raw").part(before).part(after);
 }
 
-/// Returns the format in which `body` is compared: `Json` if `Auto` detects that, and otherwise the
-/// configured one.
+/// Returns the route's `fingerprint.body`, except that `Auto` becomes `Json` if `body` is detected
+/// as JSON.
 pub fn format_of(rules: &FingerprintRules, headers: &HeaderMap, body: &[u8]) -> BodyFormat {
     if body.len() > MAX_DETECTED_JSON_BYTES || !may_detect_json(rules, headers) {
         return rules.body;
@@ -233,13 +241,13 @@ pub fn format_of(rules: &FingerprintRules, headers: &HeaderMap, body: &[u8]) -> 
     }
 }
 
-/// Returns whether `fingerprint.body = "auto"` compares a request with these headers as JSON,
-/// provided that its body is small enough.
+/// Returns whether `fingerprint.body = "auto"` may detect JSON in a request with these headers.
+/// Whether it does depends on the body.
 pub(crate) fn may_detect_json(rules: &FingerprintRules, headers: &HeaderMap) -> bool {
     rules.body == BodyFormat::Auto && rules.detects_json && has_json_type(headers)
 }
 
-/// Returns whether `rules` select `json`, `xml` or `form`, but `body` is compared raw because of
+/// Returns whether `rules` select `json`, `xml` or `form`, but `body` is hashed raw because of
 /// its size. The size is limited because sorting members or fields takes many times the memory of
 /// the body, and `limits.body_memory` does not count that memory.
 fn is_too_large_to_normalize(rules: &FingerprintRules, body: &[u8]) -> bool {

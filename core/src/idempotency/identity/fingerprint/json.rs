@@ -35,8 +35,8 @@ type Path<'p> = &'p [String];
 ///
 /// The output is an unambiguous encoding for hashing, not JSON. Each value starts with a tag: a
 /// bracket, [`STRING_TAG`], [`NUMBER_TAG`] or the first letter of a literal. A number ends at the
-/// next tag, so there are no commas or colons. For example, `{"b": [1, true], "a": null}` becomes
-/// `{"a·n"b·[#1t]}`, where `·` stands for [`STRING_END`].
+/// next tag or closing bracket, so there are no commas or colons. For example,
+/// `{"b": [1, true], "a": null}` becomes `{"a·n"b·[#1t]}`, where `·` stands for [`STRING_END`].
 pub(super) fn canonical(body: &[u8], ignore: &[String]) -> Option<Vec<u8>> {
     // The encoding is checked once here, so the rest of the code can work on bytes.
     str::from_utf8(body).ok()?;
@@ -356,8 +356,8 @@ fn selects_current_value(paths: &[Path<'_>]) -> bool {
 /// Returns whether a pointer's `segment` names the array element at `index`. An index has no sign
 /// or leading zero (RFC 6901 §4), so `007` can only be a member name.
 fn is_index(segment: &str, index: usize) -> bool {
-    // The second comparison alone would be correct. The first avoids its allocation for all
-    // elements but the one with the segment's number.
+    // `parse` accepts `007` and `+7`, so the text is compared too. Parsing first avoids allocating
+    // a string for every element.
     segment.parse() == Ok(index) && segment == index.to_string()
 }
 

@@ -1,4 +1,6 @@
-//! The headers that select an operation, as the method and the path do.
+//! The headers that select what the upstream does with a request, as the method and the path do.
+//!
+//! An underscore in a name counts as a hyphen, because CGI, WSGI, Rack and PHP treat them alike.
 //!
 //! The tests of the parent module cover this file.
 
@@ -17,8 +19,8 @@ static METHOD_OVERRIDES: [HeaderName; 3] = [
 /// SOAP 1.1 (§6.1.1) and AWS's JSON protocols.
 const OPERATION_HEADERS: [&str; 3] = ["next-action", "soapaction", "x-amz-target"];
 
-/// Returns whether the lowercase header `name` is a method override or names the operation,
-/// treating underscores as hyphens. Such a header is part of every fingerprint.
+/// Returns whether the lowercase header `name` is a method override or names the operation. Such a
+/// header is part of every fingerprint.
 pub fn selects_operation(name: &str) -> bool {
     let names_operation = OPERATION_HEADERS
         .iter()
@@ -27,8 +29,7 @@ pub fn selects_operation(name: &str) -> bool {
     names_operation || is_method_override(name)
 }
 
-/// Returns whether the lowercase header `name` is a method override, treating underscores as
-/// hyphens.
+/// Returns whether the lowercase header `name` is a method override.
 fn is_method_override(name: &str) -> bool {
     METHOD_OVERRIDES
         .iter()

@@ -146,7 +146,7 @@ const METHOD_OVERRIDES: [&str; 3] = [
 ];
 
 /// Spellings with underscores, which CGI treats as method override headers.
-const ALIASES: [&str; 5] = [
+const UNDERSCORE_ALIASES: [&str; 5] = [
     "x_http_method_override",
     "x_http_method",
     "x_method_override",
@@ -262,7 +262,7 @@ fn covers_underscore_aliases_of_method_overrides() {
     for name in METHOD_OVERRIDES {
         requests.push(request().header(name, "PUT"));
     }
-    for alias in ALIASES {
+    for alias in UNDERSCORE_ALIASES {
         requests.extend([
             request().header(alias, ""),
             request().header(alias, "PUT"),
@@ -287,6 +287,7 @@ fn covers_underscore_aliases_of_method_overrides() {
 
 #[test]
 fn covers_headers_that_name_the_operation() {
+    // Next.js, SOAP and AWS serve many operations at one path, and select one with these headers.
     let mut all = vec![request().raw()];
     for name in ["next-action", "next_action", "soapaction", "x-amz-target"] {
         all.push(request().header(name, "").raw());
@@ -307,7 +308,7 @@ fn operation_header_is_not_a_method_override() {
 
 #[test]
 fn overriding_methods_returns_every_list_element() {
-    for name in METHOD_OVERRIDES.into_iter().chain(ALIASES) {
+    for name in METHOD_OVERRIDES.into_iter().chain(UNDERSCORE_ALIASES) {
         for (value, methods) in [
             ("POST", "POST"),
             ("post", "POST"),
@@ -493,6 +494,7 @@ fn raw_body_cannot_collide_with_canonical_body() {
     let canonical = super::json::canonical(&request().body, &[]).unwrap();
     let with_canonical_bytes = request().body(canonical);
 
+    // The canonical bytes are an internal encoding that is not JSON, so that body is compared raw.
     let original = request().hashed_as(BodyFormat::Json);
     assert_ne!(original, with_canonical_bytes.hashed_as(BodyFormat::Json));
     assert_ne!(original, request().raw());

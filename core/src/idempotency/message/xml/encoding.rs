@@ -22,10 +22,11 @@ const MAX_DECLARATION_BYTES: usize = 1024;
 /// Returns the text of an XML `body`.
 ///
 /// # Errors
-/// Fails if the body does not start like XML, if its encoding is unsupported or ambiguous, or if it
-/// is too large to convert.
+/// Fails if the body does not start like XML or is too large to convert. Fails with `Encoded` if
+/// its encoding is unsupported or ambiguous.
 pub(crate) fn decode<'a>(body: &Body<'a>) -> Result<Cow<'a, str>, ExtractError> {
-    // A body resembles XML if it starts with `<`, and JSON if it starts with `{`, `[` or `/`.
+    // A body that does not start with `<` is not XML. It counts as malformed only if it is labelled
+    // as XML and does not look like JSON either.
     if !body.resembles_xml() {
         let is_meant_as_xml = body.media_type.ends_with(b"xml") && !body.resembles_json();
         return Err(if is_meant_as_xml {

@@ -17,7 +17,7 @@ use crate::idempotency::message::ExtractError::{self, Malformed, TooLarge};
 /// The limit for one tag, and for the parser's copy of the names of all open elements.
 const MAX_MARKUP_BYTES: usize = 1 << 20;
 
-/// A reference such as `&amp;` or `&#233;` must be shorter than this.
+/// An entity or character reference, such as `&amp;` or `&#233;`, must be shorter than this.
 const REFERENCE_BYTES_LIMIT: usize = 100;
 
 /// Calls `visit` with each event of `document` and the range of its bytes. An empty element, such
@@ -29,20 +29,20 @@ pub(super) fn for_each_event(
     document: &str,
     mut visit: impl FnMut(&Event<'_>, Range<usize>) -> Result<(), ExtractError>,
 ) -> Result<(), ExtractError> {
-    let mut reader = Reader::from_str(document);
-    reader.config_mut().check_comments = true;
-    reader.config_mut().expand_empty_elements = true;
+    let mut parser = Reader::from_str(document);
+    parser.config_mut().check_comments = true;
+    parser.config_mut().expand_empty_elements = true;
 
     let mut progress = Progress::default();
     let mut position = 0;
     loop {
-        // The reader's input is replaced before each event, so that the limit applies to each tag
-        // separately. The reader keeps its other state, such as the open elements.
+        // The parser's input is replaced before each event, so that `MAX_MARKUP_BYTES` applies to
+        // each tag separately. The parser keeps its other state, such as the open elements.
         let input = limit_next_tag(&document.as_bytes()[position..]);
-        *reader.get_mut() = input;
-        let event = reader.read_event().map_err(|_| Malformed)?;
+        *parser.get_mut() = input;
+        let event = parser.read_event().map_err(|_| Malformed)?;
 
-        let consumed_bytes = input.len() - reader.get_ref().len();
+        let consumed_bytes = input.len() - parser.get_ref().len();
         let range = position..position + consumed_bytes;
         let source = document.get(range.clone()).ok_or(Malformed)?;
 
@@ -73,7 +73,7 @@ fn limit_next_tag(unread: &[u8]) -> &[u8] {
 /// What the events so far have contained, which determines the events that may follow.
 #[derive(Default)]
 struct Progress {
-    /// The bytes in which the parser keeps the names of the open elements.
+    /// The memory that the parser uses for the open elements. It is zero only if none is open.
     open_name_bytes: usize,
     /// Whether the root element has started.
     has_root: bool,
@@ -91,6 +91,7 @@ impl Progress {
             Event::Start(tag) | Event::Empty(tag) => !is_after_root && is_valid_tag(tag),
             // The parser has checked that this tag closes the innermost open element.
             Event::End(_) => true,
+            // The only character data that is allowed outside the root element is plain whitespace.
             Event::Text(_) | Event::CData(_) | Event::GeneralRef(_) if is_outside_root => {
                 source.trim_matches(WHITESPACE).is_empty()
             }

@@ -10,7 +10,8 @@
 //!
 //! A document with a `DOCTYPE` may have an external DTD, which is not loaded. A parser that does
 //! load it can see other attributes, because a DTD can supply a default for a missing attribute,
-//! and can collapse the spaces in a value (XML 1.0 §3.3.2 and §3.3.3). Both doubts are reported.
+//! and can collapse the spaces in a value (XML 1.0 §3.3.2 and §3.3.3). The first case sets
+//! [`Selection::dtd_may_add_it`], and the second makes the value the error `DependsOnDtd`.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -38,9 +39,9 @@ pub(in crate::idempotency::message) struct Selection {
     pub(in crate::idempotency::message) dtd_may_add_it: bool,
 }
 
-/// Returns what each of `paths` selects in `document`, which is a result of
-/// [`decode`](super::decode). A result does not depend on the other paths. It is an error if a step
-/// before the last is repeated.
+/// Returns what each of `paths` selects in `document`, which comes from
+/// [`decode`](super::decode). The result for one path does not depend on the others. It is an error
+/// if an element that would contain the node is repeated, such as `a` for `/r/a/b`.
 ///
 /// # Errors
 /// Fails if the document is malformed or exceeds a limit.
@@ -150,11 +151,13 @@ impl<'d, 'p> Search<'d, 'p> {
             }
             Event::Text(text) => self.append_text(&text.xml10_content()),
             Event::CData(text) => self.append_text(&text.xml10_content()),
+            // This is a reference such as `&amp;` or `&#38;`.
             Event::GeneralRef(_) => match unescape(&self.document[range]) {
                 Ok(text) => self.append_text(&text),
                 Err(_) => self.invalidate_text(Malformed),
             },
             Event::DocType(_) => self.has_doctype = true,
+            // `Empty` never occurs, because `for_each_event` reports `<a/>` as a start and an end.
             Event::Comment(_) | Event::PI(_) | Event::Decl(_) | Event::Empty(_) | Event::Eof => {}
         }
         Ok(())
@@ -216,6 +219,8 @@ impl<'d, 'p> Search<'d, 'p> {
             if key.prefix().is_none() {
                 found.is_unprefixed = true;
             }
+
+            // Two attributes can share a local name, as `a:id` and `b:id` do.
             if let Some(earlier) = &mut found.node {
                 earlier.value = Err(Ambiguous);
                 continue;

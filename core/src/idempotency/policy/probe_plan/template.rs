@@ -33,7 +33,7 @@ pub enum Placeholder {
     Parameter(String),
     /// A field, such as `{json:/POINTER}` or `{header:NAME}`: a value in the request.
     Field(FieldSource),
-    /// `{result:/POINTER}`: a value in the element that a search found.
+    /// `{result:/POINTER}`: for a probe that searches a list, a value in the element that it found.
     Result(JsonPointer),
 }
 
@@ -83,7 +83,7 @@ struct Part {
 }
 
 /// Prepares a value for its position in a template. The arguments are the text so far, and the
-/// value. An error says why the value is refused, in words that follow the placeholder's name.
+/// value. An error, such as "is not a single path segment", is appended to the placeholder's name.
 type Encode = fn(&str, String) -> Result<String, &'static str>;
 
 impl Template {

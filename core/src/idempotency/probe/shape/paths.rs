@@ -1,4 +1,5 @@
-//! Lists the paths of all JSON members or XML elements in a body, without their values.
+//! Lists the paths of all JSON members or XML elements in a body, without their values. The
+//! parent module compares the paths of two responses, to tell whether they have the same shape.
 //!
 //! - A JSON path is a pointer (RFC 6901) with `*` for every index, as in `/items/*/id`.
 //! - An XML path has a namespace in braces wherever it differs from the parent's, as in
@@ -21,7 +22,7 @@ const MAX_PATH_BYTES: usize = 1024;
 
 const UTF_8_BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";
 
-/// The distinct paths in a body. The default stands for a body about which nothing is known.
+/// The distinct paths in a body. The default is an empty and incomplete listing.
 #[derive(Debug, Default)]
 pub(super) struct Paths {
     found: BTreeSet<String>,
@@ -43,7 +44,8 @@ impl Paths {
         paths
     }
 
-    /// Returns the paths that `other` certainly lacks, in alphabetical order.
+    /// Returns the paths of `self` that `other` lacks, in alphabetical order. Returns none if
+    /// `other` is incomplete, because its body may have any of them.
     pub(super) fn missing_from<'a>(&'a self, other: &'a Self) -> Vec<&'a str> {
         if !other.is_complete {
             return Vec::new();
@@ -56,7 +58,8 @@ impl Paths {
     fn add_body(&mut self, message: &Message<'_>) -> Result<(), Incomplete> {
         let body = message.body;
         let json = body.strip_prefix(UTF_8_BYTE_ORDER_MARK).unwrap_or(body);
-        if serde_json::from_slice::<IgnoredAny>(json).is_ok() {
+        let is_json = serde_json::from_slice::<IgnoredAny>(json).is_ok();
+        if is_json {
             return self.add_json(json);
         }
 
@@ -66,19 +69,22 @@ impl Paths {
             Ok(_) => {}
             // The body is not XML either, so it has no paths.
             Err(ExtractError::Malformed | ExtractError::OtherFormat) => return Ok(()),
+            // The body may be XML, but cannot be read, for example because of its encoding.
             Err(_) => return Err(Incomplete),
         }
 
-        // `read_body` does not call the closure for an empty body, which has no paths.
-        let mut listing = Ok(());
-        let decoding = message.read_body(|body| {
+        let read = message.read_body(|body| {
             let document = xml::decode(body)?;
-            listing = self.add_xml(&document);
-            Ok(Some(()))
+            let listing = self.add_xml(&document);
+            Ok(Some(listing))
         });
 
-        decoding.map_err(|_| Incomplete)?;
-        listing
+        match read {
+            Ok(Some(listing)) => listing,
+            // The body is empty, so `read_body` did not call the closure.
+            Ok(None) => Ok(()),
+            Err(_) => Err(Incomplete),
+        }
     }
 
     fn add_json(&mut self, json: &[u8]) -> Result<(), Incomplete> {
@@ -114,6 +120,7 @@ impl Paths {
         }
     }
 
+    /// Adds `path`, and fails if that would exceed a limit.
     fn add(&mut self, path: &str) -> Result<(), Incomplete> {
         if self.found.contains(path) {
             return Ok(());
@@ -140,6 +147,7 @@ impl XmlElement {
         let namespace = match namespace {
             ResolveResult::Bound(namespace) => namespace.0.to_owned(),
             ResolveResult::Unbound => String::new(),
+            // There is no URI to show, so a description takes its place in the path.
             ResolveResult::Unknown(prefix) => format!("undeclared prefix {prefix}"),
         };
 

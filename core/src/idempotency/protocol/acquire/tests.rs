@@ -1,7 +1,16 @@
 //! Tests for the acquisition state machine. `tests/tiers/model` checks its behaviour under
 //! concurrency.
 //!
-//! A test clones a request to try several events from the same state.
+//! The machine returns a [`Step`] to perform, and gets that step's result as an [`Event`]. So
+//! `assert_eq!(request.next(Event::Done), Step::Execute)` reads: the previous step has succeeded,
+//! and the next is to execute. A test clones a request to try several events from the same state.
+//!
+//! - A claim that meets a record reports that record, so it also serves as a read. `Step::Read` is
+//!   for a request that must not create a record.
+//! - A *restart* is another `Event::Start`. The request has released its claim unused, because too
+//!   little of the lease was left to send it, and begins again.
+//! - To *bypass* is to forward the request unprotected, because the store is unreachable.
+//! - A *local execution* is another request with the same key that is running in this process.
 
 use http::StatusCode;
 
@@ -18,10 +27,11 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// "not executed", also called a *miss*, is trusted.
 const SETTLE: Duration = Duration::from_secs(60);
 
-// The owners of claims. See `samples::claim`.
+// `samples::claim` makes a claim's token from one of these bytes.
 const MINE: u8 = 1;
 const EARLIER: u8 = 2;
 
+/// The claim of a key that has no record, as opposed to a takeover.
 const CLAIM: Step = Step::Claim {
     expect: Expect::Absent,
     previous: None,
@@ -52,7 +62,9 @@ struct Request {
     machine: Acquire,
     policy: Policy,
     local: Option<LocalExecution>,
+    /// The limit that a new execution would exceed.
     exceeded_limit: Option<Overload>,
+    /// For a `request-hash` key, the retention of the completed record (`key.window`).
     window: Option<Duration>,
 }
 
@@ -114,6 +126,7 @@ impl Request {
         self.after(Duration::ZERO, event)
     }
 
+    /// Reports that the previous step took `elapsed` and ended with `event`. Returns the next step.
     fn after(&mut self, elapsed: Duration, event: Event) -> Step {
         let request = ClaimRequest {
             window: self.window,
@@ -175,6 +188,7 @@ fn completed() -> Event {
     found(State::Completed(response()), SECOND)
 }
 
+/// Returns the event of a probe that has found the operation.
 fn executed() -> Event {
     Event::Probed(ProbeOutcome::Executed(response()))
 }
@@ -223,10 +237,13 @@ fn new_key_executes_and_completed_key_replays() {
 #[test]
 fn unusable_claim_is_released_before_anything_else() {
     let mut request = Request::claiming(OnUnknown::Hold);
+    // The claim was written, but the store may have lost an earlier record of the key.
     let unsafe_claim = Event::StoreFailed(StoreFailure::UnsafeClaim);
     assert_eq!(request.next(unsafe_claim), Step::Release);
     assert_eq!(request.next(Event::Done), UNAVAILABLE);
 
+    // The execution cannot begin, because a local execution has appeared (`Conflict`), or because a
+    // limit was reached while the claim was being written.
     let limit = Overload::Executions;
     for (refusal, after_release) in [
         (Event::Conflict, CLAIM),
@@ -249,7 +266,8 @@ fn conflict_with_own_token_is_a_success() {
         current: Some(current),
     };
 
-    // The conflicting record has the token of `EARLIER`.
+    // The conflicting record has the token of `EARLIER`. For that owner, it is its own write, whose
+    // reply was lost.
     for (owner, expected) in [(EARLIER, Event::Done), (MINE, live_claim())] {
         let claim = samples::claim(owner, &samples::policy());
         assert_eq!(Event::from_claim(&claim, conflict.clone()), expected);
@@ -263,7 +281,8 @@ fn wait_timeout_spans_restarts() {
     assert_eq!(request.after(4 * SECOND, Event::Done), CLAIM);
     assert_eq!(request.next(Event::Done), Step::Execute);
 
-    // The lease goes stale before the request is sent, and another request claims the key.
+    // The request restarts, and finds that another request has claimed the key. Five of the ten
+    // seconds are left.
     assert_eq!(request.after(SECOND, Event::Start), CLAIM);
     assert_eq!(request.next(live_claim()), Step::Wait(5 * SECOND));
     assert_eq!(request.clone().next(Event::WaitRefused), in_progress());
@@ -292,6 +311,9 @@ fn takeover_carries_previous_record_and_never_bypasses() {
     assert_eq!(request.next(Event::Done), Step::Execute);
 }
 
+/// A forged delivery must not block the real one with the same key, so a webhook route takes over
+/// an unknown outcome despite a mismatch. But another route's record can have the same ID, and that
+/// route may forbid executing again.
 #[test]
 fn webhook_takes_over_a_different_request_only_on_its_own_route() {
     let step_after = |earlier: &Record| {
@@ -308,7 +330,7 @@ fn webhook_takes_over_a_different_request_only_on_its_own_route() {
     earlier.caller = other_caller;
     assert_eq!(step_after(&earlier), takeover(earlier));
 
-    // The record of another route must be that of the same request.
+    // The record of another route must have the same fingerprint.
     let mut earlier = record(UNKNOWN);
     earlier.route = "other".into();
     assert_eq!(step_after(&earlier), takeover(earlier.clone()));
@@ -325,6 +347,7 @@ fn bypass_requires_opt_in_an_unreachable_store_and_no_known_record() {
     let request = Request::claiming(OnUnknown::Hold);
     assert_eq!(request.clone().next(STORE_DOWN), Step::Bypass);
 
+    // Only `Unreachable` allows a bypass. After these failures, the request is rejected.
     let unreadable = Step::Reject(Rejection::OutcomeUnknown { since: None });
     for (failure, expected) in [
         (StoreFailure::Refused, UNAVAILABLE),
@@ -389,8 +412,8 @@ fn execution_confirmed_by_a_probe_is_never_repeated() {
     let resolve = Step::Resolve(record(State::Claimed), response());
 
     for result_of_resolving in [Event::Done, Event::Conflict] {
-        // An expired claim is not a recorded outcome, so only the probe shows that the operation
-        // ran.
+        // An expired claim may be released at any time, so its absence alone would allow a new
+        // claim. Only the probe's verdict makes the request refuse one below.
         let mut request = Request::claiming(probe_policy());
         assert_eq!(request.next(expired_claim()), probe());
         assert_eq!(request.next(executed()), resolve);
@@ -432,6 +455,7 @@ fn local_execution_is_never_claimed_or_taken_over() {
     assert_eq!(request.start(), Step::Read);
     assert_eq!(request.clone().next(expired_claim()), WAIT);
 
+    // The store has lost the record. `Renew` makes the local execution write it again.
     for _ in 0..MAX_RENEWALS {
         assert_eq!(request.next(ABSENT), Step::Renew);
         assert_eq!(request.next(Event::Done), Step::Read);
@@ -454,7 +478,9 @@ fn probe_response_is_stored_before_replay() {
 #[test]
 fn probe_miss_allows_takeover_only_after_settle_and_without_local_execution() {
     let settled = Request::probing(SETTLE);
-    // The probe takes one second, which the takeover adds to the age that it requires.
+    // The takeover must fail if the record was rewritten during the probe. It therefore requires
+    // the age that an unchanged record has by now: `SETTLE` plus the probe's one second, less a
+    // tolerance for the difference between the local clock and the store's.
     let min_age = SETTLE + SECOND - CLOCK_TOLERANCE;
     let takeover = Step::Claim {
         expect: Expect::UnknownFor(record(UNKNOWN).token, min_age),
@@ -462,7 +488,7 @@ fn probe_miss_allows_takeover_only_after_settle_and_without_local_execution() {
     };
     assert_eq!(settled.clone().after(SECOND, NOT_EXECUTED), takeover);
 
-    // What counts is the time at which the probe was sent.
+    // `probe.settle` must have passed when the probe is sent, not only when it ends.
     let mut sent_too_early = Request::probing(SETTLE - SECOND);
     assert_eq!(sent_too_early.after(SETTLE, NOT_EXECUTED), still_unknown());
 
@@ -492,7 +518,8 @@ fn restarts_conflicts_and_probes_are_bounded() {
     assert!(conflicting.machine.is_exhausted());
 
     let mut probing = Request::probing(SETTLE);
-    // The first probe is running. A second is allowed, but not a third.
+    // The first probe is running. `Conflict` means that the record may have changed, so it is read
+    // again. A second probe is allowed, but not a third.
     for expected in [probe(), still_unknown()] {
         assert_eq!(probing.next(Event::Conflict), Step::Read);
         assert_eq!(probing.next(found(UNKNOWN, SETTLE)), expected);
@@ -509,7 +536,8 @@ fn unexpected_event_never_executes() {
 }
 
 /// The completed record of a `request-hash` key lasts only for `window`. A waiting request reads it
-/// four times per window. After a wait of a whole window, it may have come and gone.
+/// four times per window. After a wait of a whole window, the record may have been completed and
+/// have expired unnoticed, so a claim could execute the operation again.
 #[test]
 fn waiter_that_may_have_missed_the_window_does_not_claim() {
     let window = SECOND;
@@ -523,6 +551,7 @@ fn waiter_that_may_have_missed_the_window_does_not_claim() {
     assert_eq!(request.after(window, Event::Done), in_progress());
 }
 
+/// For a cancellation, `Step::Execute` means to store the cancellation. Nothing is sent.
 #[test]
 fn cancellation_claims_a_new_or_released_key_and_never_bypasses() {
     let mut request = Request::cancelling(OnUnknown::Hold);
@@ -563,6 +592,8 @@ fn cancellation_takes_over_only_after_a_probe_has_shown_absence() {
     assert!(matches!(after_a_miss(SETTLE), Step::Claim { .. }));
 }
 
+/// The local execution has lost its claim, for example to an operator's release. A retry may then
+/// execute again, but a cancellation would wrongly report that the operation never ran.
 #[test]
 fn cancellation_does_not_claim_a_released_key_that_still_runs_here() {
     for (intent, expected) in [(Intent::Execute, CLAIM), (Intent::Cancel, Step::Read)] {

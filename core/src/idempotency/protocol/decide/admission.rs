@@ -1,16 +1,19 @@
 //! Decides whether a request is protected, rejected or only forwarded.
 //!
+//! A header is *hop-by-hop* if `Connection` lists its name. The proxy removes such a header, so it
+//! must not rely on it either: the upstream would act on another request than the one recorded.
+//!
 //! On an enforcing route, the first of these rules that applies decides:
 //!
 //! 1. A method that the route does not list, or a CORS preflight, is forwarded.
-//! 2. A request whose `Connection` lists a header that its protection depends on is rejected. Such
-//!    a header is *hop-by-hop*, so the upstream would not receive it.
+//! 2. A request is rejected if an [essential header](is_essential_header) is hop-by-hop.
 //! 3. A request with several `Content-Type` headers is rejected, unless it has no key and needs
 //!    none.
 //! 4. A gRPC request is never protected ([`admit_grpc`]).
-//! 5. A request with a valid key is protected, unless `Connection` lists one of its tenant or
-//!    credential headers. One with an invalid key is rejected. One without a key is rejected if the
-//!    route has `key.required`, and is otherwise forwarded.
+//! 5. A request with a valid key is protected. It is rejected instead if one of its tenant or
+//!    credential headers is hop-by-hop.
+//! 6. A request with an invalid key is rejected.
+//! 7. A request without a key is rejected if the route has `key.required`, and otherwise forwarded.
 //!
 //! A shadow route applies the same rules, but only reports their result.
 
@@ -50,6 +53,9 @@ pub enum Admission {
 }
 
 /// The reason a request is forwarded without protection.
+///
+/// `Undecided` and `NotObserved` arise during routing, not in this module. Both concern `when`, the
+/// conditions on a request's fields that select its route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PassthroughReason {
     /// The route has `mode = "off"`.
@@ -63,7 +69,8 @@ pub enum PassthroughReason {
     Grpc,
     /// The request has no key and the route does not require one.
     NoKey,
-    /// Like `NoKey`, but the route is not known, because a field in `when` cannot be read.
+    /// The request has no key, and a field in `when` cannot be read. Its route is therefore not
+    /// known, but none of the possible routes would protect it.
     Undecided,
     /// A shadow route might apply, but the proxy stopped waiting for the body that `when` needs.
     NotObserved,
@@ -98,9 +105,8 @@ fn admit_enforcing(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>)
         return Admission::Passthrough(PassthroughReason::Preflight);
     }
 
-    // Headers listed in `Connection` are not forwarded. This is checked first, so that the code
-    // below never relies on a header that the upstream will not receive. A `Connection` header that
-    // is too long to be searched is rejected too.
+    // This precedes the key lookup, which must not read a hop-by-hop header. `connection_may_list`
+    // is also true if `Connection` is too long to be searched.
     if connection_may_list(headers, |name| is_essential_header(policy, name)) {
         return reject_as_invalid(InvalidRequest::HopByHopAbuse);
     }
@@ -122,9 +128,7 @@ fn admit_enforcing(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>)
     }
 
     match lookup {
-        // The check of `Connection` above omits tenant and credential headers that are not listed
-        // in `scope`. Those matter only if the request has a key, so they are checked here.
-        Ok(KeyLookup::Found(..)) if hides_caller_header(policy, headers) => {
+        Ok(KeyLookup::Found(..)) if has_hop_by_hop_caller_header(policy, headers) => {
             reject_as_invalid(InvalidRequest::HopByHopAbuse)
         }
         Ok(KeyLookup::Found(key, _)) => Admission::Protect(key),
@@ -155,11 +159,10 @@ fn reject_as_invalid(reason: InvalidRequest) -> Admission {
     Admission::Reject(Rejection::RequestInvalid(reason))
 }
 
-/// Returns whether the header `name`, in any spelling with underscores, affects the key, caller,
-/// fingerprint, routing or framing. A client must not be able to strip such a header by declaring
-/// it hop-by-hop.
+/// Returns whether the header `name` affects routing or framing, or is read for the route's key,
+/// fingerprint or `scope`. An underscore counts as a hyphen, as it does for some upstreams.
 fn is_essential_header(policy: &Policy, name: &str) -> bool {
-    const ALWAYS: [&str; 5] = [
+    const ON_EVERY_ROUTE: [&str; 5] = [
         "host",
         "content-length",
         "transfer-encoding",
@@ -179,15 +182,18 @@ fn is_essential_header(policy: &Policy, name: &str) -> bool {
     };
 
     // `selects_operation` covers method overrides, and headers such as `SOAPAction`.
-    ALWAYS.into_iter().any(is_named)
+    ON_EVERY_ROUTE.into_iter().any(is_named)
         || selects_operation(name)
         || configured.any(|header| is_named(header.as_str()))
         || policy.scope.sources.iter().any(is_in_scope)
 }
 
-/// Returns whether a tenant or credential header is declared hop-by-hop. It would count towards the
-/// caller without reaching the upstream.
-fn hides_caller_header(policy: &Policy, headers: &HeaderMap) -> bool {
+/// Returns whether the request has a tenant or credential header that is hop-by-hop. The proxy
+/// would attribute the request to a caller that the upstream does not see.
+///
+/// Unlike [`is_essential_header`], this covers headers outside `scope`, such as an `X-Api-Key` that
+/// is recognized by its name. They matter only for a request that has a key.
+fn has_hop_by_hop_caller_header(policy: &Policy, headers: &HeaderMap) -> bool {
     let identifies_caller = |name: &str| match name.parse::<HeaderName>() {
         Ok(name) => is_caller_header(&policy.scope, &name),
         Err(_) => false,

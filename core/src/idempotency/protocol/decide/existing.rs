@@ -6,14 +6,15 @@
 //! | Record | Setting | Decision |
 //! |---|---|---|
 //! | Completed | | Replay. Reject if it is cancelled or its response was not stored. |
-//! | Live claim | `in_flight` | Wait, or reject as in progress. |
+//! | Claim whose lease has not expired (*live*) | `in_flight` | Wait, or reject as in progress. |
 //! | Unknown outcome | `unknown = "hold"` | Reject. An expired claim is first marked unknown. |
 //! | Unknown outcome | `unknown = "retry"` | Take over. |
 //! | Unknown outcome | `unknown = "probe"` | Probe. |
 //!
 //! Any other request is rejected, with one exception for webhooks ([`on_mismatch`]).
-//! [`Decision::with_local_execution`] then adjusts the decision if this process is still running
-//! the original request.
+//!
+//! [`on_existing`] decides from the record alone. If this process is still running the original
+//! request, it knows more, and [`Decision::with_local_execution`] adjusts the decision.
 
 use std::time::Duration;
 
@@ -87,10 +88,10 @@ pub fn on_existing(
 /// Handles a request whose caller or fingerprint differs from that of the record. It is never
 /// replayed, and usually gets `rejection`.
 ///
-/// The exception is a webhook route, while the record has no response from the upstream. The
-/// earlier delivery may have been forged with the real event's key, and must not block the real
-/// delivery. The request is therefore treated like a retry: as a duplicate while the claim is live,
-/// and as a takeover if the outcome is unknown and the route has `unknown = "retry"`.
+/// The exception is a route with `outcome = "webhook"`. Anyone can send it a forged delivery with
+/// the key of a real event, and that must not block the real delivery. While the record has no
+/// response from the upstream, it may be such a forgery. The request is then handled like a retry
+/// if the claim is live, or if the outcome is unknown and the route has `unknown = "retry"`.
 fn on_mismatch(policy: &Policy, current: &StoredRecord, rejection: Rejection) -> Decision {
     if !policy.outcome.is_webhook() {
         return Decision::Reject(rejection);
@@ -157,7 +158,7 @@ fn settlement(plan: &ProbePlan, current: &StoredRecord) -> Settlement {
     }
 }
 
-/// Handles a duplicate of a request that is executing, or whose outcome has not been stored yet.
+/// Handles a retry of a request that is executing, or whose outcome has not been stored yet.
 fn on_in_flight(policy: &Policy, started_at: WallMillis) -> Decision {
     match policy.in_flight {
         InFlight::Wait { .. } => Decision::Wait,
@@ -165,7 +166,7 @@ fn on_in_flight(policy: &Policy, started_at: WallMillis) -> Decision {
     }
 }
 
-/// The state of another execution of the same key in this process.
+/// The state of the original request, if it is running in this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LocalExecution {
     /// It holds the claim and is waiting for the upstream.
@@ -177,12 +178,11 @@ pub enum LocalExecution {
 }
 
 impl Decision {
-    /// Adjusts the decision about a duplicate while this process is still running the original
-    /// request, whose lease may have expired during a store outage. In two cases, the duplicate is
-    /// handled as if the claim were live:
+    /// Adjusts the decision about a retry while this process is still running the original request.
     ///
-    /// - It would take over a claim that the original still holds.
-    /// - It would treat the outcome as unknown, although the original is already storing it.
+    /// The record may then show an unknown outcome only because a store outage has kept the
+    /// original from renewing its lease. In two cases, the retry is handled as if the claim were
+    /// live.
     pub(crate) fn with_local_execution(
         self,
         policy: &Policy,
@@ -190,10 +190,12 @@ impl Decision {
         local: LocalExecution,
     ) -> Self {
         let is_in_progress = match &self {
+            // A takeover would execute the operation again, while the original holds the claim.
             Self::TakeOver(_) => match local {
                 LocalExecution::Executing | LocalExecution::Persisting => true,
                 LocalExecution::ClaimLost => false,
             },
+            // These treat the outcome as unknown, which is premature if it is being stored.
             Self::MarkUnknown | Self::Probe(_) | Self::Reject(Rejection::OutcomeUnknown { .. }) => {
                 local == LocalExecution::Persisting
             }
@@ -220,7 +222,7 @@ mod tests {
         samples,
     };
 
-    // The owners of claims. See `samples::claim`.
+    // `samples::claim` makes a claim's token from one of these bytes. The records have `OTHER`.
     const MINE: u8 = 1;
     const OTHER: u8 = 2;
 
@@ -259,7 +261,7 @@ mod tests {
         }
     }
 
-    /// Returns a record of another request with the same key, which was last written `idle` ago.
+    /// Returns the record of the original request, which was last written `idle` ago.
     fn stored(state: State, idle: Duration) -> StoredRecord {
         let claim = samples::claim(OTHER, &samples::policy());
         let record = Record {

@@ -3,10 +3,10 @@
 //! A request that was not sent releases its key, and a lost response makes the outcome unknown. For
 //! a response, the first of these rules that applies decides:
 //!
-//! 1. The route's `outcome` releases the key for the status, or treats the status as unknown.
+//! 1. The route's `outcome` setting says that the status releases the key or is an unknown outcome.
 //! 2. A condition in `outcome.release_if` or `outcome.unknown_if` holds.
-//! 3. The body of a webhook handler's response may hide a failure, so the outcome is unknown.
-//! 4. The response only corrects a trailing slash, so the key is released.
+//! 3. With `outcome = "webhook"`, an unreadable body may hide a failure, so the outcome is unknown.
+//! 4. The response only redirects to add or remove a trailing slash, so the key is released.
 //! 5. The response is stored.
 
 use http::{HeaderMap, StatusCode};
@@ -302,7 +302,7 @@ mod tests {
     fn release_rules_and_slash_redirects_release_only_a_stored_status() {
         use StatusClass::{Release, Store, Unknown};
 
-        // The body of every response is `{"error": "throttled"}`.
+        // The conditions see the content `{"error": "throttled"}` in every response.
         for (condition, code, (name, value), expected) in [
             ("json:/error=throttled", 200, ("x-error", "none"), Release),
             ("json:/error=throttled", 502, ("x-error", "none"), Unknown),

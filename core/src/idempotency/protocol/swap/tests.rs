@@ -1,7 +1,25 @@
 //! Tests for `RecordSlot::swap`: single transitions, the full transition table, timing, and
 //! invariants over random sequences of writes.
 //!
-//! A *slot* is the reference store for one record ID.
+//! A *slot* ([`RecordSlot`]) is an ideal store for one record ID. Its `entry` is the record and the
+//! time of its last write. `get` returns the record with its `idle` time since that write, or
+//! `None` once the retention has ended.
+//!
+//! A swap applies a [`Write`] if its precondition, an [`Expect`], holds:
+//!
+//! | Precondition | Holds if | Is used by |
+//! |---|---|---|
+//! | `Absent` | There is no record. | A new claim |
+//! | `HeldBy` | The record has the token, or is missing. | The claim's holder |
+//! | `OutcomeUnknown` | It has the token and an unknown outcome. | A retry, probe or operator |
+//! | `UnknownFor` | Likewise, and has had for a minimum time. | A takeover after a probe |
+//! | `AnyState` | It has the token. | An operator |
+//! | `Unreadable` | It cannot be decoded, which never happens in a slot. | An operator |
+//!
+//! Each precondition allows only some writes, which [`TABLE`] lists.
+//!
+//! Two things can expire. A claim whose *lease* has expired still exists, and has an unknown
+//! outcome. A *record* expires when its retention ends, and then counts as absent.
 
 use std::{sync::LazyLock, time::Duration};
 
@@ -27,8 +45,9 @@ const MINE: u8 = 1;
 const OTHER: u8 = 2;
 const THIRD: u8 = 3;
 
-fn after(idle: Duration) -> StoreTime {
-    StoreTime(START.0 + idle)
+/// Returns the time at which `elapsed` has passed since [`START`].
+fn after(elapsed: Duration) -> StoreTime {
+    StoreTime(START.0 + elapsed)
 }
 
 fn claim(owner: u8) -> Claim {
@@ -73,6 +92,7 @@ fn any_state(owner: u8) -> Expect {
 
 // Writes
 
+/// Returns the `Write::Claim` of `owner`.
 fn acquire(owner: u8) -> Write {
     claim(owner).acquire()
 }
@@ -92,7 +112,8 @@ fn mark_unknown(owner: u8) -> Write {
     })
 }
 
-/// Returns the write that aborts a takeover and restores the record of `owner`.
+/// Returns the `Write::Restore` with which `MINE` releases a takeover. It puts back the record of
+/// `owner`, which the takeover replaced.
 fn restore(owner: u8) -> Write {
     let takeover = takeover_of(claim(owner).record(State::Claimed));
     takeover.finish(Disposition::Release)
@@ -304,6 +325,8 @@ fn aborted_takeover_restores_previous_record() {
         response: Some(response(OTHER)),
     });
 
+    // `with_lease_expired` turns a claim into the state `Unknown`. Restoring the claim unchanged
+    // would restart its lease.
     for (previous, restored) in [
         (expired_claim.clone(), expired_claim.with_lease_expired()),
         (bad_gateway.clone(), bad_gateway),
@@ -359,11 +382,14 @@ fn response_size_is_zero_without_a_response() {
     assert_eq!(Write::Delete.response_size(), 0);
 }
 
+/// A conflict returns the existing record. `needs_response` says whether the store must include the
+/// response in it.
 #[test]
 fn only_matching_claim_and_late_completion_need_response() {
     let completed_by_other = record_of(&complete(OTHER));
 
-    // A retry replays the response, and a late completion is compared with it.
+    // A retry replays the stored response. A former holder that finishes late compares its own
+    // response with it.
     for write in [acquire(MINE), complete(MINE)] {
         assert!(write.needs_response(&completed_by_other), "{write:?}");
     }
@@ -391,6 +417,7 @@ fn only_matching_claim_and_late_completion_need_response() {
     assert!(!acquire(MINE).needs_response(&other_caller));
 }
 
+/// A write needs replication if it must survive a failover of the store.
 #[test]
 fn claims_and_outcomes_need_replication_and_only_claims_start_an_execution() {
     use WriteKind::*;
@@ -469,6 +496,8 @@ fn cancellation_completes_only_its_own_existing_claim() {
     claimed(MINE).assert_applies(held_by(MINE), &cancel, after(LEASE + TICK));
     unknown(MINE).assert_applies(held_by(MINE), &cancel, after(TICK));
 
+    // Unlike other completions, a cancellation does not recreate a missing record, because another
+    // request may have executed the operation in the meantime.
     RecordSlot::default().assert_conflicts(held_by(MINE), &cancel, after(TICK));
     claimed(MINE).assert_conflicts(held_by(MINE), &cancel, after(RETENTION));
     claimed(OTHER).assert_conflicts(held_by(MINE), &cancel, after(TICK));
@@ -490,7 +519,10 @@ fn cancellation_completes_only_its_own_existing_claim() {
 /// - `.`: the write conflicts.
 ///
 /// For example, `.+++..` under `HeldBy` says that `Renew`, `Complete` and `MarkUnknown` recreate
-/// the record, and that the other three writes conflict. `Unknown` is `Expect::OutcomeUnknown`.
+/// the record, and that the other three writes conflict.
+///
+/// The column `Unknown` is `Expect::OutcomeUnknown`. `UnknownFor` and `Unreadable` have tests of
+/// their own.
 #[rustfmt::skip]
 const TABLE: [(&str, [&str; 4]); 15] = [
     //                             Absent    HeldBy    Unknown   AnyState
@@ -544,7 +576,7 @@ fn table_rows() -> Vec<Row> {
     rows
 }
 
-/// Returns the writes in a column of [`TABLE`].
+/// Returns the six writes of a cell of [`TABLE`], in order.
 fn table_writes() -> [Write; 6] {
     [
         acquire(MINE),
@@ -556,8 +588,8 @@ fn table_writes() -> [Write; 6] {
     ]
 }
 
-/// Checks one swap against its result `code` in [`TABLE`].
-fn check_cell(row: &Row, expect: Expect, write: &Write, code: char) {
+/// Checks one swap against `code`, its character in [`TABLE`].
+fn check_swap(row: &Row, expect: Expect, write: &Write, code: char) {
     let case = format!("{write:?} expecting {expect:?} on {}", row.name);
     let written = write.record().map(|record| (record.clone(), row.now));
     let unchanged = row.slot.entry.clone();
@@ -571,12 +603,12 @@ fn check_cell(row: &Row, expect: Expect, write: &Write, code: char) {
         other => panic!("invalid result code {other} in TABLE"),
     };
 
-    // A write leaves a tombstone if it ends someone else's claim. An applied write does so unless
-    // it comes from the holder or keeps the record unknown.
-    let is_by_holder = matches!(expect, Expect::Absent | Expect::HeldBy(_));
-    let stays_unknown = matches!(write, Write::MarkUnknown(_));
+    // A write that ends someone else's claim leaves a tombstone for the precondition's token, which
+    // is always `MINE` here. Marking an expired lease as unknown does not end the claim.
+    let is_own_claim = matches!(expect, Expect::Absent | Expect::HeldBy(_));
+    let only_marks_unknown = matches!(write, Write::MarkUnknown(_));
     let mut expected_tombstones = Vec::new();
-    if code == 'A' && !is_by_holder && !stays_unknown {
+    if code == 'A' && !is_own_claim && !only_marks_unknown {
         expected_tombstones.push(token(MINE));
     }
 
@@ -608,7 +640,7 @@ fn all_transitions_match_table() {
             assert_eq!(codes.len(), writes.len());
 
             for (write, code) in writes.iter().zip(codes.chars()) {
-                check_cell(row, expect, write, code);
+                check_swap(row, expect, write, code);
                 checked += 1;
             }
         }
@@ -621,7 +653,7 @@ fn all_transitions_match_table() {
 fn expect_unreadable_always_conflicts() {
     for row in table_rows() {
         for write in table_writes() {
-            check_cell(&row, Expect::Unreadable, &write, '.');
+            check_swap(&row, Expect::Unreadable, &write, '.');
         }
     }
 }
@@ -662,17 +694,17 @@ fn lease_expires_strictly_after_its_duration() {
 
 #[test]
 fn unknown_for_requires_minimum_age() {
-    let settle = LEASE * 2;
-    let has_settled = Expect::UnknownFor(token(OTHER), settle);
-    let wrong_token = Expect::UnknownFor(token(MINE), settle);
+    let min_age = LEASE * 2;
+    let unknown_long_enough = Expect::UnknownFor(token(OTHER), min_age);
+    let wrong_token = Expect::UnknownFor(token(MINE), min_age);
 
     // The age starts at lease expiry for a claim, and at the last write for an unknown record.
     for (mut slot, unknown_since) in [(claimed(OTHER), LEASE), (unknown(OTHER), Duration::ZERO)] {
-        let too_early = after(unknown_since + settle - TICK);
-        let settled = after(unknown_since + settle);
+        let too_early = after(unknown_since + min_age - TICK);
+        let old_enough = after(unknown_since + min_age);
 
-        slot.assert_conflicts(has_settled, &acquire(MINE), too_early);
-        slot.assert_conflicts(wrong_token, &acquire(MINE), settled);
+        slot.assert_conflicts(unknown_long_enough, &acquire(MINE), too_early);
+        slot.assert_conflicts(wrong_token, &acquire(MINE), old_enough);
 
         // `UnknownFor` allows only a takeover.
         for write in [
@@ -681,16 +713,16 @@ fn unknown_for_requires_minimum_age() {
             mark_unknown(OTHER),
             Write::Delete,
         ] {
-            slot.assert_conflicts(has_settled, &write, settled);
+            slot.assert_conflicts(unknown_long_enough, &write, old_enough);
         }
-        slot.assert_applies(has_settled, &acquire(MINE), settled);
+        slot.assert_applies(unknown_long_enough, &acquire(MINE), old_enough);
     }
 
     // Marking the record unknown resets the age, even if the lease expired earlier.
     let mut slot = claimed(OTHER);
-    let late = after(LEASE + settle);
+    let late = after(LEASE + min_age);
     slot.assert_applies(held_by(OTHER), &mark_unknown(OTHER), late);
-    slot.assert_conflicts(has_settled, &acquire(MINE), late);
+    slot.assert_conflicts(unknown_long_enough, &acquire(MINE), late);
 
     // Live, completed and absent records never match, even with a minimum age of zero.
     let any_age = Expect::UnknownFor(token(OTHER), Duration::ZERO);
@@ -815,8 +847,10 @@ fn any_expect() -> impl Strategy<Value = Expect> {
     select(preconditions)
 }
 
-/// Returns a realistic write of each kind. The written record has the expected token, except in a
-/// takeover or restore. `newcomer` is the owner wherever the precondition does not determine one.
+/// Returns one write of each kind, with the owner that a real writer would use with `expect`.
+///
+/// That is usually the owner of the token in `expect`. It is `newcomer` if `expect` has no token,
+/// and for the claim of a takeover.
 fn realistic_writes(expect: Expect, newcomer: u8) -> [Write; 6] {
     let holder = match expect.token() {
         Some(ClaimToken([owner, ..])) => owner,
@@ -870,7 +904,8 @@ fn check_step(slot: &mut RecordSlot, step: &Step, now: StoreTime) -> TestCaseRes
             prop_assert_eq!(&reported, &current);
         }
         SwapResult::Recreated => prop_assert!(current.is_none()),
-        // A repeated completion changes nothing.
+        // A repeated completion is reported as applied, but changes nothing. That cannot happen in
+        // an empty slot, which is left to the next arm.
         SwapResult::Applied if !has_changed && before != RecordSlot::default() => {}
         SwapResult::Applied => {
             let written = step.write.record().map(|record| (record.clone(), now));
@@ -893,7 +928,7 @@ fn check_replacement(step: &Step, replaced: &StoredRecord) -> TestCaseResult {
         prop_assert!(step.is_operator_delete());
     }
 
-    // A superseded or unsuccessful token cannot change another token's record.
+    // A holder changes only its own record, and a new claim never overwrites another's.
     if let Some(writer_token) = step.writer_token() {
         prop_assert_eq!(writer_token, record.token);
     }
@@ -932,6 +967,9 @@ proptest! {
     }
 }
 
+// Stored names
+
+/// The Redis scripts and the SQL function compare these names, and the embedded store writes them.
 #[test]
 fn phase_names_are_stable_across_versions() {
     for (phase, name) in [

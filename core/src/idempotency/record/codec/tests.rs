@@ -1,6 +1,15 @@
 //! Tests for the record format: golden files, round trips and corrupt input.
 //!
-//! The parent module describes the byte layout. These terms recur:
+//! The parent module describes the byte layout. In short, a record has these parts, in order:
+//!
+//! 1. The *record header*, of [`HEADER_LEN`] bytes. It is unrelated to the HTTP headers of a
+//!    response.
+//! 2. The route name, after its length.
+//! 3. The *request details*, such as the method and references, after their length.
+//! 4. The *state data*: nothing for a claim, the response for a completed record, and a reason and
+//!    an optional response for an unknown outcome.
+//!
+//! These terms recur too:
 //!
 //! - A *golden file* holds the bytes that the first release wrote for a record. They must never
 //!   change.
@@ -28,13 +37,13 @@ const ID: RecordId = RecordId([0xA5; 32]);
 /// The length of "create-payment", the route name of [`record`].
 const ROUTE_LEN: usize = 14;
 
-/// Where the part that depends on the state begins in a [`record`]. The route name and the empty
-/// details each have a length prefix of one byte.
+/// Where the state data begins in a [`record`], whose details are empty. Each `1` is a length: that
+/// of the route name, and that of the details.
 const STATE_DATA_OFFSET: usize = HEADER_LEN + 1 + ROUTE_LEN + 1;
 
 const TRACEPARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
-fn header(name: &'static str, value: &'static str) -> (HeaderName, HeaderValue) {
+fn http_header(name: &'static str, value: &'static str) -> (HeaderName, HeaderValue) {
     (
         HeaderName::from_static(name),
         HeaderValue::from_static(value),
@@ -45,14 +54,14 @@ fn response() -> StoredResponse {
     StoredResponse {
         status: Some(StatusCode::CREATED),
         headers: vec![
-            header("content-type", "application/json"),
-            header("link", "</a>; rel=next"),
-            header("link", "</b>; rel=prev"),
-            header("x-empty", ""),
+            http_header("content-type", "application/json"),
+            http_header("link", "</a>; rel=next"),
+            http_header("link", "</b>; rel=prev"),
+            http_header("x-empty", ""),
         ],
         body: StoredBody::Full {
             bytes: Bytes::from_static(b"{\"id\":\"pay_1\"}\n"),
-            trailers: vec![header("x-checksum", "9f31")],
+            trailers: vec![http_header("x-checksum", "9f31")],
         },
     }
 }
@@ -187,8 +196,8 @@ fn golden_files_round_trip() {
     }
 }
 
-/// The Lua scripts of the Redis backend read the header at fixed offsets. The values are those of
-/// [`record`].
+/// The Lua scripts of the Redis backend read the record header at fixed offsets. The values are
+/// those of the sample [`record`].
 #[test]
 fn header_offsets_match_redis_script() {
     let bytes = encode_claimed();
@@ -199,7 +208,7 @@ fn header_offsets_match_redis_script() {
     assert_eq!(bytes[18..26], 30_000u64.to_be_bytes(), "lease");
     assert_eq!(bytes[26..34], 86_400_000u64.to_be_bytes(), "retention");
     assert_eq!(bytes[34..50], [0xA5; 16], "record ID prefix");
-    // The length of the route name follows the header. A claim has no data for its state.
+    // The length of the route name follows the record header. A claim has no state data.
     assert_eq!(usize::from(bytes[HEADER_LEN]), ROUTE_LEN);
     assert_eq!(bytes.len(), STATE_DATA_OFFSET);
 }
@@ -249,7 +258,7 @@ fn format_of_request_details_is_stable() {
         b"\x01r",
         // The trace ID has 0x10 bytes.
         b"\x100123456789abcdef",
-        // The stamp has 0x14 bytes: 16 for the UUID, and 4 for the hash of its field.
+        // The stamp has 0x14 bytes: 16 for `uuid`, and 4 for `field_hash`.
         b"\x14ABCDEFGHIJKLMNOPhash",
         // The time of the first attempt is a big-endian `u64`.
         b"\x08\0\0\0\0\0\0\x01\x02",
@@ -260,8 +269,8 @@ fn format_of_request_details_is_stable() {
         b"\x05later",
     ];
 
-    // A claim without details ends with their length, 0. That is replaced by the total length of
-    // the parts, which then follow.
+    // The last byte of a claim without details is the length of the details, 0. The expected bytes
+    // have the total length of `parts` there, followed by `parts`.
     let details_len = 68;
     let mut expected = encode_claimed();
     *expected.last_mut().unwrap() = details_len;
@@ -287,6 +296,7 @@ fn later_fields_are_limited_to_the_room_in_a_summary() {
     assert_eq!(with_later_fields(257), Err(INVALID_DETAILS));
 }
 
+/// The store decrypts and decompresses a record's response before it calls [`decode`].
 #[test]
 fn only_a_plain_record_is_decoded() {
     const UNDEFINED: u8 = 3;
@@ -299,8 +309,8 @@ fn only_a_plain_record_is_decoded() {
         let mut bytes = encode_completed(response());
         bytes[ENCODING_OFFSET] = encoding;
 
-        // The encoding applies only to the response, so a prefix is readable with any that is
-        // defined.
+        // The encoding applies only to the response, so decoding without the response accepts
+        // every defined encoding.
         assert_eq!(decoded_prefix(&bytes).is_ok(), encoding != UNDEFINED);
         assert_eq!(decoded(bytes), Err(INVALID_ENCODING));
     }
@@ -350,7 +360,7 @@ fn invalid_header_bytes_are_rejected() {
 #[test]
 fn invalid_status_is_rejected() {
     let valid = encode_completed(response());
-    // In a completed record, the data of the state starts with the status.
+    // In a completed record, the state data starts with the status.
     let with_status =
         |status: u16| overwrite(valid.clone(), STATE_DATA_OFFSET, &status.to_be_bytes());
     assert_eq!(with_status(201), valid);
@@ -394,12 +404,12 @@ fn huge_length_is_rejected_before_allocation() {
     // another byte follows.
     let huge = [0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0x7F];
 
-    // The length of the route name is the first field after the header.
+    // The length of the route name is the first field after the record header.
     let huge_route_name = [header, &huge].concat();
     assert_eq!(decoded(huge_route_name), Err(TRUNCATED));
 
-    // The four bytes are an empty route name (0), empty details (0) and the status (0, 200). The
-    // number of response headers follows them.
+    // The four bytes are an empty route name (0), empty details (0) and the status 200 as a `u16`
+    // (0, 200). The number of HTTP headers follows them.
     let huge_header_count = [header, &[0, 0, 0, 200], &huge].concat();
     assert_eq!(decoded(huge_header_count), Err(TRUNCATED));
 
@@ -450,7 +460,7 @@ fn too_many_headers_are_rejected() {
     let with_headers = |count| {
         decoded(encode_completed(StoredResponse {
             status: Some(StatusCode::OK),
-            headers: vec![header("a", ""); count],
+            headers: vec![http_header("a", ""); count],
             body: StoredBody::NotStored(NotStored::Broken),
         }))
     };
@@ -459,13 +469,13 @@ fn too_many_headers_are_rejected() {
     assert_eq!(with_headers(MAX_HEADERS + 1), corrupt("too many headers"));
 }
 
-/// A store calls [`decode_without_response`] when a value is longer than the prefix that it has
-/// read, so the function assumes that more bytes follow. If the record has a response, they belong
-/// to it. If it has none, they can only be trailing bytes, and the record is reported as corrupt.
+/// A store calls [`decode_without_response`] only if it has left some bytes of the record unread.
+/// The function therefore expects a response, and returns a placeholder for it. In a record without
+/// a response, unread bytes could only be trailing bytes, so the function reports it as corrupt.
 #[test]
 fn prefix_decodes_without_response() {
-    // This covers everything before a response. The state needs at most 4 bytes for that: an
-    // unknown reason with its status, and the flag that says whether a response follows.
+    // The prefix ends inside the response, if there is one. At most 4 bytes of state data precede
+    // a response: an unknown reason, its status, and the flag that says that a response follows.
     const PREFIX_LEN: usize = STATE_DATA_OFFSET + 8;
 
     for Golden { name, record, .. } in golden() {
@@ -506,6 +516,7 @@ fn invalid_prefix_is_rejected() {
     assert!(decoded_prefix(&garbage).is_err());
 }
 
+/// The placeholder has no encoding of its own. If it were ever written, it must not be replayed.
 #[test]
 fn unloaded_response_is_encoded_as_not_replayable() {
     let bytes = encode_completed(not_loaded());

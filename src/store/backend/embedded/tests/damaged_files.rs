@@ -3,7 +3,10 @@
 //!
 //! A store has two files: the database and its write-ahead log (WAL). An [`Image`] holds the bytes
 //! of both. A *frame* is one page in the WAL, and a *checkpoint* copies the frames into the
-//! database. The other helpers are in the parent module.
+//! database.
+//!
+//! The parent module has the other helpers, such as `paid`, a completed record, and `WALL`, the
+//! wall-clock time at which each test starts.
 
 use rusqlite::Connection;
 
@@ -13,7 +16,8 @@ const PAGE_SIZE: usize = 4096;
 const DATABASE_HEADER_LEN: usize = 100;
 const WAL_HEADER_LEN: usize = 32;
 
-/// The position of the last byte of SQLite's `application_id` in the database file.
+/// The position of the last byte of SQLite's `application_id` in the database file. The store keeps
+/// its format version there.
 const FORMAT_VERSION_OFFSET: usize = 71;
 
 const NOT_A_STORE: &str = "not a valid oncegate store";
@@ -281,7 +285,8 @@ fn damaged_record_id_is_rejected() {
     }
 }
 
-/// A large database is not scanned at startup, so the sweep must detect this damage too.
+/// A large database is not scanned at startup, so the sweep, which deletes expired records, must
+/// detect this damage too.
 #[test]
 fn sweeping_a_damaged_record_id_fails() {
     for files in stores_with_damaged_id() {

@@ -81,10 +81,10 @@ fn assert_frozen<T: std::fmt::Debug>(result: Result<T, StoreError>) {
 /// Checks a [`populated`] store after a failure. Then restarts it, checks it again and returns it.
 async fn assert_frozen_until_restart(store: Arc<Store>, dir: &TempDir) -> Arc<Store> {
     assert_frozen(store.ping().await);
-    let files = Image::read(dir);
+    let files_after_failure = Image::read(dir);
 
-    // A retry must not report a failed claim or response as stored, because it may not survive a
-    // restart.
+    // A release, a claim and a completion are all refused. A retry of the write that failed must
+    // not be reported as stored, because it may not survive a restart.
     assert_frozen(swap(&store, CLAIMED, Expect::HeldBy(token(1)), Write::Delete).await);
     assert_frozen(claim(&store, ABSENT).await);
     assert_frozen(complete(&store, CLAIMED, b"paid").await);
@@ -103,10 +103,11 @@ async fn assert_frozen_until_restart(store: Arc<Store>, dir: &TempDir) -> Arc<St
 
     drop(store);
     assert!(
-        Image::read(dir) == files,
+        Image::read(dir) == files_after_failure,
         "the disk was written to after it had failed"
     );
 
+    // The restart turns the claim into an unknown outcome, and writes work again.
     let store = open_store(dir, WALL);
     assert_eq!(state(&store, COMPLETED).await, Some(paid().state));
     assert_eq!(state(&store, CLAIMED).await, Some(LEASE_EXPIRED));

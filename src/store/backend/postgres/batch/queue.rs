@@ -86,7 +86,10 @@ impl Queue {
     /// Assigns a new claim to the earliest remaining round in which its `route` has none.
     fn assign_round(&mut self, route: &RouteName) -> u64 {
         let latest_round = self.latest_rounds.entry(route.clone()).or_default();
-        *latest_round = self.current_round.max(*latest_round + 1);
+        let next_free_round = *latest_round + 1;
+        // A route that has been idle joins the current round. If it could use the rounds that it
+        // has missed, a burst of its claims would precede those of all other routes.
+        *latest_round = self.current_round.max(next_free_round);
         *latest_round
     }
 

@@ -6,11 +6,11 @@
 //! | End | Conclusion |
 //! |---|---|
 //! | A result without a warning | It was committed. |
-//! | An error of severity `ERROR` | Its SQLSTATE code decides, see [`Pool::handle_error_code`]. |
+//! | An error of severity `ERROR` | It was rolled back. The SQLSTATE code says why. |
 //! | A warning, any other error, or a timeout | It may or may not have been committed. |
 //!
 //! A statement is *abandoned* if its session ends before the result arrives, because it timed out
-//! or its caller was cancelled. A *pooler* is an external proxy such as PgBouncer.
+//! or its future was dropped.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering::Relaxed},
@@ -33,8 +33,8 @@ const CANCEL_AFTER: Duration = Duration::from_secs(1);
 /// How long the cancellation may take.
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A statement gets one more `store.timeout` for each multiple of this number of bytes that it
-/// transfers. From this size on, its connection is also closed afterwards.
+/// The number of bytes from which a transfer is large. A statement gets an additional
+/// `store.timeout` for every such amount, and its connection is closed after a large transfer.
 const LARGE_TRANSFER: usize = 2 << 20;
 
 /// A connection that is in use. Dropping the session returns it to the pool.
@@ -89,8 +89,8 @@ impl Session {
             .await
     }
 
-    /// Runs a `statement` of [`Self::client`] as its own transaction. Success means that the commit
-    /// met `synchronous_commit`.
+    /// Awaits `statement`, a call on [`Self::client`] that is its own transaction. Success means
+    /// that the commit is as durable as the server's `synchronous_commit` requires.
     pub(crate) async fn run<T>(
         &self,
         statement: impl Future<Output = Result<T, Error>>,
@@ -181,14 +181,14 @@ impl Drop for Session {
 async fn end_abandoned_statement(pool: Pool, pooled: Object<Manager>) {
     let client = &pooled.connection.client;
 
-    // The server answers the check only after the abandoned statement has ended, so the connection
-    // can then return to the pool.
+    // `check_connection` is a round trip, which the server answers only after the abandoned
+    // statement has ended. If it does so in time, dropping `pooled` returns it to the pool.
     let checked = timeout(CANCEL_AFTER, client.check_connection()).await;
     if let Ok(Ok(())) = checked {
         return;
     }
 
-    // If the host is gone, each idle connection would otherwise cost another timeout.
+    // The host may be gone. Each of the pool's other connections would then cost another timeout.
     pool.close_connections();
 
     // The results are ignored, because the connection is closed whether or not this works.
@@ -196,7 +196,8 @@ async fn end_abandoned_statement(pool: Pool, pooled: Object<Manager>) {
     let tls = pool.connector().tls.clone();
     let cancel = async {
         let _ = cancel_token.cancel_query(tls).await;
-        // A pooler forwards the cancellation only while the connection is open.
+        // A proxy such as PgBouncer forwards the cancellation only while the connection is open, so
+        // this waits for the statement to end.
         let _ = client.check_connection().await;
     };
     let _ = timeout(CANCEL_TIMEOUT, cancel).await;

@@ -2,6 +2,10 @@
 //!
 //! The socket is opened here instead of by the `redis` crate, to control socket options and to
 //! detect a closed connection immediately.
+//!
+//! Each connection has a *driver*: a task that reads and writes the socket, and that ends when the
+//! connection closes. A [`WriteBatcher`] briefly delays the driver while several operations are in
+//! flight, so that their commands share one write.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -42,7 +46,7 @@ const MAX_LINE_LEN: u64 = 512;
 pub(crate) struct ConnectOptions {
     /// The credentials at startup.
     pub(crate) credentials: Credentials,
-    /// Supplies the credentials that have replaced them since.
+    /// Supplies newer credentials, from a reload or from a changed secret file.
     pub(crate) credential_source: CredentialSource,
     pub(crate) database: u32,
     /// Ignored for Unix sockets.
@@ -51,23 +55,24 @@ pub(crate) struct ConnectOptions {
     pub(crate) wait_replicas: u32,
     pub(crate) namespace: String,
     pub(crate) kind: TopologyKind,
-    /// `store.timeout`, which applies to each step.
+    /// `store.timeout`, which applies separately to connecting, logging in and each command.
     pub(crate) timeout: Duration,
-    /// Whether an eviction policy is acceptable.
+    /// Whether the server may have a `maxmemory-policy` that evicts keys.
     pub(crate) allow_eviction: bool,
-    /// Whether the operator has confirmed that an unreported eviction policy is `noeviction`.
+    /// Whether to assume the policy `noeviction` if the server does not reveal its policy.
     pub(crate) assume_noeviction: bool,
     /// The worker runtimes, each of which gets its own connection.
     pub(crate) workers: Arc<[Handle]>,
 }
 
 impl ConnectOptions {
-    /// Returns the options for the servers that hold records, without worker connections.
+    /// Returns the options for the servers that hold records. `workers` is left empty.
     pub(crate) fn for_redis(settings: &Settings) -> Self {
         let (kind, database) = match &settings.location {
             Location::Redis(address) => (TopologyKind::Standalone, address.database),
             Location::Sentinel(address) => (TopologyKind::Sentinel, address.database),
             Location::Cluster(_) => (TopologyKind::Cluster, 0),
+            // These stores never connect to Redis, so the values are arbitrary.
             Location::Memory | Location::File(_) | Location::Postgres(_) => {
                 (TopologyKind::Standalone, 0)
             }
@@ -99,7 +104,7 @@ impl ConnectOptions {
     }
 }
 
-/// The tasks that perform connection I/O. Dropping the set closes the connections.
+/// The drivers of some connections. Dropping the set closes the connections.
 pub(crate) type Drivers = JoinSet<()>;
 
 /// Connects, authenticates and selects the database, without write batching.
@@ -108,7 +113,7 @@ pub(crate) async fn open(
     options: &ConnectOptions,
     drivers: &mut Drivers,
 ) -> Result<MultiplexedConnection, RedisError> {
-    // No operation is ever counted in this batcher, so it never delays a write.
+    // A batcher delays only while its owner counts operations in it, and nobody keeps this one.
     open_batched(&WriteBatcher::default(), endpoint, options, drivers).await
 }
 
@@ -122,8 +127,8 @@ pub(super) async fn open_batched(
     let connection = log_in(batcher, endpoint, options, drivers).await?;
 
     if options.database != 0 {
-        // The library's own `SELECT` does not distinguish a missing permission from a missing
-        // database.
+        // The `redis` crate could select the database, but its error does not distinguish a missing
+        // permission from a missing database.
         let mut select = cmd("SELECT");
         select.arg(options.database);
         query::<()>(&connection, &select, options).await?;
@@ -155,6 +160,8 @@ async fn log_in(
         let attempt = Box::pin(open_as(credentials, batcher, endpoint, options, drivers));
         let rejection = match attempt.await {
             Ok(connection) => break connection,
+            // Other credentials may help after an error such as `WRONGPASS`, but not after a
+            // network failure.
             Err(error) if is_misconfiguration(&error) => error,
             Err(error) => return Err(error),
         };
@@ -165,8 +172,8 @@ async fn log_in(
         credentials = next;
     };
 
-    // Later connections can fall back on these credentials. This also logs a warning if the server
-    // rejected `preferred`.
+    // This keeps `credentials` as a candidate for later connections. It also warns if the server
+    // rejected `preferred` and accepted an older password.
     source.record_accepted(credentials, preferred);
     Ok(connection)
 }
@@ -189,7 +196,7 @@ async fn open_as(
         info = info.set_password(password);
     }
 
-    // Callers apply their own deadlines, so the library's timers would be redundant.
+    // Callers apply their own deadlines, so the `redis` crate's timers would be redundant.
     let config = AsyncConnectionConfig::new()
         .set_connection_timeout(None)
         .set_response_timeout(None)
@@ -256,7 +263,8 @@ async fn confirm_tls_accepted(
     // A failed write is reported only after the read, because a TLS alert has the real cause.
     let sent: io::Result<()> = send_ping.await;
 
-    // The reply is discarded, because both `PONG` and `NOAUTH` show that the TLS session works.
+    // The reply is discarded, because both `PONG` and `NOAUTH` show that the TLS session works. It
+    // is read without a buffer, so that nothing after its line is taken from the stream.
     for _ in 0..MAX_LINE_LEN {
         let mut byte = [0];
         let read_len = stream.read(&mut byte).await?;
@@ -276,8 +284,8 @@ async fn confirm_tls_accepted(
 /// Reads the error that Redis sends before it closes a rejected connection, for example because of
 /// `maxclients` or protected mode. Returns `None` if there is no such error, or with TLS.
 ///
-/// This function connects without sending anything, because unread data would cause a reset that
-/// can discard the error.
+/// This function opens a new connection and sends nothing. If Redis closed the socket with a
+/// command still unread, the resulting TCP reset could discard the error before it is read here.
 pub(crate) async fn read_rejection(
     endpoint: &RedisEndpoint,
     options: &ConnectOptions,

@@ -148,7 +148,8 @@ const REJECTION_PREFIXES: [(&str, &str); 9] = [
     ),
 ];
 
-/// Classifies a failed command as corrupt, refused or indeterminate.
+/// Converts the error of a failed command. `WRONGTYPE` means a corrupt record, a rejection becomes
+/// `Refused`, and anything else is indeterminate.
 pub(crate) fn to_store_error(error: RedisError) -> StoreError {
     if error.code() == Some("WRONGTYPE") {
         let cause = DecodeError::Corrupt("the Redis key holds a non-string value");
@@ -161,8 +162,8 @@ pub(crate) fn to_store_error(error: RedisError) -> StoreError {
     }
 }
 
-/// Returns a refusal if the error proves that the command was not applied. Its message is
-/// `CODE: remedy (detail)`.
+/// Converts a rejection into a [`Refusal`] with the message `CODE: remedy (detail)`. Returns `None`
+/// for any other error.
 pub(in crate::store) fn to_refusal(error: &RedisError) -> Option<Refusal> {
     // The library replaces the server's error code on authentication failures.
     let code = if error.kind() == ErrorKind::AuthenticationFailed {
@@ -193,8 +194,8 @@ pub(in crate::store) fn to_refusal(error: &RedisError) -> Option<Refusal> {
 fn refusal_kind(code: &str) -> RefusalKind {
     match code {
         "NOPERM" => RefusalKind::DeniedByAcl,
-        // Every `ERR` in `REJECTION_PREFIXES` counts, because a script's missing permission and an
-        // unsupported command have no code of their own.
+        // A script's missing permission and an unsupported command both have the code `ERR`. The
+        // other entries of `REJECTION_PREFIXES` are not told apart from them.
         "NOAUTH" | "ERR" => RefusalKind::NotAllowed,
         "OOM" => RefusalKind::OutOfMemory,
         "NOREPLICAS" | "MISCONF" => RefusalKind::WritesBlocked,

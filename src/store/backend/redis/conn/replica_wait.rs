@@ -13,6 +13,8 @@
 //! That holds only if the server has remained the primary. One that was demoted and promoted again
 //! may have discarded the writes in between. Its replication ID then differs from the one that it
 //! had when the connection was opened, so each wait also checks that ID.
+//!
+//! After a wait has failed, new claims on this node are refused until a later wait succeeds.
 
 use std::{sync::Arc, time::Duration};
 
@@ -47,7 +49,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How many names to try for the watermark, since a cluster node accepts only keys in its own
 /// slots.
-const WATERMARK_KEYS: usize = 8192;
+const WATERMARK_NAMES: usize = 8192;
 
 /// Writes the watermark. `allow-oom` lets replication be confirmed even when Redis is full.
 const WATERMARK_SCRIPT: &str =
@@ -68,7 +70,7 @@ enum WaitError {
     /// The server's role or replication ID changed since connecting.
     #[error("Redis changed role during a replica wait")]
     RoleChanged,
-    /// The watermark belongs to another cluster node.
+    /// The watermark's name hashes to a slot that another cluster node has, or that is moving.
     #[error("found no writable slot on this node")]
     WrongNode,
     #[error("Redis did not reply")]
@@ -76,7 +78,7 @@ enum WaitError {
 }
 
 impl WaitError {
-    /// Returns the refusal that claims get until a later wait succeeds.
+    /// Returns the reason to give for refusing new claims after this error.
     fn refusal_of_claims(&self) -> Refusal {
         match self {
             Self::Forbidden(refusal) | Self::ErrorReply(refusal) => refusal.clone(),
@@ -109,6 +111,7 @@ type WaitRequest = oneshot::Sender<Confirmation>;
 #[derive(Clone, Debug)]
 pub(crate) struct ReplicaWaitQueue {
     queue: mpsc::UnboundedSender<WaitRequest>,
+    /// Why the last wait failed, or `None` if it succeeded. The task writes this.
     last_error: Arc<Mutex<Option<Refusal>>>,
 }
 
@@ -126,7 +129,7 @@ impl ReplicaWaitQueue {
         confirmation.map_err(StoreError::from)
     }
 
-    /// Returns the error of the last wait, if it failed.
+    /// Returns why new claims must be refused, if the last wait failed.
     pub(super) fn last_error(&self) -> Option<Refusal> {
         self.last_error.lock().clone()
     }
@@ -146,8 +149,8 @@ pub(crate) fn waiter(
         connection,
         options: options.clone(),
         replication_id,
-        key_index: 0,
-        key_is_local: false,
+        name_index: 0,
+        name_is_local: false,
         last_error: Arc::clone(&last_error),
         error_log: LogLimiter::new(),
     };
@@ -160,22 +163,23 @@ struct Waiter {
     options: ConnectOptions,
     /// `master_replid`, which changes whenever the server changes role.
     replication_id: String,
-    /// Selects the name of the watermark. See [`watermark_key`](Self::watermark_key).
-    key_index: usize,
-    /// Whether the key selected by `key_index` is known to be in one of this node's slots.
-    key_is_local: bool,
+    /// Selects the name of the watermark. See [`watermark_name`](Self::watermark_name).
+    name_index: usize,
+    /// Whether that name is known to be in one of this node's slots.
+    name_is_local: bool,
     last_error: Arc<Mutex<Option<Refusal>>>,
     /// Allows one line about a failure every 60 seconds.
     error_log: LogLimiter<60>,
 }
 
 impl Waiter {
-    /// Confirms one batch of requests after another. Returning makes the node reconnect.
+    /// Confirms one batch of requests after another. When this returns, the node's connections are
+    /// replaced, and the requests without a result fail.
     async fn run(mut self, mut requests: mpsc::UnboundedReceiver<WaitRequest>) {
         let mut consecutive_timeouts = 0;
 
         while let Some(batch) = self.next_batch(&mut requests).await {
-            let confirmation = self.confirm().await;
+            let confirmation = self.replicate_watermark().await;
             if let Err(error @ WaitError::RoleChanged) = confirmation {
                 tracing::warn!("{error}; reconnecting");
                 return;
@@ -187,7 +191,8 @@ impl Waiter {
                 let _ = request.send(confirmation.clone());
             }
 
-            // A middlebox may have dropped just this connection without closing it.
+            // A firewall may have dropped just this connection without closing it. It is given up
+            // after as many timeouts as any other connection, although it sends no heartbeats.
             if let Err(WaitError::TimedOut) = confirmation {
                 consecutive_timeouts += 1;
             } else {
@@ -204,8 +209,8 @@ impl Waiter {
 
     /// Waits for a request and returns all that are queued, or `None` if the queue is closed.
     ///
-    /// While replicas are missing, claims are rejected and the queue may stay empty. The batch is
-    /// then empty after [`RECHECK_INTERVAL`], so that the task notices when they return.
+    /// After a failed wait, claims are refused, so no request may come. An empty batch is then
+    /// returned after [`RECHECK_INTERVAL`], so that another wait shows if the replicas are back.
     async fn next_batch(
         &self,
         requests: &mut mpsc::UnboundedReceiver<WaitRequest>,
@@ -228,15 +233,15 @@ impl Waiter {
         Some(batch)
     }
 
-    /// Writes the watermark and waits for it to replicate. In a cluster, tries key names until one
+    /// Writes the watermark and waits for it to replicate. In a cluster, tries names until one
     /// belongs to this node, but starts no attempt after twice `store.timeout`.
-    async fn confirm(&mut self) -> Confirmation {
+    async fn replicate_watermark(&mut self) -> Confirmation {
         let deadline = Instant::now() + self.options.timeout * 2;
         loop {
             match self.attempt().await {
                 Err(WaitError::WrongNode) if Instant::now() < deadline => {
-                    self.key_index = (self.key_index + 1) % WATERMARK_KEYS;
-                    self.key_is_local = false;
+                    self.name_index = (self.name_index + 1) % WATERMARK_NAMES;
+                    self.name_is_local = false;
                 }
                 result => return result,
             }
@@ -250,11 +255,11 @@ impl Waiter {
         let write_watermark = self.watermark_command();
 
         // A new name is first tested on its own, to avoid a pointless `WAIT` if it is redirected.
-        if !self.key_is_local {
+        if !self.name_is_local {
             let send = self.connection.send_packed_command(&write_watermark);
             let reply = round_trip(store_timeout, send).await?;
             check_reply(reply)?;
-            self.key_is_local = true;
+            self.name_is_local = true;
         }
 
         // With a timeout of zero, `WAIT` would block forever.
@@ -281,24 +286,24 @@ impl Waiter {
         command
             .arg(WATERMARK_SCRIPT)
             .arg(key_count)
-            .arg(self.watermark_key())
+            .arg(self.watermark_name())
             .arg(WATERMARK_TTL_MS);
         command
     }
 
-    /// Returns the name that `key_index` selects.
+    /// Returns the name that `name_index` selects.
     ///
-    /// The name must hash to a slot of this node, so the candidates alternate between two kinds:
+    /// The name must hash to one of this node's slots, which this task does not know. The names
+    /// alternate between two kinds, because each kind alone fails on some nodes:
     ///
-    /// - An even index gives a name in an arbitrary slot. That suits a node that has no partition
-    ///   yet, because its first one is still being moved to it.
-    /// - An odd index gives a name in a partition's slot. That suits a node whose only slot is that
-    ///   of a partition, which an arbitrary name is unlikely to hit.
-    fn watermark_key(&self) -> String {
+    /// - An even index gives a name in an arbitrary slot. It rarely hits a node with a single slot.
+    /// - An odd index gives a name in a partition's slot. It never hits a node whose first
+    ///   partition is still being moved to it.
+    fn watermark_name(&self) -> String {
         let namespace = &self.options.namespace;
-        let number = self.key_index / 2;
+        let number = self.name_index / 2;
 
-        if self.key_index.is_multiple_of(2) {
+        if self.name_index.is_multiple_of(2) {
             format!("{namespace}:watermark:{number}")
         } else {
             Partition::new(namespace, number % PARTITIONS).key("watermark")

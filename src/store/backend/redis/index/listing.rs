@@ -1,14 +1,18 @@
 //! Lists the unresolved records from the index.
 //!
-//! Each partition has a sorted set, whose *members* each name a record. A set is *complete* if it
-//! lists all unresolved records of its partition, which a special member, the *marker*, shows. The
-//! parent module describes the format.
+//! Each partition has a sorted set. Each claim adds a *member* to it, which is the record ID in hex
+//! followed by part of the claim's token. A record that was claimed twice can have two members.
+//! Partitions divide the IDs into ranges, so reading the sets in order yields the IDs in order.
+//!
+//! A set is *complete* if it lists all unresolved records of its partition. It then contains the
+//! *marker* `~complete`. A set without the marker, such as a deleted one, is rebuilt later. A page
+//! is complete if it comes from complete sets, and no read failed.
 //!
 //! A page is made in three steps:
 //!
 //! 1. Read the members that follow the cursor, and delete any set that turns out to be corrupt.
 //! 2. Cut them off at the page's limit.
-//! 3. Read each member's record. A member whose record is completed or gone is *stale*, and is
+//! 3. Read each member's record. A member whose record is resolved or gone is *stale*, and is
 //!    removed from its set.
 
 use std::{mem, sync::atomic::Ordering::Relaxed};
@@ -56,19 +60,22 @@ impl Index {
     /// Returns up to `limit` unresolved records that follow `after`, in ID order. A partition that
     /// fails only makes the page incomplete, so that the records in the others are still counted.
     pub(crate) async fn page(&self, after: Option<RecordId>, limit: usize) -> RowPage {
+        // If this instance has failed to add a claim's member, even a set with the marker lacks it.
         let has_missed_claim = self.has_missed_claim.load(Relaxed);
         let found = self.find_members(after, limit).await;
         let mut is_complete = found.is_complete && !has_missed_claim;
         let mut members = found.members;
 
-        // The page ends at the `limit`th member. A record can have several, so the page may hold
-        // fewer records.
+        // The page ends with the record of the `limit`th member, and keeps all members of that
+        // record, because the next page starts after them.
         let mut next = None;
         if members.len() > limit {
             let last_id = members[limit - 1].id;
             members.retain(|member| member.id <= last_id);
             next = Some(Cursor::After(last_id));
         }
+
+        // `find_members` uses this to choose how it reads the next listing.
         let is_only_page = after.is_none() && next.is_none();
         self.was_last_listing_small
             .store(is_complete && is_only_page, Relaxed);
@@ -136,15 +143,16 @@ impl Index {
         }
     }
 
-    /// Returns the members of all partitions, or `None` unless [all are
-    /// complete](Self::are_all_complete) and valid.
+    /// Returns the members of all sets with one `ZUNION`. Returns `None` if that fails, as it does
+    /// in a cluster, or if a set is incomplete or has an invalid member.
     async fn read_all_members(&self) -> Option<Vec<StoredMember>> {
         if !self.are_all_complete().await {
             return None;
         }
 
         let mut members = self.combine_sets("ZUNION").await?;
-        members.retain(|member| member != COMPLETE.as_bytes());
+        let marker = COMPLETE.as_bytes();
+        members.retain(|member| member != marker);
         members.sort_unstable();
 
         // A set that was deleted since the first check would have contributed no members.
@@ -157,15 +165,17 @@ impl Index {
             .collect()
     }
 
-    /// Returns up to `limit` of the partition's members that follow the record `after`. It first
-    /// removes the members that writes have queued for removal, and deletes the set if it is
-    /// corrupt.
+    /// Returns up to `limit` of the partition's members that follow the record `after`. Deletes the
+    /// set if it is *corrupt*: a member is malformed, belongs to another partition, or has a score
+    /// other than 0.
     async fn read_members(
         &self,
         partition: &Partition,
         after: Option<RecordId>,
         limit: usize,
     ) -> Result<Found, StoreError> {
+        // To save round trips, a write only queues the removal of its stale member. Removing those
+        // members first keeps them from filling the page.
         let queued = mem::take(&mut *self.removals[partition.number].lock());
         self.remove(partition, &queued).await;
 
@@ -201,14 +211,14 @@ impl Index {
     ) -> Result<SetContents, StoreError> {
         // A member is an ID followed by more hex digits, and `~` sorts after every hex digit. The
         // range therefore starts after all members of the record `after`. It ends before `~`, which
-        // excludes the marker.
+        // excludes the marker. For Redis, `(` makes a bound exclusive, and `-` is the lowest bound.
         let from = match after {
             Some(id) => format!("({id}~"),
             None => "-".to_owned(),
         };
         let mut commands = pipe();
-        // The marker is read twice, because the set may be deleted or completed between these
-        // commands.
+        // The marker is read twice, because the set may be deleted, or its rebuild may finish,
+        // between these commands.
         commands.add_command(read_marker(partition));
         commands.add_command(zrange(partition, "BYLEX", &from, "(~", limit));
         commands.add_command(read_marker(partition));
@@ -228,7 +238,8 @@ impl Index {
         })
     }
 
-    /// Deletes a set, because a rebuild visits only records and would not remove an invalid member.
+    /// Deletes a set, so that it is rebuilt from nothing. A rebuild only adds the members of
+    /// records, and would leave an invalid member in place.
     async fn delete_corrupt_set(&self, partition: &Partition) -> Result<(), StoreError> {
         let delete = Cmd::del(&partition.index_key);
         self.route(partition).command::<()>(delete).await?;
@@ -252,6 +263,7 @@ impl Index {
         let mut records = scan::read_summaries(&self.router, &ids).await?;
         records.retain(|(id, row)| RowState::of(id, row) != RowState::Completed);
 
+        // `records` is in ID order, like `members`.
         let mut stale = Vec::new();
         for member in members {
             let position = records.binary_search_by_key(&member.id, |(id, _)| *id);
@@ -259,6 +271,7 @@ impl Index {
                 stale.push(member.text.as_str());
             }
         }
+        // All IDs are in one partition, so any of them identifies it.
         if let Some(id) = ids.first() {
             self.remove(self.router.partition_of(id), &stale).await;
         }

@@ -1,4 +1,8 @@
-//! The members of an index's sorted set, which name a record and one claim on it.
+//! The entries of the index of claimed and unknown records. The index consists of Redis sorted
+//! sets, whose entries Redis calls *members*.
+//!
+//! A member is a record ID followed by the end of a claim's token, both in hex. Each claim of a
+//! record thus has its own member, and a delayed removal of an old one cannot hide a newer claim.
 
 use oncegate_core::idempotency::{ClaimToken, RecordId};
 use redis::{RedisWrite, ToRedisArgs};
@@ -27,13 +31,14 @@ impl Member {
         Self(digits)
     }
 
-    /// Returns a member with a random token, for a record that exists.
+    /// Returns a member with a random token, to add a record that already exists to the index.
     ///
-    /// A listing removes the members that it saw while their record was absent or completed. No
-    /// listing has seen this new member yet, so no removal that is already under way affects it.
+    /// The record's real token would give the member that its claim had. Whoever reads the index
+    /// removes the members of records that it finds absent or completed, and such a removal of that
+    /// member may still be under way. It cannot affect a random member.
     pub(super) fn random(id: &RecordId) -> Self {
         let mut token = ClaimToken([0; 16]);
-        // A failure only makes the member predictable.
+        // If this fails, the zeros give a member that is valid, although no longer unique.
         let _ = getrandom::fill(&mut token.0);
         Self::new(id, token)
     }

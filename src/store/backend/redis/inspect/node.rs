@@ -1,5 +1,7 @@
 //! Diagnostics for one Redis node: version, persistence, memory, replication, clock and
-//! permissions. They write nothing.
+//! permissions. `oncegate doctor` runs them, and they write nothing.
+//!
+//! The *preflight checks* are those that the proxy itself makes before it uses a node.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -323,6 +325,7 @@ impl<'a> NodeInspector<'a> {
 
         let message =
             format!("last contact with the primary {idle_seconds} s ago, {behind} bytes to apply");
+        // Without writes, a healthy replica hears from its primary only once per ping period.
         if idle_seconds > REPLICA_PING_SECONDS + MAX_LAG_SECONDS {
             let remedy = "check the network to the primary, and the primary's load";
             return Finding::warning(check, message, remedy);

@@ -53,7 +53,7 @@ pub(super) async fn check(
     Ok(Capacity { space, low })
 }
 
-/// Returns a report if Redis rejects a write because it is out of memory.
+/// Returns `Some` if Redis rejects a write because it is out of memory.
 async fn test_write(
     router: &Router,
     partition: &Partition,
@@ -93,7 +93,8 @@ pub(crate) fn measure(info: &str, allow_eviction: bool) -> Option<Space> {
     Some(space)
 }
 
-/// Returns a report if there is too little free memory. `was_full` selects the lower threshold.
+/// Returns `Some` if the node is *full*: it has too little free memory for new claims. If it
+/// `was_full` at the previous check, it stays full until usage falls to `RESUME_PERCENT`.
 pub(crate) fn check_space(space: Option<Space>, was_full: bool) -> Option<LowCapacity> {
     let Space { used, limit } = space?;
     let max_percent = if was_full {

@@ -7,6 +7,9 @@
 //! - The monitor *tracks* (remembers) this instance's latest claims. After a reconnect, a poll
 //!   looks for the newest one, and its absence shows that Redis has rolled back.
 //!   [`oncegate_core::data_loss::recent_claims`] has the details.
+//!
+//! A tracked claim is *verified* on a connection once that connection's server is known to have
+//! received it. At first, it is verified on the connection on which it was written.
 
 use std::time::Duration;
 
@@ -31,12 +34,14 @@ use crate::store::{
     checks::suspension::SuspendReason,
 };
 
-/// How many deliberately deleted claims a poll skips to find one that must exist.
+/// The most claims that one poll looks up. It needs several only if the newest ones are missing for
+/// a harmless reason, such as an operator's deletion.
 const MAX_CLAIMS_PER_POLL: usize = 24;
 
 impl Monitor {
-    /// Checks the `epoch` that a claim read after it was written, and quarantines the partition if
-    /// it shows a loss. `epoch` is `None` if the pipeline had no reply for it.
+    /// Compares the `epoch` that a claim read after it was written with the one in `preconditions`,
+    /// which is from the last poll. Quarantines the partition if that shows a loss. `epoch` is
+    /// `None` if the pipeline had no reply for it.
     ///
     /// # Errors
     /// Returns `UnsafeClaim` if the partition has lost data, or `Indeterminate` if the epoch could
@@ -52,9 +57,9 @@ impl Monitor {
         match preconditions.check(epoch) {
             ClaimVerdict::Safe => Ok(()),
             ClaimVerdict::Unsafe(cause) => {
-                let length = self.router.settings.quarantine;
+                let duration = self.router.settings.quarantine;
                 self.state(partition)
-                    .record_unsafe_claim(cause, length, self.now());
+                    .record_unsafe_claim(cause, duration, self.now());
                 Err(StoreError::UnsafeClaim(SuspendReason::DataLoss))
             }
             ClaimVerdict::Indeterminate => Err(StoreError::Indeterminate(
@@ -71,20 +76,24 @@ impl Monitor {
             .add(id, connection, retention, self.now());
     }
 
-    /// Notes that this instance is about to complete a record, which may shorten its retention.
+    /// Notes that this instance is about to complete a record with this `retention`. With
+    /// `key.window`, that is shorter than the claim's. The earlier expiry is then not taken for a
+    /// loss.
     pub(crate) fn expect_completion(&self, id: &RecordId, retention: Duration) {
         self.recent_claims
             .lock()
             .complete(id, retention, self.now());
     }
 
-    /// Notes that this instance is about to delete a record.
+    /// Stops tracking a record that this instance is about to delete, so that its absence is not
+    /// taken for a loss.
     pub(crate) fn expect_deletion(&self, id: &RecordId) {
         self.recent_claims.lock().forget(id);
     }
 
-    /// Returns whether an earlier attempt to complete the record may have been applied and have
-    /// expired since.
+    /// Returns whether the record may have expired under the shorter retention that was given to
+    /// [`Self::expect_completion`]. A completion whose reply was lost is sent again, and can then
+    /// find no record although Redis has lost nothing.
     pub(crate) fn may_have_expired(&self, id: &RecordId) -> bool {
         self.recent_claims.lock().may_have_expired(id, self.now())
     }
@@ -92,7 +101,7 @@ impl Monitor {
     /// Starts a quarantine, because the holder of a claim has found its record missing.
     pub(crate) async fn report_missing_record(&self, partition: &Partition) {
         // With `store.allow_eviction`, the claim may have been evicted, which the operator accepts.
-        // If the cause was a flush instead, the epoch is gone too, and a poll finds that.
+        // If the database was flushed instead, the epoch is gone too, and a poll finds that.
         if self.eviction() == Eviction::Allowed {
             return;
         }
@@ -117,9 +126,9 @@ impl Monitor {
         self.state(partition).is_lost(stored, self.now())
     }
 
-    /// Returns whether Redis has lost the latest claim that was written to `partitions` through an
-    /// earlier connection. Claims that were deleted deliberately are skipped and forgotten. If the
-    /// claim exists, it and all older ones are marked as verified on `connection`.
+    /// Returns whether Redis has lost a tracked claim in `partitions` that is not yet verified on
+    /// `connection`. The search starts at the newest claim, and ends at the first one that exists
+    /// or is lost.
     ///
     /// With `store.allow_eviction`, the result is always `false`, because a missing claim may have
     /// been evicted.
@@ -132,14 +141,15 @@ impl Monitor {
             return Ok(false);
         }
 
-        // A claim is unverified until it has been written or found on `connection`.
         let newest_first = self.unverified_claims(partitions, connection);
         for (index, id) in newest_first.iter().enumerate().take(MAX_CLAIMS_PER_POLL) {
             let key = RecordKey::new(&self.router, id);
+            // A command on this route fails if the partition is no longer served by `connection`.
             let route = || self.route_on(key.partition, connection);
 
             let pttl: i64 = route().command(Cmd::pttl(&key.name)).await?;
-            if pttl != PTTL_MISSING {
+            let exists = pttl != PTTL_MISSING;
+            if exists {
                 // Redis loses the newest writes first, so the older claims exist too.
                 let this_and_older = &newest_first[index..];
                 self.recent_claims
@@ -148,14 +158,15 @@ impl Monitor {
                 return Ok(false);
             }
 
-            // The record is missing. That is a loss unless `deletion`, the evidence in Redis of a
-            // deliberate deletion, explains it, or it has been released or may have expired. A
-            // claim that is not lost is no longer tracked, and the next older one is checked.
-            let deletion = key.read_deletion(route()).await?;
+            // A missing record is not lost if an operator has deleted it, which leaves evidence in
+            // Redis. Nor is it if this instance has just released it, or if it may have expired.
+            let deletion_evidence = key.read_deletion(route()).await?;
             let mut claims = self.recent_claims.lock();
-            if claims.is_lost(id, connection, deletion, self.now()) {
+            if claims.is_lost(id, connection, deletion_evidence, self.now()) {
                 return Ok(true);
             }
+
+            // This claim shows nothing about the older ones, so the search continues.
             claims.forget(id);
         }
 

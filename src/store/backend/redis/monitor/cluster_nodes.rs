@@ -2,7 +2,7 @@
 //!
 //! [`CLUSTER NODES`](https://redis.io/docs/latest/commands/cluster-nodes/) has a line for each
 //! node: `ID IP:PORT@BUS[,HOST] FLAGS …`. The line with the flag `myself` ends with the node's
-//! migrations: `[SLOT->-TARGET]` for an export, and `[SLOT-<-SOURCE]` for an import.
+//! migrations: `[SLOT->-ID]` for an export to that node, and `[SLOT-<-ID]` for an import from it.
 
 use std::{collections::HashMap, iter, net::IpAddr};
 
@@ -109,8 +109,10 @@ fn parse_primary(source: &RedisEndpoint, line: &str) -> Option<(NodeId, RedisEnd
     Some((id.to_owned(), endpoint))
 }
 
-/// Parses `IP:PORT@BUS[,HOST]`. The host name is used if `source` has one too, because TLS may
-/// require it.
+/// Parses `IP:PORT@BUS[,HOST]`. If `source`, the node that replied, was reached by a host name,
+/// this prefers `HOST` to `IP`, because a TLS certificate may be valid only for the name.
+///
+/// Cluster nodes are always `Tcp` endpoints. The connection's options decide whether TLS is used.
 fn parse_address(source: &RedisEndpoint, address: &str) -> Option<RedisEndpoint> {
     let (ip_and_port, _) = address.split_once('@')?;
     let (ip, port) = ip_and_port.rsplit_once(':')?;

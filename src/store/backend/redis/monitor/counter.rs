@@ -42,8 +42,8 @@ impl Monitor {
         let expiry = Expiry::After(COUNTER_TTL);
         let swapped = scripts::swap(route, &key, expected, new_text.as_bytes(), expiry).await?;
 
-        // Any other value means that the counter has changed since the reading, so the swap did not
-        // apply. The next poll reads it again.
+        // `stored` is the counter's value after the swap. If that is not `count`, the counter has
+        // changed since the reading, and the swap did not apply. The next poll reads it again.
         if swapped.stored != Some(count) {
             return Ok(());
         }
@@ -73,8 +73,8 @@ impl Monitor {
             return false;
         }
 
-        // The wait gives up before `store.timeout`, for which `WAIT` would block if a replica is
-        // missing. Giving up only means that this value of the counter is not remembered.
+        // If a replica is missing, `WAIT` blocks for all of `store.timeout`. This gives up earlier,
+        // which only means that this value of the counter is not remembered.
         let deadline = Instant::now() + self.router.settings.timeout * 3 / 4;
         let waited = timeout_at(deadline, conns.wait_for_replicas()).await;
         matches!(waited, Ok(Ok(())))

@@ -1,11 +1,15 @@
-//! Reads and writes the two Redis keys with which instances tell each other of a loss in a
-//! partition.
+//! The step of a poll that looks for data loss in a partition, and shares it between instances.
+//!
+//! It reads three Redis keys of the partition:
 //!
 //! - `epoch` lists the partition's latest epochs, newest first. Each loss starts a new one.
 //! - `quarantine` names the cause of the loss, and expires when the quarantine ends.
+//! - This instance's *counter* is a number that another step of the poll keeps raising. It reveals
+//!   a *rollback*, such as the restore of an old dump, which can leave the epoch unchanged.
 //!
-//! An instance *reports* a loss by writing both. It *adopts* their values by copying them into its
-//! own state of the partition.
+//! An instance *reports* a loss to the others by writing `quarantine` and `epoch`. It *adopts* the
+//! values of those keys by copying them into its [`PartitionState`], which is in memory. The
+//! *known* epoch is the one that it adopted last.
 //!
 //! The `quarantine` key is written before the new `epoch` and read after it, so whoever sees the
 //! new epoch also sees the quarantine. No script covers both keys, because Redis cannot run one
@@ -37,16 +41,16 @@ use crate::{
     },
 };
 
-/// The most times that one check reads the keys, which other instances may be writing at the same
-/// time.
+/// The most times that one poll reads a partition's keys. Each write is followed by another read,
+/// and may have to be repeated if another instance wrote at the same time.
 const MAX_READS: usize = 4;
 
-/// What a poll found in a partition, after any loss of its keys had been reported.
+/// This instance's counter in one partition, as it was read together with the adopted epoch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PartitionReading {
     pub(super) partition_number: usize,
     pub(super) counter: CounterReading,
-    /// Whether the counter is lower than this instance left it.
+    /// Whether the counter shows a rollback. The caller must then quarantine the partition.
     pub(super) is_rolled_back: bool,
 }
 
@@ -57,19 +61,19 @@ impl Monitor {
         partitions: &[&Partition],
         connection: ConnectionId,
     ) -> Result<Vec<PartitionReading>, StoreError> {
-        let checks = partitions
+        let reconciliations = partitions
             .iter()
             .map(|partition| self.reconcile_partition(partition, connection));
 
         // One partition that fails must not keep the loss of another from being reported, so every
-        // check runs to its end.
-        join_all(checks).await.into_iter().collect()
+        // future runs to its end.
+        join_all(reconciliations).await.into_iter().collect()
     }
 
     /// Reads the partition's keys on `connection`, and makes them agree with this instance's state:
     ///
-    /// - If the keys reveal a loss that nobody has reported, or this instance has detected one
-    ///   earlier, it reports that loss and reads again.
+    /// - If a loss has not been reported yet, it reports it and reads again. Either the keys reveal
+    ///   that loss, as a missing `epoch` does, or this instance has detected it earlier.
     /// - If the store is new and has no epoch yet, it writes the first one and reads again.
     /// - Otherwise it adopts the stored epoch and quarantine, and returns.
     async fn reconcile_partition(
@@ -78,29 +82,31 @@ impl Monitor {
         connection: ConnectionId,
     ) -> Result<PartitionReading, StoreError> {
         for _ in 0..MAX_READS {
-            // The reply must be compared with what was known before the read. The state is copied,
-            // because a poll of the partition's previous node may change it during the read.
-            let known = *self.state(partition);
+            // The reply must be compared with the state from before the read. That is copied,
+            // because a partition that has moved can be polled on its old and new node at once.
+            let before = *self.state(partition);
             let reply = self.read_keys(partition, connection).await?;
             let stored = reply.keys.epochs.as_ref();
 
-            match known.next_step(&reply.keys) {
-                NextStep::Adopt(epoch) => return Ok(self.adopt(partition, epoch, &known, &reply)),
+            match before.next_step(&reply.keys) {
+                NextStep::Adopt(epoch) => return Ok(self.adopt(partition, epoch, &before, &reply)),
                 NextStep::StartFirstEpoch => {
-                    self.start_epoch(partition, connection, stored, known.epoch)
+                    self.start_epoch(partition, connection, stored, before.epoch)
                         .await?;
                 }
                 NextStep::ReportLoss(cause) => {
-                    // The loss is recorded in memory first, which refuses claims even if the writes
-                    // below fail. `confirm_report` then marks it as reported, if the stored list
-                    // has the epoch that was lost.
+                    // This comes first, so that claims are refused even if the writes below fail.
                     self.quarantine_locally(&[partition], cause);
+
                     self.store_quarantine(partition, connection, cause).await?;
                     let epochs = self
-                        .start_epoch(partition, connection, stored, known.epoch)
+                        .start_epoch(partition, connection, stored, before.epoch)
                         .await?;
+
+                    // Another instance that knew of no loss may have written `epoch` first. The
+                    // loss therefore counts as reported only if `epochs` lists the known epoch.
                     self.state(partition)
-                        .confirm_report(cause, known.epoch, &epochs);
+                        .confirm_report(cause, before.epoch, &epochs);
                 }
             }
         }
@@ -116,8 +122,8 @@ impl Monitor {
     ) -> Result<PartitionReply, StoreError> {
         let quarantine_key = quarantine_key(partition);
 
-        // The counter is read before the epoch. In the other order, a flush between the reads would
-        // show the known epoch without a counter, which looks like a rollback.
+        // The counter is read before the epoch. In the other order, a `FLUSHALL` between the reads
+        // would show the known epoch without a counter, which looks like a rollback.
         let mut commands = pipe();
         commands
             .get(self.counter_key(partition))
@@ -133,18 +139,18 @@ impl Monitor {
     }
 
     /// Adopts `epoch` and the quarantine in `reply`, and checks the counter in `reply` for a
-    /// rollback. A new epoch also ends the tracking of the partition's recent claims. `known` is
-    /// the state before the read that gave `reply`.
+    /// rollback. `before` is the state before the read that gave `reply`.
     fn adopt(
         &self,
         partition: &Partition,
         epoch: Epoch,
-        known: &PartitionState,
+        before: &PartitionState,
         reply: &PartitionReply,
     ) -> PartitionReading {
-        if known.epoch != Some(epoch) {
-            // A new epoch means that a loss has been reported. Claims from before it may be
-            // missing, and a poll that looked for them would report the same loss again.
+        // After a reconnect, the monitor looks for the record of a recent claim, and takes its
+        // absence for a loss. A new epoch means that a loss has been reported already, so the
+        // claims from before it are forgotten. They would cause a second report of that loss.
+        if before.epoch != Some(epoch) {
             self.recent_claims
                 .lock()
                 .forget_where(|id| Partition::number_of(id) == partition.number);
@@ -156,11 +162,10 @@ impl Monitor {
             epoch,
             count: reply.count,
         };
-        // `known.counter` is the value that this instance wrote last. A lower reading proves
-        // nothing if the epoch has changed, or if the key may have expired or been evicted. That is
-        // why the check needs the time and the eviction setting.
-        let is_rolled_back = known
-            .counter
+        // A counter that is missing or lower than it was last written shows a rollback, unless the
+        // epoch has changed, or the key may have expired or been evicted.
+        let last_written = before.counter;
+        let is_rolled_back = last_written
             .is_some_and(|written| written.is_rolled_back(counter, since_boot(), self.eviction()));
         PartitionReading {
             partition_number: partition.number,
@@ -180,14 +185,15 @@ impl Monitor {
 
         let route = self.route_on(partition, connection);
         let key = quarantine_key(partition);
+        // The report must succeed even if Redis is out of memory (OOM).
         scripts::allow_oom(route, "SET", &key, (cause_name, "PX", ttl_ms)).await
     }
 
     /// Puts a new epoch before the `stored` ones, unless another instance has changed them. Returns
     /// the epochs that are stored afterwards.
     ///
-    /// `stored` is `None` if the Redis key was missing. `known` is the epoch that this instance
-    /// adopted last, if any.
+    /// `stored` is `None` if the Redis key was missing. `known` is `None` if this instance has
+    /// adopted no epoch yet.
     async fn start_epoch(
         &self,
         partition: &Partition,

@@ -3,8 +3,13 @@
 //!
 //! A migration moves a slot's Redis keys to another primary, and the old one redirects commands for
 //! those that have moved. If the redirection ends too early, as in a failover, those records look
-//! absent, and the slot is *split*. [`oncegate_core::data_loss::migration`] decides when that is
-//! so.
+//! absent, and the slot is *split*: two primaries have keys of it, and neither redirects to the
+//! other. [`oncegate_core::data_loss::migration`] decides that from each primary's key counts.
+//!
+//! One *check* for split slots consists of up to [`MAX_ROUNDS`] *rounds*. A round asks every known
+//! node for its list of nodes and migrations, and for its number of keys in each *watched* slot. A
+//! partition's slot is watched from when a round finds it moving until it is neither moving nor
+//! split.
 
 use std::{collections::HashMap, time::Instant};
 
@@ -22,34 +27,36 @@ use crate::store::{
     checks::suspension::{SuspendReason, SuspensionLog},
 };
 
-/// The most queries to all nodes in one check. The first finds the primaries, the second finds the
-/// slots that they are moving, and the third counts the keys in those slots.
+/// The most rounds in one check. A check that starts with no knowledge needs three: the first finds
+/// the primaries, the second finds the slots that they are moving, and the third counts the keys in
+/// those slots.
 const MAX_ROUNDS: usize = 3;
 
-/// The state of the search for split slots.
+/// What one check for split slots passes on to the next.
 pub(super) struct Migrations {
-    /// Separate connections to all primaries. The router's connections do not suffice, because it
-    /// ignores a primary that owns no slot yet.
+    /// Sends a round's commands to all nodes, on connections of its own. The router's connections
+    /// do not suffice, because it ignores a primary that is receiving its first slot.
     discovery: Discovery,
-    /// The primaries that have not failed.
-    primaries: HashMap<NodeId, RedisEndpoint>,
-    /// The slots whose keys are counted: those that are moving, and those that were left split.
+    /// The primaries that the nodes listed as not failed in the last round.
+    listed_primaries: HashMap<NodeId, RedisEndpoint>,
+    /// The slots whose keys the next round counts.
     watched: Vec<Slot>,
     /// The start of the last check that was completed.
     checked_at: Instant,
     log: SuspensionLog,
 }
 
-/// The result of one query to all nodes.
+/// The replies of one round.
 struct Round {
+    /// What each primary reported about its own migrations and keys.
     cluster: ClusterView,
     /// The primaries that the nodes list as not failed.
-    primaries: HashMap<NodeId, RedisEndpoint>,
+    listed_primaries: HashMap<NodeId, RedisEndpoint>,
 }
 
 impl Monitor {
     /// Updates which partitions of a cluster are split. Callers that wait at the same time share
-    /// one check.
+    /// one check. Does nothing unless Redis is a cluster.
     pub(crate) async fn refresh_migrations(&self) {
         let called_at = Instant::now();
         let mut migrations = self.migrations.lock().await;
@@ -66,7 +73,8 @@ impl Monitor {
         for partition in &self.router.partitions {
             let slot = slot_of(partition);
             let mut state = self.state(partition);
-            // `is_split` refuses claims. `is_migrating` makes each claim repeat this check.
+            // Claims in a split partition are refused. A migrating partition can become split at
+            // any time, so each claim in it calls this function again after it has been written.
             state.is_migrating = migrations.watched.contains(&slot);
             state.is_split = split.contains(&slot);
         }
@@ -78,35 +86,39 @@ impl Migrations {
     pub(super) fn new(router: &Router, opened_at: Instant) -> Self {
         Self {
             discovery: Discovery::new(&[], ConnectOptions::for_redis(&router.settings)),
-            primaries: HashMap::new(),
+            listed_primaries: HashMap::new(),
             watched: Vec::new(),
             checked_at: opened_at,
             log: SuspensionLog::default(),
         }
     }
 
-    /// Returns the slots that are split. While a primary does not reply, that includes all those
-    /// that are moving.
-    ///
-    /// A round asks only the known primaries, and counts keys only in the watched slots. It is
-    /// repeated if it finds another primary, or other slots to watch.
+    /// Returns the slots that are split. If a primary does not reply, its keys cannot be counted,
+    /// so every watched slot is taken to be split.
     async fn find_split_slots(&mut self, router: &Router) -> Vec<Slot> {
         let mut split = Vec::new();
 
         for _ in 0..MAX_ROUNDS {
-            self.update_peers(router);
-            let Round { cluster, primaries } = self.query_nodes().await;
+            self.select_nodes_to_ask(router);
+            let Round {
+                cluster,
+                listed_primaries,
+            } = self.run_round().await;
 
-            // Only the slots whose keys this round has counted can be judged. The next round counts
-            // the partitions' slots that are moving now, and those that are still split.
+            // This round has counted keys only in the watched slots, so only they can be judged.
             split = self.watched.clone();
             split.retain(|slot| cluster.is_split(*slot));
-            let watched = cluster.slots_to_watch(router.partitions.iter().map(slot_of), &split);
 
-            let has_new_primary = primaries.keys().any(|id| !self.primaries.contains_key(id));
-            let needs_another_round = has_new_primary || watched != self.watched;
-            self.watched = watched;
-            self.primaries = primaries;
+            let partition_slots = router.partitions.iter().map(slot_of);
+            let next_watched = cluster.slots_to_watch(partition_slots, &split);
+
+            // A new primary may not have been asked yet, and a new slot has not been counted.
+            let has_new_primary = listed_primaries
+                .keys()
+                .any(|id| !self.listed_primaries.contains_key(id));
+            let needs_another_round = has_new_primary || next_watched != self.watched;
+            self.watched = next_watched;
+            self.listed_primaries = listed_primaries;
             if !needs_another_round {
                 break;
             }
@@ -130,17 +142,18 @@ impl Migrations {
     }
 
     /// Selects the nodes to ask: those to which the router is connected, and the listed primaries.
-    fn update_peers(&mut self, router: &Router) {
+    fn select_nodes_to_ask(&mut self, router: &Router) {
         let connected = router
             .primaries()
             .into_iter()
             .filter_map(|primary| primary.node.connections_if_up())
             .map(|conns| conns.endpoint.clone());
-        let listed = self.primaries.values().cloned();
+        let listed = self.listed_primaries.values().cloned();
         self.discovery.set_discovered(connected.chain(listed));
     }
 
-    async fn query_nodes(&mut self) -> Round {
+    /// Sends one round's commands to the selected nodes, and skips those without a valid reply.
+    async fn run_round(&mut self) -> Round {
         let mut commands = pipe();
         commands.cmd("CLUSTER").arg("NODES");
         for slot in &self.watched {
@@ -148,20 +161,24 @@ impl Migrations {
         }
 
         let mut nodes = Vec::new();
-        let mut primaries = HashMap::new();
+        let mut listed_primaries = HashMap::new();
         for (source, reply) in self.discovery.query_all(&commands).await {
             let Some(reply) = NodeReply::parse(&source, reply, &self.watched) else {
                 continue;
             };
             nodes.extend(reply.own_view);
-            primaries.extend(reply.other_primaries);
+            listed_primaries.extend(reply.other_primaries);
         }
 
-        let cluster = ClusterView::new(nodes, primaries.keys());
-        Round { cluster, primaries }
+        let cluster = ClusterView::new(nodes, listed_primaries.keys());
+        Round {
+            cluster,
+            listed_primaries,
+        }
     }
 }
 
+/// Returns the slot of all keys in `partition`, whose prefix contains its hash tag.
 fn slot_of(partition: &Partition) -> Slot {
     slot(&partition.prefix)
 }

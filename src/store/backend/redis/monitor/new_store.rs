@@ -1,10 +1,20 @@
-//! Sets up a store that has no epochs yet. [`oncegate_core::data_loss::new_store`] decides how long
-//! claims must then wait.
+//! Sets up a store that has no epochs yet, and determines how long claims must then wait.
 //!
-//! An empty store may be new, or may have lost all its data. Only an instance that used it earlier
-//! can tell. Such an instance may exist if Redis has other clients. It may also exist if Redis was
-//! reached only some time after startup. In both cases claims wait, so that it has time to report
-//! the loss.
+//! Each partition has a Redis key named `epoch`, which is in one of three states:
+//!
+//! - It lists epochs, newest first, if the partition is in use.
+//! - It is an empty string between this setup and the monitor's first poll, which stores an epoch.
+//! - It is missing if the store is new, or if the partition has lost its data.
+//!
+//! If no partition has an epoch, only an instance that used the store earlier can tell whether it
+//! is new or has lost everything, because that instance remembers the epochs. It then starts a
+//! quarantine for all instances. Claims wait for a *grace period* to give it time, in two cases:
+//!
+//! - Redis has other clients, which may be such instances.
+//! - This instance did not reach Redis soon after startup. That suggests an outage, after which the
+//!   other instances may still be reconnecting.
+//!
+//! [`oncegate_core::data_loss::new_store`] has the thresholds.
 
 use std::time::Duration;
 
@@ -19,7 +29,7 @@ use crate::store::{
 };
 
 impl Monitor {
-    /// Creates the `epoch` keys if the store is new, and returns how long claims must wait.
+    /// Creates the `epoch` keys if no partition has an epoch, and returns the grace period.
     pub(super) async fn set_up_if_new(&self) -> Result<Duration, StoreError> {
         if self.has_any_epoch().await? {
             return Ok(Duration::ZERO);
@@ -50,7 +60,7 @@ impl Monitor {
         let mut first_error = None;
         for reply in join_all(reads).await {
             match reply {
-                Ok(Some(epochs)) if !epochs.is_empty() => return Ok(true),
+                Ok(Some(epoch_list)) if !epoch_list.is_empty() => return Ok(true),
                 Ok(Some(_) | None) => {}
                 Err(error) => {
                     first_error.get_or_insert(error);
@@ -64,8 +74,8 @@ impl Monitor {
         }
     }
 
-    /// Returns the primary's number of connections, and how many of them this instance has opened
-    /// for its workers and for cluster discovery.
+    /// Counts the connections to `primary`, so that `grace_period` can tell whether some belong to
+    /// other clients.
     async fn read_clients(&self, primary: &Primary<'_>) -> Result<Clients, StoreError> {
         let route = self.router.route_to_node(&primary.node);
         let mut replies = route.send(pipe().add_command(cmd("INFO"))).await?;
@@ -73,9 +83,13 @@ impl Monitor {
 
         // In a cluster, one more connection to each node polls the slot map.
         let discovery_connections = u64::from(self.router.is_sharded());
+        let worker_connections = replies.conns.worker_connections();
+
+        // `grace_period` allows for the few connections that every instance has. `own_extra` counts
+        // those that this instance has in addition.
         Ok(Clients {
             connected: info_number(&info, "connected_clients"),
-            own_extra: discovery_connections + replies.conns.worker_connections(),
+            own_extra: discovery_connections + worker_connections,
         })
     }
 
@@ -87,6 +101,7 @@ impl Monitor {
     async fn create_empty_epoch_keys(&self) -> Result<(), StoreError> {
         let creations = self.router.partitions.iter().map(|partition| {
             let key = &partition.epoch_key;
+            // This runs `SET key "" NX` in a script, so that it works even if Redis is full.
             scripts::allow_oom(self.router.route(key), "SET", key, ("", "NX"))
         });
 

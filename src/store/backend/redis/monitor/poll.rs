@@ -1,21 +1,28 @@
 //! A *poll*: one round of checks for data loss and low memory on one primary, for all the
 //! partitions that it serves. [`oncegate_core::data_loss`] explains each check.
 //!
-//! - A connection is *verified* once a poll has completed on it. Only then does it carry claims.
-//! - A partition's *epoch* is a random ID in Redis that is replaced after each loss. The *known*
-//!   epoch is the one that this instance adopted last.
-//! - The *counter* is a number in Redis that this instance raises after each periodic poll. A lower
-//!   value later shows a *rollback*, which is a return to older data.
+//! A poll runs once per second, and before the first claim on a new connection, which may lead to a
+//! restarted or promoted server. When it completes, the partitions are *verified* on that
+//! connection. Only then does the connection carry their claims.
+//!
+//! A poll starts by reading `INFO` and two kinds of key:
+//!
+//! - Each partition's epoch, a random ID that is replaced after each loss. The *known* epoch is the
+//!   one that this instance has in memory.
+//! - This instance's *counter* on the primary, a number that it raises after each periodic poll. A
+//!   lower value later shows a *rollback*, which is a return to older data.
 //!
 //! A loss is handled in two stages:
 //!
 //! 1. [`Monitor::quarantine_locally`] makes this instance refuse claims. It changes only memory.
-//! 2. [`Monitor::reconcile_partitions`] *reports* the loss, by writing it to Redis for the other
-//!    instances. It also *adopts* the epochs and quarantines that they have written.
+//! 2. [`Monitor::reconcile_partitions`] makes Redis and the memory agree. It *reports* the loss to
+//!    the other instances, by writing a quarantine and a new epoch. It then *adopts* the stored
+//!    epoch and quarantine, whichever instance wrote them, by copying them into memory.
 //!
 //! A poll can end early: it stops at the first error, and a poll that a claim started is cancelled
-//! at that claim's deadline. This is safe for two reasons. A new connection becomes verified only
-//! in the last step. And stage 1 always precedes the next round trip, so a later poll does stage 2.
+//! at that claim's deadline. This is safe, because partitions become verified only in the last
+//! step, and because stage 1 is done before the poll sends anything more. The loss is thus
+//! remembered, and a later poll reports it.
 
 use std::iter;
 
@@ -50,9 +57,9 @@ use crate::{
 
 /// The monitor's state for one primary.
 #[derive(Debug, Default)]
-pub(super) struct Server {
-    /// This is locked for the whole of a poll. Claims that wait for the lock then find the
-    /// connection verified, and need no poll of their own.
+pub(super) struct PrimaryState {
+    /// This is locked for the whole of a poll. Claims that wait for the lock then find their
+    /// partitions verified, and need no poll of their own.
     history: tokio::sync::Mutex<History>,
     log: PrimaryLog,
 }
@@ -65,20 +72,20 @@ struct History {
     capacity: Capacity,
 }
 
-/// How the first reply of a poll differs from what this instance knows.
+/// How a [`PollReply`] differs from what this instance has in memory.
 struct Changes<'a> {
     /// The partitions that must be reconciled.
     partitions: Vec<&'a Partition>,
-    counter: Counter,
+    counter_source: CounterSource,
 }
 
-/// Where a poll gets the reading of the primary's counter.
+/// Where a poll gets the counter's current value, which is needed to raise it.
 #[derive(Clone, Copy)]
-enum Counter {
-    /// The counter and its partition are unchanged, so the first reply has given this reading.
-    Unchanged(CounterReading),
+enum CounterSource {
+    /// The counter and its partition are unchanged, so the value in the [`PollReply`] is used.
+    PollReply(CounterReading),
     /// The counter's partition must be reconciled, which reads the counter again.
-    NeedsRereading,
+    Reconciliation,
 }
 
 impl Monitor {
@@ -87,16 +94,16 @@ impl Monitor {
         &self,
         primary: &Primary<'_>,
     ) -> Result<Capacity, StoreError> {
-        let server = self.server(primary);
-        let mut history = server.history.lock().await;
+        let primary_state = self.primary_state(primary);
+        let mut history = primary_state.history.lock().await;
         let polled = self.poll(primary, &mut history).await;
         let capacity = history.capacity.clone();
         drop(history);
 
         // A poll that failed may still have found a loss.
         let quarantines = self.active_quarantines(&primary.partitions);
-        server.log.log_quarantines(primary, &quarantines);
-        server.log.log_capacity(primary, &capacity);
+        primary_state.log.log_quarantines(primary, &quarantines);
+        primary_state.log.log_capacity(primary, &capacity);
 
         let counter = polled?;
         self.raise_counter(counter_partition(primary)?, counter)
@@ -104,15 +111,18 @@ impl Monitor {
         Ok(capacity)
     }
 
-    /// Runs a poll for a claim in `partition`, unless another poll has verified the primary's
-    /// current connection.
+    /// Runs a poll for a claim in `partition`, unless the partition is already verified on the
+    /// primary's current connection.
+    ///
+    /// `Ok` does not mean that the claim may be sent. The caller must check again that the
+    /// partition is verified and not suspended.
     pub(super) async fn poll_unless_verified(
         &self,
         primary: &Primary<'_>,
         partition: &Partition,
     ) -> Result<(), StoreError> {
-        let server = self.server(primary);
-        let mut history = server.history.lock().await;
+        let primary_state = self.primary_state(primary);
+        let mut history = primary_state.history.lock().await;
         if let Some(conns) = primary.node.connections_if_up()
             && self.is_verified_on(partition, conns.id)
         {
@@ -121,8 +131,8 @@ impl Monitor {
 
         match self.poll(primary, &mut history).await {
             Ok(_) => Ok(()),
-            // The poll ended early, because a partition moved or a key of the monitor holds the
-            // wrong type. The connection stays unverified, which the claim's next attempt finds.
+            // The poll ended early, because a partition moved to another node or one of its keys
+            // has the wrong type. The caller will find that `partition` is not verified.
             Err(StoreError::Suspended(_) | StoreError::Corrupt(_)) => Ok(()),
             Err(error) => Err(error),
         }
@@ -149,7 +159,7 @@ impl Monitor {
         let connection = conns.id;
         let reply = PollReply::parse(values, partitions.len())?;
 
-        // 2. Look for an eviction or a clock jump, and for partitions that were lost while moving.
+        // 2. Look for an eviction or a clock jump, and for losses during a slot migration.
         let info = replies::parse_server_info(&reply.info);
         let loss = history.earlier_info.observe(info, sent_at, self.eviction());
         if let Some(cause) = loss {
@@ -169,14 +179,15 @@ impl Monitor {
             self.state(partition).is_full = history.capacity.low.is_some();
         }
 
-        // 4. Report or adopt the loss of each partition that has changed.
+        // 4. Reconcile the partitions in which Redis and the memory may disagree. This reports the
+        //    losses from step 2, and any that a missing epoch reveals.
         let changes = self.find_changes(partitions, counter_partition, &reply, connection);
         let readings = self
             .reconcile_partitions(&changes.partitions, connection)
             .await?;
-        let mut counter = match changes.counter {
-            Counter::Unchanged(reading) => reading,
-            Counter::NeedsRereading => counter_in(counter_partition, &readings)?,
+        let mut counter = match changes.counter_source {
+            CounterSource::PollReply(reading) => reading,
+            CounterSource::Reconciliation => counter_in(counter_partition, &readings)?,
         };
 
         // 5. Look for a rollback, and report it in all partitions.
@@ -189,19 +200,19 @@ impl Monitor {
             counter = counter_in(counter_partition, &after_report)?;
         }
 
-        // 6. Look for an interrupted migration, because a new connection may lead to a promoted
-        //    replica. It may not know that its former primary was moving a slot, and would then say
-        //    that the records that have moved are absent.
+        // 6. Look for a slot migration that a failover has interrupted. A new connection may lead
+        //    to a promoted replica that does not know of the migration. That server would report
+        //    the records that have already moved to the other node as absent.
         let is_new_connection = partitions
             .iter()
             .any(|partition| !self.is_verified_on(partition, connection));
         if is_new_connection {
-            // This returns no error. While a primary does not reply, it refuses claims in every
-            // partition that is known to be moving.
+            // This check cannot fail. If it gets no reply from a primary, it suspends claims in
+            // every partition that is known to be migrating.
             self.refresh_migrations().await;
         }
 
-        // 7. Mark the connection as verified.
+        // 7. Mark the partitions as verified on this connection.
         for partition in partitions {
             self.state(partition).verified_on = Some(connection);
         }
@@ -209,10 +220,11 @@ impl Monitor {
     }
 
     /// Returns whether the primary has rolled back: its counter is lower than this instance left
-    /// it, or a recent claim is missing.
+    /// it, or the latest claim that this instance wrote on an earlier connection is missing.
     ///
-    /// `readings` come from reconciling the changed partitions. That has also forgotten the claims
-    /// of each partition with a new epoch, so its loss is not mistaken for a rollback.
+    /// The changed partitions must have been reconciled, with `readings` as the result. A partition
+    /// with a new epoch has a loss that is already reported. Reconciling makes this instance forget
+    /// its claims there, so that they are not taken as evidence of a second loss.
     async fn detect_rollback(
         &self,
         partitions: &[&Partition],
@@ -247,13 +259,12 @@ impl Monitor {
         commands
     }
 
-    /// Quarantines the partitions that the primary may have lost while it was *exporting* them:
-    /// moving their keys, a few at a time, to another node. `epochs` has the reply for each of
-    /// `partitions`.
+    /// Quarantines the partitions that the primary is *exporting*, if it has lost the epoch of any
+    /// other. `epochs` has the reply for each of `partitions`.
     ///
-    /// If the primary loses its data halfway, the exported partition's epoch may be safe on the
-    /// other node, while the records that had not moved yet are gone. Only the primary's other
-    /// partitions then show the loss, because their known epochs are missing.
+    /// In a slot migration, the primary exports a partition by moving its keys, a few at a time, to
+    /// another node. If it loses its data halfway, the partition's epoch may be safe on that node,
+    /// while the records that had not moved yet are gone. That epoch then does not show the loss.
     fn quarantine_lost_exports(&self, partitions: &[&Partition], epochs: &[EpochReply]) {
         let polled: Vec<_> = iter::zip(partitions, epochs)
             .map(|(partition, reply)| PolledEpoch {
@@ -272,8 +283,8 @@ impl Monitor {
     /// Compares `reply` with this instance's state of each of `partitions`.
     ///
     /// A partition is unchanged if it has the known epoch, is verified on this connection, and has
-    /// no loss to report. The counter's partition must also have the count that this instance wrote
-    /// last.
+    /// no loss to report. For `counter_partition`, the counter must also have the value that this
+    /// instance wrote last.
     fn find_changes<'a>(
         &self,
         partitions: &[&'a Partition],
@@ -282,7 +293,7 @@ impl Monitor {
         connection: ConnectionId,
     ) -> Changes<'a> {
         let mut changed = Vec::new();
-        let mut counter = Counter::NeedsRereading;
+        let mut counter_source = CounterSource::Reconciliation;
 
         for (&partition, &stored_epoch) in iter::zip(partitions, &reply.epochs) {
             let state = self.state(partition);
@@ -294,7 +305,7 @@ impl Monitor {
 
             if partition == counter_partition {
                 match state.unchanged_counter(reply.count) {
-                    Some(reading) => counter = Counter::Unchanged(reading),
+                    Some(reading) => counter_source = CounterSource::PollReply(reading),
                     None => changed.push(partition),
                 }
             }
@@ -302,7 +313,7 @@ impl Monitor {
 
         Changes {
             partitions: changed,
-            counter,
+            counter_source,
         }
     }
 

@@ -1,10 +1,14 @@
 //! Parses the monitor's replies into the types of [`oncegate_core::data_loss`].
 //!
-//! The monitor reads three Redis keys in a partition:
+//! The monitor uses three Redis keys in a partition:
 //!
 //! - `counter` is a number that this instance keeps raising, so that it can notice a rollback.
-//! - `epoch` is a list of 16-byte epochs, with the current one first.
+//! - `epoch` is a string of concatenated 16-byte epochs, with the current one first.
 //! - `quarantine` names the cause of a loss, and expires when the quarantine ends.
+//!
+//! A *poll*, the regular check of one primary, starts by reading `INFO`, one partition's counter
+//! and every partition's epoch ([`PollReply`]). If a partition seems to have changed, all three of
+//! its keys are then read ([`PartitionReply`]).
 
 use std::time::Duration;
 
@@ -54,8 +58,8 @@ impl PollReply {
             .next()
             .and_then(|value| errors::convert(value.clone()).ok());
 
-        // A failed `MGET` yields no epochs. Each partition then counts as changed, and reading it
-        // again reports the error.
+        // A failed `MGET` is a single error in place of all values, so the epochs are padded with
+        // `Missing`. The poll then reads each partition's keys, and that read reports the error.
         let mut epochs: Vec<_> = reads.map(parse_epoch).collect();
         epochs.resize(partition_count, EpochReply::Missing);
 
@@ -72,6 +76,7 @@ impl PollReply {
 pub(super) struct PartitionReply {
     /// This instance's counter, or `None` if it is missing.
     pub(super) count: Option<u64>,
+    /// The values of `epoch` and `quarantine`.
     pub(super) keys: LossKeys,
 }
 
@@ -111,9 +116,11 @@ pub(super) fn parse_epoch(reply: &Value) -> EpochReply {
     match reply {
         Value::BulkString(epochs) => match epochs.first_chunk() {
             Some(current) => EpochReply::Current(Epoch(*current)),
+            // The value is too short for an epoch, as in a new store.
             None => EpochReply::Blank,
         },
         Value::Nil => EpochReply::Missing,
+        // The primary is moving the partition to another node, and does not have the key.
         Value::ServerError(error) if error.code() == "ASK" => EpochReply::Redirected,
         _ => EpochReply::Unreadable,
     }

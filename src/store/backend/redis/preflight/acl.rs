@@ -1,4 +1,7 @@
 //! The Redis ACL permissions that oncegate needs, and a test of them that has no side effects.
+//!
+//! The test sends one harmless command for each permission, and looks for errors that deny it. It
+//! also finds out whether the node accepts writes at present.
 
 use redis::{Cmd, Pipeline, RedisError, Value, aio::MultiplexedConnection, pipe};
 
@@ -19,14 +22,18 @@ pub(crate) struct Permission {
     /// The name in `ACL SETUSER`.
     pub(crate) name: &'static str,
     pub(crate) need: Need,
-    /// A command that needs the permission, with its arguments. Empty if connecting already tests
-    /// the permission.
-    test: &'static [&'static str],
+    /// A command that needs the permission, with its arguments. It is empty if opening a connection
+    /// already uses the permission.
+    test_command: &'static [&'static str],
 }
 
 impl Permission {
-    const fn new(name: &'static str, need: Need, test: &'static [&'static str]) -> Self {
-        Self { name, need, test }
+    const fn new(name: &'static str, need: Need, test_command: &'static [&'static str]) -> Self {
+        Self {
+            name,
+            need,
+            test_command,
+        }
     }
 }
 
@@ -46,6 +53,8 @@ pub(crate) enum Need {
 const KEY: &str = "KEY";
 
 /// All permissions, in the order of `docs/guides/redis.md`.
+///
+/// `SET` and `ZADD` change nothing, because `XX` lets them update only what already exists.
 static PERMISSIONS: [Permission; 24] = [
     Permission::new("ping", Need::Always, &["PING"]),
     Permission::new("info", Need::Always, &[]),
@@ -89,7 +98,7 @@ static PERMISSIONS: [Permission; 24] = [
 #[derive(Debug, Default)]
 pub(crate) struct TestResult {
     pub(crate) denied: Vec<Denial>,
-    /// Set if Redis temporarily accepts only reads.
+    /// The error, if Redis accepts only reads because it lacks replicas or cannot write to disk.
     pub(crate) write_error: Option<String>,
 }
 
@@ -120,14 +129,15 @@ pub(crate) async fn test(
     permissions: impl Iterator<Item = &'static Permission>,
 ) -> Result<TestResult, RedisError> {
     let testable: Vec<_> = permissions
-        .filter(|permission| !permission.test.is_empty())
+        .filter(|permission| !permission.test_command.is_empty())
         .collect();
-    // The reply at each index belongs to the permission at that index of `testable`.
     let commands = test_commands(&testable, options);
     let replies = connection
         .send_packed_commands(&commands, 0, commands.len())
         .await?;
 
+    // The reply at each index belongs to the permission at that index of `testable`. In a cluster,
+    // the last reply is that of the extra write test, which has no permission.
     let mut result = TestResult::default();
     for (index, reply) in replies.into_iter().enumerate() {
         let Value::ServerError(error) = reply else {
@@ -137,7 +147,7 @@ pub(crate) async fn test(
             continue;
         };
 
-        // Other rejections, such as redirects or a full memory, are unrelated to permissions.
+        // Any other error, such as an unknown script or a full memory, is not a denial.
         if refusal.kind == RefusalKind::WritesBlocked {
             result.write_error = Some(refusal.message);
         } else if refusal.is_permission_error()
@@ -152,14 +162,15 @@ pub(crate) async fn test(
     Ok(result)
 }
 
-/// Returns the test command of each permission, in order. In a cluster, one more command follows.
+/// Returns the test command of each permission, in order. In a cluster, a test of whether the node
+/// accepts writes follows.
 fn test_commands(permissions: &[&Permission], options: &ConnectOptions) -> Pipeline {
     let absent_key = Partition::new(&options.namespace, 0).key("test");
 
     let mut commands = pipe();
     for permission in permissions {
         let mut command = Cmd::new();
-        for word in permission.test {
+        for word in permission.test_command {
             match *word {
                 KEY => command.arg(&absent_key),
                 literal => command.arg(literal),
@@ -169,8 +180,9 @@ fn test_commands(permissions: &[&Permission], options: &ConnectOptions) -> Pipel
     }
 
     if options.kind == TopologyKind::Cluster {
-        // A redirected `SET` does not show whether this node accepts writes, but a script that has
-        // no keys does.
+        // The test's `SET` is redirected if another node has its key, and then does not show
+        // whether this node accepts writes. A script without keys is never redirected. Redis treats
+        // one with a `#!lua` line as a write, and `allow-oom` lets it run when memory is full.
         let script = "#!lua flags=allow-oom\nreturn 1";
         let key_count = 0;
         commands.cmd("EVAL").arg(script).arg(key_count);

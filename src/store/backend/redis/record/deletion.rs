@@ -1,9 +1,13 @@
 //! The two Redis keys that keep a deliberate deletion from being taken for data loss.
 //!
-//! - A record's *tombstone* lists the tokens of claims that someone other than their holder ended.
-//! - A partition's *purge marker* shows when a record in it was last purged.
+//! An instance that misses a record which it has recently claimed suspects that Redis has lost
+//! data. An operator's deletion therefore leaves one of these as evidence:
 //!
-//! [`oncegate_core::data_loss::deletion`] explains both.
+//! - A record's *tombstone* lists the tokens of claims that someone other than their holder ended.
+//! - A partition's *purge marker* shows when one of its records was last *purged*, that is, removed
+//!   by a bulk deletion. The marker is empty, and its remaining TTL gives its age.
+//!
+//! [`oncegate_core::data_loss::deletion`] decides whether the evidence explains a missing record.
 
 use std::time::Duration;
 
@@ -20,21 +24,27 @@ use crate::store::{
 };
 
 impl RecordKey<'_> {
-    /// Creates a tombstone unless there is one. `write.lua` cannot create it while the partition
-    /// moves to another node.
+    /// Creates a tombstone with `token`, unless the record has one.
+    ///
+    /// The script that writes a record normally creates the tombstone too. This covers the other
+    /// cases: the partition is moving to another node, or the record is unreadable.
     pub(super) async fn ensure_tombstone(&self, token: &[u8]) {
+        // The tombstone gets the purge marker's TTL, because no instance expects a record to exist
+        // for longer than that after claiming it.
         let arguments = (token, "NX", "PX", codec::millis(PURGE_MARKER_TTL));
         // At worst, a failure makes the deletion look like data loss.
         let _ = scripts::allow_oom(self.route(), "SET", &self.tombstone_key(), arguments).await;
     }
 
-    /// Rewrites the purge marker. Call this before the deletion.
+    /// Resets the age of the purge marker. Call this before the purge deletes the record, so that
+    /// the record is never missing without evidence. It works even if Redis is out of memory (OOM).
     pub(crate) async fn mark_purge(&self) -> Result<(), StoreError> {
         let arguments = ("", "PX", codec::millis(PURGE_MARKER_TTL));
         scripts::allow_oom(self.route(), "SET", &self.purge_marker_key(), arguments).await
     }
 
-    /// Reads the evidence that the record was deleted deliberately.
+    /// Reads the evidence that the record was deleted deliberately. `route` is the way to the Redis
+    /// node that is asked.
     pub(crate) async fn read_deletion(&self, route: Route<'_>) -> Result<Deletion, StoreError> {
         let mut commands = pipe();
         commands
@@ -54,10 +64,11 @@ impl RecordKey<'_> {
     }
 }
 
-/// Parses the `PTTL` of a record's tombstone and of its partition's purge marker.
+/// Parses the `PTTL` of a record's tombstone and of its partition's purge marker. Each is the
+/// remaining TTL in milliseconds, or negative if the key is missing or never expires.
 fn parse_deletion(tombstone_pttl: i64, marker_pttl: i64) -> Deletion {
     let since_purge = u64::try_from(marker_pttl).ok().map(|remaining_ms| {
-        // Redis rounds to milliseconds, so the marker may be up to one newer than it seems.
+        // Redis rounds to milliseconds, so the marker may be up to 1 ms newer than it seems.
         let remaining = Duration::from_millis(remaining_ms + 1);
         PURGE_MARKER_TTL.saturating_sub(remaining)
     });

@@ -3,6 +3,9 @@
 //! The slot map is polled periodically, more often while a primary is down, and immediately after a
 //! routing error. `MOVED` replies patch single slots between polls. Record operations never go to
 //! replicas.
+//!
+//! A poll asks the known nodes for their *view*, which is one node's account of who serves which
+//! slots, and adopts the most current one.
 
 use std::{sync::Arc, time::Duration};
 
@@ -68,7 +71,8 @@ struct NodeFactory {
 struct SlotMap {
     /// For each slot, the index of its primary in `nodes`.
     owners: Vec<Option<usize>>,
-    /// The primaries, and the nodes without slots that were used recently.
+    /// The primaries, and the nodes without slots that were used recently, for example as the
+    /// target of a redirect.
     nodes: Vec<Node>,
     /// Set if the last poll failed or none has finished yet.
     error: Option<NodeError>,
@@ -449,7 +453,8 @@ fn best_view(
         }
     }
 
-    // `better` prefers the higher cluster epoch, then a healthy state, then more served slots.
+    // `better` prefers the newer cluster configuration, then a healthy state, then more served
+    // slots.
     if let Some(best) = views.into_iter().reduce(ClusterView::better) {
         return Ok(best);
     }

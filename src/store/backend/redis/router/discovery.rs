@@ -30,6 +30,7 @@ struct Peer {
 
 struct OpenConnection {
     connection: MultiplexedConnection,
+    /// The task that performs the connection's I/O. Dropping it closes the connection.
     drivers: Drivers,
 }
 
@@ -127,8 +128,8 @@ impl Peer {
     }
 }
 
-/// Returns whether the connection failed, or the server rejected a command. After a rejection, a
-/// new connection may have newer credentials.
+/// Returns whether the connection failed, or a command failed because of the configuration, as with
+/// `NOAUTH`. A new connection logs in again, possibly with newer credentials.
 fn needs_new_connection(reply: &PeerReply) -> bool {
     let Ok(results) = reply else {
         return true;

@@ -1,18 +1,22 @@
 //! Sends a pipeline to the Redis node that serves its key, following redirects and failovers.
 //!
 //! In this file, "key" means a Redis key, and a [`Route`] is a way to a Redis node, not a rule of
-//! the configuration. A *rejection* is an error reply that proves that a command was not applied.
+//! the configuration.
 //!
-//! A command is sent again only after a [`Redirect`], which proves that it was not applied, or if
-//! it follows a redirected command in its pipeline. Each redirect is followed like this, until the
-//! route's deadline:
+//! Each node has a *supervisor*, a background task that keeps it connected, and checks that it is
+//! still a primary and permits oncegate's commands. A *refusal* ([`StoreError::Refused`]) is an
+//! error that proves that a command was not applied.
+//!
+//! A [`Redirect`] is an error reply that asks for the command to be sent elsewhere, or later. It
+//! too proves that the command was not applied. Nothing but a redirect causes commands to be sent
+//! again. It is followed like this, until the route's deadline:
 //!
 //! | Redirect | Cluster | Sentinel |
 //! |---|---|---|
 //! | `Moved` | Update the slot map, and send to the new owner. | Fail. |
 //! | `Ask` | Send once to the node that is *importing* the slot. | Fail. |
 //! | `TryAgain` | Refresh the slot map, wait, and send again. | Fail. |
-//! | `Demoted` | As for `TryAgain`, and check the role. | Check the role, wait, send again. |
+//! | `Demoted` | As for `TryAgain`, and tell the supervisor. | Tell it, wait, and send again. |
 //!
 //! On standalone Redis, every redirect is an ordinary error.
 //!
@@ -40,7 +44,7 @@ use crate::store::{
     refusal::RefusalKind,
 };
 
-/// Delay before resending a command whose key is temporarily unserved.
+/// The delay before a command is sent again if no node can take it at the moment.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Redirects beyond this count are followed after a delay, since they indicate that the nodes' slot
@@ -55,11 +59,11 @@ pub(crate) struct Route<'a> {
     /// The deadline for the whole operation, including connecting and all redirects.
     pub(crate) deadline: Instant,
     pub(crate) purpose: Purpose,
+    /// Selects the connection. Large transfers have their own, so as not to delay small commands.
     pub(crate) size: Size,
-    /// If set, nothing is sent unless the key's primary still has [this
-    /// connection](NodeConnections::id). After a reconnect, the error is
-    /// [`SuspendReason::DataUnverified`]. This keeps a claim off a connection that has not been
-    /// checked for data loss.
+    /// The [`NodeConnections::id`] of the connections that were checked for data loss. A claim sets
+    /// this. If the key's primary has reconnected since, it may have restarted without its data, so
+    /// nothing is sent and the error is [`SuspendReason::DataUnverified`].
     pub(crate) required_connection: Option<u64>,
 }
 
@@ -72,18 +76,19 @@ pub(crate) enum Destination<'a> {
     Node(&'a Arc<SupervisedNode>),
 }
 
-/// What commands are for, which determines how they treat a node that has rejected a command.
+/// What commands are for.
+///
+/// A refusal can make the node's supervisor check the node again. The purpose determines whether
+/// the commands cause that check, and whether they wait for it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// The commands start an execution, which is safe only if its outcome can be written later.
-    /// They therefore wait while the node's role and permissions are being checked, and are refused
-    /// while replicas are missing.
+    /// They cause the check and wait for it. They are also refused while replicas are missing.
     Claim,
-    /// The commands need permissions that requests do not, so their rejection must not delay
-    /// claims.
+    /// The commands scan the records or use their index. They neither cause the check nor wait for
+    /// it. They need extra permissions, whose lack must not delay claims.
     Listing,
-    /// The commands are sent whenever the node is connected, and their rejection is reported to its
-    /// supervisor.
+    /// The commands cause the check, but do not wait for it.
     Other,
 }
 
@@ -151,22 +156,24 @@ impl Route<'_> {
         for command in commands.cmd_iter().skip(start) {
             let is_first_command = replies.values.is_empty();
             if is_first_command {
-                // This also replaces the node, which must be the one that ran the first command.
+                // `Replies` names the node that ran the first command, so all of it is replaced.
                 *replies = self.follow_redirects(command).await?;
+                // If the first command fails, so does `send`, and the others are not needed.
                 if let [Value::ServerError(_)] = replies.values[..] {
                     break;
                 }
                 continue;
             }
 
-            // Only the first command must use the required connection.
+            // A claim is the first command of its pipeline, so `required_connection` applies only
+            // to that command.
             let on_any_connection = Route {
                 required_connection: None,
                 ..self
             };
             let result = on_any_connection.follow_redirects(command).await;
             // The first command has run, so a failure no longer proves that nothing was written.
-            // Errors such as `Refused` therefore become `Indeterminate`.
+            // `for_existing_record` therefore turns errors such as `Refused` into `Indeterminate`.
             let reply = result.map_err(StoreError::for_existing_record)?;
             replies.values.extend(reply.values);
         }
@@ -210,7 +217,7 @@ impl Route<'_> {
                 | (Nodes::Standalone(_), _) => return Ok(replies),
             }
             if redirect == Redirect::Demoted {
-                // This makes the supervisor check the node's role.
+                // This only tells the supervisor. Its error is unused, because the loop goes on.
                 self.report_failure(&replies.node, error);
             }
 
@@ -238,8 +245,9 @@ impl Route<'_> {
         commands.add_command(command.clone());
 
         let mut replies = self.exchange(&commands, importing).await?;
-        let asking_replies = replies.values.len().saturating_sub(1);
-        replies.values.drain(..asking_replies);
+        // Only the last reply is kept, which removes the reply to `ASKING`.
+        let last_index = replies.values.len().saturating_sub(1);
+        replies.values.drain(..last_index);
         Ok(replies)
     }
 
@@ -253,6 +261,8 @@ impl Route<'_> {
         let node = self.select_node(importing)?;
         let connected = match node.connections_if_up() {
             Some(conns) => Ok(conns),
+            // Both calls wait for a reconnect. `wait_until_up` also waits for the supervisor's
+            // check of the node.
             None => match self.purpose {
                 Purpose::Claim => Box::pin(node.wait_until_up(self.deadline)).await,
                 Purpose::Listing | Purpose::Other => {
@@ -260,16 +270,18 @@ impl Route<'_> {
                 }
             },
         };
+        // If a node is down or does not reply, another one may have taken over its slots.
         let conns = connected.inspect_err(|_| self.router.refresh_slot_map())?;
 
-        // The required connection is that of the slot's owner, so an importing node is exempt.
+        // `required_connection` refers to the slot's owner, so an importing node is exempt.
         let is_other_connection = self
             .required_connection
             .is_some_and(|required| required != conns.id);
         if is_other_connection && importing.is_none() {
             return Err(StoreError::Suspended(SuspendReason::DataUnverified));
         }
-        // If the last wait for replicas failed, a claim could not be confirmed, so it is not sent.
+        // With `store.wait_replicas`, replicas must confirm a claim. If they failed to do so at the
+        // last attempt, the claim is not sent.
         if self.purpose == Purpose::Claim
             && let Some(refusal) = conns.replica_error()
         {
@@ -309,9 +321,9 @@ impl Route<'_> {
         }
     }
 
-    /// Classifies an error reply. If it is a rejection that may affect claims, the node's
-    /// supervisor is told to check the node. A script that is not cached is no such rejection,
-    /// because `Script::run` then sends its text.
+    /// Converts an error reply. If it is a refusal, this also tells the node's supervisor, except
+    /// for a [`Purpose::Listing`] or a script that Redis has not cached. The latter is normal, and
+    /// `Script::run` then sends the script's text.
     fn report_failure(self, node: &SupervisedNode, error: &ServerError) -> StoreError {
         let failure = to_store_error(error.clone().into());
 
@@ -319,7 +331,7 @@ impl Route<'_> {
             && self.purpose != Purpose::Listing
             && refusal.kind != RefusalKind::UnknownScript
         {
-            node.report_rejection(refusal);
+            node.report_refusal(refusal);
         }
         failure
     }

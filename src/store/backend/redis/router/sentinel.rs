@@ -213,7 +213,8 @@ fn parse_reply(reply: PeerReply) -> Result<Option<ReportedPrimary>, NodeError> {
 
     let epoch = match details {
         Ok(details) => parse_epoch(details).unwrap_or(0),
-        // Without epochs, a Sentinel that still names the old primary could be believed.
+        // A missing permission would hide the epoch in every poll. An outdated reply could then
+        // win, so this is an error.
         Err(error) if error.code() == Some("NOPERM") => return Err(classify(error)),
         // The primary can be removed between the two commands. The epoch 0 ranks this reply lowest.
         Err(_) => 0,

@@ -215,7 +215,8 @@ fn elements(reply: Value) -> Option<impl Iterator<Item = Value>> {
 }
 
 /// Builds the endpoint of a node that `source` has named. An empty or unknown host means the host
-/// of `source`.
+/// of `source`. The result is always `Tcp`, because the connection's options decide whether TLS is
+/// used.
 fn resolve_endpoint(source: &RedisEndpoint, host: &str, port: u16) -> RedisEndpoint {
     let is_unspecified = matches!(host, "" | "?");
     if is_unspecified

@@ -2,10 +2,11 @@
 //!
 //! A [`Supervisor`] task connects, sends heartbeats, and reconnects with a jittered backoff. It
 //! also runs the [preflight checks](preflight), which verify the server's role, settings and
-//! permissions: after connecting, periodically, and after a rejected command. It publishes a
-//! [`ConnectionState`], which operations read through their handle, the [`SupervisedNode`].
+//! permissions. They run after connecting, periodically, and after a *refusal*: an error reply with
+//! which Redis declines a command.
 //!
-//! What an operation does depends on that state:
+//! The task publishes a [`ConnectionState`]. Store operations read it, and report their refusals,
+//! through a [`SupervisedNode`]. What an operation does depends on the state:
 //!
 //! | State | Entered when | A claim | Any other operation |
 //! |---|---|---|---|
@@ -14,7 +15,8 @@
 //! | `Rechecking` | Redis denies a permission, or says that it is a replica. | Waits | Is sent |
 //! | `Down` | An attempt to connect fails, or the node proves unusable. | Fails | Fails |
 //!
-//! An operation waits only until its own deadline. In `Down`, the task keeps trying to connect.
+//! An operation waits only until its own deadline. `Reconnecting` lasts for one attempt to connect.
+//! If that fails, the task keeps trying, and the state stays `Down` until it succeeds.
 
 use std::{
     sync::{
@@ -68,6 +70,7 @@ pub(crate) struct SupervisedNode {
     state: Arc<watch::Sender<ConnectionState>>,
     /// Makes the next heartbeat run the preflight checks.
     recheck_requested: Arc<AtomicBool>,
+    /// Allows one line per minute about blocked writes.
     write_error_log: LogLimiter<60>,
     _task: AbortOnDropHandle<()>,
 }
@@ -76,22 +79,23 @@ pub(crate) struct SupervisedNode {
 enum ConnectionState {
     /// The node is connected and has passed the preflight checks.
     Up(Arc<NodeConnections>),
-    /// Redis rejected a command because of permissions or its role. Claims wait until both are
+    /// Redis refused a command because of permissions or its role. Claims wait until both are
     /// verified again, because a request could otherwise execute and then fail to store its
     /// response.
-    Rechecking(Arc<NodeConnections>, Rejections),
+    Rechecking(Arc<NodeConnections>, Refusals),
     /// The first connection attempt after startup or a disconnect is in progress.
     Reconnecting,
     /// The last connection attempt failed, or the node has become unusable.
     Down(NodeError),
 }
 
-/// The rejected commands that triggered a new check of the node's role and permissions.
+/// The refusals that have been reported since the state left `Up`.
 #[derive(Clone, Debug)]
-struct Rejections {
-    /// The first rejection, which is the error of a claim that cannot wait for the check.
+struct Refusals {
+    /// A claim fails with this error if its deadline passes in `Rechecking`.
     first: Refusal,
-    /// Lets a preflight check detect rejections that arrived while it was running.
+    /// If this grows while the preflight checks run, their result may be outdated, so they run
+    /// again.
     count: u64,
 }
 
@@ -156,8 +160,8 @@ impl SupervisedNode {
         }
     }
 
-    /// Returns the connections for any operation but a claim. Waits until `deadline` if a reconnect
-    /// is in progress.
+    /// Returns the connections for any operation but a claim. Waits until `deadline` while the
+    /// state is `Reconnecting`.
     pub(crate) async fn wait_for_connections(
         &self,
         deadline: Instant,
@@ -171,8 +175,8 @@ impl SupervisedNode {
         state.into_connections_if_up()
     }
 
-    /// Returns the connections for a claim. Waits until `deadline` if a reconnect, or a new check
-    /// of the node's role and permissions, is in progress.
+    /// Returns the connections for a claim. Waits until `deadline` while the state is
+    /// `Reconnecting` or `Rechecking`.
     pub(super) async fn wait_until_up(
         &self,
         deadline: Instant,
@@ -195,10 +199,10 @@ impl SupervisedNode {
         self.state.borrow().clone()
     }
 
-    /// Schedules a preflight check after a rejected command.
-    pub(super) fn report_rejection(&self, refusal: &Refusal) {
+    /// Schedules the preflight checks after Redis has refused a command.
+    pub(super) fn report_refusal(&self, refusal: &Refusal) {
         match refusal.kind {
-            // The node may have lost a permission or its role, so claims wait for the check.
+            // The node may have lost a permission or its role, so claims wait for the checks.
             RefusalKind::DeniedByAcl | RefusalKind::NotAllowed | RefusalKind::Demoted => {
                 self.recheck_now(refusal);
             }
@@ -211,7 +215,7 @@ impl SupervisedNode {
 
     fn recheck_at_next_heartbeat(&self, refusal: &Refusal) {
         let was_requested = self.recheck_requested.swap(true, Ordering::Relaxed);
-        // Only the first rejection per heartbeat takes the logging lock.
+        // Only the first refusal per heartbeat takes the logging lock.
         if was_requested {
             return;
         }
@@ -226,14 +230,14 @@ impl SupervisedNode {
         self.state.send_if_modified(|state| {
             match state {
                 ConnectionState::Up(conns) => {
-                    let rejections = Rejections {
+                    let refusals = Refusals {
                         first: refusal.clone(),
                         count: 1,
                     };
-                    *state = ConnectionState::Rechecking(Arc::clone(conns), rejections);
+                    *state = ConnectionState::Rechecking(Arc::clone(conns), refusals);
                 }
-                ConnectionState::Rechecking(_, rejections) => rejections.count += 1,
-                // Reconnecting runs the preflight check anyway.
+                ConnectionState::Rechecking(_, refusals) => refusals.count += 1,
+                // Reconnecting runs the preflight checks anyway.
                 ConnectionState::Reconnecting | ConnectionState::Down(_) => return false,
             }
             true
@@ -249,7 +253,7 @@ impl ConnectionState {
         }
     }
 
-    /// Returns whether the result of a preflight check is awaited.
+    /// Returns whether the preflight checks are due or running, so that a claim must wait.
     fn awaits_preflight(&self) -> bool {
         match self {
             Self::Reconnecting | Self::Rechecking(..) => true,
@@ -260,18 +264,18 @@ impl ConnectionState {
     fn into_connections_if_up(self) -> Result<Arc<NodeConnections>, StoreError> {
         match self {
             Self::Up(conns) => Ok(conns),
-            Self::Rechecking(_, rejections) => Err(StoreError::Refused(rejections.first)),
+            Self::Rechecking(_, refusals) => Err(StoreError::Refused(refusals.first)),
             Self::Down(error) => Err(error.into()),
-            // `Unreachable` can let a request bypass the store, so it needs a failed attempt as
-            // proof. This attempt is still in progress.
+            // With `store_down = "bypass"`, `Unreachable` lets a request execute unprotected. That
+            // error would be premature here, because the attempt to connect may still succeed.
             Self::Reconnecting => Err(StoreError::Refused("reconnecting to Redis".into())),
         }
     }
 
-    /// Returns how many rejected commands are waiting for a preflight check.
-    fn rejection_count(&self) -> u64 {
+    /// Returns how many refusals have been reported since the state left `Up`.
+    fn refusal_count(&self) -> u64 {
         match self {
-            Self::Rechecking(_, rejections) => rejections.count,
+            Self::Rechecking(_, refusals) => refusals.count,
             Self::Up(_) | Self::Reconnecting | Self::Down(_) => 0,
         }
     }
@@ -283,6 +287,7 @@ struct Supervisor {
     options: ConnectOptions,
     state: Arc<watch::Sender<ConnectionState>>,
     recheck_requested: Arc<AtomicBool>,
+    /// Allows one line per minute while the failure stays the same.
     error_log: LogLimiter<60, NodeError>,
     /// The warnings that have been logged, so that each is logged only once.
     logged_warnings: Vec<SettingWarning>,
@@ -315,7 +320,8 @@ impl Supervisor {
             };
             self.state.send_replace(next_state);
 
-            // This resets the connections, which fails all pending commands.
+            // The drivers are the tasks that do the connections' I/O. Dropping them closes the
+            // connections, which fails all pending commands.
             drop(drivers);
         }
     }
@@ -361,12 +367,12 @@ impl Supervisor {
         endpoint: &RedisEndpoint,
         mut error: RedisError,
     ) -> NodeError {
-        // Redis sends its reason, such as `maxclients`, before it drops a connection. Reading that
-        // takes another connection.
+        // Redis sends its reason, such as `maxclients`, before it drops a connection. `error` does
+        // not contain that reason, so a second connection is opened just to read it.
         if was_dropped(&error)
-            && let Some(rejection) = connect::read_rejection(endpoint, &self.options).await
+            && let Some(reason) = connect::read_rejection(endpoint, &self.options).await
         {
-            error = rejection;
+            error = reason;
         }
 
         match preflight::classify_error(&error, &self.options) {
@@ -399,10 +405,11 @@ impl Supervisor {
             Err(_) => return Err(timed_out()),
         };
 
-        // This check gets extra time, because it includes a wait for replicas. That wait alone may
-        // take twice `store.timeout` or more, and missing replicas must not fail the check.
+        // `check_commands` also waits for the replicas. If one is missing, that wait alone may take
+        // twice `store.timeout` or more. The node must stay up in that case, hence the long limit.
+        let commands_timeout = self.options.timeout * 5;
         let check_commands = preflight::check_commands(conns, &self.options);
-        let write_error = match timeout(self.options.timeout * 5, check_commands).await {
+        let write_error = match timeout(commands_timeout, check_commands).await {
             Ok(checked) => checked?,
             Err(_) => {
                 let text = "Redis replies to INFO, but not to writes";
@@ -426,8 +433,8 @@ impl Supervisor {
     ///
     /// - The Sentinels report another primary.
     /// - A connection has closed.
-    /// - A check finds the node unusable.
-    /// - [`MAX_MISSED_HEARTBEATS`] checks in a row fail for a transient reason.
+    /// - The preflight checks find the node unusable.
+    /// - A [`Check`] fails [`MAX_MISSED_HEARTBEATS`] times in a row for a transient reason.
     async fn wait_for_failure(
         &mut self,
         conns: &NodeConnections,
@@ -439,22 +446,23 @@ impl Supervisor {
         heartbeat.tick().await;
 
         let mut changes = self.state.subscribe();
-        // A rejection may have been reported before this subscription.
+        // A refusal may have been reported before this subscription, so the loop must look at the
+        // current state too.
         changes.mark_changed();
 
         let mut heartbeat_count = 0;
-        let mut missed = 0;
+        let mut failed_checks = 0;
         loop {
             let check = tokio::select! {
-                failure = self.target.wait_for_change(&conns.endpoint) => return failure,
+                failure = self.target.wait_for_new_address(&conns.endpoint) => return failure,
                 _ = drivers.join_next() => {
                     return NodeError::Unreachable("the connection was closed".to_owned());
                 }
                 _ = changes.changed() => {
-                    // Only a rejection needs a check. Every other change of state came from this
+                    // Only a refusal needs a check. Every other change of state came from this
                     // task.
-                    let rejection_count = changes.borrow_and_update().rejection_count();
-                    if rejection_count == 0 {
+                    let refusal_count = changes.borrow_and_update().refusal_count();
+                    if refusal_count == 0 {
                         continue;
                     }
                     Check::Preflight
@@ -470,11 +478,11 @@ impl Supervisor {
                 Check::Preflight => self.recheck(conns).await,
             };
             match result {
-                Ok(()) => missed = 0,
-                Err(NodeError::Unreachable(_) | NodeError::NotReady(_)) => missed += 1,
+                Ok(()) => failed_checks = 0,
+                Err(NodeError::Unreachable(_) | NodeError::NotReady(_)) => failed_checks += 1,
                 Err(failure @ NodeError::Unusable(_)) => return failure,
             }
-            if missed >= MAX_MISSED_HEARTBEATS {
+            if failed_checks >= MAX_MISSED_HEARTBEATS {
                 return timed_out();
             }
         }
@@ -483,11 +491,11 @@ impl Supervisor {
     /// Chooses the check for the heartbeat with this number, and clears `recheck_requested`.
     fn start_heartbeat(&self, number: u32, conns: &NodeConnections) -> Check {
         let was_requested = self.recheck_requested.swap(false, Ordering::Relaxed);
-        let has_rejections = self.state.borrow().rejection_count() > 0;
+        let has_refusals = self.state.borrow().refusal_count() > 0;
         let is_due = number.is_multiple_of(HEARTBEATS_PER_PREFLIGHT);
         let rejects_writes = conns.write_error().is_some();
 
-        if was_requested || has_rejections || is_due || rejects_writes {
+        if was_requested || has_refusals || is_due || rejects_writes {
             Check::Preflight
         } else {
             Check::Ping
@@ -503,6 +511,7 @@ impl Supervisor {
         };
 
         match error {
+            // These errors mean that the store is reachable, but declines the command.
             StoreError::Refused(_)
             | StoreError::ReadOnly(_)
             | StoreError::Suspended(_)
@@ -517,17 +526,17 @@ impl Supervisor {
     }
 
     /// Repeats the preflight checks. If they pass, the state returns to `Up`, unless Redis has
-    /// rejected more commands in the meantime.
+    /// refused more commands in the meantime.
     async fn recheck(&mut self, conns: &NodeConnections) -> Result<(), NodeError> {
-        let rejections_before = self.state.borrow().rejection_count();
+        let refusals_before = self.state.borrow().refusal_count();
         self.run_preflight(conns).await?;
 
         // The closure returns whether it changed the state, which wakes the waiting claims.
         self.state.send_if_modified(|state| {
-            let ConnectionState::Rechecking(rechecked, rejections) = state else {
+            let ConnectionState::Rechecking(rechecked, refusals) = state else {
                 return false;
             };
-            if rejections.count != rejections_before {
+            if refusals.count != refusals_before {
                 return false;
             }
 
@@ -609,7 +618,7 @@ impl Target {
 
     /// Waits until the primary differs from `current`, and returns the reason to reconnect. Never
     /// completes for a fixed address.
-    async fn wait_for_change(&self, current: &RedisEndpoint) -> NodeError {
+    async fn wait_for_new_address(&self, current: &RedisEndpoint) -> NodeError {
         let Self::Sentinels(sentinels) = self else {
             return std::future::pending().await;
         };
