@@ -59,7 +59,7 @@ use crate::{
     upstream::{self, Upstream, headers::Pseudonym},
 };
 
-/// The budget for routing unprotected requests is `limits.body_memory` divided by this.
+/// The size of `Proxy::routing_memory` is `limits.body_memory` divided by this.
 const ROUTING_MEMORY_DIVISOR: u64 = 4;
 
 /// Settings for serving clients, mostly from `[server]` and `[limits]`.
@@ -96,7 +96,7 @@ pub struct Settings {
     pub shutdown_delay: Duration,
     /// How long running requests have to finish after the listener closes.
     pub shutdown_grace: Duration,
-    /// Prefix of every problem `type`.
+    /// Prefix of the `type` URI in every error response (RFC 9457).
     pub problem_base: String,
     /// Access for browser scripts on other origins (`[cors]`).
     pub cors: reply::cors::Settings,
@@ -143,9 +143,11 @@ pub struct ConfigSnapshot {
     pub tracer: Tracer,
     /// Metrics for each route, indexed by its position in `routes`.
     route_metrics: Vec<Arc<RouteMetrics>>,
-    /// What traffic has shown about each route, indexed like `route_metrics`.
+    /// For the report: what traffic has shown about each route, such as whether a request with a
+    /// key has succeeded. Indexed like `route_metrics`.
     evidence: Vec<Arc<report::Evidence>>,
-    /// The `forward-auth` cache. A reload discards it, because the upstream may have changed.
+    /// The callers that the upstream has identified for the scope `forward-auth`. A reload discards
+    /// them, because the upstream may have changed.
     identities: protect::forward_auth::IdentityCache,
     /// The warning about forwarding headers from an untrusted peer. It is logged again after a
     /// reload.
@@ -188,7 +190,7 @@ impl ConfigSnapshot {
         }
     }
 
-    /// Returns the client for the probes of `route`: that of its lookup service, or else the API's.
+    /// Returns the client for the probes of `route`: its lookup service, or else the upstream.
     fn probe_upstream(&self, route: &Route) -> &Upstream {
         if let Some(plan) = route.policy.probe()
             && let Some(url) = &plan.upstream
@@ -199,8 +201,9 @@ impl ConfigSnapshot {
         &self.upstream
     }
 
-    /// Returns the argument for [`Upstream::acquire_permit`]: the route whose share of the upstream
-    /// connections a request uses. Without a `[[route]]`, there is no other route to share with.
+    /// Returns `route` if it is limited to a share of `upstream.max_connections`, so that some
+    /// remain for other routes. Returns `None` if the configuration has no `[[route]]`, because
+    /// `[defaults]` may then use them all. The result is for [`Upstream::acquire_permit`].
     fn permit_share<'r>(&self, route: &'r RouteName) -> Option<&'r RouteName> {
         if self.routes.routes.is_empty() {
             None
@@ -245,27 +248,29 @@ pub struct Proxy {
     in_flight: Arc<protect::inflight::InFlightTable>,
     /// The running probes, so that each record has only one at a time.
     probes: protect::probe::ProbeTable,
-    /// Whether each route's probe finds operations that have just succeeded.
+    /// Tests of each route's probe: it must find an operation that has just succeeded.
     probe_checks: protect::probe::check::ProbeChecks,
-    /// Whether a probe has found an operation whose response released its key.
+    /// Tests of responses that release their key: the probe must not find their operation.
     release_checks: protect::probe::release_check::ReleaseChecks,
     /// Notices a retry that executed again because its credential had changed.
     recent_executions: suspected_duplicates::RecentExecutions,
     /// Counts each route's running executions, for `max_executions`.
-    executions: Arc<limits::RouteLimiter>,
+    execution_limiter: Arc<limits::RouteLimiter>,
     /// Counts each route's waiting duplicates.
-    waiting: Arc<limits::RouteLimiter>,
+    waiter_limiter: Arc<limits::RouteLimiter>,
     /// Counts the responses that are still read after their client has disconnected.
     abandoned: limits::AbandonedLimiter,
     /// Enforces `limits.new_keys_per_caller`.
     new_keys: limits::NewKeyLimiter,
     /// The budget for buffered bodies (`limits.body_memory`).
     pub(crate) memory: MemoryBudget,
-    /// The budget for bodies that are read only to route an unprotected request. It is separate,
-    /// so that such requests cannot take memory from protected requests or from shadow mode.
+    /// The budget for bodies of unprotected requests that are read only to choose a route, as for a
+    /// `when` condition. It is separate, so that they cannot take memory from protected requests or
+    /// from shadow mode.
     routing_memory: MemoryBudget,
     shadow: shadow::ShadowState,
-    /// Running requests and tunnels. Shutdown waits for them until the grace period expires.
+    /// Running requests and upgraded connections. Shutdown waits for them until the grace period
+    /// expires.
     pub(crate) requests: TaskTracker,
     /// Tasks that still have to store an outcome or release a claim. Shutdown gives them a short
     /// time beyond the grace period.
@@ -302,8 +307,8 @@ impl Proxy {
             probe_checks: protect::probe::check::ProbeChecks::default(),
             release_checks: protect::probe::release_check::ReleaseChecks::default(),
             recent_executions: suspected_duplicates::RecentExecutions::new(),
-            executions: Arc::default(),
-            waiting: Arc::default(),
+            execution_limiter: Arc::default(),
+            waiter_limiter: Arc::default(),
             abandoned: limits::AbandonedLimiter::default(),
             new_keys: limits::NewKeyLimiter::default(),
             memory,

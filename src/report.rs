@@ -3,6 +3,10 @@
 //!
 //! `proxy::report` builds it for a running instance, and `oncegate report --log` builds it from log
 //! files. This module has the findings that both of them add.
+//!
+//! A [`Finding`] is a *problem*, which fails `oncegate report --check`, or merely informs, as a
+//! *note* does. A *suspected duplicate* is a retry that seems to have executed again, because a
+//! changed credential made it another caller's request.
 
 mod arrivals;
 mod examples;
@@ -37,10 +41,11 @@ pub(crate) const KEY_IGNORED_LOG_TARGET: &str = concat!(env!("CARGO_CRATE_NAME")
 pub(crate) const KEY_IGNORED_REMEDY: &str =
     "add the header to key.sources, or correct the clients (docs/guides/key-sources.md)";
 
-/// This many successful requests whose key header is not read are a problem.
+/// A route has the problem `key-ignored` once this many requests have succeeded with their key in a
+/// header that the route does not read.
 pub(crate) const IGNORED_KEYS_FOR_PROBLEM: u64 = 3;
 
-/// The warning and the note about a configuration in which every route is off.
+/// The message about a configuration in which every route is off, as a warning and as a note.
 pub(crate) const ALL_OFF: &str = "no route enforces or shadows, so nothing is protected";
 
 /// The remedy for [`ALL_OFF`].
@@ -70,12 +75,13 @@ pub(crate) struct Report {
 pub(crate) struct RouteReport {
     pub(crate) name: String,
     pub(crate) protection: Protection,
-    /// Why no request has shown that the route protects anything. It is empty once one has.
+    /// Why the route has had no *success*: a request with a key whose 2xx or 3xx response was
+    /// stored or replayed. It is empty after the first success.
     pub(crate) causes: Vec<Finding>,
     pub(crate) mode: String,
     pub(crate) requests: Option<Requests>,
-    /// The route's guarantee: what happens to a retry after a lost response. `None` until traffic
-    /// has shown protection.
+    /// The route's guarantee: what happens to a retry after a lost response. `None` until the first
+    /// success, unless the route is off.
     pub(crate) lost_response: Option<Finding>,
     /// Any of these fails `oncegate report --check`.
     pub(crate) problems: Vec<Finding>,
@@ -93,8 +99,8 @@ pub(crate) struct Requests {
 
 impl Requests {
     fn in_shadow_mode(stats: &ShadowStats) -> Self {
-        // Shadow mode has either made a prediction for these, or skipped them, for example because
-        // the store was slow.
+        // For each request that enforcement would not pass through, shadow mode has predicted the
+        // result or has skipped that, for example because the store was slow.
         let predicted_or_skipped = stats.observed() + stats.not_observed;
 
         // All of them had a key, except those that would have been rejected for lacking one.
@@ -171,7 +177,8 @@ impl RouteReport {
     pub(crate) fn add_shadow(&mut self, stats: ShadowStats) {
         self.requests = Some(Requests::in_shadow_mode(&stats));
 
-        // These are the repeated requests that reached the upstream, and that it did not refuse.
+        // `accepted_repeats` counts repeated requests that the upstream received and did not
+        // refuse.
         if stats.accepted_repeats > 0 {
             let message = format!(
                 "{} repeated an earlier one and reached the API",

@@ -1,9 +1,9 @@
 //! Collects the access log line, request metrics and server span for one request.
 //!
-//! Keys, credentials, queries and bodies are never logged. The route template is logged instead of
-//! the path, which could contain any of them, unless `log.path` is set. Some clients use their
-//! idempotency key as a request ID or trace ID too, so those IDs are logged only if they do not
-//! reveal the key.
+//! Idempotency keys, credentials, queries and bodies are never logged. A path can contain secrets
+//! too, so unless `log.path` is set, the line has the route's template instead, such as
+//! `/orders/{id}`. Some clients use their idempotency key as a request ID or trace ID too, so those
+//! IDs are logged only if they do not reveal the key.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -43,7 +43,8 @@ pub(crate) struct AccessLog {
     method: Method,
     /// The start of the request's path, if `log.path` is set.
     path: Option<String>,
-    /// The client's address, or `None` if a Unix socket peer did not name its client.
+    /// The client's address. It is `None` if the request came over a Unix socket, and no header
+    /// gives the address.
     client: Option<IpAddr>,
     /// The client's `traceparent`, if it is valid and safe to log.
     trace: Option<TraceContext>,
@@ -56,8 +57,10 @@ pub(crate) struct AccessLog {
     pub(super) record_id: Option<RecordId>,
     /// Whether the request has an `Idempotency-Cancel` header.
     pub(super) is_cancellation: bool,
-    /// The `outcome` label for request metrics.
+    /// The `outcome` label of the request metrics. The log line's field of the same name has other
+    /// values; see [`Self::logged_outcome`].
     pub(super) outcome: RequestOutcome,
+    /// The value for the response's `Idempotency-Status` header, such as `replayed`.
     idempotency_status: Option<IdempotencyStatus>,
     /// The problem type, if the response is a problem document.
     problem: Option<&'static str>,
@@ -121,7 +124,7 @@ impl AccessLog {
             route_metrics: Arc::clone(&proxy.unrouted_metrics),
             record_id: None,
             is_cancellation: false,
-            // A later stage sets the real outcome, unless the client disconnects first.
+            // This means that the client has disconnected. Every other ending overwrites it.
             outcome: RequestOutcome::Abandoned,
             idempotency_status: None,
             problem: None,
@@ -134,6 +137,10 @@ impl AccessLog {
 
     /// Records the matched route, the request ID and the trace ID. Omits an ID that would reveal
     /// the idempotency key.
+    ///
+    /// `admission` is the decision to protect, reject or just forward the request, and holds the
+    /// key if one was found. If the route or the key depends on the body, this function is called
+    /// twice: before and after the body is read.
     pub(super) fn set_route(
         &mut self,
         route: &Arc<Route>,
@@ -153,12 +160,11 @@ impl AccessLog {
             return;
         }
 
-        // If the keys are not known, either ID could reveal one, so neither is logged. That also
-        // clears the IDs of an earlier call, which was made before the body was read.
         if let Some(keys) = sent_keys(&route.policy.key, &inbound.parts, admission) {
             self.request_id = loggable_request_id(headers, &keys);
             self.trace = loggable_trace(headers, &keys);
         } else {
+            // Either ID could reveal a key that is not known. An earlier call may have set them.
             self.request_id = None;
             self.trace = None;
         }
@@ -200,7 +206,8 @@ impl AccessLog {
         self.problem
     }
 
-    /// Records an unprotected upstream call. `Execution` records protected calls itself.
+    /// Records the upstream call of an unprotected request. That of a protected request can outlive
+    /// this entry, so its own task records it.
     pub(super) fn record_upstream_call(&mut self, status: Option<StatusCode>, elapsed: Duration) {
         self.timings.upstream += elapsed;
 
@@ -231,8 +238,9 @@ impl AccessLog {
         self.bytes = self.bytes.saturating_add(bytes as u64);
     }
 
-    /// Returns the `outcome` field of the log line.
-    fn outcome_label(&self) -> Option<&'static str> {
+    /// Returns the `outcome` field of the log line and the span. It is the `Idempotency-Status`,
+    /// unless the client has disconnected or the response has none.
+    fn logged_outcome(&self) -> Option<&'static str> {
         if self.outcome == RequestOutcome::Abandoned {
             return Some("abandoned");
         }
@@ -247,7 +255,7 @@ impl AccessLog {
 
     /// Returns the `path` field of the log line: the request's path if `log.path` is set, and
     /// otherwise the route's template.
-    fn path_label(&self) -> Option<&str> {
+    fn logged_path(&self) -> Option<&str> {
         match &self.path {
             Some(path) => Some(path),
             None => self.route.as_ref()?.template(),
@@ -261,9 +269,9 @@ impl AccessLog {
             client = self.client.map(tracing::field::display),
             method = %self.method,
             route = self.route.as_ref().map_or("-", |route| &*route.name.0),
-            path = self.path_label(),
+            path = self.logged_path(),
             status = self.status.map(|status| status.as_u16()),
-            outcome = self.outcome_label(),
+            outcome = self.logged_outcome(),
             problem = self.problem,
             cancellation = self.is_cancellation.then_some(true),
             age_seconds = self.age.map(seconds),
@@ -293,14 +301,15 @@ impl Drop for AccessLog {
         let histogram = self.route_metrics.durations.get(self.outcome);
         histogram.observe(total);
 
-        // A client that has disconnected never received the response, so it is not reported.
+        // A disconnect during the upload still produces an error response. The client never
+        // receives that response, so its status and problem type are left out.
         if self.outcome == RequestOutcome::Abandoned {
             self.status = None;
             self.problem = None;
         }
         self.write(total);
 
-        let outcome = self.outcome_label();
+        let outcome = self.logged_outcome();
         self.span.end(|| ResponseInfo {
             status: self.status,
             outcome,
@@ -328,8 +337,8 @@ fn millis_unless_zero(duration: Duration) -> Option<f64> {
     }
 }
 
-/// Returns the values that the client sent as keys, or `None` if the body may contain one that has
-/// not been extracted.
+/// Returns every value that the client sent in the route's key sources, whether or not it is a
+/// valid key. Returns `None` if the body may contain a key that has not been extracted.
 fn sent_keys(rules: &KeyRules, request: &Parts, admission: &Admission) -> Option<Vec<Vec<u8>>> {
     let mut keys = Vec::new();
     for field in rules.fields() {
@@ -356,18 +365,21 @@ fn sent_keys(rules: &KeyRules, request: &Parts, admission: &Admission) -> Option
     Some(keys)
 }
 
-/// Returns the values that may have come from the body as keys, or `None` if `admission` does not
-/// show them.
+/// Returns the key values that may have come from the body, or `None` if they are not known. The
+/// body is not parsed again, so only a key that `admission` holds is known.
 fn keys_in_body(admission: &Admission) -> Option<Vec<Vec<u8>>> {
     match admission {
-        // The proxy computes a request hash, so the client has not sent it.
+        // A `request-hash` key is computed by the proxy, so the client has not sent it.
         Admission::Protect(key) | Admission::Shadow(Ok(key)) if key.is_request_hash() => {
             Some(Vec::new())
         }
+        // A key that combines several fields has one part for each of them.
         Admission::Protect(key) | Admission::Shadow(Ok(key)) => {
             Some(key.parts().map(|part| part.as_bytes().to_vec()).collect())
         }
+        // The request has no key, or the route does not look for one.
         Admission::Passthrough(_) | Admission::Reject(Rejection::KeyMissing) => Some(Vec::new()),
+        // The body has not been read, or it may have a key that was rejected.
         Admission::Reject(_) | Admission::Shadow(Err(_)) | Admission::NeedsBody => None,
     }
 }

@@ -48,6 +48,7 @@ pub(crate) type Body = UnsyncBoxBody<Bytes, BoxError>;
 pub(crate) const SEND_BUFFER_BYTES: usize = 64 << 10;
 
 /// A response extension with the memory, in bytes, that a body holds to produce its next frames.
+/// The server adds it to the memory of a response that is waiting for its client.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct StreamingMemory {
     /// Memory that already counts against the budget.

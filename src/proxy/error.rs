@@ -34,13 +34,14 @@ pub(super) enum ProxyError {
     /// The request head cannot be rewritten for the upstream.
     #[from]
     Protocol(ProtocolError),
-    /// The client disconnected while waiting for another request with its key.
+    /// The client disconnected while waiting for another request with its key. `started_at` is when
+    /// that other request started.
     ClientDisconnected { started_at: WallMillis },
     /// The outcome is unknown, and the upstream may still be processing the first request.
     Settling {
         rejection: Rejection,
-        /// What remains of `probe.settle`, after which a probe that finds nothing allows a new
-        /// execution.
+        /// What remains of `probe.settle`, which is how long an outcome must be unknown before a
+        /// probe that finds nothing allows a new execution.
         remaining: Duration,
     },
     /// The request provably was not sent.
@@ -55,7 +56,8 @@ pub(super) enum ProxyError {
         /// How the claim has ended.
         idempotency_status: IdempotencyStatus,
     },
-    /// The `replay.authorize` request failed or got an unusable response.
+    /// The `replay.authorize` request, which checks that the caller may get a stored response,
+    /// failed or got an unusable response.
     AuthorizationFailed,
     /// The `replay.authorize` request got no response in time.
     AuthorizationTimedOut,
@@ -68,7 +70,8 @@ impl From<Overload> for ProxyError {
 }
 
 impl ProxyError {
-    /// Counts and logs a limit that was reached, and then builds the reply with [`problem_reply`].
+    /// Builds the reply with [`problem_reply`]. If the error is an overload, this also counts and
+    /// logs the limit that was reached.
     pub(super) fn into_reply(
         self,
         context: &RequestContext,

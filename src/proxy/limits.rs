@@ -1,5 +1,10 @@
-//! Limits on new operations: concurrent executions per route, the rate of new keys per caller, and
-//! store space.
+//! Limits that keep one route or caller from using up the proxy or the store:
+//!
+//! - [`RouteLimiter`] and [`AbandonedLimiter`] limit what each route does at the same time.
+//! - [`NewKeyLimiter`] limits each caller's rate of new keys.
+//! - [`refuses_new_keys`] and [`omit_response`] reserve store space.
+//!
+//! # Reserved store space
 //!
 //! Anyone can create records, because oncegate does not know which credentials the upstream
 //! accepts. The last part of the store is therefore reserved for operations on configured routes,
@@ -33,19 +38,20 @@ use tokio::time::Instant;
 
 use crate::{store::Store, telemetry::LogLimiter};
 
-/// The value of `max_executions` that disables the limit.
+/// The `limit` that disables a [`RouteLimiter`], as in `max_executions = 0`.
 pub(super) const UNLIMITED: usize = 0;
 
 /// The value of `limits.new_keys_per_caller` that disables the limit.
 const UNLIMITED_NEW_KEYS: u32 = 0;
 
-/// Limits how many of something each route has at once. Separate instances count the running
-/// executions (`max_executions`), the waiting duplicates and the abandoned responses.
+/// A semaphore for each route. For example, one limiter counts the running executions
+/// (`max_executions`), and another the duplicates that wait for an execution to end.
 ///
 /// Routes without a limit are counted too, because a reload may add one.
 #[derive(Debug, Default)]
 pub(super) struct RouteLimiter {
-    running: Mutex<HashMap<RouteName, usize>>,
+    /// The number of permits in use, for each route that has any.
+    permits: Mutex<HashMap<RouteName, usize>>,
 }
 
 /// Counts as one towards its route's limit until dropped.
@@ -63,8 +69,8 @@ impl RouteLimiter {
         route: &RouteName,
         limit: usize,
     ) -> Option<RoutePermit> {
-        let mut running = self.running.lock();
-        let count = running.entry(route.clone()).or_default();
+        let mut permits = self.permits.lock();
+        let count = permits.entry(route.clone()).or_default();
 
         // A new entry has count 0 and never takes this branch, so no empty entry is leaked.
         if limit != UNLIMITED && *count >= limit {
@@ -84,15 +90,15 @@ impl RouteLimiter {
             return false;
         }
 
-        let running = self.running.lock();
-        running.get(route).is_some_and(|count| *count >= limit)
+        let permits = self.permits.lock();
+        permits.get(route).is_some_and(|count| *count >= limit)
     }
 }
 
 impl Drop for RoutePermit {
     fn drop(&mut self) {
-        let mut running = self.limiter.running.lock();
-        if let Entry::Occupied(mut count) = running.entry(self.route.clone()) {
+        let mut permits = self.limiter.permits.lock();
+        if let Entry::Occupied(mut count) = permits.entry(self.route.clone()) {
             *count.get_mut() -= 1;
             if *count.get() == 0 {
                 count.remove();
@@ -101,17 +107,20 @@ impl Drop for RoutePermit {
     }
 }
 
-/// Counts each route's responses that are still read after their client has disconnected. Slow
-/// responses may never end, so they are counted apart from large ones.
+/// Limits each route's *abandoned* responses, which are still read from the upstream after their
+/// client has disconnected. Slow responses may never end, so they are counted apart from large
+/// ones, whose permits they would otherwise use up.
 #[derive(Debug, Default)]
 pub(super) struct AbandonedLimiter {
+    /// Responses whose body arrives too slowly to be buffered before it is forwarded.
     slow: Arc<RouteLimiter>,
+    /// Responses whose body is too large to be buffered.
     large: Arc<RouteLimiter>,
 }
 
 impl AbandonedLimiter {
-    /// Returns a permit unless `route` already has `limit` responses that were not buffered for the
-    /// same `reason`.
+    /// Returns a permit unless `route` already has `limit` abandoned responses of the same kind.
+    /// The `reason` is `Streamed` for a slow response, and any other counts as a large one.
     pub(super) fn try_acquire(
         &self,
         route: &RouteName,
@@ -134,7 +143,7 @@ impl AbandonedLimiter {
 #[derive(Debug, Default)]
 pub(super) struct NewKeyLimiter {
     callers: Mutex<HashMap<CallerTag, Bucket>>,
-    /// When refilled buckets were last evicted. This is locked after `callers`.
+    /// When [`Self::sweep_if_due`] last evicted buckets. This is locked after `callers`.
     last_sweep: Mutex<Option<Instant>>,
 }
 
@@ -266,11 +275,10 @@ pub(super) fn log_overload(overload: Overload, route: &RouteName) {
 /// Once this fraction of the store is in use, large error responses are stored as their status
 /// only.
 const OMIT_ERRORS_RATIO: f64 = 0.6;
-/// From this ratio, low-priority requests (which match no route, or a shadow route) cannot claim
-/// new keys.
-const RESERVE_RATIO: f64 = 0.7;
+/// From this ratio, low-priority requests cannot claim new keys.
+const REFUSE_LOW_PRIORITY_RATIO: f64 = 0.7;
 /// From this ratio, large responses to low-priority requests are stored as their status only.
-/// Thousands of such requests may already be running when [`RESERVE_RATIO`] is reached.
+/// Thousands of them may already be running when [`REFUSE_LOW_PRIORITY_RATIO`] is reached.
 const OMIT_LOW_PRIORITY_RATIO: f64 = 0.75;
 /// A response up to this size is always stored. A typical API error is smaller, and a typical error
 /// page is larger.
@@ -282,13 +290,14 @@ pub(super) fn refuses_new_keys(store: &Store, routes: &RouteTable, route: &Route
         return false;
     }
 
-    // If the store has suspended all new claims, let it refuse this one too, so that `store_down`
-    // applies.
+    // During a suspension, the store refuses the claim itself. The request is then handled like any
+    // other during that suspension, and not as an overload.
     let usage = store.usage();
-    usage.ratio >= RESERVE_RATIO && !usage.is_suspended
+    usage.ratio >= REFUSE_LOW_PRIORITY_RATIO && !usage.is_suspended
 }
 
-/// Reduces a large response to its status if the store is short of space. Returns whether it did.
+/// Reduces the response in `disposition`, the outcome that is about to be stored, to its status if
+/// it is large and the store is short of space. Returns whether it did.
 pub(super) fn omit_response(
     store: &Store,
     routes: &RouteTable,
@@ -324,8 +333,8 @@ pub(super) fn omit_response(
     false
 }
 
-/// Returns whether `route` is `[defaults]` or a shadow route, and there is an enforcing route to
-/// reserve space for.
+/// Returns whether `route` is a shadow route or `[defaults]`, which gets the requests that match no
+/// `[[route]]`. Neither has low priority unless there is an enforcing route to reserve space for.
 fn has_low_priority(routes: &RouteTable, route: &Route) -> bool {
     let is_defaults = route.index == routes.defaults.index;
     if route.is_enforcing() && !is_defaults {
@@ -358,7 +367,7 @@ mod tests {
 
         drop((second, third));
         assert!(
-            executions.running.lock().is_empty(),
+            executions.permits.lock().is_empty(),
             "idle routes must be removed"
         );
     }

@@ -1,4 +1,8 @@
 //! Follows requests with a key, so that the report can name clients that retry with a new one.
+//!
+//! For example, a client times out on a payment with the key `a`, and sends it again with the key
+//! `b`. To notice that, each route keeps a list of its recent keys, which says how each execution
+//! ended and whether its client got the response.
 //! [`oncegate_core::idempotency::new_key_retries`] has the rules. No response depends on this.
 
 use std::sync::Arc;
@@ -27,7 +31,8 @@ pub(super) struct FollowedRequest {
 }
 
 impl FollowedRequest {
-    /// Records the arrival of a request. Returns `None` if it cannot show a retry with a new key.
+    /// Records the arrival of a request. Returns `None` if it cannot show a retry with a new key,
+    /// if its key is already in the route's list, or if that list is full.
     pub(super) fn begin(
         config: &ConfigSnapshot,
         route: &Route,
@@ -45,7 +50,8 @@ impl FollowedRequest {
         }
 
         let metrics = config.route_metrics(route);
-        let request = KeyedRequest::new(claim.id, claim.fingerprint, caller.id(), claim.caller);
+        let caller_tag = claim.caller;
+        let request = KeyedRequest::new(claim.id, claim.fingerprint, caller.id(), caller_tag);
         let recent_keys = &metrics.tally.recent_keys;
         let is_followed = recent_keys.lock().begin(request, claim.started_at);
         if !is_followed {
@@ -59,17 +65,18 @@ impl FollowedRequest {
         })
     }
 
-    /// Records that the store already has a record of the key.
+    /// Records that the store already has the key, which shows that some client retries correctly.
     pub(super) fn record_repeated_key(&self) {
         self.metrics.tally.recent_keys.lock().record_repeated_key();
     }
 
-    /// Records how the request's execution has ended.
+    /// Records how the request's execution has ended. `check` says whether the response could be
+    /// tested against all of the route's `outcome` conditions.
     pub(super) fn record_execution(&self, disposition: &Disposition, check: OutcomeCheck) {
         self.conclusion.lock().ending = Ending::of(disposition, check);
     }
 
-    /// Records that the API's response goes to a client that is still connected.
+    /// Records that the upstream's response goes to a client that is still connected.
     pub(super) fn record_delivery(&self) {
         self.conclusion.lock().is_delivered = true;
     }

@@ -1,11 +1,25 @@
 //! Forwards unprotected requests. Bodies stream in both directions, and the request is cancelled if
-//! the client disconnects. Probes and credential checks, which also need no claim, share [`send`].
+//! the client disconnects.
 //!
-//! Each of these functions calls the next:
+//! A request passes through these functions:
 //!
 //! 1. [`forward`] rewrites the request head, and starts a tunnel after a protocol upgrade.
-//! 2. [`call_upstream`] enforces `response_timeout`, and turns a failure into a problem response.
-//! 3. [`Sender::send`] checks out a connection, and retries once if that is safe.
+//! 2. [`call_upstream`] starts the span, and tracks the progress of the upload.
+//! 3. [`await_response`] enforces `response_timeout`, and turns a failure into a problem response.
+//! 4. [`Sender::send`] checks out a connection, and retries once if that is safe.
+//!
+//! Other requests without a claim use the later steps too. One that is forwarded because of
+//! `store_down = "bypass"` enters at step 2. Probes and `forward-auth` requests enter at step 4,
+//! through [`send`].
+//!
+//! After a failure, a [`SendState`] says how far the request got:
+//!
+//! | State | Meaning | The upstream may have processed it |
+//! |---|---|---|
+//! | `NeverWritten` | No byte was written. | No |
+//! | `Refused` | The upstream refused the HTTP/2 stream. | No |
+//! | `HeadIncomplete` | Part of the head was written. | Yes: some servers take EOF as its end |
+//! | `ResponseLost` | The whole head may have been written. | Yes |
 
 use std::{
     pin::Pin,
@@ -91,8 +105,8 @@ pub(super) enum ForwardOutcome {
     Lost,
 }
 
-/// What to do if an HTTP/1 client disconnects before the response head. On HTTP/2, a stream reset
-/// drops the request.
+/// What to do if an HTTP/1 client disconnects before the response head. HTTP/2 has no such choice,
+/// because a stream reset drops the request's future.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum OnDisconnect {
     Cancel,
@@ -139,7 +153,7 @@ pub(super) async fn forward(
 
 /// Sends a request without a claim and streams the response.
 ///
-/// This is not an `async fn`, so that the request's large head stays out of the future.
+/// This is not an `async fn`, whose future would reserve space for the large `head` argument.
 pub(super) fn call_upstream<'a>(
     context: &'a RequestContext,
     mut head: Parts,
@@ -224,7 +238,7 @@ fn stream_to_client(
     let proxy = Arc::clone(&context.proxy);
     let body = body.map_err(move |error| {
         // A failed upload also aborts the response, which is not an upstream error.
-        if !progress.has_failed() {
+        if !progress.has_upload_failed() {
             proxy.metrics.upstream_failures.inc(UpstreamPhase::Body);
             tracing::warn!(
                 %error,
@@ -245,13 +259,14 @@ fn problem_response(
     progress: &UploadProgress,
     access: &mut AccessLog,
 ) -> Response<Body> {
-    let outcome = match reason {
+    let logged_outcome = match reason {
         NoResponse::ClientDisconnected => RequestOutcome::Abandoned,
         NoResponse::Failed(_) | NoResponse::TimedOut => RequestOutcome::Passthrough,
     };
     let problem = reason.report(&context.proxy, progress);
-    access.set_problem(problem.kind, outcome);
+    access.set_problem(problem.kind, logged_outcome);
 
+    // HTTP/2 does not allow a `Connection` header (RFC 9113 §8.2.2).
     let must_close = problem.close && context.inbound.parts.version != Version::HTTP_2;
     let mut response = problem.into_response(&context.config.settings.problem_base);
     if must_close {
@@ -294,6 +309,8 @@ impl Sender<'_> {
         &self,
         request: Box<Request<RequestBody>>,
     ) -> Result<Response<UpstreamBody>, ForwardError> {
+        // Sending consumes the request. Only one with a safe method (RFC 9110 §9.2.1) and no body
+        // may be repeated after it was written, so only its head is copied.
         let is_safe = matches!(
             *request.method(),
             Method::GET | Method::HEAD | Method::OPTIONS
@@ -319,9 +336,9 @@ impl Sender<'_> {
         let connection = match self.upstream.checkout(freshness, purpose).await {
             Ok(connection) => self.attach_permit(connection),
             Err(error) => {
-                // Drain the body so that the client connection stays usable, unless that would
-                // trigger `100 Continue`. The client gets the same error whether or not draining
-                // reaches the end. The future is boxed because this path is rare.
+                // Drain the body so that the client connection stays usable, unless reading it
+                // would send `100 Continue` and so ask for the upload. Boxing keeps this rare path
+                // from enlarging the future of every request.
                 if !body::expects_continue(request.headers()) {
                     Box::pin(body::drain(request.into_body())).await;
                 }
@@ -344,7 +361,7 @@ impl Sender<'_> {
         let Some(request) = request_to_retry(&mut error, repeatable_head, is_reused) else {
             return Err(error.into());
         };
-        // The future is boxed to keep this rare path out of the request future.
+        // Boxing keeps this rare path from enlarging the future of every request.
         Box::pin(self.retry(request, purpose, error.state, &endpoint)).await
     }
 
@@ -357,7 +374,8 @@ impl Sender<'_> {
         first_state: SendState,
         first_endpoint: &Arc<Endpoint>,
     ) -> Result<Response<UpstreamBody>, ForwardError> {
-        // Only a request that the upstream has not processed moves to another address.
+        // `checkout` may choose any address of the upstream, which is allowed only if the request
+        // was not processed. `reconnect` uses the address of the first attempt.
         let connected = match first_state {
             SendState::NeverWritten | SendState::Refused => {
                 self.upstream.checkout(Freshness::New, purpose).await
@@ -392,13 +410,14 @@ impl Sender<'_> {
         }
     }
 
-    /// Counts `result` towards the health of `endpoint`, unless the client's body has failed.
+    /// Counts `result` towards the health of `endpoint`, unless the client's upload has failed,
+    /// which is not the upstream's fault.
     fn record_result(
         &self,
         endpoint: &Endpoint,
         result: Result<&Response<UpstreamBody>, &SendError>,
     ) {
-        if !self.progress.has_failed() {
+        if !self.progress.has_upload_failed() {
             self.upstream.record_result(endpoint, result);
         }
     }
@@ -447,7 +466,7 @@ pub(super) struct ForwardError {
 
 impl ForwardError {
     /// Returns whether the upstream provably did not process the request.
-    fn is_unsent(&self) -> bool {
+    fn is_unprocessed(&self) -> bool {
         match self.state {
             SendState::NeverWritten | SendState::Refused => true,
             SendState::HeadIncomplete | SendState::ResponseLost => false,
@@ -473,7 +492,8 @@ impl From<SendError> for ForwardError {
     }
 }
 
-/// Returns the `phase` metric label for a failed upstream request.
+/// Returns the `phase` metric label for a failed upstream request. It names the step that failed:
+/// `Sent` is the writing of the request head, and `Headers` is the wait for the response head.
 pub(super) fn failure_phase(state: SendState) -> UpstreamPhase {
     match state {
         SendState::NeverWritten | SendState::Refused => UpstreamPhase::Unsent,
@@ -493,7 +513,7 @@ impl NoResponse {
     /// Returns the error type recorded on the span.
     fn label(&self) -> &'static str {
         match self {
-            Self::Failed(error) if error.is_unsent() => "upstream_unreachable",
+            Self::Failed(error) if error.is_unprocessed() => "upstream_unreachable",
             Self::Failed(_) => "response_lost",
             Self::TimedOut => "upstream_timeout",
             Self::ClientDisconnected => "abandoned",
@@ -502,7 +522,8 @@ impl NoResponse {
 
     fn forward_outcome(&self, progress: &UploadProgress) -> ForwardOutcome {
         match self {
-            Self::Failed(error) if error.is_unsent() && !progress.has_failed() => {
+            // A failed upload counts as `Lost`, whatever the state of the send.
+            Self::Failed(error) if error.is_unprocessed() && !progress.has_upload_failed() => {
                 ForwardOutcome::NotSent
             }
             Self::Failed(_) | Self::TimedOut | Self::ClientDisconnected => ForwardOutcome::Lost,
@@ -528,7 +549,7 @@ impl NoResponse {
             ),
             Self::Failed(error) => {
                 tracing::warn!(%error, "unprotected upstream request failed without a response");
-                if progress.has_failed() {
+                if progress.has_upload_failed() {
                     // The client's body failed, so the upstream never received a complete request.
                     return Problem::protocol_error(ProtocolError::Framing(
                         "the body is truncated or its framing is malformed",
@@ -589,7 +610,7 @@ impl UploadProgress {
         }
     }
 
-    fn has_failed(&self) -> bool {
+    fn has_upload_failed(&self) -> bool {
         self.failed.load(Relaxed)
     }
 

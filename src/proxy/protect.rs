@@ -50,7 +50,7 @@ use crate::{telemetry::metrics::RequestOutcome, upstream::headers::RequestKind};
 /// `cancel`) are therefore boxed, so that other requests do not reserve memory for them.
 ///
 /// # Errors
-/// An error is an answer that the caller sends as a problem document. That includes the 410 of a
+/// An error is an answer that the client gets as a problem document. That includes the 410 of a
 /// successful cancellation.
 pub(super) async fn protect(
     context: &RequestContext,

@@ -155,8 +155,8 @@ pub(super) fn replay(
 
     // The headers are filtered again, because the rules may have changed since they were stored.
     for (name, value) in stored.headers {
-        // `Content-Length` is stored only for a response to HEAD, which has no body to derive it
-        // from.
+        // A stored `Content-Length` is always kept. It is stored only for a response to HEAD, which
+        // has no body to derive it from.
         if is_replayable(&name, rules) || name == header::CONTENT_LENGTH {
             // `append` would panic if the map were full.
             let _ = parts.headers.try_append(name, value);

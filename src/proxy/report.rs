@@ -1,9 +1,15 @@
 //! Works out what each route guarantees, and its problems, from its settings and this instance's
 //! traffic.
 //!
-//! A route's report has [`Finding`]s of three kinds: *problems*, *notes*, and one `lost_response`,
-//! which says what happens to a retry after the response to its first attempt was lost.
-//! `route_report` lists the steps that add them. Those about a route's probe are in [`probe`].
+//! `Proxy::route_report` builds a route's report from three kinds of [`Finding`]:
+//!
+//! - A *problem* makes the route count as unhealthy.
+//! - A *note* only informs.
+//! - `lost_response` says what happens to a retry after the first attempt's response was lost.
+//!
+//! A response is *doubtful* if it may be either a success or a refusal, as a redirect to a login
+//! page may. Anyone can cause a refusal, for example with invented credentials, so a finding that
+//! rests on doubtful responses is only a note.
 
 mod evidence;
 mod probe;
@@ -22,7 +28,7 @@ use oncegate_core::{
 
 pub(super) use self::{
     evidence::Evidence,
-    traffic::{count_reply, count_request, count_success, find_key_header},
+    traffic::{count_reply, count_request, count_success, find_key_like_header},
     unread_key::UnreadKey,
 };
 use super::{ConfigSnapshot, Proxy};
@@ -37,7 +43,7 @@ use crate::{
     },
 };
 
-/// A `reference` or `stamp` field is a problem once this many successful requests have lacked it,
+/// A `reference` or `stamp` field is reported once this many successful requests have lacked it,
 /// and none has had it.
 const MISSING_FIELD_REQUESTS: u64 = 10;
 
@@ -52,6 +58,7 @@ impl Proxy {
         }
 
         let notes = self.general_notes(&config);
+        // These are the most frequent methods and paths that matched no route.
         let unmatched = self.shadow.report.unmatched().busiest();
         Report {
             since: Some(timestamp::rfc3339(self.metrics.started_at)),
@@ -89,7 +96,7 @@ impl Proxy {
         notes
     }
 
-    /// Returns the counts and findings of `route`, and the `protection` that follows from them.
+    /// Returns the counts and findings of `route`, with the verdict that follows from them.
     fn route_report(&self, config: &ConfigSnapshot, route: &Arc<Route>) -> RouteReport {
         let policy = &route.policy;
         let metrics = config.route_metrics(route);
@@ -101,15 +108,19 @@ impl Proxy {
             ..RouteReport::default()
         };
 
+        // A risk is a setting that weakens the guarantee.
         for risk in Risk::of(policy) {
             let note = Finding::new(risk.kind(), risk.to_string()).remedy(risk.remedy());
             report.notes.push(note);
         }
 
+        // A suspected duplicate is a request that executed again with the same key and fingerprint,
+        // because its credential had changed.
         report.add_suspected_duplicates(tally.suspected_duplicates.get());
         add_doubtful_duplicates(&mut report, tally.doubtful_duplicates.get());
-        let cases = tally.recent_keys.lock().cases();
-        add_new_key_retries(&mut report, cases);
+
+        let new_key_retries = tally.recent_keys.lock().cases();
+        add_new_key_retries(&mut report, new_key_retries);
         add_undecided_requests(&mut report, metrics.count(RouteEvent::Undecided));
 
         if policy.mode == Mode::Shadow {
@@ -128,11 +139,13 @@ impl Proxy {
             report.lost_response = Some(Finding::new("unprotected", message));
         }
 
+        // The evidence holds the keys that the route has ignored, and whether it has had a success.
         let evidence = config.evidence(route);
         evidence.add_key_findings(&mut report);
 
-        // This derives `protection` from the findings, so it must come last.
-        report.conclude(policy.mode, evidence.shown(route));
+        // `conclude` derives the verdict from the problems, so it must come last.
+        let success_or_causes = evidence.shown(route);
+        report.conclude(policy.mode, success_or_causes);
         report
     }
 
@@ -149,6 +162,8 @@ impl Proxy {
                 Finding::new("executes-again", message)
             }
             OnUnknown::Probe(plan) => {
+                // The proxy tests the probe on live traffic. It must find an operation that has
+                // just succeeded, and must not find one whose response has released the key.
                 let history = self.probe_checks.history(route);
                 let now = BootTime::now();
 
@@ -163,8 +178,7 @@ impl Proxy {
     }
 }
 
-/// Adds the suspected duplicates in which the API may have refused an attempt, if there are any.
-/// They are only a note, because anyone can cause them with invented credentials.
+/// Adds a note about the suspected duplicates that had a doubtful response, if there are any.
 fn add_doubtful_duplicates(report: &mut RouteReport, count: u64) {
     if count == 0 {
         return;
@@ -189,6 +203,7 @@ fn add_new_key_retries(report: &mut RouteReport, cases: Cases) {
         "{} whose result did not reach the client seemed to execute again with a new key",
         requests(cases.total)
     );
+    // Some client of the route has been seen to retry correctly, with the same key.
     if cases.has_repeated_key {
         message += "; keys do get repeated, so the real retry may have reached another instance";
     }
@@ -220,24 +235,23 @@ fn add_undecided_requests(report: &mut RouteReport, count: u64) {
     report.notes.push(note);
 }
 
-/// Adds a problem for each of the route's `reference` and `stamp` fields that no request has had.
+/// Adds a finding for each of the route's `reference` and `stamp` fields that no request has had.
 fn add_missing_fields(report: &mut RouteReport, route: &Route, metrics: &RouteMetrics) {
     for field in &route.own_fields.references {
-        if let Some(misses) = metrics.tally.references.requests_if_never_present(field) {
+        if let Some(misses) = metrics.tally.references.misses_if_never_present(field) {
             add_missing_field(report, "reference", field, misses);
         }
     }
 
     if let Some(field) = &route.own_fields.stamp
-        && let Some(misses) = metrics.tally.stamps.requests_if_never_present(field)
+        && let Some(misses) = metrics.tally.stamps.misses_if_never_present(field)
     {
         add_missing_field(report, "stamp", field, misses);
     }
 }
 
-/// Adds the finding that all requests so far have lacked `field`, which `setting` names. Adds
-/// nothing if they are too few to show that the setting is wrong. It is a problem only if enough of
-/// them were certainly accepted.
+/// Adds the finding that every successful request so far has lacked `field`, unless there were too
+/// few to show that it is wrong. `setting` is `reference` or `stamp`.
 fn add_missing_field(report: &mut RouteReport, setting: &str, field: &str, misses: Misses) {
     let count = misses.total;
     if count < MISSING_FIELD_REQUESTS {
@@ -250,7 +264,8 @@ fn add_missing_field(report: &mut RouteReport, setting: &str, field: &str, misse
     let remedy = "correct the setting, and try it on a real request with `oncegate explain`";
     let finding = Finding::new(&kind, message).remedy(remedy);
 
-    if misses.accepted >= MISSING_FIELD_REQUESTS {
+    let without_doubtful_responses = misses.accepted;
+    if without_doubtful_responses >= MISSING_FIELD_REQUESTS {
         report.problems.push(finding);
     } else {
         report.notes.push(finding);

@@ -35,7 +35,8 @@ pub(crate) struct RequestContext {
     pub(super) inbound: Arc<InboundHead>,
     /// The request's `Idempotency-Cancel` header, which has been removed from `inbound`.
     pub(super) cancel: CancelHeader,
-    /// The `response_timeout` of the request's route, once that is known.
+    /// The `response_timeout` of the request's route, or that of `[upstream]` until the route is
+    /// known.
     pub(super) response_timeout: Duration,
 }
 
@@ -47,8 +48,9 @@ pub(super) struct InboundHead {
     /// The client's address, or `None` on a Unix socket.
     peer: Option<IpAddr>,
     is_encrypted: bool,
-    /// The request's route, if it withholds its key headers from the upstream.
-    withholding_route: OnceLock<Arc<Route>>,
+    /// The request's route, if it has `key.forward = false` and so removes the idempotency key's
+    /// headers from the outbound head. It is set after routing, when `self` is already in an `Arc`.
+    key_removing_route: OnceLock<Arc<Route>>,
 }
 
 impl RequestContext {
@@ -65,7 +67,7 @@ impl RequestContext {
             validated,
             peer: client.peer(),
             is_encrypted: client.is_encrypted(),
-            withholding_route: OnceLock::new(),
+            key_removing_route: OnceLock::new(),
         });
 
         Self {
@@ -85,7 +87,7 @@ impl RequestContext {
 
         if key_forwarding::is_withheld(&route.policy) {
             self.inbound
-                .withholding_route
+                .key_removing_route
                 .get_or_init(|| Arc::clone(route));
         }
     }
@@ -107,8 +109,10 @@ impl RequestContext {
         self.inbound.outbound_head(&self.proxy, &self.config, kind)
     }
 
-    /// Like [`Self::outbound_head`], but moves the head if it is not shared. Afterwards only the
-    /// HTTP version in `inbound.parts` is valid.
+    /// Like [`Self::outbound_head`], but avoids the copy if no other task shares `inbound`.
+    ///
+    /// The head is then moved out, and an empty one with the same HTTP version takes its place.
+    /// Callers must therefore read nothing but the version from `inbound.parts` afterwards.
     pub(super) fn take_outbound_head(&mut self, kind: RequestKind) -> Result<Parts, ProtocolError> {
         let Some(inbound) = Arc::get_mut(&mut self.inbound) else {
             return self.outbound_head(kind);
@@ -122,12 +126,13 @@ impl RequestContext {
             .rewrite_for_upstream(&self.proxy, &self.config, head, kind)
     }
 
-    /// Counts a `forward-auth`, `replay.authorize`, probe or `store_down = "bypass"` request
-    /// towards the `max_executions` of `route`, so that it cannot use up the upstream connections
-    /// or memory of other routes.
+    /// Takes one of the `max_executions` permits of `route` for an upstream request that is not the
+    /// execution of a claim: a `forward-auth` or `replay.authorize` request, a probe, or a request
+    /// that bypasses the store. Without a limit, these could use up the upstream connections or
+    /// memory of other routes.
     pub(super) fn route_permit(&self, route: &Route) -> Result<RoutePermit, Overload> {
         self.proxy
-            .executions
+            .execution_limiter
             .try_acquire(&route.name, route.policy.max_executions)
             .ok_or(Overload::Executions)
     }
@@ -161,6 +166,7 @@ impl InboundHead {
             trusted: is_trusted(config, self.peer),
             scheme: if self.is_encrypted { "https" } else { "http" },
             authority: &self.validated.authority,
+            // This is the proxy's name in `Via`.
             pseudonym: &proxy.pseudonym,
             version: self.parts.version,
         };
@@ -171,11 +177,12 @@ impl InboundHead {
         }
 
         let mut outbound = headers::rewrite_request(head, &hop, kind, config.upstream.settings())?;
-        if let Some(route) = self.withholding_route.get() {
+        if let Some(route) = self.key_removing_route.get() {
             key_forwarding::remove_key(&mut outbound.headers, &route.policy);
         }
 
-        // The proxy does not check trailers, so key and scope headers must not arrive in them.
+        // The proxy reads the key and the caller only from headers. An upstream that merges
+        // trailers into headers must not get values for them that the proxy has never seen.
         if self.may_forward_trailers(&outbound, kind) {
             headers::exclude_from_trailers(&mut outbound, &config.settings.key_and_scope_headers);
         }
@@ -185,6 +192,7 @@ impl InboundHead {
     /// Returns whether trailers may follow the body that is sent with `outbound`.
     fn may_forward_trailers(&self, outbound: &Parts, kind: RequestKind) -> bool {
         match kind {
+            // A protected request is sent with a buffered body and without its trailers.
             RequestKind::Protected => false,
             // Only HTTP/2 and chunked bodies can have trailers.
             RequestKind::Streamed { .. } => {
@@ -217,8 +225,8 @@ pub(super) fn is_trusted(config: &ConfigSnapshot, peer: Option<IpAddr>) -> bool 
     networks.iter().any(|network| network.contains(&address))
 }
 
-/// Warns once that a forwarding header is dropped. Behind a load balancer, this typically causes a
-/// redirect loop.
+/// Warns once that a forwarding header, such as `X-Forwarded-Proto`, is dropped. If the peer is a
+/// load balancer that ends TLS, the upstream then sees plain HTTP, and may redirect in a loop.
 fn warn_about_untrusted_peer(config: &ConfigSnapshot, peer: IpAddr, request_headers: &HeaderMap) {
     let Some(header) = request_headers.keys().find(|name| needs_trust(name)) else {
         return;
@@ -243,8 +251,8 @@ fn warn_about_untrusted_peer(config: &ConfigSnapshot, peer: IpAddr, request_head
     });
 }
 
-/// Returns whether `name` is a forwarding header that is kept only from a trusted peer. A name such
-/// as `X_Forwarded_For` is dropped from every peer.
+/// Returns whether `name` is a forwarding header that is kept only from a trusted peer. A name with
+/// underscores, such as `X_Forwarded_For`, is dropped from every peer, so trust would not help.
 fn needs_trust(name: &HeaderName) -> bool {
     headers::is_forwarding(name) && !name.as_str().contains('_')
 }

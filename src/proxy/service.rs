@@ -1,6 +1,9 @@
 //! The entry point for requests. `server` calls [`prepare`] to validate the head, and then
 //! [`respond`], which matches a route and acts on the route's [`Admission`]: the decision to
 //! protect, shadow, pass through or reject the request.
+//!
+//! A request is *enforced* if its route is in enforce mode and does not pass it through. The
+//! response then has the header `Idempotency-Status`, which says how the request was handled.
 
 mod admit;
 
@@ -40,7 +43,7 @@ use super::{
 };
 use crate::{runtime::shutdown::Phase, telemetry::metrics::RequestOutcome};
 
-/// A request after HTTP validation. `U` is its unread body, the upload.
+/// A request after HTTP validation. `U` is its body, the *upload*, which has yet to be read.
 pub(crate) enum Prepared<U> {
     Valid(Box<ValidRequest<U>>),
     Malformed(Box<MalformedRequest<U>>),
@@ -63,7 +66,8 @@ pub(crate) struct MalformedRequest<U> {
 /// Takes a configuration snapshot and validates the request head. The caller must apply the
 /// returned [`CorsRequest`] to the response.
 ///
-/// This is separate from [`respond`] to keep the large `Request` value out of the request future.
+/// This is separate from [`respond`] because an `async fn` would keep room for the large
+/// `Request` argument in its future for as long as the request lasts.
 pub(crate) fn prepare<U: Upload>(
     proxy: Arc<Proxy>,
     client: Arc<dyn ClientConnection>,
@@ -74,8 +78,8 @@ pub(crate) fn prepare<U: Upload>(
     let upgrade = passthrough::take_upgrade(&mut request);
     let (mut parts, upload) = request.into_parts();
 
-    // Spoofed `trusted-header:` values are removed first, and on every route, because the upstream
-    // may trust them too.
+    // A `trusted-header:NAME` in a scope identifies the caller, so only a trusted proxy may set it.
+    // Spoofed values are removed on every route, because the upstream may trust them too.
     let trusted_headers = &config.settings.trusted_headers;
     if !trusted_headers.is_empty() {
         let peer = if is_trusted(&config, client.peer()) {
@@ -124,7 +128,6 @@ pub(crate) async fn respond(
         return finish_unrouted(reply, &context.config, &context.inbound.parts, access);
     }
 
-    // During shutdown, every request that has no other rejection gets a 503.
     let is_draining = context.proxy.shutdown.phase() >= Phase::Draining;
     let Admitted {
         route,
@@ -135,18 +138,19 @@ pub(crate) async fn respond(
 
     count_unmatched_path(&context, &route);
 
-    // `count_request` updates the report's counts. It returns a header name if the request will be
-    // forwarded unprotected although that header seems to have a key.
+    // `count_request` counts the request for `oncegate report`. If the request is passed through
+    // for lack of a key, it returns any header that seems to hold a key that the route ignores.
     let unread_key_header = report::count_request(&context, &route, &admission);
 
-    // The response gets an `Idempotency-Status` if the request is enforced or rejected. The second
-    // test is needed because a route that does not enforce can still reject a method override
-    // header or a cancellation.
-    let reports_status =
+    // A rejection gets an `Idempotency-Status` even if it is not enforced. A route in any mode can
+    // reject a request, for example a cancellation, which must never be forwarded.
+    let needs_idempotency_status =
         is_enforced(&route, &admission) || matches!(admission, Admission::Reject(_));
 
+    // The paths that forward the request unprotected return directly from this `match`.
     let result = match admission {
         Admission::Reject(rejection) => Err(rejection.into()),
+        // During shutdown, every request that has no other rejection gets a 503.
         Admission::Protect(_)
         | Admission::Shadow(_)
         | Admission::NeedsBody
@@ -166,7 +170,8 @@ pub(crate) async fn respond(
                 shadow::forward(&mut context, route, key.into(), upload, upgrade, access);
             return Box::pin(forwarding).await;
         }
-        // This is a shadow route, because an enforcing route has read the body by now.
+        // The key is in the body, which has not been read. This must be a shadow route, because
+        // for an enforcing route `admit` reads the body and decides again.
         Admission::NeedsBody => {
             let forwarding = shadow::forward(
                 &mut context,
@@ -196,8 +201,8 @@ pub(crate) async fn respond(
     report::count_reply(&context.config, &route, &reply, access.problem_type());
 
     access.outcome = reply.outcome;
-    if reports_status {
-        report_status(&mut reply, &context.inbound.parts, access);
+    if needs_idempotency_status {
+        add_idempotency_status(&mut reply, &context.inbound.parts, access);
     }
     reply.response
 }
@@ -220,7 +225,7 @@ async fn reject_malformed(
     finish_unrouted(reply, config, parts, access)
 }
 
-/// Records the reply to a request that has not been routed, and returns its response.
+/// Notes `reply` in the access log and returns its response, for a request that was never routed.
 fn finish_unrouted(
     mut reply: Reply,
     config: &ConfigSnapshot,
@@ -229,19 +234,19 @@ fn finish_unrouted(
 ) -> Response<Body> {
     access.outcome = reply.outcome;
     if seems_enforced(config, request) {
-        report_status(&mut reply, request, access);
+        add_idempotency_status(&mut reply, request, access);
     }
     reply.response
 }
 
 /// Adds the `Idempotency-Status` of `reply` to its response and to the access log.
-fn report_status(reply: &mut Reply, request: &Parts, access: &mut AccessLog) {
+fn add_idempotency_status(reply: &mut Reply, request: &Parts, access: &mut AccessLog) {
     add_idempotency_headers(reply.response.headers_mut(), reply.status, &request.headers);
     access.set_idempotency_status(reply.status);
 }
 
-/// Returns whether the idempotency rules would protect or reject this request. This is called
-/// before routing, so the request may be malformed and the result is only an estimate.
+/// Returns whether a request that was never routed would have been enforced. This is only an
+/// estimate, because the head may be malformed and the body is not read.
 fn seems_enforced(config: &ConfigSnapshot, request: &Parts) -> bool {
     let authority = if let Some(authority) = request.uri.authority() {
         authority.as_str()
@@ -257,14 +262,15 @@ fn seems_enforced(config: &ConfigSnapshot, request: &Parts) -> bool {
         headers: &request.headers,
     };
 
-    let unread_body = None;
-    let routed = config.routes.admit(&head, unread_body);
+    let no_body = None;
+    let routed = config.routes.admit(&head, no_body);
     is_enforced(routed.route, &routed.admission)
 }
 
-/// Adds the request's path to the shadow report if it matches no route. Paths may contain secrets,
-/// so this requires `log.path`.
+/// Counts the request's path if it matches no route, so that `oncegate report` can list the busiest
+/// such paths. Paths may contain secrets, so this requires `log.path`.
 fn count_unmatched_path(context: &RequestContext, route: &Route) {
+    // Only `[defaults]`, which gets the requests that match no route, has no path template.
     let is_unmatched = route.template().is_none();
     if context.config.settings.log_path && is_unmatched {
         let request = &context.inbound.parts;
@@ -274,7 +280,7 @@ fn count_unmatched_path(context: &RequestContext, route: &Route) {
 }
 
 /// Lets the report observe the response to a request that was forwarded unprotected, although it
-/// seems to have a key in `header`.
+/// seems to have a key in `header`. The report counts it only if the upstream accepts the request.
 fn observe_unread_key(
     response: Response<Body>,
     header: HeaderName,

@@ -69,7 +69,7 @@ impl ShadowState {
     }
 }
 
-/// What the admission of a request has shown about its key.
+/// What is known about a request's key once the request has been matched to its route.
 pub(super) enum AdmittedKey {
     Found(IdempotencyKey),
     /// Enforcement would reject the request.
@@ -102,6 +102,7 @@ pub(super) async fn forward(
     let connection = Arc::clone(&context.client);
 
     let forwarding = pin!(passthrough::forward(context, upload, upgrade, access));
+    // This also finds out whether the client has disconnected in the meantime.
     let awaited = client::await_response(&*connection, forwarding).await;
     let ForwardResult { response, outcome } = awaited.response;
 
@@ -177,6 +178,7 @@ fn start_observer(
 ) -> Body {
     let proxy = &context.proxy;
 
+    // Shadow records take space too, and enforcing routes have priority as the store fills up.
     if limits::refuses_new_keys(&proxy.store, &context.config.routes, &route) {
         let reason = "the rest of the store is reserved for enforcing routes";
         proxy.shadow.report.record_not_observed(&route.name, reason);

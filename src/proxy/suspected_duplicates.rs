@@ -8,8 +8,13 @@
 //! 1. [`RecentExecutions::hash`] identifies a request without its caller.
 //! 2. [`Ending::of`] keeps the executions that may have had an effect.
 //! 3. [`Execution::repeats`] compares such an execution with earlier ones of the same request.
-//! 4. A matching pair is a *suspected duplicate*. It is *doubtful* if the API may have refused one
-//!    of the two. The report then shows only a note, because anyone can cause a refusal.
+//! 4. A matching pair is counted and logged as a *suspected duplicate*.
+//!
+//! A response without an error status may still be a refusal. It can be a redirect to a login page,
+//! or a 200 whose body reports an error. A route recognizes such a body with `outcome.release_if`
+//! or `outcome.unknown_if`, and [`OutcomeCheck`] says whether a body that they need was left
+//! unread. An execution that may have been refused is [`Acceptance::Doubtful`], and so is its pair.
+//! The route's report shows a doubtful pair only as a note, because anyone can cause a refusal.
 
 use std::{
     array,
@@ -46,14 +51,16 @@ const BUCKET_SIZE: usize = 64;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct RequestHash(u64);
 
-/// An execution that has succeeded, or whose outcome is unknown.
+/// An execution that may have had an effect.
 #[derive(Clone, Copy)]
 struct Execution {
     request: RequestHash,
     /// The first bytes of the record ID, which differs for each caller.
-    record: [u8; 4],
+    record_id_prefix: [u8; 4],
     ended_at: WallMillis,
+    /// Decides whether two executions form a pair.
     ending: Ending,
+    /// Decides whether such a pair is doubtful.
     acceptance: Acceptance,
 }
 
@@ -63,7 +70,7 @@ impl Execution {
     fn repeats(&self, old: &Self, started_at: WallMillis, retention: Duration) -> bool {
         use Ending::{Succeeded, Unconfirmed, Unknown};
 
-        if old.request != self.request || old.record == self.record {
+        if old.request != self.request || old.record_id_prefix == self.record_id_prefix {
             return false;
         }
 
@@ -90,19 +97,19 @@ impl Execution {
 /// How an execution that may have had an effect has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ending {
-    /// The response was a stored 2xx or 3xx. On an enforcing route, that includes the occasional
-    /// response whose body could not be tested.
+    /// The record was completed with a 2xx or 3xx. On an enforcing route, this applies even if the
+    /// body could not be checked for an error. The execution is then doubtful.
     Succeeded,
-    /// The status was that of a success, but the route recognizes errors by the body, which shadow
-    /// mode never reads.
+    /// Shadow mode saw a 2xx or 3xx, but the route recognizes errors by the body, which shadow mode
+    /// never reads.
     Unconfirmed,
     /// There was no response, or its status is in `outcome.unknown`.
     Unknown,
 }
 
 impl Ending {
-    /// Returns `None` if the API reported an error. That is often an expired credential, after
-    /// which a retry with a new one is no sign of a duplicate.
+    /// Returns `None` if the claim is released, or the upstream reported an error. The error is
+    /// often an expired credential, after which a retry with a new one is no sign of a duplicate.
     fn of(policy: &Policy, disposition: &Disposition, check: OutcomeCheck) -> Option<Self> {
         match disposition {
             Disposition::Release => None,
@@ -122,10 +129,10 @@ impl Ending {
                     return Some(Self::Unknown);
                 };
 
-                // Headers never decide whether a status is stored.
+                // The headers are left out, because they never decide whether the class is `Store`.
                 match policy.outcome.class(status, &HeaderMap::new()) {
                     // This status would have been stored, so the outcome is unknown because of
-                    // `outcome.unknown_if`. Its conditions describe errors that the API reports.
+                    // `outcome.unknown_if`. Its conditions describe the upstream's errors.
                     StatusClass::Store => None,
                     StatusClass::Release | StatusClass::Unknown => Some(Self::Unknown),
                 }
@@ -133,17 +140,18 @@ impl Ending {
         }
     }
 
-    /// Judges whether the API accepted an execution that ended like this. `status` is `None` if
-    /// there was no response.
+    /// Returns `Doubtful` if the response may be a refusal, and otherwise `Presumed`. `status` is
+    /// `None` if there was no response.
     fn acceptance(self, status: Option<StatusCode>, check: OutcomeCheck) -> Acceptance {
         let Some(status) = status else {
             return Acceptance::Presumed;
         };
 
         match self {
+            // A redirect or an unread body makes a success doubtful.
             Self::Succeeded => Acceptance::of(status, check),
-            // These endings do not claim a success, and `Execution::repeats` already allows for
-            // that. An unread body therefore adds no doubt, and only the status is judged.
+            // `Execution::repeats` already treats these endings as uncertain, so an unread body
+            // adds no doubt. With `Complete` in place of `check`, only a redirect does.
             Self::Unconfirmed | Self::Unknown => Acceptance::of(status, OutcomeCheck::Complete),
         }
     }
@@ -171,7 +179,8 @@ impl RecentExecutions {
     /// Returns the hash by which to compare a request, or `None` if an equal request from another
     /// caller is no sign of a retry. There are two such cases:
     ///
-    /// - A verified caller keeps its ID when its credential changes, so another ID is another user.
+    /// - A caller that was verified, for example by a JWT, keeps its ID when its credential
+    ///   changes. Another ID is therefore another user.
     /// - A `request-hash` key is the same for all equal requests, whoever sends them.
     pub(super) fn hash(
         &self,
@@ -184,7 +193,8 @@ impl RecentExecutions {
             return None;
         }
 
-        // The mode is included because one caller has other record IDs in shadow mode.
+        // Shadow mode has its own record IDs. Without the mode in the hash, a caller that retries
+        // after a change of mode would look like two callers.
         let mode = route.policy.mode as u8;
         let hash = self.hasher.hash_one((mode, key, fingerprint));
         Some(RequestHash(hash))
@@ -207,20 +217,20 @@ impl RecentExecutions {
 
         let execution = Execution {
             request,
-            record: array::from_fn(|index| claim.id.0[index]),
+            record_id_prefix: array::from_fn(|index| claim.id.0[index]),
             ended_at: timestamp::now(),
             ending,
             acceptance: ending.acceptance(response_status(disposition), check),
         };
 
-        let suspected_pair = self.insert(execution, claim.started_at, claim.retention);
-        if let Some(acceptance) = suspected_pair {
-            self.report(config, route, claim, acceptance);
+        let pair_acceptance = self.insert(execution, claim.started_at, claim.retention);
+        if let Some(acceptance) = pair_acceptance {
+            self.count_and_log(config, route, claim, acceptance);
         }
     }
 
     /// Counts and logs the execution under `claim` as a suspected duplicate.
-    fn report(
+    fn count_and_log(
         &self,
         config: &ConfigSnapshot,
         route: &Route,
@@ -236,8 +246,8 @@ impl RecentExecutions {
         };
         let earlier_count = tally.inc();
 
-        // A route's first one is always logged, so that `oncegate report --log` finds every
-        // affected route.
+        // A route's first pair of each kind is always logged, so that `oncegate report --log` finds
+        // every affected route.
         let is_within_limit = self.warnings.allow();
         if is_within_limit || earlier_count == 0 {
             tracing::warn!(
@@ -249,8 +259,8 @@ impl RecentExecutions {
         }
     }
 
-    /// Adds `new`. If it seems to repeat an earlier execution, returns the acceptance of that pair,
-    /// which is the weaker of the two. Of several pairs, the strongest counts.
+    /// Adds `new`. Returns `None` if it forms no pair with an earlier execution, `Doubtful` if all
+    /// of its pairs are doubtful, and otherwise `Presumed`.
     fn insert(
         &self,
         new: Execution,
@@ -260,7 +270,8 @@ impl RecentExecutions {
         let index = new.request.0 as usize % BUCKETS;
         let mut bucket = self.buckets[index].lock();
 
-        let strongest = bucket
+        // `Doubtful` is less than `Presumed`, so a pair is doubtful if either execution is.
+        let pair_acceptance = bucket
             .iter()
             .filter(|old| new.repeats(old, started_at, retention))
             .map(|old| old.acceptance.min(new.acceptance))
@@ -270,7 +281,7 @@ impl RecentExecutions {
             bucket.pop_front();
         }
         bucket.push_back(new);
-        strongest
+        pair_acceptance
     }
 }
 
@@ -303,14 +314,14 @@ mod tests {
     ) -> bool {
         let execution = Execution {
             request: RequestHash(table.hasher.hash_one(request)),
-            record: [record; 4],
+            record_id_prefix: [record; 4],
             ended_at: WallMillis(time.end),
             ending,
             acceptance: Acceptance::Presumed,
         };
 
-        let suspected_pair = table.insert(execution, WallMillis(time.start), RETENTION);
-        suspected_pair.is_some()
+        let pair_acceptance = table.insert(execution, WallMillis(time.start), RETENTION);
+        pair_acceptance.is_some()
     }
 
     #[test]

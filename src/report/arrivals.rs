@@ -13,10 +13,10 @@ use oncegate_core::{
 
 use super::{Examples, Finding, requests};
 
-/// The remedy, or its last part, for several causes.
+/// Advice that several remedies share.
 const EXPLAIN: &str = "try a real request with `oncegate explain`";
 
-/// The requests of one route, and those for its path that another route got.
+/// Counts of one route's requests, and of its near misses.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Arrivals {
     /// The requests that the route might have protected: they had a key, or were not known to lack

@@ -5,8 +5,8 @@ use std::{collections::VecDeque, fmt};
 const MAX_VALUES: usize = 3;
 const MAX_VALUE_CHARS: usize = 64;
 
-/// A number of requests, and their latest different values, such as header names. Anyone can choose
-/// those values. Newer ones replace older ones, so that a stranger cannot hide them permanently.
+/// A number of requests, and their latest different values, such as header names. Clients choose
+/// the values. If the first ones were kept instead, a few junk requests could hide all later ones.
 ///
 /// `Display` lists the values in backticks, separated by commas.
 #[derive(Clone, Debug, Default)]

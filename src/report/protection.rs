@@ -56,9 +56,8 @@ impl RouteReport {
             (Mode::Enforce | Mode::Shadow, Shown::NoSuccess(_)) => Protection::Unverified,
         };
 
-        // `lost_response` describes what the settings promise. Without a success, nothing shows
-        // that they apply to any request, so the promise is removed, whether or not there is a
-        // problem.
+        // The guarantee follows from the route's settings. Without a success, nothing shows that
+        // they apply to any request, so it is removed, whether or not there is a problem.
         if let Shown::NoSuccess(causes) = shown
             && mode != Mode::Off
         {

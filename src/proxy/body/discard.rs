@@ -18,7 +18,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// What to do with the part of a request body that has not been read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::proxy) enum UnreadBody {
+    /// Read it, so that the connection can be reused.
     Drain,
+    /// Leave it unread, which closes an HTTP/1 connection after the response.
     Abandon,
 }
 

@@ -1,4 +1,7 @@
 //! Reads the start of an unprotected upload, to choose its route, and then forwards all of it.
+//!
+//! A route's `when` condition can test a field of the request body, the *upload*. [`peek`] reads
+//! the upload for that test, and [`Resumed`] puts the bytes back in front of the unread rest.
 
 use std::{
     pin::Pin,
@@ -15,8 +18,8 @@ use tokio::time::{Instant, sleep_until};
 use super::{MemoryBudget, Upload};
 use crate::BoxError;
 
-/// How long an unfinished upload may keep its memory while more than half of the budget is in use.
-/// That state is called memory *pressure*.
+/// For this long after it starts, [`peek`] keeps waiting for data even under memory *pressure*,
+/// which means that more than half of the budget is in use.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// The result of [`peek`].
@@ -36,9 +39,9 @@ pub(in crate::proxy) enum PeekEnd {
     Interrupted,
 }
 
-/// Reads `upload` until it ends, exceeds `limit` bytes, has taken `timeout`, or must give up its
-/// share of `memory`. Discards its trailers. Unlike [`buffer_request`](super::buffer_request), this
-/// never loses data, so the request can be forwarded in any case.
+/// Reads `upload` until it ends, exceeds `limit` bytes, has taken `timeout`, or `memory` runs
+/// short. In each case it returns all data that it has read, so the request can still be forwarded.
+/// Only trailers are discarded.
 ///
 /// # Errors
 /// Fails if the body is truncated.
@@ -53,12 +56,14 @@ pub(in crate::proxy) async fn peek(
     let mut reservation = memory.reserve();
 
     let end = loop {
-        let remaining = upload.size_hint().lower();
-        if remaining.saturating_add(bytes.len() as u64) > limit {
+        // A declared `Content-Length` can show that the body is too large before it is read.
+        let min_remaining = upload.size_hint().lower();
+        if min_remaining.saturating_add(bytes.len() as u64) > limit {
             break PeekEnd::TooLarge;
         }
 
-        // A slow upload gives up its memory, so that other requests can still be routed.
+        // Under pressure, a slow upload is forwarded as it is. That frees `bytes`, so that other
+        // requests can still be routed. It would not help while `bytes` is empty.
         let memory_is_needed = async {
             sleep_until(started + GRACE_PERIOD).await;
             memory.pressure().await;
@@ -79,7 +84,8 @@ pub(in crate::proxy) async fn peek(
         let data = frame.into_data().unwrap_or_default();
         bytes.extend_from_slice(&data);
 
-        // The last chunk is in memory already, so stopping at it would save nothing.
+        // Reading stops if the budget has no room, even after shedding. The last frame is exempt:
+        // the whole body is in memory by then, so stopping would save nothing.
         let fits = reservation.grow_or_shed(data.len());
         if !fits && !upload.is_end_stream() {
             break PeekEnd::Interrupted;
@@ -92,7 +98,7 @@ pub(in crate::proxy) async fn peek(
     })
 }
 
-/// An upload from which `start` has already been read.
+/// An upload that yields `start`, the bytes that have already been read, and then the `rest`.
 pub(in crate::proxy) struct Resumed<U> {
     start: Option<Bytes>,
     rest: U,
@@ -136,6 +142,7 @@ impl<U: Upload> http_body::Body for Resumed<U> {
             return self.rest.size_hint();
         };
         let start_bytes = start.len() as u64;
+        // A body of undeclared length may have no exact size hint even after it has ended.
         if self.rest.is_fully_read() {
             return SizeHint::with_exact(start_bytes);
         }

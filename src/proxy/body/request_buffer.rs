@@ -1,7 +1,9 @@
 //! Reads the whole body of a protected request, within limits on its size, time and memory.
 //!
-//! The memory that the request really uses is charged to the budget. When the budget is short of
-//! memory, it can *shed* an unfinished upload: it frees the data, and the request is rejected.
+//! The memory budget (`limits.body_memory`) is charged for the body and for its *overhead*, an
+//! estimate of what the request and its connection use besides. When the budget is short of memory,
+//! it can *shed* an *upload*, a body that is still arriving: it frees the data, and the request is
+//! rejected.
 //!
 //! The budget treats bodies by their length. A *small* one (up to 16 KiB) may exceed it slightly,
 //! and *large* ones (over 1 MiB) share at most half of it. `runtime::memory_budget` has the rules.
@@ -28,18 +30,18 @@ const NO_MEMORY: Rejection = Rejection::Overloaded(Overload::BodyMemory);
 
 /// How much each received byte extends the deadline. An upload that delivers 1 KiB per second does
 /// not time out.
-const MAX_TIME_PER_BYTE: Duration = Duration::from_nanos(1_000_000_000 / 1024);
+const TIME_PER_BYTE: Duration = Duration::from_nanos(1_000_000_000 / 1024);
 
 /// A body is kept in blocks of this size, because a growing buffer wastes up to half of its
 /// capacity.
 const BLOCK_BYTES: usize = 16 << 10;
 
-/// The bytes that every unfinished upload needs: the state of its connection and request (measured
-/// at 21 KiB), the unused part of its last block, and a margin for the allocator.
-const FIXED_OVERHEAD: usize = 48 << 10;
+/// The fixed overhead while the body is arriving: the state of the connection and request (measured
+/// at 21 KiB), the unused part of the last block, and a margin for the allocator.
+const UPLOAD_OVERHEAD: usize = 48 << 10;
 
-/// The bytes that a running request needs for its tasks, buffers and store commands. They are
-/// counted because one HTTP/2 connection can start 200 requests at once.
+/// The fixed overhead once the body is complete: the request's tasks, buffers and store commands.
+/// A limit on connections does not bound it, as one HTTP/2 connection can start 200 requests.
 const RUNNING_OVERHEAD: usize = 32 << 10;
 
 /// hyper's read buffer grows with the input, up to twice the default `server.max_header_bytes`.
@@ -77,8 +79,8 @@ pub(in crate::proxy) async fn buffer_request(
             ready
         } else {
             deadline.extend(buffer.length());
-            // Most bodies arrive with their head. Boxing keeps them from reserving memory for this
-            // future.
+            // Most bodies arrive with their head and never wait. Boxing the wait keeps this
+            // function's future small for them.
             Box::pin(wait_for_frame(body, &mut buffer, deadline.at)).await?
         };
         let frame = match next {
@@ -140,7 +142,7 @@ impl UploadDeadline {
     /// Adds time for each new byte of an upload that now has `length` bytes.
     fn extend(&mut self, length: u64) {
         let new_bytes = u32::try_from(length - self.credited_bytes).unwrap_or(u32::MAX);
-        let extended = self.at + MAX_TIME_PER_BYTE * new_bytes;
+        let extended = self.at + TIME_PER_BYTE * new_bytes;
 
         // Without this bound, a fast start would allow a long stall.
         let latest = Instant::now() + self.timeout;
@@ -149,8 +151,7 @@ impl UploadDeadline {
     }
 }
 
-/// A request body that is being read. Its reservation covers the body and an estimate of the
-/// connection's buffers.
+/// A request body that is being read. Its reservation covers the body and its overhead.
 struct RequestBuffer<'a> {
     memory: &'a MemoryBudget,
     reservation: Reservation,
@@ -242,7 +243,8 @@ impl<'a> RequestBuffer<'a> {
 
     /// Returns the body. Fails if the budget has no room to run the request.
     ///
-    /// An upload's overhead stays reserved with the body, because the connection keeps its buffers.
+    /// The reservation does not shrink. If the body needed more overhead while it was arriving,
+    /// that stays reserved, because the connection keeps its buffers.
     async fn finish(mut self) -> Result<Bytes, Rejection> {
         self.reserve_with_overhead(RUNNING_OVERHEAD + self.head_memory)?;
 
@@ -250,8 +252,8 @@ impl<'a> RequestBuffer<'a> {
             return Ok(self.reservation.attach_to(whole));
         }
 
-        // Joining the blocks of a large body takes about as long as hashing it, and briefly doubles
-        // its memory.
+        // Joining the blocks is slow for a long body, and briefly doubles its memory.
+        // `run_for_body` moves such work to another thread, and limits how much runs at once.
         let join = move || self.reservation.attach_to(self.blocks.concat().into());
         let joined = Box::pin(blocking::run_for_body(self.length, join)).await;
 
@@ -265,7 +267,7 @@ impl<'a> RequestBuffer<'a> {
 
         // The read buffer is estimated at twice the input so far, up to its maximum size.
         let read_buffer = (2 * received_bytes).min(MAX_READ_BUFFER);
-        self.reserve_with_overhead(FIXED_OVERHEAD + self.head_memory + read_buffer)
+        self.reserve_with_overhead(UPLOAD_OVERHEAD + self.head_memory + read_buffer)
     }
 
     fn reserve_with_overhead(&mut self, overhead: usize) -> Result<(), Rejection> {
@@ -438,14 +440,14 @@ mod tests {
         let one_mib = "x".repeat(1 << 20);
         let mebibytes = |count| vec![one_mib.as_str(); count];
 
-        let mut small = read_stalled(&mebibytes(1), &memory);
+        let mut medium = read_stalled(&mebibytes(1), &memory);
         let mut large = read_stalled(&mebibytes(3), &memory);
-        assert_eq!(poll_immediate(&mut small).await, None);
+        assert_eq!(poll_immediate(&mut medium).await, None);
         assert_eq!(poll_immediate(&mut large).await, None);
 
         // A large body that completes makes the budget shed only the other large one.
         let running = read(&mebibytes(4), &memory).await.unwrap();
-        assert_eq!(poll_immediate(&mut small).await, None);
+        assert_eq!(poll_immediate(&mut medium).await, None);
         assert_eq!(poll_immediate(&mut large).await, Some(Err(NO_MEMORY)));
 
         // The running body has all 4 MiB of the large share. A body of 1 MiB is not large.
@@ -523,8 +525,8 @@ mod tests {
         let mut waiting = read_stalled(&["ab"], &memory);
         assert_eq!(poll_immediate(&mut waiting).await, None);
 
-        let large = "x".repeat(20_000);
-        assert_eq!(read(&[&large], &memory).await, Err(NO_MEMORY));
+        let medium = "x".repeat(20_000);
+        assert_eq!(read(&[&medium], &memory).await, Err(NO_MEMORY));
         assert_eq!(read(&["abc"], &memory).await.unwrap(), "abc");
         assert_eq!(
             poll_immediate(&mut waiting).await,
@@ -538,8 +540,8 @@ mod tests {
         let memory = MemoryBudget::new(4 * MIB);
         let mut uploads: Vec<_> = (0..500).map(|_| read_stalled(&["ab"], &memory)).collect();
 
-        // Later uploads shed earlier ones. Those are not polled again, so they never close, and the
-        // last uploads are refused.
+        // Later uploads shed earlier ones. A shed upload's overhead is freed only when it is polled
+        // again, which does not happen here. That overhead adds up until new uploads are refused.
         let mut refused = 0;
         for upload in &mut uploads {
             let result = poll_immediate(upload).await;

@@ -84,8 +84,8 @@ impl<B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin> ResponseBuffer<
             Err(frame) => self.append_trailers(&frame),
         }
 
-        // The end is reported with the last frame if it is already known. Another poll might have
-        // to wait, and the callers would then pay for registering their timeouts with the runtime.
+        // If the end is already known, it is reported with the last frame. Another poll for it
+        // might be pending at first, and so register a timer for each timeout around this call.
         if self.body.is_end_stream() {
             Ok(BodyState::Ended)
         } else {
@@ -96,12 +96,12 @@ impl<B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin> ResponseBuffer<
     /// Appends `data`. It is kept even if it does not fit, because the response may still be
     /// streamed to the client.
     fn append_data(&mut self, data: &[u8]) -> Result<(), NotStored> {
-        // The rest of an announced length is allocated at once, so it is also counted at once.
+        // If the length is announced, the whole body is allocated at once, and so counted at once.
         let announced_rest = self.body.size_hint().exact();
         let rest_bytes = usize::try_from(announced_rest.unwrap_or(0)).unwrap_or(usize::MAX);
         let total_bytes = (self.bytes.len() + data.len()).saturating_add(rest_bytes);
 
-        let fits = self.try_reserve(total_bytes);
+        let fits = self.reserve_in_budget(total_bytes);
         if fits && announced_rest.is_some() {
             // If the allocation fails, the buffer grows as the data arrives.
             let _ = self.bytes.try_reserve_exact(total_bytes - self.bytes.len());
@@ -117,7 +117,7 @@ impl<B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin> ResponseBuffer<
 
     /// Reserves memory for a body of `total_bytes`. Returns `false` if that exceeds the limit or
     /// the budget.
-    fn try_reserve(&mut self, total_bytes: usize) -> bool {
+    fn reserve_in_budget(&mut self, total_bytes: usize) -> bool {
         if total_bytes as u64 > self.limit {
             return false;
         }

@@ -22,8 +22,8 @@ pub(crate) trait Upload:
     /// Returns whether the body has been read to its end.
     fn is_fully_read(&self) -> bool;
 
-    /// Returns the approximate memory in bytes of the request's head, which is held for as long as
-    /// the upload lasts.
+    /// Returns the approximate memory in bytes of the request's head, which counts against the
+    /// memory budget while the body is being buffered.
     fn head_bytes(&self) -> usize {
         0
     }
@@ -42,7 +42,7 @@ pub(crate) struct CheckedBody<B> {
 }
 
 impl<B> CheckedBody<B> {
-    /// Wraps a body whose head does not count against the memory budget.
+    /// Wraps a body whose [`Upload::head_bytes`] is zero.
     pub(crate) fn new(body: B, version: Version) -> Self {
         Self {
             body,
@@ -53,7 +53,7 @@ impl<B> CheckedBody<B> {
         }
     }
 
-    /// Wraps the body of the request with this head.
+    /// Wraps a request's body, and records the size of its `head`.
     pub(crate) fn for_request(body: B, head: &Parts) -> Self {
         let target = head.uri.path_and_query();
         let target_bytes = target.map_or(0, |target| target.as_str().len());

@@ -1,8 +1,10 @@
 //! Claims a request's record, or finds that the request must be replayed or rejected.
 //!
-//! The pure state machine [`Acquire`] chooses each [`Step`]. `protect` runs it through an
-//! [`Acquirer`], which performs the step with [`RecordIo`] and reports the result to the state
-//! machine as an [`Event`].
+//! The pure state machine [`Acquire`] makes the decisions, and an [`Acquirer`] drives it in a loop:
+//!
+//! 1. The state machine chooses a [`Step`], such as writing a claim or waiting.
+//! 2. [`RecordIo`] performs the step, and returns its result as an [`Event`].
+//! 3. The state machine gets that event, and chooses the next step.
 
 mod record_io;
 
@@ -30,13 +32,17 @@ pub(super) enum Acquired {
     Bypass,
 }
 
-/// Drives the state machine for one request. The request restarts, by calling [`Self::acquire`]
-/// again, if its claim became too old to use before the request was sent.
+/// Drives the state machine for one request.
+///
+/// [`Self::acquire`] can be called more than once. If too little of a claim's lease is left when
+/// the request is about to be sent, the claim is released and the request acquires another one.
 pub(super) struct Acquirer<'a> {
     operation: &'a Operation<'a>,
     machine: Acquire,
     /// When `machine` last chose a step.
     last_transition: BootTime,
+    /// Whether the request has yet to be counted towards `limits.new_keys_per_caller`. It is `Due`
+    /// at first, and is kept here so that a second call of `acquire` does not count it again.
     key_quota: KeyQuota,
 }
 
@@ -58,7 +64,8 @@ impl<'a> Acquirer<'a> {
 
         let result = self.run(access).await;
 
-        // Waits and probes record their own time. The remainder was spent on the store.
+        // `external` is the time spent outside the proxy and its store. During `run`, only waits
+        // and probes add to it. The rest of the elapsed time is attributed to the store.
         let waits_and_probes = access.timings.external() - external_before;
         access.timings.store += started.elapsed().saturating_sub(waits_and_probes);
 
@@ -77,14 +84,19 @@ impl<'a> Acquirer<'a> {
     async fn run(&mut self, access: &mut AccessLog) -> Result<Acquired, ProxyError> {
         let mut io = RecordIo::new(self.operation, self.last_transition);
         let mut event = Event::Start;
-        // This is how long the outcome had been unknown at the latest read.
+        // This is how long the outcome had been unknown at the latest read. A rejection uses it to
+        // tell the client when to retry.
         let mut unknown_for = None;
 
         loop {
+            // `Found` has the record that a read or a conflicting claim has returned, if any.
             if let Event::Found(current) = &event {
                 unknown_for = current.as_ref().and_then(|current| current.unknown_for());
+                // The access log shows the time since the record was last written.
                 access.age = current.as_ref().map(|current| current.idle);
 
+                // `followed` belongs to the detection of clients that retry with a new key. A key
+                // that already has a record shows that some client retries correctly.
                 if current.is_some()
                     && let Some(followed) = &self.operation.followed
                 {
@@ -101,7 +113,9 @@ impl<'a> Acquirer<'a> {
                 Step::MarkExpired(record) => Box::pin(io.mark_expired(&record)).await,
                 Step::Probe(attempt) => Box::pin(io.probe(attempt, access)).await,
                 Step::Resolve(record, response) => Box::pin(io.resolve(&record, response)).await,
-                Step::Execute => match io.take_claim(&mut self.key_quota) {
+                // The claim is written, but cannot be used if, for example, a limit has been
+                // reached since. The event then makes the state machine release it.
+                Step::Execute => match io.hand_over(&mut self.key_quota) {
                     Handover::Ready(guard) => return Ok(Acquired::Claim(guard)),
                     Handover::Refused(event) => event,
                 },
@@ -132,7 +146,8 @@ impl<'a> Acquirer<'a> {
         let is_record_absent = event == Event::Found(None);
         let step = self.machine.next(event, &situation);
 
-        // The state machine cannot log, and the client's 503 does not show these two causes.
+        // The state machine cannot log. It reports each of the two cases below as an unavailable
+        // store, so only these log lines show the real cause.
         if self.machine.is_exhausted() {
             tracing::error!(
                 record_id = %request.id,
@@ -154,10 +169,11 @@ impl<'a> Acquirer<'a> {
         let route = self.operation.route;
 
         let max_executions = route.policy.max_executions;
-        if proxy.executions.is_full(&route.name, max_executions) {
+        if proxy.execution_limiter.is_full(&route.name, max_executions) {
             return Some(Overload::Executions);
         }
 
+        // The last part of a nearly full store is reserved for configured routes.
         if limits::refuses_new_keys(&proxy.store, &config.routes, route) {
             return Some(Overload::StoreSpace);
         }

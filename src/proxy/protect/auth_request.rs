@@ -1,5 +1,8 @@
-//! Sends a bodiless request to the upstream to check a client's credentials. `replay.authorize` and
-//! `forward-auth` share this mechanism, and probes use the same credentials.
+//! Sends a bodiless request to the upstream to check a client's credentials.
+//!
+//! Two settings cause such a request. `replay.authorize` asks whether the caller may read a stored
+//! response, and the scope `forward-auth` asks who the caller is. A probe uses only
+//! [`with_credentials`], to build its own request.
 
 use std::time::Duration;
 
@@ -25,10 +28,10 @@ use crate::{
 };
 
 /// How much of an unused body is read and discarded so that the connection can be reused.
-const MAX_DRAIN_BYTES: u64 = 64 * 1024;
+const MAX_DISCARD_BYTES: u64 = 64 * 1024;
 
 /// How long discarding an unused body may take.
-const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
+const DISCARD_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The reason a request produced no usable response.
 #[derive(Debug, thiserror::Error)]
@@ -49,10 +52,10 @@ impl AuthError {
     }
 }
 
-/// A final response from the upstream.
+/// The upstream's response, whose status is never 1xx.
 pub(crate) struct AuthResponse {
     pub(super) head: http::response::Parts,
-    /// Empty if the body was not requested.
+    /// Empty if the `needs_body` argument of [`send`] returned `false` for the status.
     pub(super) body: Bytes,
     /// Counts `body` against `limits.body_memory`.
     reservation: Reservation,
@@ -80,7 +83,8 @@ impl AuthResponse {
     }
 }
 
-/// Builds the request head for the upstream. See [`with_credentials`].
+/// Builds the request head for `endpoint`: [`with_credentials`], rewritten for the upstream in the
+/// same way as a protected request.
 pub(super) fn build(
     context: &RequestContext,
     policy: &Policy,
@@ -100,8 +104,13 @@ pub(super) fn build(
         .map_err(|_| cannot_forward())
 }
 
-/// Returns a request for `endpoint` with only the credentials, cookies, tenant headers and
-/// forwarding headers of `client`. Returns `None` if the credentials make the target too long.
+/// Returns a request with the method, path and query of `endpoint`. From `client`, it gets only:
+///
+/// - the query parameters and headers that identify the caller, such as `Authorization`;
+/// - all cookies;
+/// - the forwarding headers, such as `X-Forwarded-For`.
+///
+/// Returns `None` if the added query parameters make the URI too long.
 pub(super) fn with_credentials(
     client: &request::Parts,
     policy: &Policy,
@@ -123,21 +132,21 @@ pub(super) fn with_credentials(
     Some(head)
 }
 
-/// Sends the request and waits up to `response_timeout`. Buffers up to `limit` bytes of the
-/// response body if `needs_body` accepts the status, and discards the body otherwise.
+/// Sends the request and waits up to `upstream.response_timeout`. Buffers up to `body_limit` bytes
+/// of the response body if `needs_body` accepts the status, and discards the body otherwise.
 ///
 /// # Errors
-/// Fails if there is no final response, or if a needed body is truncated or too large.
+/// Fails if there is no response or only a 1xx, or if a needed body is truncated or too large.
 pub(super) async fn send(
     context: &RequestContext,
     route: &RouteName,
     head: request::Parts,
-    limit: u64,
+    body_limit: u64,
     needs_body: impl Fn(StatusCode) -> bool,
 ) -> Result<AuthResponse, AuthError> {
     let response_timeout = context.config.upstream.settings().response_timeout;
     let request = Box::new(Request::from_parts(head, body::full(Bytes::new())));
-    let call = call_upstream(context, route, request, limit, needs_body);
+    let call = call_upstream(context, route, request, body_limit, needs_body);
 
     tokio::select! {
         result = timeout(response_timeout, call) => result.unwrap_or(Err(AuthError::TimedOut)),
@@ -150,10 +159,11 @@ async fn call_upstream(
     context: &RequestContext,
     route: &RouteName,
     request: Box<Request<RequestBody>>,
-    limit: u64,
+    body_limit: u64,
     needs_body: impl Fn(StatusCode) -> bool,
 ) -> Result<AuthResponse, AuthError> {
     let upstream = &context.config.upstream;
+    // The request counts towards `upstream.max_connections` like the route's other requests.
     let permit = upstream
         .acquire_permit(context.config.permit_share(route))
         .await
@@ -170,7 +180,7 @@ async fn call_upstream(
     }
 
     if needs_body(status) {
-        read_body(context, response, limit).await
+        read_body(context, response, body_limit).await
     } else {
         Ok(discard_body(context, response).await)
     }
@@ -207,13 +217,14 @@ async fn discard_body(context: &RequestContext, response: Response<UpstreamBody>
 
     // The result is ignored. If the body is too long, too slow or truncated, the only effect is
     // that the connection cannot be reused.
-    let mut buffer = ResponseBuffer::new(body, MAX_DRAIN_BYTES, memory);
-    let _ = timeout(DRAIN_TIMEOUT, buffer.read_to_end(DRAIN_TIMEOUT)).await;
+    let mut buffer = ResponseBuffer::new(body, MAX_DISCARD_BYTES, memory);
+    let _ = timeout(DISCARD_TIMEOUT, buffer.read_to_end(DISCARD_TIMEOUT)).await;
     drop(buffer);
 
+    let empty_reservation = memory.reserve();
     AuthResponse {
         head,
         body: Bytes::new(),
-        reservation: memory.reserve(),
+        reservation: empty_reservation,
     }
 }

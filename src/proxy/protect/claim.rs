@@ -5,10 +5,11 @@
 //!
 //! A *delayed write* is a store write that was never acknowledged. It may still be applied, even
 //! after the claim was released, and would then recreate the claim. For example, a claim times out,
-//! the guard releases it, and only then does the store receive the claim. The release is therefore
-//! repeated one lease later (see `persist`).
+//! the guard releases it, and only then does the store receive the claim. If a delayed write is
+//! possible, `release_in_background` therefore repeats the release one lease later.
 //!
-//! A *permit* is one of the `max_executions` places of a route.
+//! A *permit* is one of the `max_executions` places of a route. The *in-flight table* lists the
+//! executions of this process, so that duplicate requests can wait for them.
 
 mod lease;
 mod persist;
@@ -48,8 +49,7 @@ use crate::{
     telemetry::metrics::{RouteEvent, RouteMetrics},
 };
 
-/// Owns a claim, its lease, its `max_executions` permit and its entry in this process's table of
-/// in-flight executions.
+/// Owns a claim, its lease, its permit and its entry in the in-flight table.
 ///
 /// The normal sequence is [`write`](Self::write), [`register`](Self::register),
 /// [`dispatch`](Self::dispatch) and [`finish`](Self::finish). Dropping the guard before `dispatch`
@@ -65,7 +65,8 @@ pub(super) struct ClaimGuard {
     /// `None` until `register` has succeeded.
     in_flight: Option<InFlightGuard>,
     permit: Option<RoutePermit>,
-    /// Whether the claim is in the store, or a delayed write could still put it there.
+    /// Whether dropping the guard must end the claim, because it is in the store or a delayed write
+    /// could still put it there.
     needs_cleanup: bool,
     /// Whether the request may have been executed. This is atomic because renewals borrow the guard
     /// during the upstream call.
@@ -92,8 +93,11 @@ impl ClaimGuard {
         &self.claim
     }
 
-    /// Writes the claim, resending the same token after transient errors. Returns [`Event::Done`]
-    /// if it is now held.
+    /// Writes the claim if the record is as `expect` says: absent, or unknown for a takeover.
+    /// Resends the same token after transient errors.
+    ///
+    /// The result is the next input of the `Acquire` state machine: [`Event::Done`] if the claim is
+    /// now held, [`Event::Found`] after a conflict, or [`Event::StoreFailed`].
     pub(super) async fn write(&mut self, expect: Expect) -> Event {
         // If this future is dropped during the swap, the claim may still be written.
         self.needs_cleanup = true;
@@ -116,7 +120,8 @@ impl ClaimGuard {
 
                 let failure = error.failure();
                 self.needs_cleanup = may_have_written_claim(failure);
-                // The error does not show whether an earlier attempt is still in transit.
+                // The error does not show whether a copy of the write is still in transit, so a
+                // delayed write must be assumed.
                 if self.needs_cleanup {
                     self.lease.set_delayed_write();
                 }
@@ -134,7 +139,7 @@ impl ClaimGuard {
 
         let permit = self
             .proxy
-            .executions
+            .execution_limiter
             .try_acquire(&route.name, route.policy.max_executions)
             .ok_or(Overload::Executions)?;
         self.permit = Some(permit);
@@ -146,8 +151,8 @@ impl ClaimGuard {
         self.permit.take()
     }
 
-    /// Adds the in-flight entry. Returns `false` if another execution in this process holds the
-    /// key.
+    /// Adds the claim to the in-flight table. Returns `false` if the store had no record of the key
+    /// ([`ClaimKind::New`]), although another execution in this process still holds a claim on it.
     #[must_use]
     pub(super) fn register(&mut self, kind: ClaimKind) -> bool {
         self.in_flight = self.proxy.in_flight.register(self.claim.id, kind);
@@ -180,7 +185,7 @@ impl ClaimGuard {
     pub(super) fn dispatch(&self) -> bool {
         let may_send = self.in_flight.is_some() && self.lease.is_fresh();
 
-        // The flag is never reset, because a refused second attempt does not undo the first.
+        // The flag is never reset: if a resend is refused, the first send may still have executed.
         if may_send {
             self.is_dispatched.store(true, Relaxed);
         }
@@ -222,14 +227,15 @@ impl ClaimGuard {
             self.route_metrics.unknown.inc(reason);
         }
 
-        // The in-flight entry is marked before the write, because a release may delete the record.
-        // A duplicate in this process could otherwise conclude that the store has lost it.
+        // A duplicate that finds no record of a running execution concludes that the store has lost
+        // it. A release deletes the record, so the entry must show first that the execution ended.
         if let Some(in_flight) = &self.in_flight {
             in_flight.state().mark_persisting();
         }
 
         let write = self.claim.finish(disposition);
         let result = self.swap(Expect::HeldBy(self.claim.token), &write).await;
+        // If the swap has failed, the background tasks below retry it, so `drop` must not.
         self.needs_cleanup = false;
 
         // A release is repeated if it failed, or if a delayed claim or renewal could undo it.
@@ -258,8 +264,8 @@ impl ClaimGuard {
         }
     }
 
-    /// Counts and logs a record that the outcome `write` found missing or replaced. Returns whether
-    /// the write took effect.
+    /// Returns whether the `write` of the outcome took effect. Counts and logs the two unusual
+    /// cases: the write recreated a record that the store had lost, or the claim had been replaced.
     fn report_outcome_write(&self, write: &Write, reply: RetriedSwap) -> bool {
         match reply.swapped {
             SwapResult::Applied => true,
@@ -280,6 +286,7 @@ impl ClaimGuard {
     /// Retries `write` in a background task. The key stays in the in-flight table until that task
     /// ends, so that `store_down = "bypass"` does not forward a duplicate request.
     fn persist_in_background(&mut self, write: Write, reservation: Option<Arc<Reservation>>) {
+        // The task keeps the response in memory, so all of it must count towards the budget.
         let reserved_bytes = reservation.as_deref().map_or(0, Reservation::bytes);
         let unreserved_bytes = write.response_size().saturating_sub(reserved_bytes);
         let retry_reservation = self
@@ -288,8 +295,8 @@ impl ClaimGuard {
             .reserve_for_background_write(unreserved_bytes);
 
         let in_flight = self.in_flight.take();
-        let guards = (reservation, retry_reservation, in_flight);
-        persist::retry_in_background(&self.proxy, self.claim.clone(), write, guards);
+        let held_until_done = (reservation, retry_reservation, in_flight);
+        persist::retry_in_background(&self.proxy, self.claim.clone(), write, held_until_done);
     }
 
     async fn swap(&self, expect: Expect, write: &Write) -> Result<RetriedSwap, StoreError> {

@@ -6,23 +6,31 @@
 //! The task, [`Execution::run`], takes these steps:
 //!
 //! 1. `upstream_call` sends the request and reads the response, while the lease is renewed.
-//! 2. `outcome` decides how the claim ends, and what is stored of the response.
-//! 3. Observations that do not affect this request are recorded, and a check of the route's probe
-//!    starts if one is due.
+//! 2. `outcome` decides the [`Disposition`]: whether the claim is completed, released or marked as
+//!    unknown, and what is stored of the response.
+//! 3. The outcome is passed to the *observers*, which are listed below.
 //! 4. The [`ClaimGuard`] stores the outcome.
 //! 5. `recipient` sends the client what it has not received yet.
 //!
 //! The response reaches the client in one of three ways:
 //!
 //! - Normally it is buffered, stored, and then sent.
-//! - If it is slow, `recording` sends it while it is being buffered. Only its end, the *tail*,
-//!   waits for the store.
+//! - It is *slow* if its body is incomplete 100 ms after its head. `recording` then sends it while
+//!   it is being buffered, and only its end waits for the store.
 //! - If it cannot be buffered, the outcome is stored without a body, and `streaming` then forwards
 //!   the body.
 //!
-//! A response is *slow* if its body is incomplete 100 ms after its *head*, the status and headers.
-//! An execution holds two *permits*, which count it towards the route's `max_executions` and
-//! towards `upstream.max_connections`.
+//! The observers look for mistakes in a deployment. They do not affect this request, and each is
+//! optional:
+//!
+//! - `followed` notices a client that retries with a new key.
+//! - `request_hash` notices a client that retries with other credentials.
+//! - `probe_check` tests that the route's probe finds an operation that has succeeded.
+//! - `release_check` tests that the probe does not find an attempt whose claim was released.
+//!
+//! An [`OutcomeCheck`] is not one of them. It only says whether the response could be tested
+//! against all conditions in `outcome.release_if` and `outcome.unknown_if`. If not, even a 200 may
+//! report a failure in its body.
 
 mod outcome;
 mod recipient;
@@ -104,7 +112,8 @@ struct FinishedCall {
     result: UpstreamResult,
     /// How long the call took, without the time spent on recording a slow response.
     upstream_time: Duration,
-    /// The `upstream.max_connections` permit, if the call still has it.
+    /// Counts the call towards `upstream.max_connections`. A slow response that was recorded has
+    /// already given it up.
     upstream_permit: Option<UpstreamPermit>,
 }
 
@@ -135,7 +144,7 @@ pub(super) async fn execute(
     let task = Box::pin(execution.run(guard, request, release_check, sender));
     context.proxy.outcome_tasks.spawn(task);
 
-    // Besides waiting for the answer, this finds out whether the client has disconnected meanwhile.
+    // Besides waiting for the task's answer, this finds out whether the client has disconnected.
     let awaited = client::await_response(&*context.client, receiver).await;
     // The channel closes if the task panics. The guard then cleans up the record.
     let Ok(Answer {
@@ -154,6 +163,7 @@ pub(super) async fn execute(
         Executed::StaleLease => return Ok(Executed::StaleLease),
     };
 
+    // The observer needs to know whether the client missed the response.
     if !awaited.has_client_left
         && let Some(followed) = &operation.followed
     {
@@ -161,9 +171,9 @@ pub(super) async fn execute(
     }
     observe_reply(operation, &reply, outcome_check);
 
-    // A body of unknown length may still be streaming, so it is aborted if the client disconnects.
-    // It may never be stored for replay, so a client that has closed only its sending side gets the
-    // long grace period, `response_timeout`.
+    // A body of unknown length may still be arriving from the upstream. Sending it is aborted if
+    // the client disconnects. A client that has closed only its sending side may still be reading,
+    // and a retry may not get this body, so each frame is awaited for a whole `response_timeout`.
     let body = reply.response.body_mut();
     if body.size_hint().exact().is_none() {
         let stream = std::mem::take(body);
@@ -173,7 +183,8 @@ pub(super) async fn execute(
     Ok(Executed::Reply(reply))
 }
 
-/// Records what `reply` shows about the route's settings, for the report and the log.
+/// Looks for two mistakes in the route's settings: reference or stamp fields that successful
+/// requests lack, and a key that is forwarded to a proxy which may resend the request.
 fn observe_reply(operation: &Operation<'_>, reply: &Reply, outcome_check: OutcomeCheck) {
     let status = reply.response.status();
     if reply.status == IdempotencyStatus::Executed && is_success(status) {
@@ -186,8 +197,9 @@ fn observe_reply(operation: &Operation<'_>, reply: &Reply, outcome_check: Outcom
 /// Returns the text that adds the stamp to the request. Counts a request that is sent without a
 /// stamp although its route has one.
 fn stamp_text(operation: &Operation<'_>, claim: &Claim) -> Option<StampText> {
-    // The claim has the stamp to send, which after a takeover is that of the first attempt.
-    if let Some(insertion) = &operation.insertion
+    // `insertion` says where the stamp goes in this request's body. The stamp itself comes from the
+    // claim, because a takeover must send the stamp of the first attempt.
+    if let Some(insertion) = &operation.stamp_insertion
         && let Some(details) = &claim.details
         && let Some(stamp) = details.stamp
     {
@@ -203,8 +215,7 @@ fn stamp_text(operation: &Operation<'_>, claim: &Claim) -> Option<StampText> {
     None
 }
 
-/// The request data that an execution task needs after its client has disconnected.
-/// [`Operation`] describes the fields that are copied from it.
+/// The task's own copy of the request data, because the task can outlive the [`Operation`].
 struct Execution {
     proxy: Arc<Proxy>,
     config: Arc<ConfigSnapshot>,
@@ -213,11 +224,17 @@ struct Execution {
     parent_span: SpanParent,
     trailer_handling: Trailers,
     inbound: Arc<InboundHead>,
+    /// Stored with the response if the fingerprint ignores the body, to count replays to a request
+    /// with another body.
     body_hash: Option<HeaderValue>,
+    /// The hash of the request's value of the field in `replay.echo`. Stored with the response.
     echo_hash: Option<HeaderValue>,
+    /// Set if the execution is compared with those of other callers.
     request_hash: Option<RequestHash>,
+    /// Set if the request is compared with later ones that have other keys.
     followed: Option<Arc<FollowedRequest>>,
-    /// Set if a check of the route's probe is due. Sending starts it, and dropping cancels it.
+    /// Set if a check of the route's probe is due. Sending it a [`Sample`] of the response starts
+    /// the check, and dropping it cancels the check.
     probe_check: Option<oneshot::Sender<Sample>>,
 }
 
@@ -255,6 +272,7 @@ impl Execution {
         };
         let mut recipient = Recipient::Waiting(sender);
 
+        // 1. Call the upstream.
         let FinishedCall {
             result,
             upstream_time,
@@ -266,21 +284,25 @@ impl Execution {
         };
         failpoint::hit(Point::ResponseRead);
 
+        // 2. Decide how the claim ends.
         let Classified {
             mut disposition,
             outcome_check,
         } = self.classify(&result);
 
+        // 3. Inform the observers. If the store is short of space, also reduce what is stored.
         if let Some(followed) = self.followed.take() {
             followed.record_execution(&disposition, outcome_check);
         }
-        self.start_checks(&result, &disposition, outcome_check, release_check);
+        self.start_probe_or_release_check(&result, &disposition, outcome_check, release_check);
         self.omit_response_if_short_of_space(&mut disposition);
         self.record_for_duplicate_detection(guard.claim(), &disposition, outcome_check);
 
+        // 4. Store the outcome. `status` is `Executed` only if the store has acknowledged it.
         let stores_success = disposition.stores_success();
         let write_started = Instant::now();
-        let status = guard.finish(disposition, result.reservation()).await;
+        let response_memory = result.reservation();
+        let status = guard.finish(disposition, response_memory).await;
         if stores_success && status == IdempotencyStatus::Executed {
             report::count_success(&self.config, &self.route);
         }
@@ -291,6 +313,8 @@ impl Execution {
 
         self.parent_span
             .record_step("finish", write_started, status.as_str());
+
+        // 5. Answer the client.
         let timings = Timings {
             upstream: upstream_time,
             store: write_started.elapsed(),
@@ -306,7 +330,8 @@ impl Execution {
     /// Sends the request and waits for the response.
     ///
     /// If `response_timeout` passes first, this sends the client a 504 and keeps waiting. If the
-    /// response is slow, this records it while streaming it to the client.
+    /// response is slow and completes the operation, this *records* it: it buffers the body while
+    /// sending it to the client. It then also clears `release_check`.
     async fn call_upstream(
         &self,
         guard: &ClaimGuard,
@@ -338,9 +363,9 @@ impl Execution {
         self.record_upstream_metrics(&result, upstream_time);
 
         match result {
-            // A release or an unknown outcome must be stored before the head is sent, since the
-            // client may act on the head at once. Only a response that completes the operation is
-            // therefore streamed while it is recorded.
+            // The reason `Streamed` means that the response is slow. Recording it sends the head
+            // before the outcome is stored, and the client may act on the head at once. That is not
+            // allowed for a release or an unknown outcome, which must be stored first.
             UpstreamResult::Streaming {
                 head,
                 buffer,
@@ -348,9 +373,9 @@ impl Execution {
             } if self.slow_response_completes_operation(&head) => {
                 let deadline = call.body_deadline();
 
-                // A long stream must not hold the request's body or a connection permit. `call` has
-                // both, and the release check has the body too. That check is not needed, because
-                // this response does not release the key.
+                // Recording can take long, so the request's body and the upstream permit are freed
+                // first. `call` holds both. The release check also holds the body, and is not
+                // needed for a response that completes the operation.
                 drop(call);
                 *release_check = None;
 
@@ -375,9 +400,9 @@ impl Execution {
         }
     }
 
-    /// Starts the check that fits the response: that the probe finds a success, or that it does not
-    /// find a released attempt.
-    fn start_checks(
+    /// Starts the probe check after a success, or the release check after a release. A check that
+    /// does not start is dropped.
+    fn start_probe_or_release_check(
         &mut self,
         result: &UpstreamResult,
         disposition: &Disposition,
@@ -392,7 +417,7 @@ impl Execution {
         match disposition {
             Disposition::Complete(_) => {
                 // The probe must find the operation only if it has certainly happened. After a 202
-                // it may still be pending, and a body that was not tested may be a refusal.
+                // it may still be pending, and a body that was not tested may report a failure.
                 let has_happened = head.status.is_success()
                     && head.status != StatusCode::ACCEPTED
                     && outcome_check == OutcomeCheck::Complete;
@@ -500,7 +525,8 @@ mod tests {
         let mut recipient = Recipient::Answered;
         let mut release_check = None;
 
-        // The upstream never responds. Once it has the request, the clock skips to each timeout.
+        // The upstream never responds. Once it has the request, the clock is paused, which makes
+        // tokio skip ahead to each timeout.
         let silent_upstream = async {
             let (peer, _) = fixture.upstream.accept().await.unwrap();
             peer.readable().await.unwrap();

@@ -1,6 +1,7 @@
 //! Asks the upstream who the caller is (`scope = ["forward-auth"]`), on behalf of `identify`. The
 //! lookup sends the client's credentials to `forward_auth.request`, reads the caller's ID from the
-//! response, and caches it briefly.
+//! response, and caches it briefly. The setting `forward_auth.identity` names the header or body
+//! field that holds the ID.
 
 use std::{collections::HashMap, time::Duration};
 

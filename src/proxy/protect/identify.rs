@@ -1,7 +1,8 @@
 //! Determines the caller of a protected request, asking the upstream if necessary.
 //!
 //! A Bearer token is verified if the route's `scope` has a `jwt:` entry. A client certificate was
-//! already verified during the TLS handshake.
+//! already verified during the TLS handshake. If `scope` lists `forward-auth`, the request's
+//! credentials are sent to an endpoint of the upstream, which replies with the caller's ID.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 

@@ -1,8 +1,14 @@
 //! Tracks the executions running in this process and the duplicate requests waiting for them.
 //!
 //! A *waiter* is such a duplicate, and a *local* execution is one in this process. A waiter is
-//! woken as soon as a local execution of its key finishes. If another instance holds the claim, the
-//! waiter polls the store with backoff instead.
+//! woken as soon as a local execution of its record finishes or loses its claim. If another
+//! instance holds the claim, the waiter polls the store with backoff instead.
+//!
+//! The [`InFlightTable`] has one entry for each record that has a local execution or a waiter:
+//!
+//! - An execution is listed there until its [`InFlightGuard`] is dropped. Other requests follow it
+//!   through its [`InFlightState`].
+//! - A waiter is counted there until its [`Waiter`] is dropped.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -27,7 +33,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(800);
 #[derive(Debug, Default)]
 pub(crate) struct InFlightTable {
     records: Mutex<HashMap<RecordId, RecordEntry>>,
-    /// The number of waiters on all keys. It is modified only while `records` is locked.
+    /// The number of waiters on all records. It is modified only while `records` is locked.
     waiting: AtomicUsize,
 }
 
@@ -36,7 +42,7 @@ pub(crate) struct InFlightTable {
 struct RecordEntry {
     /// Wakes the waiters when an execution ends or loses its claim. Created when the first waiter
     /// is added.
-    finished: Option<watch::Sender<()>>,
+    wakeup: Option<watch::Sender<()>>,
     /// There is more than one only if an earlier execution's claim was taken over or released.
     executions: Vec<Arc<InFlightState>>,
     /// The number of waiters.
@@ -49,7 +55,7 @@ struct RecordEntry {
 pub(super) struct Waiter<'a> {
     table: &'a InFlightTable,
     record_id: RecordId,
-    finished: watch::Receiver<()>,
+    wakeup: watch::Receiver<()>,
     poll_interval: Duration,
 }
 
@@ -68,10 +74,10 @@ impl InFlightGuard {
         &self.state
     }
 
-    /// Records that the claim was replaced or deleted in the store, and wakes waiters so that they
-    /// read the record again.
+    /// Notes that the claim was replaced or deleted in the store, and wakes the waiters so that
+    /// they read the record again.
     pub(super) fn mark_claim_lost(&self) {
-        self.state.advance_to_claim_lost();
+        self.state.advance_to(Stage::ClaimLost);
         self.table.update(self.record_id, RecordEntry::wake);
     }
 }
@@ -104,6 +110,7 @@ impl InFlightTable {
 
         let entry = records.entry(record_id).or_default();
         if entry.waiting >= max_per_key {
+            // With a limit of zero, this call may just have created the entry.
             if entry.is_unused() {
                 records.remove(&record_id);
             }
@@ -113,19 +120,19 @@ impl InFlightTable {
         entry.waiting += 1;
         self.waiting.fetch_add(1, Relaxed);
 
-        let finished = entry
-            .finished
+        let wakeup = entry
+            .wakeup
             .get_or_insert_with(|| watch::Sender::new(()))
             .subscribe();
         Some(Waiter {
             table: self,
             record_id,
-            finished,
+            wakeup,
             poll_interval: MIN_POLL_INTERVAL,
         })
     }
 
-    /// Returns the number of waiters on all keys.
+    /// Returns the number of waiters on all records.
     pub(crate) fn waiters(&self) -> usize {
         self.waiting.load(Relaxed)
     }
@@ -133,9 +140,9 @@ impl InFlightTable {
     /// Registers an execution. Earlier executions of the record are marked as having lost their
     /// claim.
     ///
-    /// Returns `None` for a new claim if another local execution still holds one. The store granted
-    /// the new claim because it had no record, so it may have lost that of the running execution.
-    /// Executing again could then be a duplicate.
+    /// Returns `None` if `kind` is `New` although a local execution still holds a claim. The store
+    /// had no record, so it may have lost the running execution's. The caller must not execute,
+    /// because that could be a duplicate.
     pub(super) fn register(
         self: &Arc<Self>,
         record_id: RecordId,
@@ -149,7 +156,7 @@ impl InFlightTable {
 
         // The store has just granted this claim, so no earlier execution can still hold one.
         for earlier in &entry.executions {
-            earlier.advance_to_claim_lost();
+            earlier.advance_to(Stage::ClaimLost);
         }
 
         let state = Arc::new(InFlightState::new());
@@ -204,8 +211,8 @@ impl RecordEntry {
     }
 
     fn wake(&mut self) {
-        if let Some(finished) = &self.finished {
-            finished.send_replace(());
+        if let Some(wakeup) = &self.wakeup {
+            wakeup.send_replace(());
         }
     }
 
@@ -215,8 +222,8 @@ impl RecordEntry {
 }
 
 impl Waiter<'_> {
-    /// Waits up to `timeout` until a local execution finishes. If no local execution holds the
-    /// claim, also returns when the next store poll is due.
+    /// Waits up to `timeout` until a local execution finishes or loses its claim. If no local
+    /// execution holds the claim, also returns when the next store poll is due.
     pub(super) async fn changed(&mut self, timeout: Duration) {
         let is_held_locally = self.table.holder(&self.record_id).is_some();
         let max_wait = if is_held_locally {
@@ -227,7 +234,7 @@ impl Waiter<'_> {
         self.poll_interval = (self.poll_interval * 2).min(MAX_POLL_INTERVAL);
 
         // The channel cannot close, because the table keeps the sender while this waiter exists.
-        let _ = tokio::time::timeout(max_wait, self.finished.changed()).await;
+        let _ = tokio::time::timeout(max_wait, self.wakeup.changed()).await;
     }
 }
 
@@ -258,7 +265,8 @@ impl Drop for InFlightGuard {
 enum Stage {
     /// The upstream call is running and the lease is being renewed.
     Executing,
-    /// The outcome is being written. The record may be absent because the claim was just released.
+    /// The outcome is being written. If that write releases the claim, the record may already be
+    /// gone from the store.
     Persisting,
     /// Another request or an operator has replaced or deleted the claim.
     ClaimLost,
@@ -326,11 +334,6 @@ impl InFlightState {
         self.progress.send_modify(|progress| progress.renewals += 1);
     }
 
-    /// Changes only the stage. `InFlightGuard::mark_claim_lost` also wakes the waiters.
-    pub(super) fn advance_to_claim_lost(&self) {
-        self.advance_to(Stage::ClaimLost);
-    }
-
     /// Records that the upstream call has ended. Call this before writing the outcome, since that
     /// write may delete the record.
     pub(super) fn mark_persisting(&self) {
@@ -358,7 +361,7 @@ impl InFlightState {
         self.renewal_requested.notify_one();
 
         let mut progress = self.progress.subscribe();
-        let acknowledged = progress.wait_for(|current| match current.stage {
+        let reply_or_end = progress.wait_for(|current| match current.stage {
             Stage::Executing => current.renewals > renewals_before,
             // The lease is no longer renewed, so the wait lasts until the outcome is written.
             Stage::Persisting => false,
@@ -366,7 +369,7 @@ impl InFlightState {
         });
 
         // A timeout needs no handling, because the caller reads the record again either way.
-        let _ = tokio::time::timeout(max_wait, acknowledged).await;
+        let _ = tokio::time::timeout(max_wait, reply_or_end).await;
     }
 }
 
@@ -433,7 +436,7 @@ mod tests {
     async fn lost_claim_falls_back_to_polling() {
         let table = Arc::new(InFlightTable::default());
         let execution = table.register(ID, ClaimKind::New).unwrap();
-        execution.state().advance_to_claim_lost();
+        execution.state().advance_to(Stage::ClaimLost);
         let mut waiter = only_waiter(&table);
 
         let waited = time_one_wait(&mut waiter).await;
@@ -527,7 +530,7 @@ mod tests {
 
         // An execution that has lost its claim does not prevent a new one.
         let lost = table.register(OTHER_ID, ClaimKind::New).unwrap();
-        lost.state().advance_to_claim_lost();
+        lost.state().advance_to(Stage::ClaimLost);
         assert!(table.holder(&OTHER_ID).is_none());
         assert!(table.register(OTHER_ID, ClaimKind::New).is_some());
 
@@ -575,7 +578,7 @@ mod tests {
         assert!(!persisting.holds_claim());
 
         let lost = InFlightState::new();
-        lost.advance_to_claim_lost();
+        lost.advance_to(Stage::ClaimLost);
         lost.renew_now(TIMEOUT).await;
         assert_eq!(started.elapsed(), Duration::ZERO);
         assert!(!lost.holds_claim());

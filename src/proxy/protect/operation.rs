@@ -35,7 +35,8 @@ use crate::{
 /// short prefix of the record that a listing reads.
 const MAX_METHOD_LEN: usize = 64;
 
-/// The length of [`Operation::body_hash`] before it is encoded. It is only used for a metric.
+/// The length of [`Operation::body_hash`] before hex encoding. It can be short, because a collision
+/// affects no response.
 const BODY_HASH_BYTES: usize = 4;
 
 /// A protected request whose body has been read completely.
@@ -48,18 +49,22 @@ pub(super) struct Operation<'a> {
     /// What a claim for this request stores.
     pub(super) claim_request: ClaimRequest,
     pub(super) body: Bytes,
-    /// Set if the fingerprint ignores the body. It is stored with the response, to count replays to
-    /// a different body.
+    /// A short hash that covers the body, if the fingerprint ignores the body. It is stored as a
+    /// header of the response, so that a metric can count retries whose body differs.
     pub(super) body_hash: Option<HeaderValue>,
     /// The request's value of the field in `replay.echo`, such as a JSON-RPC `id`, if it has a
     /// usable one. A replay puts this value into the stored response.
     pub(super) echo: Option<Box<Echo>>,
-    /// How to add the stamp, if the route has one and this request can carry it.
-    pub(super) insertion: Option<Insertion>,
-    /// Set if the execution is compared with those of other callers, to notice a retry whose
-    /// credentials have changed.
+    /// The edit that adds the stamp to the body, if the route has a `stamp` and this request can
+    /// carry it. The stamp itself is in `claim_request.details`.
+    pub(super) stamp_insertion: Option<Insertion>,
+    /// A hash of the key and the fingerprint, without the caller. If two callers execute the same
+    /// hash, one client may have retried with new credentials, which is counted and logged. This is
+    /// `None` if that cannot be inferred. It is unrelated to the key source `request-hash`.
     pub(super) request_hash: Option<RequestHash>,
-    /// Set if the request is compared with later ones, to notice a retry that has a new key.
+    /// Records how the execution ends and whether the client gets the response, so that the report
+    /// can show clients that retry with a new key. This is `None` if the request is not compared
+    /// with later ones.
     pub(super) followed: Option<Arc<FollowedRequest>>,
 }
 
@@ -68,9 +73,10 @@ impl<'a> Operation<'a> {
     /// need. Does not access the store.
     ///
     /// The steps that only some routes need are boxed, so that their state does not enlarge the
-    /// future of every request.
+    /// future of every request. Steps that parse a large body run on the blocking thread pool,
+    /// which is why they are async and clone their inputs.
     ///
-    /// `buffered` is the body, if it was already read to find the key.
+    /// `buffered` is the body, if it was already read to find the route or the key.
     pub(super) async fn read(
         context: &'a RequestContext,
         route: &'a Arc<Route>,
@@ -101,7 +107,7 @@ impl<'a> Operation<'a> {
         } else {
             None
         };
-        let (stamp, insertion) = prepared_stamp.unzip();
+        let (stamp, stamp_insertion) = prepared_stamp.unzip();
 
         let fingerprint = fingerprint(context, &policy.fingerprint, &body).await;
         let caller_tag = caller.tag_for(key, &policy.scope, &context.inbound.parts.headers);
@@ -114,8 +120,8 @@ impl<'a> Operation<'a> {
             details: Some(collect_details(context, route, key, &body, stamp, access).await),
             lease: policy.lease,
             retention: policy.retention,
-            // The completed record of a `request-hash` key is kept for this long, instead of for
-            // `retention`.
+            // With the key source `request-hash`, the key is derived from the request's content.
+            // Its completed record is kept for this long, instead of for `retention`.
             window: key.window(&policy.key),
         };
 
@@ -132,10 +138,8 @@ impl<'a> Operation<'a> {
             None
         };
 
-        let request_hash =
-            proxy
-                .recent_executions
-                .hash(route, caller, key, claim_request.fingerprint);
+        let executions = &proxy.recent_executions;
+        let request_hash = executions.hash(route, caller, key, claim_request.fingerprint);
         let followed = FollowedRequest::begin(&context.config, route, caller, key, &claim_request);
 
         Ok(Self {
@@ -147,7 +151,7 @@ impl<'a> Operation<'a> {
             body,
             body_hash,
             echo,
-            insertion,
+            stamp_insertion,
             request_hash,
             followed: followed.map(Arc::new),
         })
@@ -158,12 +162,16 @@ impl<'a> Operation<'a> {
         self.context.config.route_metrics(self.route)
     }
 
-    /// Counts whether this request had the reference and stamp fields that its route configures,
-    /// for the report. Call this only after a success, because a request that the upstream refuses
-    /// may come from anyone and need not have them.
+    /// Counts whether this request had the fields that its route names in `reference` and `stamp`.
+    /// The report warns about a field that no request has, because the setting is probably wrong.
+    ///
+    /// Call this only after a 2xx or 3xx, because a request that the upstream refuses may come from
+    /// anyone. Even such a response can be a refusal, such as a redirect to a login page, and
+    /// `acceptance` says whether this one may be.
     pub(super) fn count_fields(&self, acceptance: Acceptance) {
         let may_be_refusal = acceptance == Acceptance::Doubtful;
         let tally = &self.metrics().tally;
+        // This omits the fields inherited from `[defaults]`, which may be meant for other routes.
         let own_fields = &self.route.own_fields;
 
         let details = self.claim_request.details.as_deref();
@@ -175,9 +183,8 @@ impl<'a> Operation<'a> {
         }
 
         if let Some(field) = &own_fields.stamp {
-            tally
-                .stamps
-                .record(field, self.insertion.is_some(), may_be_refusal);
+            let is_stamped = self.stamp_insertion.is_some();
+            tally.stamps.record(field, is_stamped, may_be_refusal);
         }
     }
 
@@ -262,7 +269,8 @@ async fn collect_details(
     })
 }
 
-/// Returns a new stamp and the edit that adds it, unless the request must be forwarded unchanged.
+/// Returns a new stamp and the edit that adds it to the body, or `None` if it cannot be added. The
+/// request is then forwarded without a stamp.
 async fn prepare_stamp(
     context: &RequestContext,
     route: &Route,
@@ -304,7 +312,7 @@ async fn find_echo(
     };
 
     let found = blocking::run_for_body(body.len(), find).await;
-    found.map_err(|_| Rejection::Draining)
+    found.map_err(|_shutting_down| Rejection::Draining)
 }
 
 /// Returns a short hash of the request that includes its body, for a route whose fingerprint does

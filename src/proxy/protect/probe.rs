@@ -2,14 +2,15 @@
 //!
 //! A probe is a GET request whose response shows whether the operation was executed:
 //!
-//! - If it was, that response is stored and replayed, provided that the control does not get the
-//!   same verdict.
-//! - If it was not, the retry claims the key and is executed, provided that `probe.settle` has
-//!   passed and the probe has passed its [`check`].
-//!
-//! `probe.settle` is how long the outcome must have been unknown. Until then, the upstream may
-//! still be processing the first request. This file checks only that it is set. The state machine
-//! in `protocol::acquire` checks that it has passed.
+//! - If it was, that response is stored and replayed. First, the *control* repeats the probe for an
+//!   operation that does not exist. If that also says "executed", the probe is inconclusive.
+//! - If it was not, the retry claims the key and is executed, on two conditions:
+//!   1. The outcome has been unknown for `probe.settle`. Until then, the upstream may still be
+//!      processing the first request. This file requires only that the setting is present. The
+//!      state machine in `protocol::acquire` compares the times.
+//!   2. The route's probe has passed its *checks*, unless `probe.verify = false`. A [`check`]
+//!      probes for an operation that has just executed, and must find it.
+//! - If the probe is *inconclusive*, the outcome remains unknown.
 //!
 //! A probe holds no claim, so a crash during it leaves the record unchanged.
 
@@ -45,12 +46,16 @@ use crate::runtime::{boot_time::BootTime, shutdown::Phase};
 pub(super) struct ProbeResult<'a> {
     /// What to report to the state machine.
     pub(super) event: Event,
-    /// Set if this request sent the probe. Hold it until the store reflects the probe's result.
+    /// Set if this request sent the probe. Other requests for the record wait until it is dropped,
+    /// so hold it until the probe's result is in the store.
     pub(super) guard: Option<ProbeGuard<'a>>,
 }
 
-/// Probes the upstream, or waits for another request's probe of the same record. `read_started` is
-/// when this request began its latest read of the record.
+/// Probes the upstream, or waits for another request's probe of the same record. A process sends
+/// only one probe per record at a time.
+///
+/// `attempt` describes the request that created the record, which is the one to look for.
+/// `read_started` is when this request began its latest read of the record.
 pub(super) async fn probe<'a>(
     operation: &Operation<'a>,
     attempt: FirstAttempt,
@@ -72,7 +77,9 @@ pub(super) async fn probe<'a>(
                 guard: Some(guard),
             };
         }
+        // Another request is probing. If its probe is inconclusive, the record stays as it is.
         Turn::Taken(other_probe) => other_probe.ends_inconclusive().await,
+        // Another request's probe has ended since `read_started`, and may have changed the record.
         Turn::StaleRead => false,
     };
 
@@ -85,7 +92,8 @@ pub(super) async fn probe<'a>(
     ProbeResult { event, guard: None }
 }
 
-/// Sends the probe, and logs why it leaves the outcome unknown.
+/// Sends the probe, and converts its result for the state machine. Gives up when `shutdown_grace`
+/// expires.
 async fn send_probe(
     operation: &Operation<'_>,
     plan: &ProbePlan,
@@ -112,6 +120,7 @@ async fn send_probe(
                 ProbeOutcome::Inconclusive
             }
         },
+        // The runtime is shutting down.
         Ok(None) => ProbeOutcome::Inconclusive,
         Err(Failure::Overloaded(limit)) => ProbeOutcome::Overloaded(limit),
         Err(error @ (Failure::Inconclusive(_) | Failure::UnreadableReplay { .. })) => {
@@ -124,8 +133,8 @@ async fn send_probe(
     }
 }
 
-/// Waits for one of the `upstream.max_connections` permits, runs the probe, and records its
-/// control. Returns `Ok(None)` if the runtime is shutting down.
+/// Waits for one of the `upstream.max_connections` permits, and runs the probe. Returns `Ok(None)`
+/// if the runtime is shutting down.
 async fn find_proof(
     operation: &Operation<'_>,
     attempt: FirstAttempt,
@@ -134,6 +143,7 @@ async fn find_proof(
     let proxy = &context.proxy;
     let config = &context.config;
 
+    // The subject has the values that identify the operation, such as `{key}` in `probe.path`.
     let Some(subject) = read_subject(operation, attempt).await else {
         return Ok(None);
     };
@@ -146,6 +156,7 @@ async fn find_proof(
 
     let inbound = &context.inbound;
     let probed = run_for_client(proxy, config, inbound, route, subject, Some(&permit)).await;
+    // `probed.outcome` already reflects the control. This keeps it for the report and the metrics.
     check::record_control(proxy, config, route, probed.control);
 
     probed.outcome.map(Some)
@@ -157,6 +168,7 @@ fn reason_not_to_execute(operation: &Operation<'_>, plan: &ProbePlan) -> Option<
     if plan.settle.is_none() {
         return Some("probe.settle is not set");
     }
+    // With `probe.verify = false` there are no checks, and the probe is trusted.
     if !plan.verify {
         return None;
     }

@@ -3,6 +3,9 @@
 //! A replay skips the upstream's own authentication, so a revoked credential could still read a
 //! stored response. The check sends the caller's credentials to a configured endpoint first. Only a
 //! 2xx response allows the replay.
+//!
+//! A stored header whose name starts with `oncegate.` holds oncegate's own data about the executed
+//! request, such as its trace or a hash of its body.
 
 use http::StatusCode;
 use oncegate_core::{
@@ -67,7 +70,8 @@ pub(super) async fn replay(
     let proxy = &context.proxy;
     if let Some(echo) = &operation.echo {
         // The client expects the response to repeat a value of its request, such as a JSON-RPC `id`
-        // (`replay.echo`). `apply` writes this retry's value into the stored body.
+        // (`replay.echo`). `apply` writes this retry's value into `stored`. The hash shows whether
+        // the executed request had the same value.
         let hash = echo.hash(&proxy.hash_key);
         Box::pin(reply::echo::apply(&mut stored, echo, &hash, &proxy.memory)).await?;
     }
@@ -75,14 +79,17 @@ pub(super) async fn replay(
     count_other_body(operation, &stored);
 
     // If this client does not accept the stored `Content-Encoding`, the body is taken out of
-    // `stored` and decoded. A body that cannot be decoded is replayed as stored.
-    let decoded = match content_coding::to_remove(&stored.headers, &context.inbound.parts.headers) {
+    // `stored`, decoded, and attached to the response below. A body that cannot be decoded stays in
+    // `stored`, and is replayed as it is.
+    let request_headers = &context.inbound.parts.headers;
+    let unaccepted_coding = content_coding::to_remove(&stored.headers, request_headers);
+    let decoded = match unaccepted_coding {
         Some(coding) => Box::pin(DecodedBody::take(&mut stored, coding, &proxy.memory)).await?,
         None => None,
     };
 
-    // `reply::replay` returns `None` if the record lacks the status or the body. Such a record is
-    // normally rejected before this point.
+    // `reply::replay` returns `None` if the record lacks the status or the body. This is only a
+    // safeguard, because `acquire` rejects a retry that finds such a record.
     let trailer_handling = operation.trailer_handling();
     let Some(mut response) = reply::replay(stored, &route.policy.replay, trailer_handling) else {
         let rejection = Rejection::ResponseNotStored {
@@ -133,11 +140,14 @@ fn count_status(operation: &Operation<'_>, status: StatusCode) {
         operation.metrics().record(RouteEvent::ReplayedServerError);
     }
 
+    // This includes a redirect, which is how a server answers a form that it has accepted.
     if is_success(status) {
         report::count_success(&operation.context.config, operation.route);
 
-        // The record does not say whether the conditions on the body could be tested, so they count
-        // as untested.
+        // The report also shows whether requests that the upstream accepted have the route's
+        // reference and stamp fields. Even a 200 can be a refusal, which `outcome.release_if` or
+        // `outcome.unknown_if` may recognize by its body. The record does not say whether the body
+        // was tested, so it counts as untested.
         let outcome_check = OutcomeCheck::without_body(&operation.route.policy);
         operation.count_fields(Acceptance::of(status, outcome_check));
     }
@@ -173,7 +183,8 @@ async fn authorize(
     Ok(Authorization::Granted)
 }
 
-/// Returns the error for the client, and logs a failure for which the endpoint may be to blame.
+/// Returns the error for the client. Also logs the failure, unless its cause is in this instance:
+/// the connection limit, or a shutdown (`Draining`).
 fn report_failure(endpoint: &AuthorizeRequest, error: &AuthError) -> ProxyError {
     let for_client = match error {
         AuthError::Overloaded => return Overload::UpstreamConnections.into(),

@@ -3,7 +3,10 @@
 //!
 //! The body is decoded twice. The first pass only measures it, so that a corrupt or oversized body
 //! is detected before any header is sent and can be replayed as stored. The second pass streams it
-//! to the client.
+//! to the client. [`to_remove`] says whether to decode, and [`DecodedBody`] does it.
+//!
+//! Two functions decode a body into memory instead, for code that needs its content:
+//! [`decode_small`] and [`decode_stored`].
 
 use std::{
     io::{self, Read},
@@ -109,8 +112,9 @@ fn stored_list(stored: &HeaderList, wanted: HeaderName) -> impl Iterator<Item = 
         .flat_map(|(_, value)| list_members(value))
 }
 
-/// Returns the decoded content of a new response, for `outcome` conditions, or `None` if it cannot
-/// be decoded. Decoding runs on the calling thread, so it fails beyond 64 KiB.
+/// Returns the decoded content of a response, for example to test the route's `outcome` conditions,
+/// or `None` if it cannot be decoded. Decoding runs on the calling thread, so it fails beyond
+/// 64 KiB.
 pub(crate) fn decode_small(headers: &HeaderMap, body: &Bytes) -> Option<Bytes> {
     let mut names = list(headers, header::CONTENT_ENCODING);
     let Some(name) = names.next() else {
@@ -319,7 +323,8 @@ impl DecodedBody {
 /// # Errors
 /// Fails if `encoded` is corrupt, or decodes to more than [`MAX_DECODED_BYTES`].
 async fn measure(coding: Coding, encoded: Bytes) -> io::Result<u64> {
-    // The decoder is created after the wait for a permit, because its buffers are not counted yet.
+    // The decoder's buffers are outside the memory budget, so it is created inside the closure,
+    // which runs only with a permit of `MEASURING`.
     let count = move || {
         let mut decoder = coding.decoder(encoded).take(MAX_DECODED_BYTES + 1);
         io::copy(&mut decoder, &mut io::sink())

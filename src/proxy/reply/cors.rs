@@ -2,9 +2,15 @@
 //! responses (Fetch §3.2).
 //!
 //! A *preflight* is the OPTIONS request with which a browser asks whether it may send the real
-//! request. The upstream remains responsible for the CORS headers of its responses, and for
-//! approving preflights. The proxy hides the key headers from a preflight, and adds them to the
-//! allowed headers if the upstream approves it.
+//! request. The *key headers* are the request headers that only the proxy needs to know, such as
+//! `Idempotency-Key`.
+//!
+//! The upstream remains responsible for approving preflights, and for the CORS headers of its
+//! responses. The proxy does three things:
+//!
+//! - It hides the key headers from a preflight, and adds them to the upstream's approval.
+//! - It approves such a preflight itself if it would otherwise answer with its own 5xx.
+//! - It adds CORS headers to its own errors, to replays and to denials.
 
 use bytes::Bytes;
 use http::{
@@ -49,6 +55,8 @@ pub(crate) struct CorsRequest {
     /// The request's `Origin`, if it is in `allow_origins`.
     origin: Option<HeaderValue>,
     allow_credentials: bool,
+    /// `None` for any request that is not a [`Preflight`], including a preflight without key
+    /// headers.
     preflight: Option<Preflight>,
 }
 
@@ -79,8 +87,9 @@ impl CorsRequest {
         // The proxy's own error responses have no CORS headers from the upstream.
         let is_own_error = response.extensions().get::<IsProblem>().is_some();
 
-        // After a failed preflight the browser would not send the request, and the script would get
-        // a network error instead of the problem document.
+        // The upstream is down, for example. If the preflight failed, the script would see only a
+        // network error. After an approval, the browser sends the real request, and the script can
+        // read the problem document that it gets.
         if let Some(preflight) = &self.preflight
             && is_own_error
             && response.status().is_server_error()
@@ -115,6 +124,7 @@ impl CorsRequest {
 
     /// Lets scripts on the request's origin read a response, if that origin is allowed.
     fn allow_origin(&self, headers: &mut HeaderMap) {
+        // Caches need `Vary` even if this origin is not allowed, because another one may be.
         let varies_by_origin = list(headers, VARY).any(|name| name.eq_ignore_ascii_case(b"origin"));
         if !varies_by_origin {
             extend_list(headers, VARY, "Origin");
@@ -133,10 +143,12 @@ impl CorsRequest {
             let allowed = HeaderValue::from_static("true");
             let _ = headers.try_insert(ACCESS_CONTROL_ALLOW_CREDENTIALS, allowed);
         } else if !was_already_allowed {
-            // If the upstream allowed credentials, it did not do so for this origin.
+            // A replay may have this header from a response to another origin. Keeping it would
+            // extend the upstream's permission to this one.
             headers.remove(ACCESS_CONTROL_ALLOW_CREDENTIALS);
         }
 
+        // A script can read these headers only if they are listed.
         let exposed = "Retry-After, WWW-Authenticate";
         extend_list(headers, ACCESS_CONTROL_EXPOSE_HEADERS, exposed);
     }
@@ -186,7 +198,7 @@ impl Preflight {
     }
 
     /// Returns an approval that the browser must not cache, so that the upstream decides again once
-    /// it responds.
+    /// it responds. [`CorsRequest::apply`] adds the origin and the key headers to it.
     fn temporary_approval(&self) -> Response<Body> {
         let mut response = Response::new(body::full(Bytes::new()));
         *response.status_mut() = StatusCode::NO_CONTENT;
@@ -215,9 +227,10 @@ fn allowed_origin<'a>(settings: &Settings, headers: &'a HeaderMap) -> Option<&'a
     if is_allowed { Some(origin) } else { None }
 }
 
-/// Returns whether the response is a replay, or a denial by `forward_auth` or `replay.authorize`.
-/// The upstream produced those without receiving this request's `Origin`, so it could not add the
-/// right CORS headers.
+/// Returns whether the response is a replay or a *denial*: the upstream's refusal of an
+/// authorization request (`forward_auth` or `replay.authorize`), which is passed on as
+/// `not-executed`. The upstream produced both without receiving this request's `Origin`, so it
+/// could not add the right CORS headers.
 fn is_replay_or_denial(headers: &HeaderMap) -> bool {
     headers.get(STATUS_HEADER).is_some_and(|status| {
         status == IdempotencyStatus::Replayed.as_str()

@@ -34,7 +34,8 @@ pub(crate) async fn apply(
     echo_hash: &HeaderValue,
     budget: &MemoryBudget,
 ) -> Result<(), Rejection> {
-    // A response from a probe or an operator has no hash, because it answered no client's request.
+    // The first request's hash is stored among the response's headers. A response from a probe or
+    // an operator has none, because it answered no client's request.
     let was_sent_for_this_value = stored
         .headers
         .iter()
@@ -74,7 +75,7 @@ async fn rewrite(
         Rewrite::Impossible => return Err(not_replayable),
     };
 
-    // A browser might render a response of another type, so the value must not add markup to it.
+    // A browser might render a response that is not JSON, so the value must not add markup to it.
     let value = if is_labelled_as_json(&stored.headers) {
         echo.as_written()
     } else {
@@ -135,7 +136,8 @@ async fn replace(
     copied.map_err(|_| Rejection::Draining)
 }
 
-/// Removes the headers or trailers that describe the stored bytes.
+/// Removes the headers or trailers that no longer fit the decoded and rewritten body: its `ETag`,
+/// encoding, length and digests.
 fn remove_stale_headers(headers: &mut HeaderList) {
     headers.retain(|(name, _)| {
         name != header::ETAG && !content_coding::ENCODED_ONLY.contains(&name.as_str())

@@ -29,24 +29,22 @@ use crate::{
 /// An error response, before serialization.
 ///
 /// [`Self::into_response`] ignores `idempotency_status` and `close`, because their effect depends
-/// on the request. Its caller must read them first.
+/// on the request. Its caller must apply them, as `proxy::error::problem_reply` does.
 #[derive(Clone, Debug)]
 pub(crate) struct Problem {
     status: StatusCode,
     pub(crate) kind: ProblemType,
     title: &'static str,
     detail: Cow<'static, str>,
-    /// The value of the `Idempotency-Status` header. `error::problem_reply` copies it into the
-    /// reply. `service` then adds the header, unless the request is passed through or seems to be
-    /// unprotected.
+    /// The value of the `Idempotency-Status` header, if the response gets that header.
     pub(crate) idempotency_status: IdempotencyStatus,
     /// Headers that only some problems have, such as `Retry-After`.
     headers: HeaderList,
     /// The extension members of the document (RFC 9457 §3.2), such as `record_id`.
     members: Map<String, Value>,
     /// Whether to close the connection, instead of reading the rest of the request's body.
-    /// `error::problem_reply` and `passthrough::problem_response` apply this: on HTTP/1 they add
-    /// `Connection: close`. The former omits that header if the body has been read to its end.
+    /// It applies only to HTTP/1, where the response then gets `Connection: close` if part of the
+    /// body may be unread.
     pub(crate) close: bool,
 }
 
@@ -65,7 +63,7 @@ struct Document<'a> {
 }
 
 /// A response extension that distinguishes the proxy's problem documents from the upstream's.
-/// `cors` reads it, because the proxy's own responses have no CORS headers from the upstream.
+/// The `cors` module needs it, because the upstream has added no CORS headers to such a response.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct IsProblem;
 
@@ -260,7 +258,7 @@ impl Problem {
     fn overloaded(overload: Overload) -> Self {
         let problem = Self::unavailable(ProblemType::Overloaded, detail::overloaded(overload));
 
-        // Draining the rest of the upload would keep its read buffer allocated.
+        // Memory is short, and reading the rest of the body would keep a read buffer allocated.
         if overload == Overload::BodyMemory {
             return problem.closing_connection();
         }

@@ -1,8 +1,15 @@
-//! What traffic has shown about whether one route protects anything, under its current settings.
+//! Collects what traffic has shown about one route under its current settings, for the report.
 //!
-//! One *success*, a stored or replayed 2xx or 3xx, shows that it does. Until then, the route
-//! collects *arrivals*: counts of what its requests were and how they ended, from which the report
-//! explains why there has been no success.
+//! One *success*, a stored or replayed 2xx or 3xx, shows that the route works. Until then, its
+//! requests are counted as *arrivals*, from which the report explains why there has been none.
+//!
+//! A route that works can still leave some requests unprotected, so two mistakes are counted even
+//! after a success:
+//!
+//! - An *unread key*: a client sends, for example, `X-Idempotency-Key`, but the route reads only
+//!   `Idempotency-Key`. The report calls this an ignored key.
+//! - An *unprotected method*: a client sends a key with, for example, a `DELETE`, but the route
+//!   protects only `POST`.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
@@ -15,8 +22,8 @@ use crate::report::{
     KEY_IGNORED_REMEDY, RouteReport, Shown, requests,
 };
 
-/// The evidence for one route. Its size is bounded. After the first success, only `ignored_keys`,
-/// `doubtful_keys` and `unprotected_methods` are still updated.
+/// The evidence for one route. Its size is bounded, because an [`Examples`] keeps only a count and
+/// a few values.
 #[derive(Debug, Default)]
 pub(crate) struct Evidence {
     /// Whether a request with a key has got a stored or replayed 2xx or 3xx.
@@ -26,10 +33,9 @@ pub(crate) struct Evidence {
     without_key: AtomicU64,
     /// What has arrived before the first success.
     arrivals: Mutex<Arrivals>,
-    /// The names of headers that seem to carry a key, but that the route does not read. Only
-    /// requests that the API accepted are counted.
-    ignored_keys: Mutex<Examples>,
-    /// The same for requests whose 2xx could not be read, and so may be a refusal.
+    /// The header names of unread keys, in requests that the upstream accepted.
+    unread_keys: Mutex<Examples>,
+    /// The header names of unread keys, in requests that the upstream may or may not have accepted.
     doubtful_keys: Mutex<Examples>,
     /// The unsafe methods of requests that had a key header, but that no route protects.
     unprotected_methods: Mutex<Examples>,
@@ -55,7 +61,8 @@ impl Evidence {
         }
     }
 
-    /// Records a request without a key. `unread_header` is a header in which it seems to have one.
+    /// Records a request in which the route found no key. `unread_header` is the name of the header
+    /// with its unread key, if it has one.
     pub(in crate::proxy) fn record_without_key(&self, unread_header: Option<&HeaderName>) {
         if self.has_success() {
             return;
@@ -76,7 +83,7 @@ impl Evidence {
     }
 
     /// Records a request with a key that was forwarded, and stored no success. `status` is `None`
-    /// if there was no response, and `result` is a word such as `released`.
+    /// if there was no response. `result` says what became of the request, such as `released`.
     pub(in crate::proxy) fn record_failure(&self, status: Option<StatusCode>, result: &str) {
         self.record_arrival(|arrivals| {
             let response = match &status {
@@ -87,8 +94,10 @@ impl Evidence {
         });
     }
 
-    /// Records the response to a request without a key that seems to have had one in `header`. Only
-    /// a 2xx counts, so that a stranger whom the API refuses cannot cause a problem.
+    /// Records that a request with an unread key in `header` was answered with `status`.
+    ///
+    /// Only a 2xx counts. Otherwise, anyone could make the report show a problem, by sending
+    /// requests that the upstream refuses.
     pub(in crate::proxy) fn record_unread_key(
         &self,
         route: &Route,
@@ -99,11 +108,11 @@ impl Evidence {
             return;
         }
 
-        let mut ignored = self.ignored_keys.lock();
-        ignored.add(header.as_str());
+        let mut unread = self.unread_keys.lock();
+        unread.add(header.as_str());
 
-        // The warning is logged once, when the count becomes a problem.
-        if ignored.count() == IGNORED_KEYS_FOR_PROBLEM {
+        // The warning is logged once, at the count from which the report shows a problem.
+        if unread.count() == IGNORED_KEYS_FOR_PROBLEM {
             tracing::warn!(
                 target: KEY_IGNORED_LOG_TARGET, route = %route.name,
                 mode = route.policy.mode.as_str(),
@@ -114,7 +123,10 @@ impl Evidence {
         }
     }
 
-    /// Like [`record_unread_key`](Self::record_unread_key), for a 2xx that may be a refusal.
+    /// Records a request with an unread key in `header`, whose 2xx had a body that could not be
+    /// tested against `outcome.release_if` and `outcome.unknown_if`.
+    ///
+    /// Some APIs refuse a request in the body of a 200, so the report shows only a note for this.
     pub(super) fn record_doubtful_key(&self, header: &HeaderName) {
         self.doubtful_keys.lock().add(header.as_str());
     }
@@ -124,10 +136,10 @@ impl Evidence {
         self.unprotected_methods.lock().add(method.as_str());
     }
 
-    /// Adds the findings about ignored keys and unprotected methods to `report`.
+    /// Adds the findings about unread keys and unprotected methods to `report`.
     pub(super) fn add_key_findings(&self, report: &mut RouteReport) {
-        let ignored = self.ignored_keys.lock().clone();
-        report.add_ignored_keys(ignored.count(), &ignored);
+        let unread = self.unread_keys.lock().clone();
+        report.add_ignored_keys(unread.count(), &unread);
 
         let doubtful = self.doubtful_keys.lock().clone();
         if doubtful.count() > 0 {

@@ -6,7 +6,11 @@
 //! - A *check* probes for an operation that has just executed. It should *find* the operation, and
 //!   otherwise *misses* it or is inconclusive. `probe.verify = false` turns checks off.
 //! - A *control* probes for an operation that does not exist. It *fails* if it says "executed", and
-//!   *shows absence* if it says "not executed".
+//!   *shows absence* if it says "not executed". If it is inconclusive, absence is *not shown*: for
+//!   example, a list without a total cannot prove that an operation is missing from it.
+//!
+//! Recovery from a lost response is *automatic* if the probe's "not executed" lets the retry
+//! execute. Otherwise the probe *only confirms* the operations that did execute.
 
 use oncegate_core::idempotency::{ProbePlan, policy::response_conditions::ReleaseCause};
 
@@ -20,7 +24,7 @@ use crate::{
 /// upstream.
 const INCONCLUSIVE_CHECKS: u32 = 3;
 
-/// What the tests say about a probe. If several variants apply, the first one counts.
+/// What the checks and controls say about a probe. If several variants apply, the first one counts.
 #[derive(Clone, Copy, Debug)]
 enum Standing {
     /// A control has failed in the last hour, or the latest checks were all inconclusive.
@@ -52,7 +56,8 @@ impl Standing {
 /// Returns what happens after a lost response on a route with this probe.
 ///
 /// `probe.settle` is how long an outcome must have been unknown before the verdict "not executed"
-/// lets a retry execute. Without it, that verdict never does.
+/// lets a retry execute. Without it, that verdict never does. [`Absence`] is the result of the
+/// latest control that did not fail, or `Untested` if there was none.
 ///
 /// | [`Standing`]        | `probe.settle` | [`Absence`]           | Finding         |
 /// |---------------------|----------------|-----------------------|-----------------|
@@ -80,6 +85,7 @@ pub(super) fn lost_response(plan: &ProbePlan, history: &History, now: BootTime) 
     }
 }
 
+/// Returns the finding for a trusted probe on a route without `probe.settle`.
 fn trusted_without_settle(absence: Absence) -> Finding {
     match absence {
         Absence::NotShown => {
@@ -89,6 +95,7 @@ fn trusted_without_settle(absence: Absence) -> Finding {
     }
 }
 
+/// Returns the finding for a trusted probe on a route with `probe.settle`.
 fn trusted_with_settle(plan: &ProbePlan, absence: Absence) -> Finding {
     let are_checks_on = plan.verify;
 
@@ -98,6 +105,8 @@ fn trusted_with_settle(plan: &ProbePlan, absence: Absence) -> Finding {
             confirms_only("its control cannot show absence").remedy(remedy)
         }
         Absence::Shown => Finding::new("automatic", "recovery is automatic"),
+        // A check has found its operation, or the probe would not be trusted. A control would have
+        // followed that check, so this probe has none.
         Absence::Untested if are_checks_on => {
             let message = "recovery is automatic if the probe can show absence, which it has no \
                  control to test";
@@ -147,7 +156,8 @@ pub(super) fn add_failed_tests(report: &mut RouteReport, history: &History, now:
     }
 }
 
-/// Adds how the response that the probe would store differs from the API's real response.
+/// Adds how a *recovered* response differs from the API's real response. A recovered response is
+/// the one that a probe stores for replay when it finds an operation. A check compares the two.
 ///
 /// Some difference is normal if the probe asks the API itself, so that is only a note. A *lookup
 /// service* is a separate server that was written to answer probes with the real response. If its
@@ -172,8 +182,8 @@ pub(super) fn add_replay_difference(report: &mut RouteReport, plan: &ProbePlan, 
     }
 }
 
-/// Adds a problem for each status or condition that is set to mean "not executed", and so released
-/// a key, although the probe then found the operation.
+/// Adds a problem for each of `causes`. Each is a status or condition that made oncegate release a
+/// key, although a probe then found that the operation had executed.
 pub(super) fn add_wrong_releases(report: &mut RouteReport, causes: &[ReleaseCause]) {
     for cause in causes {
         let message = format!(

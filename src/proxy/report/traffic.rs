@@ -1,9 +1,18 @@
 //! Counts each request for the report, when it has been routed and when oncegate has answered it.
 //!
-//! Most counts explain why a route has had no stored success (see `evidence`). A *candidate* is a
-//! request that had a key, or was not known to lack one. A *near miss* is a request that has a
-//! route's path but did not get that route, for example because of its method. An *unsafe* method
-//! is one that may change data, such as POST (RFC 9110 §9.2.1).
+//! A route's `tally` counts its requests with and without a key. Its `evidence` says whether it has
+//! had a *success*, which is a stored or replayed 2xx or 3xx. Until it has, the evidence collects
+//! `arrivals`, the counts from which the report explains why not. Two of them are:
+//!
+//! - *Candidates*: requests that the route protected, observed or rejected, or that a shadow route
+//!   might have observed.
+//! - *Near misses*: requests that had the route's path but did not get the route, for example
+//!   because of their method.
+//!
+//! A *key header* suggests that the client expects protection. It is one or both of these:
+//!
+//! - *Configured*: some route reads its key from this header.
+//! - *Key-like*: its name contains `idempoten`.
 
 use std::cell::LazyCell;
 
@@ -26,8 +35,9 @@ use crate::{
 
 /// Counts a request that has been routed and admitted.
 ///
-/// If the request is forwarded for lack of a key, returns the header in which it seems to have one.
-/// The caller must then let an [`UnreadKey`](super::UnreadKey) observe the response.
+/// If the request is forwarded because its route found no key, returns any key-like header that it
+/// has. Pass that to an [`UnreadKey`](super::UnreadKey), which counts it if the upstream accepts
+/// the request.
 pub(in crate::proxy) fn count_request(
     context: &RequestContext,
     route: &Route,
@@ -40,13 +50,13 @@ pub(in crate::proxy) fn count_request(
         Admission::Passthrough(reason) => return count_unprotected(context, route, *reason),
         Admission::Reject(Rejection::KeyMissing) => {
             tally.without_key.inc();
-            evidence.record_without_key(find_key_header(&context.inbound.parts.headers));
+            let key_like_header = find_key_like_header(&context.inbound.parts.headers);
+            evidence.record_without_key(key_like_header);
         }
         Admission::Protect(_) | Admission::Reject(Rejection::KeyInvalid(_)) => {
             tally.with_key.inc();
         }
-        // These add to neither count. Shadow mode keeps its own counts of the requests that it
-        // observes.
+        // The tally omits these. Shadow mode keeps its own counts of the requests that it observes.
         Admission::Reject(_) | Admission::Shadow(_) | Admission::NeedsBody => {}
     }
 
@@ -65,8 +75,6 @@ pub(in crate::proxy) fn count_success(config: &ConfigSnapshot, route: &Route) {
 
 /// Counts the reply to a request that an enforcing route has handled, if it explains why the route
 /// has had no success. `problem_type` is set if the reply is an error from oncegate.
-///
-/// [`count_success`] is separate, because a slow response starts before it is stored.
 pub(in crate::proxy) fn count_reply(
     config: &ConfigSnapshot,
     route: &Route,
@@ -75,8 +83,10 @@ pub(in crate::proxy) fn count_reply(
 ) {
     let evidence = config.evidence(route);
     let status = reply.response.status();
-    if evidence.has_success() || (is_success(status) && reply.status == IdempotencyStatus::Executed)
-    {
+
+    // A slow response starts before it is stored, so `count_success` may not have run for it yet.
+    let is_executed_success = is_success(status) && reply.status == IdempotencyStatus::Executed;
+    if evidence.has_success() || is_executed_success {
         return;
     }
 
@@ -90,12 +100,12 @@ pub(in crate::proxy) fn count_reply(
     }
 }
 
-/// Returns the name of the first header that seems to carry an idempotency key.
-pub(in crate::proxy) fn find_key_header(headers: &HeaderMap) -> Option<&HeaderName> {
-    headers.keys().find(|name| suggests_key(name))
+/// Returns the name of the first header that seems, by its name, to carry an idempotency key.
+pub(in crate::proxy) fn find_key_like_header(headers: &HeaderMap) -> Option<&HeaderName> {
+    headers.keys().find(|name| is_key_like(name))
 }
 
-fn suggests_key(name: &HeaderName) -> bool {
+fn is_key_like(name: &HeaderName) -> bool {
     const STEM: &[u8] = b"idempoten";
 
     // A `HeaderName` is always in lowercase.
@@ -113,15 +123,16 @@ fn count_unprotected(
     let parts = &context.inbound.parts;
     let evidence = config.evidence(route);
 
-    // Most of these requests have nothing like a key. For them, this one pass over the header names
-    // replaces the searches below.
-    let is_key_header = |name| suggests_key(name) || config.settings.key_headers.contains(name);
+    // Most unprotected requests have no key header. One pass over the names finds that out, and
+    // spares them the separate searches for a configured and for a key-like header.
+    let is_key_header = |name| is_key_like(name) || config.settings.key_headers.contains(name);
     let has_key_header = parts.headers.keys().any(is_key_header);
     if has_key_header {
-        count_ignored_key(context, route, reason);
+        count_configured_key_header(context, route, reason);
     }
 
-    // A plain GET for a route's path is no sign of a wrong setup.
+    // An unsafe method is one that may change data, such as POST (RFC 9110 §9.2.1). A GET without a
+    // key header needs no protection, so it is not a near miss.
     let is_unsafe = !parts.method.is_safe();
     let may_need_protection = is_unsafe || has_key_header;
     if may_need_protection {
@@ -129,15 +140,16 @@ fn count_unprotected(
     }
 
     match reason {
+        // `Undecided` is a request without a key in which a field of `when` cannot be read.
         PassthroughReason::NoKey | PassthroughReason::Undecided => {
             count_without_key(context, route, reason);
 
-            let mut unread_header = None;
+            let mut key_like_header = None;
             if has_key_header {
-                unread_header = find_key_header(&parts.headers);
+                key_like_header = find_key_like_header(&parts.headers);
             }
-            evidence.record_without_key(unread_header);
-            return unread_header.cloned();
+            evidence.record_without_key(key_like_header);
+            return key_like_header.cloned();
         }
         PassthroughReason::Method => {
             if may_need_protection {
@@ -149,6 +161,7 @@ fn count_unprotected(
             }
         }
         PassthroughReason::Grpc => evidence.record_arrival(|arrivals| arrivals.grpc += 1),
+        // A shadow route might apply, but the request was forwarded before that could be decided.
         PassthroughReason::NotObserved => {
             evidence.record_arrival(|arrivals| arrivals.candidates += 1);
 
@@ -174,7 +187,8 @@ fn count_without_key(context: &RequestContext, route: &Route, reason: Passthroug
     }
 }
 
-/// Tells each `[[route]]` that has had no success why it did not get a request for its path.
+/// Counts the request, which got the route `selected`, for each route of which it is a near miss.
+/// Routes that are off or have had a success are skipped.
 fn count_near_misses(context: &RequestContext, selected: &Route) {
     let config = &context.config;
     let head = LazyCell::new(|| request_head(&context.inbound));
@@ -192,17 +206,18 @@ fn count_near_misses(context: &RequestContext, selected: &Route) {
     }
 }
 
-/// Counts an unprotected request that has a key header, and warns about the first of each method.
-/// Its client expects protection, so the configuration probably lacks a method or route.
-fn count_ignored_key(context: &RequestContext, route: &Route, reason: PassthroughReason) {
+/// If an unprotected request has a configured key header, the configuration probably lacks a method
+/// or route. Counts such a request in the metrics, and warns about the first of each method.
+fn count_configured_key_header(context: &RequestContext, route: &Route, reason: PassthroughReason) {
     let parts = &context.inbound.parts;
-    let mut key_headers = context.config.settings.key_headers.iter();
-    if !key_headers.any(|name| parts.headers.contains_key(name)) {
+    let mut configured = context.config.settings.key_headers.iter();
+    if !configured.any(|name| parts.headers.contains_key(name)) {
         return;
     }
 
     let cause = match reason {
         PassthroughReason::Method => "no route for its path lists its method; add it to `methods`",
+        // Only `[defaults]`, which gets the requests that match no route, has no template.
         PassthroughReason::Off if route.template().is_none() => {
             "it matches no route; set `log.path = true` to see its path"
         }

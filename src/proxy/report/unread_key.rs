@@ -1,9 +1,12 @@
-//! Decides whether the API accepted a request that seems to have a key which its route did not
-//! read.
+//! Counts the requests with an *unread key* that the upstream accepted.
 //!
-//! Some APIs refuse a request inside a 200. Anyone can send such a request, so it must not give the
-//! route a problem. If the route has conditions that recognize those refusals, the response is
-//! therefore copied while it streams to the client, and counted when it ends.
+//! A key is unread if it is in a header that the route does not take keys from, so that the request
+//! is forwarded unprotected. If such requests succeed, the route's report shows a problem.
+//!
+//! Refused requests must not count, or anyone could cause that problem without credentials. A
+//! *refusal* is a status other than 2xx, or a response that matches `outcome.release_if` or
+//! `outcome.unknown_if`, such as a 200 with `{"error": "unauthorized"}`. If those conditions need
+//! the body, it is copied while it streams to the client, and tested when it ends.
 
 use std::{
     pin::Pin,
@@ -23,13 +26,14 @@ use crate::{
     proxy::{body::Body, reply::content_coding},
 };
 
-/// The longest body that is searched for a refusal. A longer one leads only to a note. The limit is
-/// low because the copy is outside the memory budget.
+/// The longest body that is searched for a refusal. The limit is low because the copy is outside
+/// the memory budget.
 const MAX_REFUSAL_BYTES: usize = 16 << 10;
 
-/// A request that is forwarded unprotected, although it seems to have a key.
+/// A request with an unread key.
 pub(in crate::proxy) struct UnreadKey {
     pub(in crate::proxy) route: Arc<Route>,
+    /// The counts from which the route's report is made.
     pub(in crate::proxy) evidence: Arc<Evidence>,
     /// The header that seems to have the key.
     pub(in crate::proxy) header: HeaderName,
@@ -39,13 +43,14 @@ pub(in crate::proxy) struct UnreadKey {
 #[derive(Clone, Copy)]
 enum Content<'a> {
     Whole(&'a [u8]),
-    /// The body is too long or cannot be decoded, so it may hide a refusal.
-    Unreadable,
+    /// The body is too long or cannot be decoded, so it may hide a refusal. The request is counted
+    /// as *doubtful*, for which the report shows a note instead of a problem.
+    Untestable,
 }
 
 impl UnreadKey {
-    /// Counts the request in the route's evidence if `response` is a 2xx that does not refuse it.
-    /// The client receives the same response.
+    /// Counts the request in the route's evidence unless `response` is a refusal. Returns the
+    /// response for the client, with the same content.
     pub(in crate::proxy) fn observe(self, response: Response<Body>) -> Response<Body> {
         let status = response.status();
 
@@ -70,7 +75,7 @@ impl UnreadKey {
             headers,
             content: match content {
                 Content::Whole(bytes) => Some(bytes),
-                Content::Unreadable => None,
+                Content::Untestable => None,
             },
         };
 
@@ -80,11 +85,13 @@ impl UnreadKey {
             return;
         }
 
+        // `record_unread_key` ignores any status but a 2xx. Only the body of a 2xx is copied, so no
+        // other response is `Untestable`.
         match content {
             Content::Whole(_) => self
                 .evidence
                 .record_unread_key(&self.route, &self.header, status),
-            Content::Unreadable => self.evidence.record_doubtful_key(&self.header),
+            Content::Untestable => self.evidence.record_doubtful_key(&self.header),
         }
     }
 }
@@ -102,7 +109,7 @@ impl ResponseCopy {
         let decoded = content_coding::decode_small(&self.headers, &self.body.into());
         let content = match &decoded {
             Some(bytes) => Content::Whole(bytes),
-            None => Content::Unreadable,
+            None => Content::Untestable,
         };
         self.request
             .count_unless_refused(self.status, &self.headers, content);
@@ -110,15 +117,15 @@ impl ResponseCopy {
 
     fn count_too_long(self) {
         self.request
-            .count_unless_refused(self.status, &self.headers, Content::Unreadable);
+            .count_unless_refused(self.status, &self.headers, Content::Untestable);
     }
 }
 
-/// Forwards a body unchanged. A body that fails or is dropped early is not counted, because a
-/// stranger could otherwise hide a refusal by disconnecting.
+/// Forwards a body unchanged, and copies it. If the body fails or is dropped early, the request is
+/// not counted, because a client could otherwise hide a refusal by disconnecting.
 struct ObservedBody {
     inner: Body,
-    /// `None` once the response has been counted, or can no longer be.
+    /// `None` once the copy has been evaluated, or the body has failed.
     copy: Option<ResponseCopy>,
 }
 
@@ -136,7 +143,7 @@ impl ObservedBody {
             copy.body.extend_from_slice(data);
         }
 
-        // hyper does not poll again after the last frame.
+        // hyper does not poll again after the last frame, so `poll_frame` may never see `None`.
         if frame.is_trailers() || self.inner.is_end_stream() {
             copy.count_complete();
         } else {

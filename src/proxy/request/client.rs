@@ -4,7 +4,13 @@
 //!
 //! A client may *half-close* its connection: it closes only its sending side, and still reads the
 //! response (RFC 9112 §9.6). The socket shows no difference between that and a client that has
-//! left, so the proxy has to judge by timing.
+//! left, so the proxy has to judge by timing. It does so for two separate purposes:
+//!
+//! - To stop work for a client that has left, it waits for a *grace period* after the close, in
+//!   which the response may still make progress. See [`ClientConnection::disconnected`] and
+//!   [`AbortOnDisconnect`].
+//! - To estimate whether a client has received its response, [`await_response`] checks how soon
+//!   after the request the close came. This stops nothing.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -26,10 +32,11 @@ use crate::{BoxError, proxy::body::Body};
 /// connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HalfCloseGrace {
-    /// The response waits as long as [`ClientConnection::disconnected`] does.
+    /// The two seconds that [`ClientConnection::disconnected`] waits. Used for unprotected
+    /// requests.
     Short,
-    /// The response waits for the route's `response_timeout`, because the client cannot request it
-    /// again.
+    /// The whole `response_timeout`. Used for protected requests: their streamed response may never
+    /// be stored, and a retry could then not get it.
     ResponseTimeout,
 }
 
@@ -39,6 +46,7 @@ pub(crate) enum ClientState {
     Open,
     /// The client has closed or half-closed the connection.
     Closed,
+    /// The connection was reset or has failed, so the client has certainly left.
     Reset,
 }
 
@@ -56,10 +64,12 @@ pub(crate) trait ClientConnection: Send + Sync {
     /// Returns the current state of the connection.
     fn state(&self) -> ClientState;
 
-    /// Waits until the connection is reset, or has been half-closed for a short grace period.
+    /// Waits until the connection is reset, or has been half-closed for two seconds.
     fn disconnected(&self) -> BoxFuture<'_, ()>;
 
-    /// Like `disconnected`, for use while a response is streaming.
+    /// Like `disconnected`, for use while a response is streaming. `grace` selects how long to wait
+    /// after a half-close. If the client has sent data that is still unread, such as a slow upload,
+    /// the wait is always `response_timeout`.
     fn disconnected_during_response(
         self: Arc<Self>,
         grace: HalfCloseGrace,
@@ -67,8 +77,8 @@ pub(crate) trait ClientConnection: Send + Sync {
     ) -> BoxFuture<'static, ()>;
 }
 
-/// A client that half-closes does so within this time of its request. One that closes later has
-/// stopped waiting for the response.
+/// A client that half-closes is assumed to do so within this time of its request. One that closes
+/// later is assumed to have stopped waiting for the response.
 const HALF_CLOSE_WINDOW: Duration = Duration::from_millis(25);
 
 /// A response, and whether its client has stopped waiting for it.
@@ -86,17 +96,18 @@ pub(in crate::proxy) async fn await_response<T>(
     mut response: impl Future<Output = T> + Unpin,
 ) -> Awaited<T> {
     if let Ok(response) = tokio::time::timeout(HALF_CLOSE_WINDOW, &mut response).await {
+        // The window has not ended, so a close still counts as a half-close.
         return Awaited {
             response,
             has_client_left: client.state() == ClientState::Reset,
         };
     }
 
-    let early_state = client.state();
+    let state_after_window = client.state();
     let response = response.await;
     let final_state = client.state();
 
-    let has_client_left = match (early_state, final_state) {
+    let has_client_left = match (state_after_window, final_state) {
         (ClientState::Reset, _) | (_, ClientState::Reset) => true,
         // The client closed the connection too late for a half-close.
         (ClientState::Open, ClientState::Closed) => true,
@@ -171,9 +182,12 @@ impl http_body::Body for AbortOnDisconnect {
 
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
-/// Returns the nearest address that is not a trusted proxy, reading `X-Forwarded-For` from right to
-/// left. Entries further left could be forged. If an entry is missing or invalid, returns the proxy
-/// that should have added it.
+/// Returns the client's address. That is `peer`, the other end of the connection, unless `peer` is
+/// a trusted proxy.
+///
+/// Each proxy appends its own peer to `X-Forwarded-For`, so the client is the rightmost entry that
+/// is not a trusted proxy. Entries further left could be forged. If an entry is missing or invalid,
+/// returns the proxy that should have added it.
 pub(crate) fn find_address(
     peer: Option<IpAddr>,
     headers: &HeaderMap,
@@ -189,17 +203,17 @@ pub(crate) fn find_address(
         .rev()
         .flat_map(|line| line.as_bytes().rsplit(|&byte| byte == b','));
 
-    let mut nearest = peer;
+    let mut client = peer;
     for entry in entries_from_right {
         let Some(address) = parse_entry(entry) else {
             break;
         };
-        nearest = Some(address);
-        if !is_trusted(nearest) {
+        client = Some(address);
+        if !is_trusted(client) {
             break;
         }
     }
-    nearest
+    client
 }
 
 /// Parses one `X-Forwarded-For` entry.

@@ -248,7 +248,7 @@ fn check_target(parts: &Parts) -> Result<(), ProtocolError> {
         return Err(NO_PATH);
     };
     // Only CONNECT may use a `HOST:PORT` target (authority form), which `http::Uri` parses as an
-    // empty path.
+    // empty path. On HTTP/2, the authority comes from `:authority` and not from the target.
     let is_authority_form = uri.scheme().is_none() && uri.authority().is_some();
     if is_authority_form && parts.version != Version::HTTP_2 {
         return Err(NO_PATH);

@@ -1,20 +1,15 @@
-//! Determines the route of a request and its [`Admission`], and reads the body if either depends
-//! on it.
+//! *Admits* a request: chooses its route, and decides whether to protect, reject, shadow or pass it
+//! through. That decision is its [`Admission`].
 //!
-//! The route depends on the body if it has a `when` condition on a body field. The admission
-//! depends on it if the key is in the body. Such a request is admitted twice: first by its head
-//! alone, and again once its body has been read. Without a body, a `when` on the body counts as
-//! unreadable.
+//! Every request is first admitted by its head alone. It is admitted again with its body if:
 //!
-//! If the body cannot be read to its end, the result depends on whether the first admission is
-//! *enforced*, which means that an enforcing route protects or rejects the request:
+//! - A route's `when`, the conditions that select the route, tests a field of the body. The first
+//!   admission is then the one for a body in which that field cannot be read.
+//! - An enforcing route has its key in the body. The first admission is then `NeedsBody`.
 //!
-//! | The body                        | Enforced             | Not enforced                  |
-//! |---------------------------------|----------------------|-------------------------------|
-//! | exceeds the limit for `when`    | first admission      | first admission               |
-//! | exceeds the limit for the key   | rejected             | (is not read here)            |
-//! | takes too much time or memory   | rejected             | forwarded, `when` not tested  |
-//! | is truncated                    | rejected             | rejected                      |
+//! If the first admission is [enforced](is_enforced), a body that takes too much time or memory is
+//! rejected. Otherwise reading stops, and the request is forwarded without testing `when`. A body
+//! that turns out to be truncated is rejected in both cases.
 
 use std::sync::Arc;
 
@@ -63,16 +58,16 @@ impl Admitted {
         }
     }
 
-    /// Returns the result for a request that is forwarded before its `when` has been evaluated.
-    ///
-    /// The report counts an `Undecided` request as having an unreadable `when` field. This body was
-    /// not read to its end and may be valid, so the request is counted only as one without a key. A
-    /// request for a shadow route is counted as not observed.
-    fn without_evaluation(self, buffered: Option<Bytes>) -> Self {
+    /// Adjusts a first admission that is not enforced, when the proxy has given up on reading the
+    /// body for `when`. The `PassthroughReason` determines how the request is counted.
+    fn with_when_untested(self, buffered: Option<Bytes>) -> Self {
         let admission = match self.admission {
+            // The shadow route may not be the request's route, so it must predict nothing.
             Admission::Shadow(_) | Admission::NeedsBody => {
                 Admission::Passthrough(PassthroughReason::NotObserved)
             }
+            // `Undecided` means that the request has no key and an unreadable `when` field. Only
+            // the missing key is certain here, because the body may be valid.
             Admission::Passthrough(PassthroughReason::Undecided) => {
                 Admission::Passthrough(PassthroughReason::NoKey)
             }
@@ -88,9 +83,11 @@ impl Admitted {
     }
 }
 
-/// Routes and admits a request, and records its route in `access`. This includes the rules for
-/// method overrides and cancellations, and starts the span of an enforced request. The admission is
-/// [`Admission::NeedsBody`] only on a shadow route, or if `is_draining`.
+/// Admits a request. Records its route in `access`, and starts its trace span if it is enforced.
+///
+/// The result is [`Admission::NeedsBody`] in two cases, in which the key is not read from the body:
+/// on a shadow route, which reads it later, and during shutdown (`is_draining`), when the request
+/// will be rejected anyway.
 pub(super) async fn admit(
     context: &RequestContext,
     upload: &mut impl Upload,
@@ -100,11 +97,11 @@ pub(super) async fn admit(
     let config = &context.config;
     let head = request_head(&context.inbound);
 
-    let unread_body = None;
-    let by_head = config.routes.admit(&head, unread_body);
+    let no_body = None;
+    let routed = config.routes.admit(&head, no_body);
     let mut admitted = Admitted {
-        route: Arc::clone(by_head.route),
-        admission: by_head.admission,
+        route: Arc::clone(routed.route),
+        admission: routed.admission,
         buffered: None,
     };
     let Admitted {
@@ -114,7 +111,8 @@ pub(super) async fn admit(
 
     let key_needs_body =
         matches!(admission, Admission::NeedsBody) && route.policy.mode == Mode::Enforce;
-    let body_need = match by_head.body_limit {
+    let limit_for_when = routed.body_limit;
+    let body_need = match limit_for_when {
         Some(limit) => Some(BodyNeed::When { limit }),
         None if key_needs_body && !is_draining => Some(BodyNeed::Key),
         None => None,
@@ -129,7 +127,8 @@ pub(super) async fn admit(
         access.start_span(&admitted.route, context);
     }
 
-    // This rejects a request whose method override header would bypass `key.required`.
+    // A header such as `X-HTTP-Method-Override` can make the upstream use another method than the
+    // one that chose the route. The request is rejected if that would bypass `key.required`.
     admitted.admission = config
         .routes
         .check_method_override(&head, admitted.admission);
@@ -143,7 +142,8 @@ pub(super) async fn admit(
     admitted
 }
 
-/// Returns whether the idempotency rules protect or reject a request.
+/// Returns whether a request is *enforced*: its route is in enforce mode, and does not pass it
+/// through.
 pub(super) fn is_enforced(route: &Route, admission: &Admission) -> bool {
     match admission {
         Admission::Passthrough(_) => false,
@@ -154,7 +154,7 @@ pub(super) fn is_enforced(route: &Route, admission: &Admission) -> bool {
     }
 }
 
-/// Reads the body, and admits the request again. `by_head` is the result without the body.
+/// Reads the body, and admits the request again. `by_head` is the first admission.
 async fn read_and_admit(
     context: &RequestContext,
     by_head: Admitted,
@@ -171,7 +171,8 @@ async fn read_and_admit(
         let read = operation::read_body(context, limit, upload, access).await;
         return match read {
             Ok(body) => admit_with_body(context, by_head, body, access).await,
-            // Such a body makes the `when` unreadable, which is what `by_head` has assumed.
+            // A `when` field cannot be read from a body over the limit, and `by_head` is already
+            // the admission for that case.
             Err(Rejection::RequestTooLarge { .. }) if matches!(need, BodyNeed::When { .. }) => {
                 by_head
             }
@@ -179,12 +180,14 @@ async fn read_and_admit(
         };
     }
 
-    // A gRPC client may wait for a response before it ends its request.
+    // The request is not enforced, so the body is needed only for `when`. A gRPC body is not read,
+    // because its client may wait for a response before it ends the body.
     if is_grpc(&context.inbound.parts.headers) {
-        return by_head.without_evaluation(None);
+        return by_head.with_when_untested(None);
     }
 
-    // No route would protect this request, so no limit may reject it.
+    // No limit may reject a request that is not enforced. `peek` therefore stops at a limit and
+    // returns what it has read. It fails only if the body is truncated.
     let timeout = context.config.settings.body_timeout;
     let peeked = match body::peek(upload, limit, timeout, &context.proxy.routing_memory).await {
         Ok(peeked) => peeked,
@@ -192,8 +195,8 @@ async fn read_and_admit(
     };
     match peeked.end {
         PeekEnd::Whole => admit_with_body(context, by_head, peeked.bytes, access).await,
-        PeekEnd::Interrupted => by_head.without_evaluation(Some(peeked.bytes)),
-        // As above, `by_head` is already the result for a body that is too large.
+        PeekEnd::Interrupted => by_head.with_when_untested(Some(peeked.bytes)),
+        // `by_head` is already the admission for a `when` field that cannot be read.
         PeekEnd::TooLarge => Admitted {
             buffered: Some(peeked.bytes),
             ..by_head
@@ -220,7 +223,7 @@ async fn admit_with_body(
         }
     };
 
-    // The blocking pool is unavailable during shutdown.
+    // All but small bodies are parsed on another thread, which can fail during shutdown.
     let decided = blocking::run_for_body(length, decide).await;
     let admitted = decided.unwrap_or_else(|_| by_head.reject(Rejection::Draining));
 

@@ -3,15 +3,16 @@
 //!
 //! [`Observer::run`] takes these steps while the request is being forwarded:
 //!
-//! 1. It waits for the body and the caller, and builds a claim. A request that has no key, would be
-//!    rejected or cannot be observed is reported here instead.
+//! 1. It waits for the body and the caller, and builds a claim. It ends here if the request has no
+//!    key, would be rejected, or cannot be observed.
 //! 2. It claims the *shadow record*, which is separate from the real one and keeps only a status.
-//!    If the key already has a record, that determines the prediction.
+//!    If the key already has a shadow record, that record determines the prediction.
 //! 3. It waits for the upstream's response.
-//! 4. It lets the report compare the request with others, to notice retries with a new key or with
-//!    another credential.
+//! 4. It passes the request to two detectors of duplicates that a record cannot show:
+//!    `new_key_retries` (another key) and `suspected_duplicates` (another credential).
 //! 5. If it owns the claim, it stores the outcome.
-//! 6. It counts and logs the prediction.
+//! 6. It counts and logs the prediction, and adds the request to the route's *evidence*: the counts
+//!    from which `oncegate report` tells whether the route would protect anything, or why not.
 
 use std::sync::Arc;
 
@@ -37,7 +38,7 @@ use crate::{
         new_key_retries::FollowedRequest,
         random::random_token,
         reply::IdempotencyStatus,
-        report::find_key_header,
+        report::find_key_like_header,
         request::{self, InboundHead},
         suspected_duplicates::RequestHash,
     },
@@ -46,16 +47,18 @@ use crate::{
     telemetry::{shadow_stats::ShadowRegistry, timestamp},
 };
 
-/// How often a store operation is attempted.
+/// The most attempts at one write. Only the attempts at a claim also have a common time limit.
 const STORE_ATTEMPTS: u32 = 3;
 
 /// All attempts at one claim may take this multiple of `store_timeout`, as on an enforcing route.
 const CLAIM_TIMEOUT_FACTOR: u32 = 4;
 
-/// A shadow claim, and what the report needs to compare its request with others.
+/// A shadow claim, and its request as the two detectors of duplicates see it.
 struct BuiltClaim {
     claim: Claim,
+    /// Identifies the request without its caller, for `suspected_duplicates`.
     request_hash: Option<RequestHash>,
+    /// Tells `new_key_retries` how the request ended.
     followed: Option<FollowedRequest>,
 }
 
@@ -66,7 +69,7 @@ enum NoClaim {
     /// Enforcement would have rejected the request before its claim.
     Rejected(Rejection),
     /// The request cannot be observed. The text is the reason, for the log.
-    Skipped(&'static str),
+    NotObserved(&'static str),
 }
 
 /// What identifies a request, apart from its caller.
@@ -75,10 +78,11 @@ struct KeyAndFingerprint {
     fingerprint: Fingerprint,
 }
 
-/// What an attempt to claim a shadow record has shown.
+/// The result of claiming a shadow record.
 struct ClaimResult {
     prediction: ShadowDecision,
-    /// Whether the claim was written. Otherwise the key already had a record.
+    /// Whether the claim was written. Otherwise the key already had a record. The prediction can
+    /// then still be `Execute`, if the route retries unknown outcomes.
     owns_claim: bool,
 }
 
@@ -96,7 +100,7 @@ enum RouteEvidence {
     Success,
     /// Enforcement would have rejected the request with this problem type.
     Rejection(&'static str),
-    /// The request got no stored success. The text is a word such as `released`.
+    /// Anything else. The report shows the text, such as `released`, after the upstream's status.
     Failure(&'static str),
 }
 
@@ -148,13 +152,13 @@ impl Observer {
         };
 
         let time_limit = self.config.settings.store_timeout * CLAIM_TIMEOUT_FACTOR;
-        let attempt = tokio::time::timeout(time_limit, self.attempt_claim(&claim)).await;
+        let claimed = tokio::time::timeout(time_limit, self.claim_record(&claim)).await;
         let Ok(Some(ClaimResult {
             prediction,
             owns_claim,
-        })) = attempt
+        })) = claimed
         else {
-            self.report_skipped("the store is unavailable or is not accepting new keys");
+            self.report_not_observed("the store is unavailable or is not accepting new keys");
             return;
         };
 
@@ -164,7 +168,8 @@ impl Observer {
             is_delivered,
         } = forwarded.await.unwrap_or(Forwarded::ABANDONED);
 
-        // Shadow mode does not read response bodies.
+        // Shadow mode does not read response bodies. This tells the detectors whether the route
+        // has `outcome` conditions on the body, which `disposition` then does not reflect.
         let check = OutcomeCheck::without_body(&self.route.policy);
 
         if let Some(followed) = followed {
@@ -178,7 +183,8 @@ impl Observer {
             }
         }
 
-        // Any other prediction is already reported as a duplicate or a rejection.
+        // `suspected_duplicates` looks for duplicates that enforcement would miss, so it needs only
+        // the requests that enforcement would execute.
         if prediction == ShadowDecision::Execute
             && let Some(hash) = request_hash
         {
@@ -187,7 +193,7 @@ impl Observer {
         }
 
         let evidence = if owns_claim {
-            self.finish(&claim, disposition).await
+            self.finish_claim(&claim, disposition).await
         } else {
             RouteEvidence::of_repeat(&prediction)
         };
@@ -198,7 +204,8 @@ impl Observer {
     async fn build_claim(&self, request: PendingRequest) -> Result<BuiltClaim, NoClaim> {
         // If the upload failed or the upstream stopped reading it, there is no fingerprint.
         let Ok(body) = request.body.await else {
-            return Err(NoClaim::Skipped("the request body was not read to its end"));
+            let reason = "the request body was not read to its end";
+            return Err(NoClaim::NotObserved(reason));
         };
         let KeyAndFingerprint { key, fingerprint } =
             self.key_and_fingerprint(request.identity.key, body).await?;
@@ -225,6 +232,7 @@ impl Observer {
                 let key = known_key.ok_or(NoClaim::NoKey)?;
                 Ok(KeyAndFingerprint { key, fingerprint })
             }
+            // The reservation keeps the bytes in the memory budget until they have been parsed.
             ObservedBody::Buffered(bytes, _reservation) => self.parse_body(known_key, bytes).await,
             ObservedBody::TooLarge => {
                 let limit = policy.max_request_body;
@@ -233,7 +241,7 @@ impl Observer {
             ObservedBody::MemoryLimit => {
                 let reason = "the request body exceeds the memory available to shadow mode \
                      (limits.body_memory)";
-                Err(NoClaim::Skipped(reason))
+                Err(NoClaim::NotObserved(reason))
             }
         }
     }
@@ -260,10 +268,10 @@ impl Observer {
         };
 
         let parsed = blocking::run_for_body(length, parse).await;
-        parsed.unwrap_or(Err(NoClaim::Skipped("oncegate is shutting down")))
+        parsed.unwrap_or(Err(NoClaim::NotObserved("oncegate is shutting down")))
     }
 
-    /// Creates the shadow claim, and starts to follow its request for the report.
+    /// Creates the shadow claim, and tells `new_key_retries` that its request has begun.
     fn new_claim(
         &self,
         caller: &Caller,
@@ -288,10 +296,11 @@ impl Observer {
         // A shadow claim is never renewed, so `claim_request` extends its lease to `max_execution`.
         let max_execution = self.config.upstream.settings().max_execution;
         let shadow_request = shadow::claim_request(request, policy, max_execution);
+
+        // With `store.hash_key`, a record holds HMACs in place of the request's hashes.
+        let hmac_request = shadow_request.keyed(&self.proxy.hash_key);
         let taken_over_record = None;
-        let claim = shadow_request
-            .keyed(&self.proxy.hash_key)
-            .to_claim(random_token(), taken_over_record);
+        let claim = hmac_request.to_claim(random_token(), taken_over_record);
 
         let executions = &self.proxy.recent_executions;
         BuiltClaim {
@@ -302,7 +311,7 @@ impl Observer {
     }
 
     /// Claims the shadow record. Returns `None` if every attempt failed.
-    async fn attempt_claim(&self, claim: &Claim) -> Option<ClaimResult> {
+    async fn claim_record(&self, claim: &Claim) -> Option<ClaimResult> {
         let store = &self.proxy.store;
 
         for _ in 0..STORE_ATTEMPTS {
@@ -347,10 +356,10 @@ impl Observer {
         }
     }
 
-    /// Stores the outcome of a key's first use.
-    async fn finish(&self, claim: &Claim, disposition: Disposition) -> RouteEvidence {
+    /// Stores the outcome of a request that owns its claim, and returns the request's evidence.
+    async fn finish_claim(&self, claim: &Claim, disposition: Disposition) -> RouteEvidence {
         let stores_success = disposition.stores_success();
-        let result = match disposition {
+        let idempotency_status = match disposition {
             Disposition::Complete(_) => IdempotencyStatus::Executed,
             Disposition::Release => IdempotencyStatus::Released,
             Disposition::Unknown { .. } => IdempotencyStatus::Unknown,
@@ -363,12 +372,12 @@ impl Observer {
         } else if stores_success {
             RouteEvidence::Success
         } else {
-            RouteEvidence::Failure(result.as_str())
+            RouteEvidence::Failure(idempotency_status.as_str())
         }
     }
 
-    /// Stores the outcome in the shadow record, and returns whether it has been stored. If not, a
-    /// later retry is reported as a concurrent duplicate.
+    /// Stores the outcome in the shadow record, and returns whether it has been stored. If the
+    /// store fails, the record stays claimed, and a retry finds the request still in progress.
     async fn store_outcome(&self, claim: &Claim, disposition: Disposition) -> bool {
         let store = &self.proxy.store;
         let write = claim.finish(disposition);
@@ -403,11 +412,11 @@ impl Observer {
         match new_evidence {
             RouteEvidence::Success => evidence.record_success(),
             RouteEvidence::Rejection(problem_type) => evidence.record_rejection(problem_type),
-            RouteEvidence::Failure(result) => evidence.record_failure(status, result),
+            RouteEvidence::Failure(label) => evidence.record_failure(status, label),
         }
 
         let stored_success = new_evidence == RouteEvidence::Success;
-        self.registry().record_verdict(
+        self.prediction_counts().record_verdict(
             &self.route.name,
             record_id,
             prediction,
@@ -421,11 +430,11 @@ impl Observer {
         match cause {
             // These failures are temporary, and say nothing about the request itself.
             NoClaim::Rejected(Rejection::IdentityUnavailable | Rejection::Overloaded(_)) => {
-                self.report_skipped("the caller's identity could not be looked up");
+                self.report_not_observed("the caller's identity could not be looked up");
             }
             NoClaim::Rejected(rejection) => self.report_rejected(&rejection, forwarded).await,
             NoClaim::NoKey => self.report_without_key(forwarded).await,
-            NoClaim::Skipped(reason) => self.report_skipped(reason),
+            NoClaim::NotObserved(reason) => self.report_not_observed(reason),
         }
     }
 
@@ -449,9 +458,9 @@ impl Observer {
 
     /// Reports a request whose body turned out to have no key, on a route that requires none.
     async fn report_without_key(&self, forwarded: oneshot::Receiver<Forwarded>) {
-        // The status matters only if a header seems to have the key. Otherwise the observer does
-        // not wait for it, so that it frees its place among the `MAX_OBSERVED_REQUESTS` sooner.
-        let has_key_header = find_key_header(&self.inbound.parts.headers).is_some();
+        // `record_missing_key` uses the status only if a header looks like a key. Otherwise this
+        // task ends without waiting for the response, because the number of observers is limited.
+        let has_key_header = find_key_like_header(&self.inbound.parts.headers).is_some();
         let status = if has_key_header {
             forwarded.await.unwrap_or(Forwarded::ABANDONED).status
         } else {
@@ -459,13 +468,16 @@ impl Observer {
         };
 
         self.record_missing_key(status);
-        self.registry().record_without_key(&self.route.name);
+        self.prediction_counts()
+            .record_without_key(&self.route.name);
     }
 
-    /// Records a request without a key, and any header in which it seems to have had one.
+    /// Adds a request without a key to the route's evidence. A header with a name like
+    /// `X-Idempotency-Key` is recorded too, because the client may have sent its key there although
+    /// the route does not read it.
     fn record_missing_key(&self, status: Option<StatusCode>) {
         let evidence = self.config.evidence(&self.route);
-        let unread_header = find_key_header(&self.inbound.parts.headers);
+        let unread_header = find_key_like_header(&self.inbound.parts.headers);
 
         evidence.record_without_key(unread_header);
         if let Some(header) = unread_header
@@ -475,12 +487,12 @@ impl Observer {
         }
     }
 
-    fn report_skipped(&self, reason: &str) {
-        self.registry()
+    fn report_not_observed(&self, reason: &str) {
+        self.prediction_counts()
             .record_not_observed(&self.route.name, reason);
     }
 
-    fn registry(&self) -> &ShadowRegistry {
+    fn prediction_counts(&self) -> &ShadowRegistry {
         &self.proxy.shadow.report
     }
 }

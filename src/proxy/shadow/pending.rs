@@ -1,8 +1,8 @@
 //! What shadow mode knows about a request when it starts to forward it.
 //!
 //! Forwarding must not wait, so some of what identifies the request is still *pending*: its body, a
-//! key in that body, and a caller that only the upstream can name. The observer task waits for
-//! those.
+//! key in that body, and a caller that only the upstream can name. A separate *observer* task
+//! waits for those, and then predicts what enforcement would have done.
 
 use oncegate_core::{
     idempotency::{Caller, IdempotencyKey, Rejection, identity::caller::VerifiedIdentity},
@@ -26,7 +26,8 @@ pub(super) struct PendingRequest {
 pub(super) struct PendingIdentity {
     /// `None` if the key depends on the body.
     pub(super) key: Option<IdempotencyKey>,
-    /// An error here matters only if the body turns out to have a key.
+    /// This is an error only if `key` is `None`. A request without a key needs no caller, so the
+    /// error matters only if the body turns out to have one.
     pub(super) caller: Result<PendingCaller, Rejection>,
 }
 
@@ -65,6 +66,7 @@ impl PendingCaller {
     fn identify(context: &RequestContext, route: &Route) -> Result<Self, Rejection> {
         let policy = &route.policy;
 
+        // Waiting for a download of new JWT signing keys would delay the request.
         let credentials = identify::verify_with_cached_keys(context, policy)?;
         if policy.scope.forward_auth.is_some() {
             return Ok(Self::ForwardAuth(context.clone(), credentials));

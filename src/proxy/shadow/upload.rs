@@ -1,5 +1,8 @@
 //! Hashes or copies a request body while it streams to the upstream, so that shadow mode can
 //! compute its fingerprint without delaying it.
+//!
+//! When the body ends, the result goes through a channel to the *observer*: the task that works out
+//! what an enforcing route would have done with the request.
 
 use std::{
     pin::Pin,
@@ -26,7 +29,8 @@ use crate::{
 pub(super) enum ObservedBody {
     /// The hash of the body, which is all that the route needs.
     Hashed(BodyHasher),
-    /// The whole body, for key sources and fingerprint modes that need it.
+    /// A copy of the body, because the key or the fingerprint needs more than its hash. The
+    /// reservation charges the copy to shadow mode's memory budget.
     Buffered(BytesMut, Reservation),
     /// The body exceeds `max_request_body`.
     TooLarge,
@@ -41,6 +45,7 @@ pub(super) struct ObservedUpload<U> {
     length: u64,
     /// The route's `max_request_body`.
     limit: u64,
+    /// Up to which length the body is copied. A longer body is only hashed.
     buffering: Buffering,
     /// `None` once the body has ended or failed.
     observation: Option<Observation>,
@@ -69,6 +74,8 @@ impl<U: Upload> ObservedUpload<U> {
         } else {
             shadow::buffering_for_fingerprint(&policy.fingerprint, &context.inbound.parts.headers)
         };
+
+        // Nothing has arrived yet. `update` switches to hashing if the body gets too long to copy.
         let state = if buffering.applies_to(0) {
             ObservedBody::Buffered(BytesMut::new(), context.proxy.shadow.memory.reserve())
         } else {
@@ -90,6 +97,7 @@ impl<U: Upload> ObservedUpload<U> {
         (upload, receiver)
     }
 
+    /// Adds the next chunk of the body to the observation.
     fn update(&mut self, data: &[u8]) {
         let Some(Observation { state, .. }) = &mut self.observation else {
             return;
@@ -103,6 +111,7 @@ impl<U: Upload> ObservedUpload<U> {
 
         match state {
             ObservedBody::Hashed(hasher) => hasher.update(data),
+            // The body has become too long to copy, so a hash replaces the copy.
             ObservedBody::Buffered(bytes, _) if !self.buffering.applies_to(self.length) => {
                 let mut hasher = BodyHasher::default();
                 hasher.update(bytes);
@@ -121,6 +130,7 @@ impl<U: Upload> ObservedUpload<U> {
         }
     }
 
+    /// Sends the result to the observer, unless the observation has already ended.
     fn finish(&mut self) {
         let Some(Observation { state, sender }) = self.observation.take() else {
             return;

@@ -5,12 +5,15 @@
 //!
 //! | Resource                 | Obtained by                  | Ended by                      |
 //! |--------------------------|------------------------------|-------------------------------|
-//! | A claim in the store     | `claim`                      | `take_claim` or `release`     |
+//! | A claim in the store     | `claim`                      | `hand_over` or `release`      |
 //! | A place among waiters    | the first `register_or_wait` | only the drop                 |
 //! | The sole right to probe  | `probe`                      | `claim`, `read` or `reject`   |
 //!
 //! A *waiter* is a request that waits for another one with the same key. A *permit* counts a
 //! request towards a limit of its route, usually `max_executions`, until it is dropped.
+//!
+//! A request *restarts* if its claim becomes too old before the request can be sent. It then claims
+//! the key again, with a new `RecordIo`.
 
 use std::time::Duration;
 
@@ -46,11 +49,13 @@ pub(super) struct RecordIo<'a> {
     operation: &'a Operation<'a>,
     /// When the latest claim or read was sent to the store. A claim also reads any existing record.
     read_started: BootTime,
+    /// This request's claim, from its write until it is handed over or released.
     held: Option<HeldClaim>,
     /// Set by the first wait.
     waiting: Option<Waiting<'a>>,
-    /// Held until the next claim or read, so that requests waiting for the probe find its result in
-    /// the store.
+    /// The sole right in this process to probe the record. Other requests for the record wait until
+    /// it is dropped. It is kept until after the next claim or read, so that they then find the
+    /// probe's result in the store.
     probe_guard: Option<ProbeGuard<'a>>,
 }
 
@@ -70,7 +75,7 @@ pub(super) enum KeyQuota {
     Exempt,
 }
 
-/// The result of [`RecordIo::take_claim`].
+/// The result of [`RecordIo::hand_over`].
 #[must_use]
 pub(super) enum Handover {
     /// The claim may be executed.
@@ -101,7 +106,8 @@ impl<'a> RecordIo<'a> {
         &self.operation.claim_request.id
     }
 
-    /// Writes a claim with a new token. `previous` is the record that a takeover replaces.
+    /// Writes a claim with a new token. `expect` is `Absent` for a new key. Any other precondition
+    /// makes the claim a takeover, and `previous` is then the record that it replaces.
     pub(super) async fn claim(
         &mut self,
         expect: Expect,
@@ -115,7 +121,7 @@ impl<'a> RecordIo<'a> {
         // A takeover gets its `max_executions` permit before it replaces the record. Otherwise, a
         // takeover that got no permit would have to restore the record. That write would reset the
         // record's age, from which `probe.settle` and the retention are measured.
-        if expect != Expect::Absent {
+        if is_takeover(expect) {
             guard.ensure_permit(route)?;
         }
 
@@ -170,8 +176,8 @@ impl<'a> RecordIo<'a> {
         }
     }
 
-    /// Asks the request in this process that holds the claim to renew it, which recreates a record
-    /// that was lost.
+    /// If another request in this process holds a claim on the key, asks it to renew that claim
+    /// now. The renewal recreates the record if the store has lost it.
     pub(super) async fn renew_local_claim(&self) -> Event {
         let RequestContext { proxy, config, .. } = self.operation.context;
 
@@ -187,8 +193,8 @@ impl<'a> RecordIo<'a> {
 
     /// Registers the request as a waiter or, if it is one already, waits for the record to change.
     ///
-    /// The execution may have finished before the registration, so the state machine must check the
-    /// record once more between the two.
+    /// The first call returns without waiting. The other request may have finished just before the
+    /// registration, so the state machine checks the record again before it asks for a second call.
     pub(super) async fn register_or_wait(
         &mut self,
         timeout: Duration,
@@ -247,7 +253,9 @@ impl<'a> RecordIo<'a> {
             route.policy.max_executions
         };
 
-        let permit = proxy.waiting.try_acquire(&route.name, max_per_route)?;
+        let permit = proxy
+            .waiter_limiter
+            .try_acquire(&route.name, max_per_route)?;
         let waiter = proxy
             .in_flight
             .add_waiter(*self.id(), max_per_key, max_total)?;
@@ -295,8 +303,8 @@ impl<'a> RecordIo<'a> {
         let token = resolution_token(Resolver::Probe);
         let mut resolved = record.resolved(token, response);
 
-        // As after any execution, a `request-hash` key must be free for an intentional repeat once
-        // its window is over.
+        // Only a key that is a hash of the request (`request-hash`) has a window. Its completed
+        // record expires after that time, so that the client can repeat the request on purpose.
         let window = self.operation.claim_request.window;
         resolved.retention = window.unwrap_or(record.retention);
 
@@ -335,19 +343,21 @@ impl<'a> RecordIo<'a> {
         }
     }
 
-    /// Hands over the held claim. One that must not be executed is kept for the `Release` step.
-    pub(super) fn take_claim(&mut self, key_quota: &mut KeyQuota) -> Handover {
+    /// Hands over this request's claim for execution. If that is refused, the claim stays here, and
+    /// the state machine's `Release` step ends it.
+    pub(super) fn hand_over(&mut self, key_quota: &mut KeyQuota) -> Handover {
         let Some(mut held) = self.held.take() else {
             return Handover::Refused(Event::Conflict);
         };
 
-        let refusal = match self.count_claim(&mut held, key_quota) {
+        let refusal = match self.apply_limits(&mut held, key_quota) {
             Ok(kind) => {
                 let is_registered = held.guard.register(kind);
                 if is_registered {
                     return Handover::Ready(held.guard);
                 }
-                // This process is already executing the key, so the store has lost its record.
+                // The store had no record of the key, yet another request in this process is still
+                // executing it. The store must have lost that request's record.
                 Event::Conflict
             }
             Err(limit) => Event::LimitReached(limit),
@@ -357,26 +367,26 @@ impl<'a> RecordIo<'a> {
         Handover::Refused(refusal)
     }
 
-    /// Counts the claim as an execution, and as either a new key or a takeover.
+    /// Counts the claim towards `max_executions` and, if its key is new, towards
+    /// `limits.new_keys_per_caller`. A takeover is added to the metrics.
     ///
     /// # Errors
     /// Fails if that exceeds a limit. The limits were tested before the claim was written, but
     /// other requests may have reached them since.
-    fn count_claim(
+    fn apply_limits(
         &self,
         held: &mut HeldClaim,
         key_quota: &mut KeyQuota,
     ) -> Result<ClaimKind, Overload> {
         held.guard.ensure_permit(self.operation.route)?;
 
-        // A request counts towards `limits.new_keys_per_caller` at most once, even if it restarts
-        // and claims again. A takeover is never counted, and becomes exempt too: after a restart it
-        // may find the record deleted, but its key is still not new.
+        // Only a request's first claim can count as a new key, so any claim after a restart is
+        // exempt. That holds even if the first was a takeover and the record is gone by then.
         let is_quota_due = *key_quota == KeyQuota::Due;
         *key_quota = KeyQuota::Exempt;
 
-        if held.expect != Expect::Absent {
-            self.count_takeover(held.expect);
+        if is_takeover(held.expect) {
+            self.record_takeover(held.expect);
             return Ok(ClaimKind::Takeover);
         }
 
@@ -399,8 +409,9 @@ impl<'a> RecordIo<'a> {
         Ok(())
     }
 
-    /// Counts the unknown outcome that a claim with the precondition `expect` has replaced.
-    fn count_takeover(&self, expect: Expect) {
+    /// Records in the metrics that a takeover with the precondition `expect` has resolved an
+    /// unknown outcome.
+    fn record_takeover(&self, expect: Expect) {
         let resolver = if is_takeover_after_probe(expect) {
             ResolvedBy::Probe
         } else {
@@ -416,8 +427,8 @@ impl<'a> RecordIo<'a> {
         Event::Done
     }
 
-    /// Converts the final rejection, and ends any probe of this request. `unknown_for` is how long
-    /// the outcome had been unknown at the latest read.
+    /// Turns the state machine's `rejection` into the request's error, and gives up the right to
+    /// probe. `unknown_for` is how long the outcome had been unknown at the latest read.
     pub(super) fn reject(
         &mut self,
         rejection: Rejection,
@@ -429,7 +440,8 @@ impl<'a> RecordIo<'a> {
             return rejection.into();
         };
 
-        // The requests that wait for this request's probe need not probe again.
+        // The outcome is still unknown after this request's probe. The requests that wait for the
+        // probe are told so, and do not repeat it.
         if let Some(probe_guard) = probe_guard {
             probe_guard.finish_inconclusive();
         }
@@ -460,8 +472,14 @@ impl<'a> RecordIo<'a> {
     }
 }
 
+/// Returns whether a claim with the precondition `expect` replaces an unknown outcome.
+fn is_takeover(expect: Expect) -> bool {
+    expect != Expect::Absent
+}
+
 /// Returns whether a claim with the precondition `expect` replaces an unknown outcome that a probe
-/// has found to be not executed.
+/// has found to be not executed. Only such a claim requires the outcome to have been unknown for a
+/// minimum time, which is `probe.settle`.
 fn is_takeover_after_probe(expect: Expect) -> bool {
     matches!(expect, Expect::UnknownFor(..))
 }
@@ -493,7 +511,7 @@ mod tests {
             body: bytes::Bytes::new(),
             body_hash: None,
             echo: None,
-            insertion: None,
+            stamp_insertion: None,
             request_hash: None,
             followed: None,
         };
@@ -502,7 +520,7 @@ mod tests {
         let claimed = loser.claim(Expect::Absent, None).await;
         assert!(matches!(claimed, Ok(Event::Found(Some(_)))));
 
-        let taken = loser.take_claim(&mut KeyQuota::Due);
+        let taken = loser.hand_over(&mut KeyQuota::Due);
         assert!(matches!(taken, Handover::Refused(Event::Conflict)));
 
         assert_eq!(loser.release().await, Event::Done);

@@ -1,4 +1,8 @@
 //! Renews a claim's lease during the upstream call, and tracks when the store last confirmed it.
+//!
+//! A renewal also recreates the claim if the store has lost its record. A *duplicate*, which is
+//! another request with the same key, can notice such a loss first. If it runs in this process, it
+//! asks for an immediate renewal and waits for the result.
 
 use std::{
     pin::Pin,
@@ -34,7 +38,8 @@ pub(super) struct Lease {
     /// starts the lease when it applies the write, which cannot be earlier. An age that is measured
     /// from here is therefore never too low.
     confirmed_at: AtomicU64,
-    /// Whether a write for this claim was never acknowledged, so that it could be applied later.
+    /// Whether a write for this claim was never acknowledged. The store could still apply it after
+    /// a release, and so recreate the claim. The release must then be repeated later.
     delayed_write: AtomicBool,
 }
 
@@ -76,12 +81,14 @@ pub(super) struct Renewer<'a> {
     pub(super) claim: &'a Claim,
     pub(super) lease: &'a Lease,
     pub(super) route_metrics: &'a RouteMetrics,
+    /// The execution's entry in this process's table of running executions. Duplicates use it to
+    /// ask for a renewal, and to learn that the claim was renewed or lost.
     pub(super) in_flight: &'a InFlightGuard,
 }
 
 impl Renewer<'_> {
-    /// Until `work` completes, renews three times per lease period, and whenever a duplicate finds
-    /// the record missing.
+    /// Runs `work`, the upstream call, and returns its output. Meanwhile it renews the lease three
+    /// times per lease period, and whenever a duplicate asks for it.
     pub(super) async fn renew_during<T>(&self, mut work: Pin<&mut impl Future<Output = T>>) -> T {
         let interval = self.claim.lease / RENEWALS_PER_LEASE;
         let mut delay = interval;
@@ -93,8 +100,8 @@ impl Renewer<'_> {
                 () = self.in_flight.state().renewal_requested() => {}
             }
 
-            // Most calls finish before the first renewal. Boxing keeps them from reserving memory
-            // for it.
+            // Most upstream calls finish before the first renewal, so the renewal's future is boxed
+            // to keep this one small.
             let mut renewing = Box::pin(self.renew());
             let renewal = tokio::select! {
                 renewal = &mut renewing => renewal,
@@ -117,6 +124,8 @@ impl Renewer<'_> {
         }
     }
 
+    /// Writes one renewal. A success is recorded twice: in `lease` for [`Lease::is_fresh`], and in
+    /// `in_flight` to wake the duplicates that asked for it.
     async fn renew(&self) -> Renewal {
         let claim = self.claim;
         let expect = Expect::HeldBy(claim.token);
@@ -141,6 +150,7 @@ impl Renewer<'_> {
                 Renewal::Lost
             }
             Err(error) => {
+                // After this error, such as a timeout, the store may still apply the renewal.
                 if let StoreError::Indeterminate(_) = error {
                     self.lease.set_delayed_write();
                 }
@@ -159,8 +169,8 @@ impl Renewer<'_> {
         );
     }
 
-    /// Reports a renewal that found `current` in the store. If the claim is no longer there, this
-    /// also tells the duplicates in this process.
+    /// Reports a renewal that the store has refused. `current` is the record that it has now. If
+    /// that is no longer this claim, the waiting duplicates are woken to read the record again.
     fn report_lost_lease(&self, current: Option<&StoredRecord>) {
         self.route_metrics.record(RouteEvent::LeaseLost);
 
@@ -179,7 +189,8 @@ impl Renewer<'_> {
                     "claim was taken over or resolved during execution"
                 );
             }
-            // The store declines to recreate a missing claim only if an operator released it.
+            // A missing claim is normally recreated. The store refuses that only if it has a
+            // tombstone for the token, which an operator's release leaves.
             None => {
                 self.in_flight.mark_claim_lost();
                 tracing::warn!(

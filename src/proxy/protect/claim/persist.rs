@@ -1,7 +1,13 @@
-//! The background writes that end a claim: retries of failed outcome writes, and releases.
+//! The background writes that end a claim, and the logging of their results.
 //!
-//! A release is repeated in case a [delayed write](super) recreates the claim. An outcome that
-//! conflicts with the stored record is logged.
+//! - [`retry_in_background`] retries an *outcome write* that has failed. That write ends the claim
+//!   of an execution: it completes the record, marks it unknown, or releases it.
+//! - [`release_in_background`] releases a claim that was not used.
+//!
+//! A *delayed write* is a write of a claim that timed out, but that the store still applies later.
+//! It can recreate a claim that has been released, so an unused claim is released a second time.
+//!
+//! Shutdown waits for the tasks in `proxy.outcome_tasks` until its grace period expires.
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,7 +35,8 @@ const MAX_OUTCOME_DELAY: Duration = Duration::from_secs(1);
 const MAX_RELEASE_DELAY: Duration = Duration::from_secs(5);
 
 /// Retries an outcome write until the store replies or the shutdown grace period expires, then
-/// drops `guards`, which hold the write's memory reservations and the key's in-flight entry.
+/// drops `guards`. They hold the write's memory reservations, and the entry that tells this process
+/// that the key is still in flight.
 ///
 /// It gives up if the store has permanently stopped accepting writes. While the store rejects the
 /// write or is busy, the lease is renewed so that client retries still get `in-progress`.
@@ -45,8 +52,8 @@ pub(super) fn retry_in_background(
         return;
     };
 
-    // The response is copied, so that a long retry does not keep the upstream connection's buffers
-    // allocated.
+    // The response shares buffers with the upstream connection. Detaching copies it, so that a long
+    // retry does not keep those buffers allocated.
     if let Write::Complete(record) | Write::MarkUnknown(record) = &mut write {
         record.detach_response();
     }
@@ -70,7 +77,7 @@ pub(super) fn retry_in_background(
     runtime.spawn(tracker.track_future(task));
 }
 
-/// Repeats `write` until the store gives a final answer.
+/// Repeats `write` until it is applied, conflicts with the stored record, or can never succeed.
 async fn retry_write(store: &Store, claim: &Claim, write: Write) {
     let expect = Expect::HeldBy(claim.token);
     let renewal_interval = claim.lease / RENEWALS_PER_LEASE;
@@ -90,7 +97,8 @@ async fn retry_write(store: &Store, claim: &Claim, write: Write) {
                 log_retried_write(claim, &write, result);
                 return;
             }
-            // A store that is too full or too busy for a response may still accept a renewal.
+            // The store is up, but has not taken the write. It may still accept a renewal, which is
+            // small because it holds no response.
             Err(
                 error @ (StoreError::Refused(_)
                 | StoreError::ReadOnly(_)
@@ -99,6 +107,7 @@ async fn retry_write(store: &Store, claim: &Claim, write: Write) {
             ) => {
                 let now = Instant::now();
                 if now >= next_renewal {
+                    // A conflict is ignored, because even an expired claim can store its outcome.
                     let is_answered = store.swap(&claim.id, expect, &claim.renew()).await.is_ok();
                     if is_answered {
                         next_renewal = now + renewal_interval;
@@ -121,8 +130,8 @@ async fn retry_write(store: &Store, claim: &Claim, write: Write) {
                 );
                 return;
             }
-            // The conflicting record does not currently fit in the memory budget, or was just
-            // deleted.
+            // The write conflicted, but the stored record could not be returned: it does not fit in
+            // the memory budget at present, or was just deleted. A later attempt may get an answer.
             Err(StoreError::NotLoaded(_)) => {}
             // A renewal would probably fail in the same way, so only the write is retried.
             Err(
@@ -154,6 +163,8 @@ fn log_retried_write(claim: &Claim, write: &Write, result: SwapResult) {
 /// Returns whether the conflicting record `current` shows that `claim` was already completed or
 /// released, for example before its task panicked.
 fn has_already_ended(claim: &Claim, current: &Record) -> bool {
+    // The write expected a claim with this token. If the token matches and the write conflicted all
+    // the same, the record already has this claim's outcome.
     let is_own_record = current.token == claim.token;
 
     // Releasing a takeover restores the record that it replaced.
@@ -189,6 +200,7 @@ pub(super) fn log_late_outcome(claim: &Claim, written: &Write, current: Option<&
         return;
     };
 
+    // A `resolver` is the operator or the probe that completed the record in the meantime.
     let stored_outcome = describe(Some(current));
     match classify_late_outcome(written, current) {
         LateOutcome::Consistent => {
@@ -221,7 +233,8 @@ pub(super) fn log_late_outcome(claim: &Claim, written: &Write, current: Option<&
     }
 }
 
-/// Describes an outcome for the log, without response headers or body.
+/// Describes an outcome for the log, without response headers or body. `None` stands for a write
+/// that deletes the record, because its request was not executed.
 fn describe(record: Option<&Record>) -> String {
     match record.map(|record| &record.state) {
         None => "not executed".to_owned(),
@@ -252,13 +265,15 @@ pub(super) fn release_in_background(proxy: &Arc<Proxy>, claim: Claim) {
         claim,
     };
     // A release has no response, so only the task's overhead is reserved.
-    let memory = proxy.memory.reserve_for_background_write(0);
+    let response_bytes = 0;
+    let memory = proxy.memory.reserve_for_background_write(response_bytes);
 
     let shutdown = proxy.shutdown.clone();
     let tracker = proxy.outcome_tasks.clone();
     let task = async move {
         tokio::select! {
             () = release.retry_until_acknowledged() => {
+                // This task is not in `outcome_tasks`, so shutdown does not wait for it.
                 tokio::spawn(async move { release.repeat_after_lease().await });
             }
             () = shutdown.reached(Phase::GraceExpired) => {}
@@ -302,8 +317,8 @@ impl PendingRelease {
         }
     }
 
-    /// Repeats the release after one lease period. The claim may have been sent several times, and
-    /// a delayed copy could recreate it after the first release.
+    /// Repeats the release after one lease period. The claim may have been sent to the store
+    /// several times, and a delayed write could recreate it after the first release.
     async fn repeat_after_lease(self) {
         tokio::time::sleep(self.claim.lease).await;
 

@@ -1,8 +1,14 @@
 //! Decides how an execution ends its claim, and what is stored of its response.
 //!
-//! The rules are in [`decide::on_outcome`]. This file converts an [`UpstreamResult`] into their
-//! input, an [`Outcome`]. A route's *conditions*, `outcome.release_if` and `outcome.unknown_if`,
-//! can read the response's *content*, which is its body without a content coding such as gzip.
+//! The decision passes through three types:
+//!
+//! 1. An [`UpstreamResult`] is how the upstream call ended.
+//! 2. This file converts it into an [`Outcome`], which includes the response as it would be stored.
+//! 3. [`decide::on_outcome`] turns that into a [`Disposition`]: complete, release or unknown.
+//!
+//! The last step also tests the route's *conditions*, the settings `outcome.release_if` and
+//! `outcome.unknown_if`, which recognize a failure that is reported inside a 200. They can read the
+//! response's *content*, which is its body without a content coding such as gzip.
 
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Method, header, response};
@@ -25,13 +31,14 @@ use crate::proxy::{
 pub(super) struct Classified {
     /// How the claim ends: completed, released or unknown.
     pub(super) disposition: Disposition,
-    /// Whether every condition in `outcome` could be tested. If not, the report treats a success as
-    /// doubtful, and the route's probe is not checked against it.
+    /// Whether every condition could be tested. If not, even a 2xx may be a failure, so it does not
+    /// count as proof that the operation succeeded.
     pub(super) outcome_check: OutcomeCheck,
 }
 
 impl Execution {
-    /// Returns whether the response `head`, whose body is still arriving, completes the operation.
+    /// Returns whether a response would complete the claim, judged by its `head` alone. A *slow*
+    /// response is one whose body takes too long to buffer, and is streamed to the client instead.
     pub(super) fn slow_response_completes_operation(&self, head: &response::Parts) -> bool {
         let body = StoredBody::NotStored(NotStored::Streamed);
         let content = None;
@@ -51,8 +58,9 @@ impl Execution {
         let outcome = self.outcome(result, content.as_deref());
         let disposition = decide::on_outcome(policy, &request_head(&self.inbound), outcome);
 
-        let lacks_content = result.head().is_some() && content.is_none();
-        let outcome_check = if lacks_content {
+        let is_response_without_content = result.head().is_some() && content.is_none();
+        let outcome_check = if is_response_without_content {
+            // This is still `Complete` if no condition reads the content.
             OutcomeCheck::without_body(policy)
         } else {
             OutcomeCheck::Complete
@@ -64,7 +72,7 @@ impl Execution {
         }
     }
 
-    /// Returns the decoded body, if it is available and a condition in `outcome` reads it.
+    /// Returns the response's content, if it is available and a condition reads it.
     pub(super) fn content_for_conditions(&self, result: &UpstreamResult) -> Option<Bytes> {
         if self.route.policy.outcome_reads_body() {
             result.content()
@@ -73,7 +81,7 @@ impl Execution {
         }
     }
 
-    /// Converts the result into an [`Outcome`]. `content` is the decoded body, for the conditions.
+    /// Converts `result` into an [`Outcome`], in which the conditions can read `content`.
     fn outcome<'r>(&self, result: &'r UpstreamResult, content: Option<&'r [u8]>) -> Outcome<'r> {
         match result {
             UpstreamResult::NotSent(_) => Outcome::NotSent,
@@ -105,7 +113,8 @@ impl Execution {
         }
     }
 
-    /// Returns the [`Outcome`] for a response, keeping only the headers that may be replayed.
+    /// Returns the [`Outcome`] for a response. The conditions see all its headers, but only those
+    /// that may be replayed are stored.
     fn response_outcome<'r>(
         &self,
         head: &'r response::Parts,
@@ -133,12 +142,16 @@ impl Execution {
         }
     }
 
-    /// Adds notes for `replay` to the stored `headers` of the response `head`. They are removed
-    /// before a client sees them.
+    /// Adds internal `oncegate.*` headers to the `headers` that are stored for the response `head`.
+    /// A later replay reads them, and never sends them to the client.
     fn add_metadata(&self, headers: &mut HeaderList, head: &response::Parts) {
+        // A replay repeats a non-standard reason phrase. It also keeps a content coding that the
+        // upstream has used although this request did not accept it.
         headers.extend(reply::reason_header(head));
         content_coding::mark_unrequested(headers, &self.inbound.parts.headers);
 
+        // These hashes show whether a retry differs from this request in a part that the
+        // fingerprint leaves out: the body, or the field that `replay.echo` names.
         if let Some(hash) = &self.body_hash {
             headers.push((HeaderName::from_static(BODY_HASH_HEADER), hash.clone()));
         }
@@ -146,6 +159,7 @@ impl Execution {
             headers.push((HeaderName::from_static(ECHO_HASH_HEADER), hash.clone()));
         }
 
+        // The span of a replay links to this request's trace.
         if let Some(origin) = self.parent_span.link_context()
             && let Ok(traceparent) = HeaderValue::from_str(&origin.to_string())
         {

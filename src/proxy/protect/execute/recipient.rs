@@ -1,8 +1,13 @@
 //! Sends the result of an execution from its task to the client's request.
 //!
-//! The client normally gets its [`Answer`] after the outcome has been written. It gets one earlier
-//! in two cases: a 504 after `response_timeout`, and the start of a slow response. The *tail* of a
-//! slow response, which is its unsent bytes and the end of the message, still waits for the store.
+//! The client normally gets its [`Answer`] after the task has tried to store the outcome. It gets
+//! an *early* answer in two cases:
+//!
+//! - The upstream has not responded within `response_timeout`. The client gets a 504.
+//! - The response body is slow. The module `recording` streams it to the client while buffering it
+//!   for the store, but withholds the *tail*: any unsent bytes and the end of the message.
+//!
+//! After the attempt to store the outcome, [`Execution::respond`] sends the answer or the tail.
 
 use std::{mem, time::Duration};
 
@@ -29,7 +34,7 @@ use crate::{
 /// What the execution task sends to the request that started it.
 pub(super) struct Answer {
     pub(super) result: Result<Executed, ProxyError>,
-    /// Whether the response was tested against every condition in `outcome`.
+    /// Whether the response was tested against all of `outcome.release_if` and `unknown_if`.
     pub(super) outcome_check: OutcomeCheck,
     /// How long the task has waited for the upstream and the store.
     pub(super) timings: Timings,
@@ -39,9 +44,10 @@ pub(super) struct Answer {
 pub(super) enum Recipient {
     /// Nothing has been sent.
     Waiting(oneshot::Sender<Answer>),
-    /// A 504 has been sent, or the head of a response that is still being recorded.
+    /// An early answer has been sent.
     Answered,
-    /// The recording of a slow response has stopped, and its tail has not been sent.
+    /// Only the tail of a slow response is missing. `recording` sets this state when it stops
+    /// buffering the body.
     AwaitingTail {
         /// Dropping this aborts the response, so that it does not appear complete.
         tail_sender: oneshot::Sender<Body>,
@@ -70,7 +76,8 @@ impl Recipient {
             upstream: upstream_time,
             ..Timings::default()
         };
-        // An early answer is a 504, or a response on a route without conditions on the body.
+        // No condition is left untested. A 504 has no upstream response to test, and a response is
+        // sent early only if the route has no condition on its body.
         let outcome_check = OutcomeCheck::Complete;
         let _ = sender.send(Answer {
             result,
@@ -89,7 +96,8 @@ impl Recipient {
 }
 
 impl Execution {
-    /// Sends the client what it has not received yet.
+    /// Sends the client what it has not received yet. `status` is the `Idempotency-Status` that
+    /// resulted from the attempt to store the outcome.
     pub(super) fn respond(
         &self,
         recipient: Recipient,
@@ -99,7 +107,7 @@ impl Execution {
         timings: Timings,
         running: RunningGuard,
     ) {
-        let is_acknowledged = status == IdempotencyStatus::Executed;
+        let is_outcome_stored = status == IdempotencyStatus::Executed;
         let is_fully_buffered = matches!(result, UpstreamResult::Complete { .. });
         let result = self.build_reply(result, recipient.sent_bytes(), status, running);
 
@@ -113,19 +121,20 @@ impl Execution {
                 });
             }
             Recipient::AwaitingTail { tail_sender, .. } => {
-                // The head already said `executed`, so the tail is sent only if the store
-                // acknowledged the outcome. A body that is too large or too slow to store continues
-                // anyway, because it is the only copy.
-                let may_send_tail = is_acknowledged || !is_fully_buffered;
+                // The early head said `Idempotency-Status: executed`, so the response may end only
+                // if the outcome is stored. The exception is a body that is too large or too slow
+                // to buffer: no retry can get it, so this client must.
+                let may_send_tail = is_outcome_stored || !is_fully_buffered;
                 if let Ok(Executed::Reply(reply)) = result
                     && may_send_tail
                 {
                     let _ = tail_sender.send(reply.response.into_body());
                 }
             }
-            // The client has got a 504, and a retry gets the response.
+            // The early answer was a 504, since a slow response would be `AwaitingTail` by now.
+            // Only a retry can still get the response.
             Recipient::Answered => {
-                if is_acknowledged {
+                if is_outcome_stored {
                     tracing::info!(
                         record_id = %self.record_id, route = %self.route.name,
                         "stored a late response that arrived after response_timeout"
@@ -169,8 +178,9 @@ impl Execution {
                 buffer,
                 reason,
             } => {
-                // This extension tells `server` how much memory the stream holds. The buffered
-                // bytes are not included, because they carry their own reservation.
+                // This extension tells `server` how much memory the stream holds if its client
+                // stops reading. `reserved_bytes` excludes the bytes in `buffer`, which carry their
+                // own reservation in the memory budget.
                 let reserved_bytes = 0;
                 head.extensions
                     .insert(StreamingBody::memory(reserved_bytes));

@@ -4,6 +4,9 @@
 //! sends it. The client gets copied chunks of the recording at its own pace. The *tail*, which is
 //! whatever has not been copied and the end of the message, is withheld until `execute` has stored
 //! the outcome.
+//!
+//! A response is *abandoned* once its client has disconnected. It is still recorded, so that a
+//! retry can get a replay.
 
 use std::time::Duration;
 
@@ -41,6 +44,8 @@ const MAX_CHUNK_BYTES: usize = 16 * 1024;
 
 /// Sends `head` to the client, and records the body until it ends, exceeds a limit or is incomplete
 /// at `deadline`. `upstream_time` is how long the call has taken so far.
+///
+/// `recipient` stands for the client. Afterwards it holds the channel on which to send the tail.
 pub(super) async fn record(
     execution: &Execution,
     head: Parts,
@@ -61,11 +66,11 @@ pub(super) async fn record(
     let mut sent_bytes = 0;
     let end = tokio::select! {
         read = relay(execution, &mut buffer, chunk_sender, &mut sent_bytes) => ReadEnd::of(read),
-        // The stream may be endless, so the recording stops here. The response continues
-        // unrecorded for as long as its client reads.
+        // The body may be endless, so the recording stops here. If the client is still connected,
+        // it gets the rest unrecorded (`Unfinished`). Otherwise the response is dropped (`Broken`).
         () = tokio::time::sleep_until(deadline) => {
-            let has_client_left = tail_sender.is_closed();
-            if has_client_left {
+            let is_abandoned = tail_sender.is_closed();
+            if is_abandoned {
                 ReadEnd::Broken
             } else {
                 ReadEnd::Unfinished(NotStored::Streamed)
@@ -81,8 +86,8 @@ pub(super) async fn record(
     UpstreamResult::new(head, buffer, end)
 }
 
-/// Returns how large the recording can grow: the body's length if it is known, or else `limit`. The
-/// result is only an estimate for the memory accounting.
+/// Estimates how large the recording can grow: the body's length if it is known, or else `limit`.
+/// The result limits nothing, and only says how much memory the response may hold.
 fn max_recording_bytes(buffer: &ResponseBuffer<UpstreamBody>, limit: u64) -> usize {
     let max_bytes = match buffer.body.size_hint().exact() {
         Some(unread_bytes) => unread_bytes + buffer.before_end().len() as u64,
@@ -94,27 +99,28 @@ fn max_recording_bytes(buffer: &ResponseBuffer<UpstreamBody>, limit: u64) -> usi
 /// Fills `buffer` until the body ends, and copies from it to `chunks` whenever the client is ready.
 /// Counts the copied bytes in `sent_bytes`.
 ///
-/// If the client disconnects, recording continues so that a retry can be replayed.
+/// # Errors
+/// Fails if the body is truncated or too large to buffer, or if the response is abandoned while its
+/// route already records too many abandoned ones.
 async fn relay(
     execution: &Execution,
     buffer: &mut ResponseBuffer<UpstreamBody>,
     chunks: mpsc::Sender<Bytes>,
     sent_bytes: &mut usize,
 ) -> Result<(), NotStored> {
-    // This is set once the client has disconnected. It counts the response towards the limit on
-    // recordings without a client.
+    // An abandoned response holds this permit until its recording stops.
     let mut abandoned_permit = None;
 
     loop {
-        // `before_end` omits a byte that would complete `Content-Length`, because that byte belongs
-        // to the tail.
+        // `before_end` is the recording without the last byte of a `Content-Length` body. That byte
+        // belongs to the tail, because the client would see a complete response once it has it.
         let has_unsent_bytes = *sent_bytes < buffer.before_end().len();
 
         tokio::select! {
             biased;
 
             () = chunks.closed(), if abandoned_permit.is_none() => {
-                let permit = permit_to_record_without_client(execution)?;
+                let permit = acquire_abandoned_permit(execution)?;
                 abandoned_permit = Some(permit);
             }
 
@@ -136,14 +142,15 @@ async fn relay(
     }
 }
 
-/// Returns a permit to keep recording after the client has disconnected. A slow response may be
-/// endless, so each route records at most `upstream.max_connections` of them without a client.
-fn permit_to_record_without_client(execution: &Execution) -> Result<RoutePermit, NotStored> {
+/// Returns a permit to keep recording an abandoned response. Its body may be endless, so each route
+/// records at most `upstream.max_connections` of them at a time.
+fn acquire_abandoned_permit(execution: &Execution) -> Result<RoutePermit, NotStored> {
     let route = &execution.route.name;
     let limit = execution.config.upstream.settings().max_connections;
-    let abandoned = &execution.proxy.abandoned;
+    let limiter = &execution.proxy.abandoned;
 
-    let Some(permit) = abandoned.try_acquire(route, NotStored::Streamed, limit) else {
+    // The limiter counts slow and oversized responses separately. `Streamed` selects the slow ones.
+    let Some(permit) = limiter.try_acquire(route, NotStored::Streamed, limit) else {
         tracing::warn!(
             record_id = %execution.record_id, %route,
             "aborted an upstream response after its client disconnected; too many are being \
@@ -155,7 +162,7 @@ fn permit_to_record_without_client(execution: &Execution) -> Result<RoutePermit,
 }
 
 /// Returns a reply whose body consists of `chunks` and then `tail`. Its recording can grow to
-/// `max_bytes`.
+/// `max_bytes`. If the sender of `tail` is dropped, the body fails, so it does not look complete.
 fn streaming_reply(
     mut head: Parts,
     mut chunks: mpsc::Receiver<Bytes>,

@@ -1,12 +1,13 @@
 //! Streams the rest of a protected response whose body is not stored.
 //!
+//! A body is not stored if it is *large* (`NotStored::TooLarge`: over `max_response_body` or the
+//! memory budget), or *slow* (`NotStored::Streamed`: still arriving when its outcome was stored).
 //! The outcome has already been written, and the upstream is read only as fast as the client reads.
-//! If the client disconnects, the rest is read and discarded for up to `max_execution`, so that an
-//! upstream that is still working is not interrupted. This is called *draining*.
 //!
-//! A body is not stored if it is *large* (over `max_response_body` or the memory budget), or *slow*
-//! (still arriving, and not recorded). Each route drains at most `upstream.max_connections` large
-//! responses at once, and as many slow ones. Further ones are aborted.
+//! If the client disconnects, the response is *abandoned*. [`drain`] then reads and discards the
+//! rest for up to `max_execution`, so that an upstream that is still working is not interrupted.
+//! Each route reads at most `upstream.max_connections` abandoned large responses at once, and as
+//! many slow ones. Further ones are aborted.
 
 use std::{
     pin::Pin,
@@ -35,16 +36,18 @@ use crate::{
     upstream::UpstreamBody,
 };
 
-/// The data that is read ahead of a stalled client: three upstream read buffers.
+/// An estimate of how much is read from the upstream after the client has stopped reading: three
+/// read buffers.
 const READ_AHEAD_BYTES: usize = 3 * 64 * 1024;
 
 /// A response body that is forwarded as it arrives, and drained in the background if dropped early.
 pub(super) struct StreamingBody {
-    /// Bytes that were buffered and have not been sent.
+    /// The bytes that were read before streaming began, and that the client has not received. They
+    /// hold their buffer's share of the memory budget until they are dropped.
     prefix: Bytes,
     /// The part that has not been read. It is `None` once the body has ended or failed.
     rest: Option<UpstreamBody>,
-    /// Why the body is not stored. Large and slow bodies have separate limits for draining.
+    /// Why the body is not stored. It selects the limit on abandoned responses.
     reason: NotStored,
     /// Counts the execution towards `max_executions`. It is dropped when the body ends or the
     /// client disconnects, so that draining an endless stream does not count.
@@ -58,9 +61,11 @@ pub(super) struct StreamingBody {
 }
 
 impl StreamingBody {
-    /// Estimates the memory that a streaming response holds while its client is not reading.
-    /// `reserved` is what it already holds in the memory budget, apart from the frames that it
-    /// yields.
+    /// Returns the response extension that tells `server` how much memory a streaming response
+    /// holds while its client is not reading.
+    ///
+    /// `reserved` is the number of bytes that the response has reserved in the memory budget. It
+    /// excludes bytes that carry their own reservation, so it is 0 for a `StreamingBody`.
     pub(super) fn memory(reserved: usize) -> StreamingMemory {
         StreamingMemory {
             reserved,
@@ -68,7 +73,8 @@ impl StreamingBody {
         }
     }
 
-    /// Returns a body that yields what `buffer` has after `sent_bytes`, and then the unread part.
+    /// Returns a body that yields the bytes in `buffer`, and then the rest from the upstream. It
+    /// skips the first `sent_bytes`, which have already been passed to the client.
     pub(super) fn boxed(
         execution: &Execution,
         mut buffer: ResponseBuffer<UpstreamBody>,
@@ -93,6 +99,8 @@ impl StreamingBody {
         body.boxed_unsync()
     }
 
+    /// Yields `prefix`, and then the frames of `rest`. Fails if it is waiting for the upstream when
+    /// the shutdown grace period expires.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         // Even an empty prefix is taken, because dropping it returns the buffer's share of the
         // memory budget.
@@ -146,7 +154,8 @@ impl http_body::Body for StreamingBody {
         let polled = self.poll_next(cx);
 
         let is_end_or_error = matches!(polled, Poll::Ready(None | Some(Err(_))));
-        // hyper does not poll a body of known length again after its last byte.
+        // hyper does not poll a body of known length again after its last byte. Without this check,
+        // `drop` would treat such a body as abandoned.
         let has_no_more_data = self.rest.as_ref().is_none_or(UpstreamBody::is_end_stream);
         if is_end_or_error || has_no_more_data {
             self.rest = None;

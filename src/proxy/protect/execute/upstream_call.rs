@@ -8,10 +8,14 @@
 //! 2. It makes an *attempt*: it checks out a connection, checks the lease, sends the request, and
 //!    waits for the response head.
 //! 3. If the upstream provably did not process that attempt, it makes a second and last one.
-//! 4. It buffers the response body, unless that is too slow or too large.
+//! 4. It buffers the response body. If that is too slow or too large, it returns the unfinished
+//!    response, so that `execute` can stream the rest.
 //!
-//! Two timeouts apply. After `response_timeout`, the client is told, but the wait continues. After
-//! `max_execution`, the wait ends.
+//! Two timeouts apply. After `response_timeout`, the client gets a 504, but the wait continues so
+//! that a retry can get the response. After `max_execution`, the wait ends.
+//!
+//! Every wait also ends when the shutdown grace period expires. A request that has not been sent by
+//! then gives [`NotSent::Draining`].
 
 use std::{
     pin::{Pin, pin},
@@ -48,14 +52,14 @@ use crate::{
 };
 
 /// A response that is not complete this long after its head is *slow*, and is streamed if that is
-/// safe.
+/// safe (see `UpstreamCall::may_stream`).
 const STREAM_AFTER: Duration = Duration::from_millis(100);
 
 /// A complete request that can be rebuilt if the first attempt provably did not reach the upstream.
 pub(super) struct BufferedRequest {
-    /// The prepared head, consumed by the first attempt.
+    /// The head as rewritten for the upstream. The first attempt takes it.
     head: Option<Box<request::Parts>>,
-    /// The original head, used to rebuild the request for a second attempt.
+    /// The head as the client sent it. A second attempt rewrites it again.
     inbound: Arc<InboundHead>,
     body: Bytes,
     stamp: Option<StampText>,
@@ -64,7 +68,7 @@ pub(super) struct BufferedRequest {
 /// The text that adds a stamp to a request body.
 pub(super) struct StampText {
     pub(super) text: String,
-    /// How many bytes of the body follow the text.
+    /// Where to insert the text, in bytes before the end of the body.
     pub(super) from_end: usize,
 }
 
@@ -110,9 +114,10 @@ pub(super) struct UpstreamCall<'a> {
     pub(super) policy: &'a Policy,
     pub(super) span: UpstreamSpan,
     /// When to stop waiting for the upstream: the time of the first send attempt plus
-    /// `max_execution`.
+    /// `max_execution`. It is `None` until that attempt.
     pub(super) execution_deadline: Option<Instant>,
-    /// The `upstream.max_connections` permit, once it has been acquired.
+    /// The `upstream.max_connections` permit. It is kept here once the attempts are over, and is
+    /// given up early if a slow response has to be buffered.
     pub(super) permit: Option<UpstreamPermit>,
 }
 
@@ -126,20 +131,21 @@ impl UpstreamCall<'_> {
         };
 
         let mut on_response_timeout = Some(on_response_timeout);
-        let mut sent = self
+        // `Recent` avoids a long-idle HTTP/2 connection, which the upstream may be about to close.
+        let mut attempted = self
             .attempt(&permit, Freshness::Recent, &mut on_response_timeout)
             .await;
-        if let AttemptResult::Retryable(error) = sent {
+        if let AttemptResult::Retryable(error) = attempted {
             // The upstream did not process the request, so one retry on a new connection is safe.
             // This is routine if an HTTP/2 server limits the number of requests per connection.
             tracing::debug!(%error, "sending the request again on a new connection");
-            sent = self
+            attempted = self
                 .attempt(&permit, Freshness::New, &mut on_response_timeout)
                 .await;
         }
         self.permit = Some(permit);
 
-        match sent {
+        match attempted {
             AttemptResult::Response(response) => self.read_body(*response).await,
             AttemptResult::Retryable(error) => {
                 self.record_failure(&error);
@@ -158,6 +164,7 @@ impl UpstreamCall<'_> {
 
     /// Waits for one of the `upstream.max_connections` permits.
     async fn acquire_permit(&self) -> Result<UpstreamPermit, NotSent> {
+        // If routes are configured, each of them can take only a share of the permits.
         let share = self.config.permit_share(self.route);
 
         // The bias means that the shutdown future is polled only if the permit is not ready.
@@ -202,7 +209,8 @@ impl UpstreamCall<'_> {
             return AttemptResult::NotSent(NotSent::Draining);
         }
 
-        // Rebuilding should not fail, because the same head was built successfully before.
+        // This fails if the header map has no room for the added headers. Like a failed connect,
+        // that leaves the request unsent.
         let Some(request) = self.take_request() else {
             return AttemptResult::NotSent(NotSent::Unreachable);
         };
@@ -255,6 +263,7 @@ impl UpstreamCall<'_> {
     }
 
     /// Returns the request for the next attempt, with the record ID and trace headers added.
+    /// Returns `None` if the head cannot be built.
     fn take_request(&mut self) -> Option<Box<Request<RequestBody>>> {
         let head = match self.outgoing.head.take() {
             Some(head) => *head,
@@ -286,7 +295,8 @@ impl UpstreamCall<'_> {
         let execution_deadline = self.execution_deadline.unwrap_or(started + max_execution);
         self.execution_deadline = Some(execution_deadline);
 
-        let progress = connection.progress();
+        // `send` consumes the connection, and these two are needed afterwards.
+        let write_progress = connection.progress();
         let endpoint = Arc::clone(connection.endpoint());
 
         // The end of this block drops the send future, which closes the connection if the wait was
@@ -303,6 +313,7 @@ impl UpstreamCall<'_> {
             .await
         };
 
+        // The result counts towards the health of the address, so that a failing one is skipped.
         let upstream = &self.config.upstream;
         match &waited {
             WaitResult::Response(response) => upstream.record_result(&endpoint, Ok(&**response)),
@@ -316,7 +327,7 @@ impl UpstreamCall<'_> {
 
         // If no byte was written before the connection closed, the claim can still be released. The
         // future is boxed, so that other calls do not reserve memory for this rare path.
-        let is_unwritten = match progress {
+        let is_unwritten = match write_progress {
             Some(progress) => Box::pin(progress.is_unwritten()).await,
             // HTTP/2 requests share a socket, so it is not known whether this one was written.
             None => false,
@@ -352,9 +363,11 @@ impl UpstreamCall<'_> {
             None => {
                 // The response is slow but must not be streamed, so it is buffered until
                 // `max_execution`. Like a stream, it may last long, so it stops counting against
-                // `upstream.max_connections`.
+                // `upstream.max_connections`. The body and `self` each hold a clone of the permit.
                 buffer.body = buffer.body.release_permit();
                 self.permit = None;
+
+                // Many slow bodies can now be open at once, so their memory is counted in advance.
                 buffer.reserve_for_slow_body();
 
                 let deadline = self.body_deadline();
@@ -400,7 +413,8 @@ impl UpstreamCall<'_> {
         let is_abort_detectable =
             request.version > Version::HTTP_10 || head.headers.contains_key(CONTENT_LENGTH);
 
-        // A condition on the body needs all of it before the client gets the head.
+        // If the route's `outcome` settings test the body, the outcome is known only at its end.
+        // The client must not get the head before that.
         has_content && is_abort_detectable && !self.policy.outcome_reads_body()
     }
 }
@@ -437,7 +451,8 @@ async fn wait_for_response(
             () = &mut timer => {}
         }
 
-        // The wait continues only if the timer was for the response deadline alone.
+        // The timer has fired. If the client was already notified, it was set to the execution
+        // deadline. Otherwise that deadline may have passed too.
         let Some(notify_client) = on_response_timeout.take() else {
             return WaitResult::Aborted(UnknownReason::UpstreamTimeout);
         };

@@ -27,12 +27,15 @@ pub(super) enum UpstreamResult {
         head: Parts,
         bytes: Bytes,
         trailers: HeaderList,
+        /// Charges `bytes` to the memory budget.
         reservation: Arc<Reservation>,
     },
     /// A response too slow or too large to buffer.
     Streaming {
         head: Parts,
+        /// What has been read so far, and the body from which the rest can be read.
         buffer: ResponseBuffer<UpstreamBody>,
+        /// Whether the response is too slow or too large.
         reason: NotStored,
     },
     /// The response head arrived, but the body failed or stalled.
@@ -78,6 +81,7 @@ impl UpstreamResult {
             // Trailers are the last frame, so a body that has them is complete in any case.
             ReadEnd::Complete | ReadEnd::Unfinished(_) => {
                 let bytes = buffer.take_bytes();
+                // Only oncegate may set its idempotency headers, even as trailers.
                 let mut trailers = buffer.trailers;
                 trailers.retain(|(name, _)| !reply::is_idempotency_header(name.as_str()));
 
@@ -101,7 +105,8 @@ impl UpstreamResult {
         }
     }
 
-    /// Returns the body without its content coding, if it is complete and can be decoded.
+    /// Returns the body without its content coding, if it is complete and can be decoded. A coded
+    /// body is decoded only up to 64 KiB.
     pub(super) fn content(&self) -> Option<Bytes> {
         match self {
             Self::Complete { head, bytes, .. } => {

@@ -4,18 +4,18 @@
 //! example because it reads a search index, could also miss an operation whose outcome is unknown,
 //! and the retry would be a duplicate.
 //!
-//! A *check* is such a probe after a success. It *finds* the operation (the verdict is "executed"),
-//! *misses* it ("not executed"), or is inconclusive. A find is confirmed by a control: the same
-//! probe for an operation that does not exist.
+//! A *check* is such a probe after a success. It has one of three results:
 //!
-//! The results are kept in a [`History`], which has two readers:
+//! | Result | Meaning |
+//! |---|---|
+//! | *Find* | The probe says "executed". Its control, if it has one, does not. |
+//! | *Miss* | The probe says "not executed". |
+//! | *Inconclusive* | Anything else, such as an error, or a control that says "executed" too. |
 //!
-//! - Before a retry executes again, `probe::reason_not_to_execute` calls `reason_to_distrust`. That
-//!   requires one find so far, and no miss in the last hour.
-//! - `proxy::report` shows all results to the operator.
+//! The results are kept in a [`History`]. The probe is *trusted* if there has been a find, and no
+//! miss in the last hour. Only then does its "not executed" let a retry execute again.
 //!
-//! A control that says "executed" has *failed*. `lookup` then makes that one probe inconclusive, so
-//! it is not a find. The history remembers the failure only for the report.
+//! The rest of the history serves to inform the operator, through `proxy::report`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -46,8 +46,7 @@ use crate::{
 /// The shortest time between two checks of a route.
 pub(super) const INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long a miss keeps a route from executing again, and how long the report shows a failed
-/// control.
+/// How long a probe is distrusted after a miss, and how long the report shows a failed control.
 const FAILURE_MEMORY: Duration = Duration::from_secs(3600);
 
 /// This instance's checks, with one entry for each route and each version of its probe settings.
@@ -67,16 +66,15 @@ struct Entry {
 pub(crate) struct History {
     /// When the latest check started.
     last_started: Option<BootTime>,
-    /// Whether any check has found its operation. Until then, `reason_to_distrust` keeps retries
-    /// from executing again.
+    /// Whether any check has found its operation.
     pub(crate) has_found: bool,
     /// When a check last missed its operation.
     last_missed: Option<BootTime>,
-    /// When a control last said "executed".
+    /// When a control last *failed*, which means that it said "executed".
     last_failed_control: Option<BootTime>,
     /// The number of checks since the last conclusive one.
     pub(crate) inconclusive_in_a_row: u32,
-    /// The result of the latest control that did not fail. Only the report reads it.
+    /// The result of the latest control that did not fail.
     pub(crate) absence: Absence,
     /// How the *replay*, which is the response that the probe would store, differed from the real
     /// response at the latest comparison. `None` if it did not differ, or none was compared.
@@ -91,8 +89,8 @@ pub(crate) enum Absence {
     Untested,
     /// The control said "not executed".
     Shown,
-    /// The control was inconclusive, as for a list without a total. Such a probe can only confirm
-    /// executions.
+    /// The control was inconclusive. For example, it got a list that may have further pages, and
+    /// so could not rule the operation out.
     NotShown,
 }
 
@@ -147,18 +145,18 @@ impl ProbeChecks {
         self.with_history(route, |history| history.clone())
     }
 
-    /// Calls `access` with the history of the probe of `route`, which starts empty.
-    fn with_history<T>(&self, route: &Arc<Route>, access: impl FnOnce(&mut History) -> T) -> T {
+    /// Calls `action` with the history of the probe of `route`, which starts empty.
+    fn with_history<T>(&self, route: &Arc<Route>, action: impl FnOnce(&mut History) -> T) -> T {
         let mut entries = self.entries.lock();
 
         for entry in entries.iter_mut() {
             if has_same_probe(&entry.route, route) {
-                return access(&mut entry.history);
+                return action(&mut entry.history);
             }
         }
 
         let mut history = History::default();
-        let result = access(&mut history);
+        let result = action(&mut history);
         entries.push(Entry {
             route: Arc::clone(route),
             history,
@@ -167,7 +165,8 @@ impl ProbeChecks {
     }
 }
 
-/// Returns whether a check of one route also holds for the other.
+/// Returns whether a check of one route also holds for the other. They are then the same route, or
+/// two versions of it from before and after a reload that did not affect its probe.
 pub(super) fn has_same_probe(one: &Route, other: &Route) -> bool {
     if std::ptr::eq(one, other) {
         return true;
@@ -201,8 +200,8 @@ pub(super) fn record_control(
         .with_history(route, |history| match control {
             Control::Executed => history.last_failed_control = Some(BootTime::now()),
             Control::NotExecuted => history.absence = Absence::Shown,
-            // This is not a failure, because the control has only to rule out a probe that says
-            // "executed" about anything.
+            // This is not a failure. A control exists to detect a probe that always says
+            // "executed", and this probe did not.
             Control::Inconclusive => history.absence = Absence::NotShown,
         });
 
@@ -213,9 +212,11 @@ pub(super) fn record_control(
     }
 }
 
-/// Prepares a check of the execution under `claim`, if one is due. The check runs when `execute`
-/// sends a [`Sample`] of the successful response, which has the parts to compare, to the returned
-/// channel. Dropping the sender cancels the check.
+/// Prepares a check of the execution under `claim`, if one is due.
+///
+/// If the execution succeeds, send a [`Sample`] of its response to the returned channel. That
+/// starts the check, which compares the sample with the probe's replay. Dropping the sender
+/// cancels the check.
 pub(in crate::proxy::protect) fn prepare(
     operation: &Operation<'_>,
     claim: &Claim,
@@ -241,8 +242,9 @@ pub(in crate::proxy::protect) fn prepare(
     let (sender, success) = oneshot::channel();
 
     tokio::spawn(async move {
-        // The subject has the request's values that the probe looks for. They are read during the
-        // execution, so that the request's body is not held for as long as a response streams.
+        // The `Subject` has the values that the probe looks for, such as the key or the stamp.
+        // Extracting them needs the request's body. That is done first, so that the body is not
+        // kept in memory until the response has ended.
         let Some(subject) = reading_subject.await else {
             return;
         };
@@ -297,8 +299,8 @@ impl CheckContext {
     /// Probes for an operation that has succeeded with the response `real`, and records the result
     /// in the history and the metrics. Does nothing if another check has started since [`prepare`].
     async fn check_success(&self, subject: Subject, real: Sample) {
-        let is_due = self.with_history(|history| history.try_start(BootTime::now()));
-        if !is_due {
+        let has_started = self.with_history(|history| history.try_start(BootTime::now()));
+        if !has_started {
             return;
         }
 
@@ -313,7 +315,8 @@ impl CheckContext {
             Ok(Proof::NotExecuted) => self.record_miss(),
             Err(failure) => {
                 let verdict = self.record_inconclusive(&failure);
-                // The comparison shows the operator what is wrong with such a replay.
+                // The probe got a replay, but could not use it. The comparison may show the
+                // operator why.
                 if let Failure::UnreadableReplay { replay, .. } = failure {
                     self.compare(*replay, real).await;
                 }
@@ -374,8 +377,8 @@ impl CheckContext {
         ProbeVerdict::Inconclusive
     }
 
-    fn with_history<T>(&self, access: impl FnOnce(&mut History) -> T) -> T {
-        self.proxy.probe_checks.with_history(&self.route, access)
+    fn with_history<T>(&self, action: impl FnOnce(&mut History) -> T) -> T {
+        self.proxy.probe_checks.with_history(&self.route, action)
     }
 }
 

@@ -1,15 +1,23 @@
 //! Chooses the requests of one probe, and turns their responses into a [`Proof`].
 //!
-//! A probe makes up to three GET requests:
+//! A probe runs for one of three purposes:
 //!
-//! 1. `probe.path` looks for the operation. With `probe.match` it is a *search*, whose response
-//!    lists *elements*, one of which may be the operation.
+//! - A retry has met an unknown outcome.
+//! - A *check* tests the probe, by looking for an operation that has just succeeded.
+//! - An operator runs `oncegate explain --probe`.
+//!
+//! A [`ProbePlan`] holds the route's `probe` settings, and a [`Subject`] has the values for their
+//! placeholders, such as `{key}`. A *lookup* makes up to three GET requests from them:
+//!
+//! 1. `probe.path` looks for the operation, and its status decides. With `probe.match` it is a
+//!    *search* instead: its body lists JSON *elements*, one of which may be the operation.
 //! 2. If that finds the operation, the control checks that the same request does not also find an
 //!    operation that does not exist.
 //! 3. `probe.fetch`, if it is set, gets the response to replay for the matching element.
 //!
-//! Some APIs report a failure inside a 2xx, which the route's `outcome.unknown_if` and
-//! `outcome.release_if` recognize. A response whose body may report one is not replayed.
+//! An *API error* is an error inside a 2xx, such as a 200 with `{"error": "busy"}`. The route's
+//! `outcome.unknown_if` and `outcome.release_if` recognize one. `Fetched::rule_out_failure` fails
+//! if a body has one or cannot be tested for one, and such a response is never replayed.
 
 use std::sync::Arc;
 
@@ -53,10 +61,12 @@ use crate::{
 /// Why a probe has no result. The messages contain no value from a request or response.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
+    /// No response has proved either verdict, for this reason.
     #[error("{0}")]
     Inconclusive(String),
-    /// The route's `outcome` conditions cannot be tested on the response that would be replayed.
-    /// A check still compares that response with the real one, which shows what is wrong with it.
+    /// The response that would be replayed cannot be tested for an API error, so the probe is
+    /// inconclusive too. Only a check uses `replay`: it compares it with the operation's original
+    /// response, which may show the operator what is wrong.
     #[error("{reason}")]
     UnreadableReplay {
         reason: String,
@@ -71,9 +81,9 @@ impl Failure {
         Self::Inconclusive(reason.to_owned())
     }
 
-    /// Returns the failure of the request that `setting` configures.
-    pub(super) fn of_request(setting: &str, cause: &str) -> Self {
-        Self::Inconclusive(format!("{setting}: {cause}"))
+    /// Returns the failure of one request. `label` names it, such as `probe.path` or `control`.
+    pub(super) fn of_request(label: &str, cause: &str) -> Self {
+        Self::Inconclusive(format!("{label}: {cause}"))
     }
 }
 
@@ -129,20 +139,23 @@ pub(super) async fn run_for_client(
         rewrite,
         trace: None,
     };
-    let mut lookup = Lookup {
+    let mut probe = Probe {
         requester,
         control: None,
     };
 
-    let outcome = lookup.run(subject).await;
+    let outcome = probe.run(subject).await;
     Probed {
         outcome,
-        control: lookup.control,
+        control: probe.control,
     }
 }
 
-/// Runs the probe of `route` as if a local client had sent `head` to `authority`, and describes its
-/// steps in `trace`. `destination` is the route's lookup service, or else `api`.
+/// Runs the probe of `route` as if a local client had sent `head` to the host `authority`, and adds
+/// lines for the operator to `trace` that describe each step.
+///
+/// The requests go to `destination`, which is the route's lookup service or else the upstream.
+/// Either way, their headers are rewritten with the upstream's settings, `api`.
 pub(crate) async fn run_for_operator(
     api: &upstream::Settings,
     destination: &upstream::Settings,
@@ -152,13 +165,13 @@ pub(crate) async fn run_for_operator(
     subject: Subject,
     trace: &mut Vec<String>,
 ) -> Result<Proof, Failure> {
-    let pseudonym = random_pseudonym();
+    let via_name = random_pseudonym();
     let hop = ClientHop {
         peer: None,
         trusted: true,
         scheme: "http",
         authority,
-        pseudonym: &pseudonym,
+        pseudonym: &via_name,
         version: head.version,
     };
     let rewrite = &|head| headers::rewrite_request(head, &hop, RequestKind::Protected, api).ok();
@@ -174,23 +187,23 @@ pub(crate) async fn run_for_operator(
         rewrite,
         trace: Some(trace),
     };
-    let mut lookup = Lookup {
+    let mut probe = Probe {
         requester,
         control: None,
     };
 
-    lookup.run(subject).await
+    probe.run(subject).await
 }
 
-/// One probe, for a retry, a check or `oncegate explain --probe`.
-struct Lookup<'a> {
+/// A probe in progress.
+struct Probe<'a> {
     requester: Requester<'a>,
     /// The verdict of the control, once there is one.
     control: Option<Control>,
 }
 
-impl Lookup<'_> {
-    /// Runs the probe, and repeats it with the quoted key if it finds nothing.
+impl Probe<'_> {
+    /// Makes one lookup, and a second if it finds nothing and the client sent its key in quotes.
     async fn run(&mut self, mut subject: Subject) -> Result<Proof, Failure> {
         let Some(plan) = self.requester.route.policy.probe() else {
             return Err(Failure::inconclusive("the route has no probe"));
@@ -211,12 +224,14 @@ impl Lookup<'_> {
         Ok(proof)
     }
 
-    /// Looks for the operation, and confirms a find with the control.
+    /// Makes one lookup: `probe.path`, and if that finds the operation, the control and any
+    /// `probe.fetch`.
     async fn look_up(&mut self, plan: &ProbePlan, subject: &Subject) -> Result<Proof, Failure> {
         let values = &|placeholder: &Placeholder| subject.values.get(placeholder).cloned();
         let fetched = self.get_probe_path(plan, values).await?;
         let response = fetched.response();
 
+        // The operator is shown the element that comes closest to `probe.match`.
         if let Some(trace) = &mut self.requester.trace
             && let Some(search) = &plan.search
             && let Some(body) = response.body
@@ -224,6 +239,7 @@ impl Lookup<'_> {
             trace.extend(search.describe_closest(body, values));
         }
 
+        // Only a search has an element.
         let element = match plan.verdict(subject.started_at, values, &response)? {
             Verdict::Executed(element) => element,
             Verdict::NotExecuted => return Ok(Proof::NotExecuted),
@@ -235,27 +251,29 @@ impl Lookup<'_> {
             rule_out_empty_result(&response)?;
         }
 
-        // The response to replay is that of `probe.fetch`, or else the matching element of
-        // `probe.results`, or else the probe's own.
-        let has_results = plan
+        // `probe.results` says where in the body the elements are.
+        let has_results_setting = plan
             .search
             .as_ref()
             .is_some_and(|search| search.results.is_some());
         let found = match (element, plan.fetch()) {
-            (Some(element), Some(fetch)) => {
-                let found = self.fetch(plan, fetch, element, values).await?;
+            // The response to `probe.fetch` is replayed.
+            (Some(element), Some(fetch_path)) => {
+                let found = self.fetch(plan, fetch_path, element, values).await?;
                 self.accept_for_replay(plan, "probe.fetch", found)?
             }
-            (Some(element), None) if has_results => {
+            // The matching element is replayed, without the rest of the body.
+            (Some(element), None) if has_results_setting => {
                 self.accept_for_replay(plan, "probe.results", fetched.with_element(element))?
             }
+            // The whole response is replayed. `get_probe_path` has ruled out an API error in it.
             (Some(_), None) | (None, _) => fetched,
         };
 
         Ok(Proof::Executed(self.to_replay(plan, found)))
     }
 
-    /// Returns the response to `probe.path`, unless its body may report a failure.
+    /// Returns the response to `probe.path`, unless it may have an API error.
     async fn get_probe_path(
         &mut self,
         plan: &ProbePlan,
@@ -271,23 +289,23 @@ impl Lookup<'_> {
 
         match fetched.rule_out_failure(&self.requester.route.policy) {
             Ok(()) => Ok(fetched),
-            Err(failure) => Err(Failure::Inconclusive(format!("probe.path: {failure}"))),
+            Err(error) => Err(Failure::Inconclusive(format!("probe.path: {error}"))),
         }
     }
 
-    /// Returns `fetched` unless its body may report a failure. Messages refer to it as `setting`.
+    /// Returns `fetched` unless it may have an API error. Messages refer to it as `label`.
     fn accept_for_replay(
         &self,
         plan: &ProbePlan,
-        setting: &str,
+        label: &str,
         fetched: Fetched,
     ) -> Result<Fetched, Failure> {
-        let Err(failure) = fetched.rule_out_failure(&self.requester.route.policy) else {
+        let Err(api_error) = fetched.rule_out_failure(&self.requester.route.policy) else {
             return Ok(fetched);
         };
 
-        let reason = format!("{setting}: {failure}");
-        match failure {
+        let reason = format!("{label}: {api_error}");
+        match api_error {
             PossibleFailure::Matches(_) => Err(Failure::Inconclusive(reason)),
             PossibleFailure::Unreadable(_) | PossibleFailure::NoDocument => {
                 let replay = Box::new(self.to_replay(plan, fetched));
@@ -296,16 +314,17 @@ impl Lookup<'_> {
         }
     }
 
-    /// Returns the response to store and replay for `found`.
+    /// Returns the response to store and replay for `found`. `probe.status`, if it is set, replaces
+    /// the status, for example to replay the 200 of a GET as a 201.
     fn to_replay(&self, plan: &ProbePlan, found: Fetched) -> StoredResponse {
         let StoredBody::Full {
             bytes,
             mut trailers,
         } = found.body
         else {
-            // The operation was executed, but the body is too large to store. Retries get
-            // `response-not-stored`. The probe's own status is omitted, because it would be
-            // reported as that of the original response.
+            // The operation was executed, but the body is too large to store. Retries get the error
+            // `response-not-stored`, which reports the stored status as that of the original
+            // response. The status of the GET is therefore not stored.
             return StoredResponse {
                 status: plan.status,
                 headers: Vec::new(),
@@ -328,8 +347,9 @@ impl Lookup<'_> {
         }
     }
 
-    /// Repeats the probe with random values in place of those that identify `subject`, and fails if
-    /// it finds that too. Does nothing if `probe.verify` is off, or the probe has no such value.
+    /// Requests `probe.path` with a *decoy*, a random value in the same format, in place of each
+    /// value that identifies the operation. Fails if that says "executed" too, or if its response
+    /// tests nothing. Does nothing if `probe.verify` is off, or the probe has no such value.
     async fn run_control(&mut self, plan: &ProbePlan, subject: &Subject) -> Result<(), Failure> {
         let key_rules = &self.requester.route.policy.key;
         let has_identifying_value = plan
@@ -356,16 +376,17 @@ impl Lookup<'_> {
         let fetched = self.requester.get(plan, "control", &target).await?;
 
         let mut control = plan.control(subject.started_at, values, &fetched.response())?;
-        if let Err(failure) = fetched.rule_out_failure(&self.requester.route.policy) {
-            // The control's body may report an error, so it cannot show absence. If it said
-            // "executed", it shows nothing, and the probe is inconclusive.
+        if let Err(api_error) = fetched.rule_out_failure(&self.requester.route.policy) {
+            // An API error may be the only cause of the verdict. "Not executed" therefore becomes
+            // `Control::Inconclusive`. "Executed" becomes `None`, which ends the probe.
             control = control
                 .despite_failure()
-                .ok_or_else(|| format!("control: {failure}"))?;
+                .ok_or_else(|| format!("control: {api_error}"))?;
         }
 
-        // An API that refuses the client's credentials inside a 200 does so for any operation.
-        // That is no fault of the probe, so it must not be reported as a failed control.
+        // An API error can also be in a header, as when a 200 refuses the client's credentials.
+        // That does not show that the probe is wrong, so this returns before setting
+        // `self.control`, which goes into the route's report.
         if control == Control::Executed && fetched.has_failure_header(&self.requester.route.policy)
         {
             let reason = "control: a header matches outcome.unknown_if or outcome.release_if";
@@ -381,7 +402,8 @@ impl Lookup<'_> {
         }
     }
 
-    /// Returns the response that `probe.fetch`, which is `path`, gets for the matching `element`.
+    /// Requests `path`, the value of `probe.fetch`. A `Placeholder::Result` in it is filled from
+    /// the search's matching `element`.
     async fn fetch(
         &mut self,
         plan: &ProbePlan,
@@ -418,12 +440,12 @@ impl Lookup<'_> {
     }
 }
 
-/// Fails if the body of a probe that decides by its status is an empty result.
+/// Fails if the body is `null` or `[]`. This is for a probe that is not a search.
 ///
 /// An endpoint may answer a lookup that finds nothing with 200 and an empty result, which by its
-/// status means "executed". The control normally detects that. But its random value can be longer
-/// than the real one, and the API's router may refuse it with a 404 before it reaches the endpoint.
-/// The control then passes.
+/// status means "executed". The control normally detects that. But a decoy can be longer than the
+/// real value, and the API's router may refuse it with a 404 before it reaches the endpoint. The
+/// control then detects nothing.
 fn rule_out_empty_result(response: &ProbeResponse<'_>) -> Result<(), Failure> {
     let trimmed_body = response.body.map(<[u8]>::trim_ascii);
     if matches!(trimmed_body, Some(b"null" | b"[]")) {

@@ -1,11 +1,14 @@
 //! Checks that a response which released its key really had no effect.
 //!
-//! Each first attempt has its own stamp. If the probe finds the stamp of a released attempt, the
-//! API made a change before it refused the request, and every retry repeats that change.
+//! Suppose that a route releases the key on a 409, but the upstream creates an order before it
+//! responds with that status. Every retry then creates another order. A *release check* detects
+//! this: after a release, it runs the route's probe with the stamp of the released request. If the
+//! probe says "executed", the operator is warned. No request depends on the result.
 //!
-//! Anyone can cause a release, for example by sending invalid credentials that get a 401. The probe
-//! then carries those credentials, so its failure says nothing about the probe. These checks
-//! therefore share no rate limit and no result with those in [`check`](super::check).
+//! [`check`](super::check) runs the probe after a success, to decide whether it can be trusted.
+//! Release checks share no rate limit and no result with that module, because anyone can trigger
+//! one, for example with invalid credentials that get a 401. The probe then carries those
+//! credentials, and fails even if it is configured correctly.
 
 use std::sync::Arc;
 
@@ -29,10 +32,11 @@ use crate::{
     telemetry::metrics::RouteEvent,
 };
 
-/// This instance's checks of released attempts.
+/// The rate limits and results of this instance's release checks.
 ///
-/// Each cause has its own rate limit, so that frequent 401s cannot hide a rare cause. A cause is a
-/// status or a configured condition, which bounds the number of entries.
+/// The *cause* of a release is the response's status, or the `release_if` condition that it met.
+/// Each cause is checked at most once per [`INTERVAL`] on each route, so frequent 401s cannot hide
+/// a rare cause. A route has only so many causes, so clients cannot make the list grow without end.
 #[derive(Debug, Default)]
 pub(crate) struct ReleaseChecks(Mutex<Vec<Entry>>);
 
@@ -42,12 +46,13 @@ struct Entry {
     route: Arc<Route>,
     cause: ReleaseCause,
     last_started: BootTime,
-    /// Whether a check has found a released operation, which shows that `cause` must not release.
-    has_found: bool,
+    /// Whether a request was executed although its key was released for `cause`.
+    is_wrong: bool,
 }
 
 impl Entry {
-    /// Returns whether the entry was made under the `probe` and `outcome` settings of `route`.
+    /// Returns whether the entry was made under the `probe` and `outcome` settings of `route`. A
+    /// result therefore no longer counts after a reload has changed those settings.
     fn applies_to(&self, route: &Route) -> bool {
         let checked = &self.route.policy;
         let current = &route.policy;
@@ -64,13 +69,13 @@ impl Entry {
 }
 
 impl ReleaseChecks {
-    /// Returns each cause that has released an executed operation of `route`.
+    /// Returns each cause for which `route` has released the key of an executed request.
     pub(crate) fn wrong_causes(&self, route: &Route) -> Vec<ReleaseCause> {
         let entries = self.0.lock();
 
         entries
             .iter()
-            .filter(|entry| entry.has_found && entry.applies_to(route))
+            .filter(|entry| entry.is_wrong && entry.applies_to(route))
             .map(|entry| entry.cause.clone())
             .collect()
     }
@@ -85,7 +90,7 @@ impl ReleaseChecks {
                 route: Arc::clone(route),
                 cause: cause.clone(),
                 last_started: now,
-                has_found: false,
+                is_wrong: false,
             });
             return true;
         };
@@ -97,11 +102,11 @@ impl ReleaseChecks {
         is_due
     }
 
-    fn record_found(&self, route: &Route, cause: &ReleaseCause) {
+    fn mark_as_wrong(&self, route: &Route, cause: &ReleaseCause) {
         let mut entries = self.0.lock();
 
         if let Some(entry) = entries.iter_mut().find(|entry| entry.is_for(route, cause)) {
-            entry.has_found = true;
+            entry.is_wrong = true;
         }
     }
 }
@@ -109,13 +114,17 @@ impl ReleaseChecks {
 /// The check to run if an execution's response releases its key.
 pub(in crate::proxy::protect) struct ReleaseCheck {
     context: CheckContext,
-    /// Holds the request's body, and reads it only if the check runs.
+    /// Yields the values that the probe looks for, such as the stamp. Extracting them may parse the
+    /// request's body, so this future is polled only if the check runs.
     subject: BoxFuture<'static, Option<Subject>>,
 }
 
 impl ReleaseCheck {
-    /// Returns `None` unless `claim` is a stamped first attempt, and the probe looks for its stamp.
-    /// Any other probe could find another attempt instead.
+    /// Prepares the check while the request is still available.
+    ///
+    /// Returns `None` if `probe.verify` is off, or if the probe could find a different attempt with
+    /// the same key. To rule that out, the request must have a stamp, the probe must look for that
+    /// stamp, and `claim` must not be a takeover, whose probe looks for the first attempt.
     pub(in crate::proxy::protect) fn prepare(
         operation: &Operation<'_>,
         claim: &Claim,
@@ -124,11 +133,14 @@ impl ReleaseCheck {
         let uses_stamp = plan
             .placeholders()
             .any(|placeholder| *placeholder == Placeholder::Stamp);
-        let is_stamped_first_attempt = operation.insertion.is_some() && claim.previous.is_none();
-        if !(plan.verify && uses_stamp && is_stamped_first_attempt) {
+        let is_stamped = operation.stamp_insertion.is_some();
+        let is_takeover = claim.previous.is_some();
+        let finds_only_this_attempt = is_stamped && uses_stamp && !is_takeover;
+        if !plan.verify || !finds_only_this_attempt {
             return None;
         }
 
+        // The claim's record holds the stamp and the start time of this attempt.
         let attempt = claim.record(State::Claimed).first_attempt();
         Some(Self {
             context: CheckContext::new(operation, claim),
@@ -154,14 +166,14 @@ impl ReleaseCheck {
             return;
         };
 
-        // Only a find is reported. "Not executed" is the expected result, and a failed probe is
-        // ignored because the API may simply have refused the credentials again.
+        // Only "executed" is reported. "Not executed" is the expected result, and a failed probe is
+        // ignored because the upstream may simply have refused the credentials again.
         let Ok(Proof::Executed(_)) = context.probe(subject).await.outcome else {
             return;
         };
 
         let route = &context.route;
-        context.proxy.release_checks.record_found(route, &cause);
+        context.proxy.release_checks.mark_as_wrong(route, &cause);
 
         let metrics = context.config.route_metrics(route);
         metrics.record(RouteEvent::ReleasedButExecuted);

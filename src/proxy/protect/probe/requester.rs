@@ -1,5 +1,9 @@
 //! Sends one GET request of a probe, with the caller's credentials, and reads its response.
-//! `lookup` decides what to request, and what the response proves.
+//! The sibling module `lookup` decides what to request, and what the response proves.
+//!
+//! A [`ProbePlan`] holds a route's `probe` settings. `probe.executed` lists the statuses with which
+//! a response can show that the operation was executed. With `probe.match`, the probe is a
+//! *search*: the response lists JSON *elements*, one of which may be the operation.
 
 use bytes::Bytes;
 use http::{
@@ -37,7 +41,9 @@ use crate::{
 
 /// Sends the requests of one probe.
 pub(super) struct Requester<'a> {
+    /// The route's lookup service, or else the upstream.
     pub(super) upstream: &'a Upstream,
+    /// Counts the requests towards `upstream.max_connections`. With `None`, they are not counted.
     pub(super) permit: Option<&'a UpstreamPermit>,
     pub(super) memory: &'a MemoryBudget,
     pub(super) route: &'a Route,
@@ -45,46 +51,49 @@ pub(super) struct Requester<'a> {
     pub(super) head: &'a Parts,
     /// Adds the `Host` and forwarding headers to a request for the upstream.
     pub(super) rewrite: &'a (dyn Fn(Parts) -> Option<Parts> + Sync),
-    /// Collects a description of each request and response. It quotes their data, so it must not be
-    /// logged.
+    /// Collects a description of each request and response for `oncegate explain --probe`. It
+    /// quotes their data, so it must not be logged.
     pub(super) trace: Option<&'a mut Vec<String>>,
 }
 
 impl Requester<'_> {
-    /// Sends a GET with the caller's credentials and waits up to `response_timeout`. Messages refer
-    /// to the target as `setting`.
+    /// Sends a GET for `target`, a path and query, and waits up to `response_timeout`. `label`
+    /// names the request in error messages, for example as `probe.path` or `control`.
     pub(super) async fn get(
         &mut self,
         plan: &ProbePlan,
-        setting: &str,
+        label: &str,
         target: &str,
     ) -> Result<Fetched, Failure> {
         let settings = self.upstream.settings();
         if let Some(trace) = &mut self.trace
-            && let Some(upstream) = settings.targets.first()
+            && let Some(address) = settings.targets.first()
         {
-            trace.push(format!("GET {upstream}{target}"));
+            trace.push(format!("GET {address}{target}"));
         }
 
-        let head = self.build_head(plan, setting, target)?;
-        let result = timeout(settings.response_timeout, self.send(plan, setting, head)).await;
+        let head = self.build_head(plan, label, target)?;
+        let result = timeout(settings.response_timeout, self.send(plan, label, head)).await;
         failpoint::hit(Point::ProbeResponse);
 
         result.unwrap_or_else(|_| {
             let cause = "no complete response within response_timeout";
-            Err(Failure::of_request(setting, cause))
+            Err(Failure::of_request(label, cause))
         })
     }
 
     /// Builds the head of a GET for `target`, with the caller's credentials.
-    fn build_head(&self, plan: &ProbePlan, setting: &str, target: &str) -> Result<Parts, Failure> {
+    fn build_head(&self, plan: &ProbePlan, label: &str, target: &str) -> Result<Parts, Failure> {
         let policy = &self.route.policy;
         let cannot_forward =
-            || Failure::of_request(setting, "the client's headers cannot be forwarded");
+            || Failure::of_request(label, "the client's headers cannot be forwarded");
 
+        // The values in `target` are percent-encoded, so only its length can make it invalid.
         let Ok(target) = target.parse() else {
-            return Err(Failure::of_request(setting, "too long"));
+            return Err(Failure::of_request(label, "too long"));
         };
+        // A probe carries the same credentials as a request that authorizes a caller, so it is
+        // built in the same way.
         let endpoint = AuthorizeRequest {
             method: Method::GET,
             target,
@@ -92,7 +101,7 @@ impl Requester<'_> {
         let mut head = auth_request::with_credentials(self.head, policy, &endpoint)
             .ok_or_else(cannot_forward)?;
 
-        // Without its CSRF token, a session can count as anonymous, and the search would then find
+        // Without its CSRF token, a session can count as anonymous, and the probe would then find
         // nothing.
         let is_needed = |name: &HeaderName| is_csrf_header(name) || selects_data(policy, name);
         head.headers
@@ -119,7 +128,7 @@ impl Requester<'_> {
     async fn send(
         &mut self,
         plan: &ProbePlan,
-        setting: &str,
+        label: &str,
         head: Parts,
     ) -> Result<Fetched, Failure> {
         failpoint::hit(Point::ProbeRequest);
@@ -128,12 +137,13 @@ impl Requester<'_> {
         let response = match passthrough::send(self.upstream, self.permit, request).await {
             Ok(response) => response,
             Err(error) => {
-                // The error names the API's setting, even if the request went to a lookup service.
+                // The error names `upstream.url` even if the request went to a lookup service,
+                // whose URL is in `probe.upstream`.
                 let mut cause = error.to_string();
                 if plan.upstream.is_some() {
                     cause = cause.replace("upstream.url", "probe.upstream");
                 }
-                return Err(Failure::of_request(setting, &cause));
+                return Err(Failure::of_request(label, &cause));
             }
         };
         let received_at = timestamp::now();
@@ -148,7 +158,7 @@ impl Requester<'_> {
         }
 
         let body = if plan.is_executed_status(head.status) {
-            self.read_body(setting, body).await?
+            self.read_body(label, body).await?
         } else {
             StoredBody::NotLoaded
         };
@@ -162,7 +172,7 @@ impl Requester<'_> {
     }
 
     /// Buffers `body`, or returns [`StoredBody::NotStored`] if it exceeds `max_response_body`.
-    async fn read_body(&self, setting: &str, body: UpstreamBody) -> Result<StoredBody, Failure> {
+    async fn read_body(&self, label: &str, body: UpstreamBody) -> Result<StoredBody, Failure> {
         let limit = self.route.policy.max_response_body;
         let stall_timeout = self.upstream.settings().response_timeout;
 
@@ -170,9 +180,9 @@ impl Requester<'_> {
         let end = buffer.read_to_end(stall_timeout).await;
         let bytes = buffer.take_bytes();
 
-        // The buffer reports the same error for the size limit and for the memory budget, so the
-        // amount that was read tells them apart. If nothing was read, `Content-Length` exceeded the
-        // limit. If more than the limit was read, the body did.
+        // The buffer reports the same error for a body that exceeds `limit` and for an exhausted
+        // memory budget. A body that exceeds `limit` stops either before its first byte, because of
+        // its `Content-Length`, or beyond `limit`. Only the budget stops it in between.
         let stopped_within_limit = !bytes.is_empty() && bytes.len() as u64 <= limit;
 
         match end {
@@ -182,9 +192,8 @@ impl Requester<'_> {
             }),
             Err(NotStored::Broken) => {
                 let cause = "the response body was truncated";
-                Err(Failure::of_request(setting, cause))
+                Err(Failure::of_request(label, cause))
             }
-            // The body was not too large, so the memory budget ran out.
             Err(_) if stopped_within_limit => Err(Failure::Overloaded(Overload::BodyMemory)),
             Err(reason) => Ok(StoredBody::NotStored(reason)),
         }
@@ -220,7 +229,9 @@ impl Fetched {
         }
     }
 
-    /// Applies the route's `outcome` conditions to the body, if the status is in `probe.executed`.
+    /// Checks that the response does not report a failure despite its status, as a 200 with
+    /// `{"error": …}` can. The conditions in `outcome.unknown_if` and `outcome.release_if`
+    /// recognize such responses. Also fails if they need a body that cannot be read.
     pub(super) fn rule_out_failure(&self, policy: &Policy) -> Result<(), PossibleFailure> {
         if !policy.outcome_reads_body() {
             return Ok(());
@@ -229,7 +240,8 @@ impl Fetched {
         let content = match &self.body {
             StoredBody::Full { bytes, .. } => content_coding::decode_small(&self.headers, bytes),
             StoredBody::NotStored(_) => None,
-            // The status alone decides, so a 404 with an error in its body still shows absence.
+            // The status is not in `probe.executed`, so it alone decides. For example, a 404 can
+            // mean "not executed" although its body describes an error.
             StoredBody::NotLoaded => return Ok(()),
         };
         let fields = ResponseFields {
@@ -239,7 +251,7 @@ impl Fetched {
         policy.rule_out_probe_failure(self.status, fields)
     }
 
-    /// Returns whether one of the route's `outcome` conditions on a header matches.
+    /// Returns whether a header matches `outcome.unknown_if` or `outcome.release_if`.
     pub(super) fn has_failure_header(&self, policy: &Policy) -> bool {
         let only_headers = ResponseFields {
             headers: &self.headers,
@@ -248,7 +260,7 @@ impl Fetched {
         policy.class_by_conditions(only_headers).is_some()
     }
 
-    /// Returns the response in the form that a verdict needs.
+    /// Returns the response in the form from which [`ProbePlan`] decides what it proves.
     pub(super) fn response(&self) -> ProbeResponse<'_> {
         let body = match &self.body {
             StoredBody::Full { bytes, .. } => Some(&bytes[..]),
@@ -264,9 +276,12 @@ impl Fetched {
     }
 }
 
-/// Returns whether a probe sends the client's header `name` because it is in `fingerprint.headers`.
-/// Such a header can select the data, as `X-Sandbox` does. Those that describe the client's body or
-/// would change a GET are left out.
+/// Returns whether the client's header `name` may select the data that a probe has to look in, as
+/// `X-Sandbox` does. That is assumed of the headers in `fingerprint.headers`, except for:
+///
+/// - those that describe the client's body, such as `Content-Type`;
+/// - those that would change what the GET does, such as `If-Match`, `Range` or a method override;
+/// - the idempotency key, if the route does not forward it.
 fn selects_data(policy: &Policy, name: &HeaderName) -> bool {
     let first_word = name.as_str().split_once(['-', '_']).map(|(word, _)| word);
     let describes_body = first_word == Some("content");

@@ -1,5 +1,12 @@
 //! The [`Subject`] of a probe: the values that identify the operation to look for. They replace the
 //! placeholders in the probe's settings, such as `{key}` in `probe.path`.
+//!
+//! A probe requests `probe.path`. If the response is a list, the probe searches it for an element
+//! that satisfies `probe.match`. These two settings decide the *verdict*: whether the operation was
+//! executed. `probe.fetch` can then request the element that was found.
+//!
+//! The probe looks for the *first attempt*, the request that created the record. The record has
+//! that attempt's time and stamp. The other values are read from the retry that causes the probe.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -18,12 +25,14 @@ use crate::{proxy::protect::operation::Operation, runtime::blocking, telemetry::
 
 /// The operation that a probe looks for.
 pub(crate) struct Subject {
-    /// The value of each placeholder in the probe's settings, unless it is missing or unreadable.
+    /// The value of each placeholder in the probe's settings. A placeholder has no entry if its
+    /// value is missing, is unreadable or cannot identify the operation.
     pub(crate) values: HashMap<Placeholder, String>,
     /// When the operation's first attempt started.
     pub(super) started_at: WallMillis,
-    /// The key as the client sent it, if that is a quoted string and the verdict depends on
-    /// `{key}`.
+    /// A second value to try for `{key}`. If the client sent the header value `"abc"`, then `{key}`
+    /// is `abc`, but the upstream may have stored the quotes too. A probe that finds nothing is
+    /// therefore repeated with `"abc"`.
     pub(super) quoted_key: Option<String>,
 }
 
@@ -46,8 +55,8 @@ impl Subject {
         let mut values = HashMap::new();
         for placeholder in placeholders(&route.policy) {
             let value = match placeholder {
-                // A `request-hash` key is shared by identical requests, so a probe could mistake an
-                // earlier one for this one.
+                // A `request-hash` key is a hash of the request, so identical requests have the
+                // same key and record ID. A probe could mistake an earlier one for this one.
                 Placeholder::Key | Placeholder::RecordId if key.is_request_hash() => None,
                 // The upstream has never seen the text of a key that combines several fields.
                 Placeholder::Key if key.parts().count() != 1 => None,
@@ -55,13 +64,13 @@ impl Subject {
                 Placeholder::RecordId => Some(record_id.to_string()),
                 Placeholder::Stamp => stamp_value(&route.policy, attempt.stamp),
                 Placeholder::Since => {
-                    // `{since}` is a few seconds before the start of the first attempt.
+                    // This is a few seconds before the first attempt, to allow for clock skew.
                     let since = verdict::since(attempt.started_at);
                     Some(timestamp::rfc3339_seconds(since))
                 }
                 Placeholder::Parameter(name) => route.matcher.path.parameter(name, head.uri.path()),
                 Placeholder::Field(field) => field.scalar(&request),
-                // This value is known only after the search.
+                // `{result:/POINTER}` is read later, from the list element that the probe finds.
                 Placeholder::Result(_) => None,
             };
 
@@ -78,8 +87,8 @@ impl Subject {
     }
 }
 
-/// Reads the [`Subject`] of `operation`. The future does not borrow `operation`, and yields `None`
-/// if the runtime is shutting down.
+/// Reads the [`Subject`] of `operation`, on a blocking thread unless the body is small. The future
+/// does not borrow `operation`, and yields `None` if the runtime is shutting down.
 pub(super) fn read_subject(
     operation: &Operation<'_>,
     attempt: FirstAttempt,
@@ -95,7 +104,7 @@ pub(super) fn read_subject(
     async move { blocking::run_for_body(length, read).await.ok() }
 }
 
-/// Returns the placeholders that decide the probe's verdict, and those in `probe.fetch`.
+/// Returns the placeholders in `probe.match`, `probe.path` and `probe.fetch`.
 fn placeholders(policy: &Policy) -> Vec<&Placeholder> {
     let Some(plan) = policy.probe() else {
         return Vec::new();
@@ -108,26 +117,30 @@ fn placeholders(policy: &Policy) -> Vec<&Placeholder> {
     placeholders
 }
 
-/// Returns the value of `{stamp}`, if the first attempt was sent with a `stamp` in the field that
-/// the route uses now.
+/// Returns the value of `{stamp}`, given the `stamp` of the first attempt.
 fn stamp_value(policy: &Policy, stamp: Option<Stamp>) -> Option<String> {
     let stamp = stamp?;
     let field = policy.stamp.as_ref()?;
 
-    if !stamp.is_in(field) {
+    // The route may have been changed to put stamps in another field. A probe would then look in
+    // the wrong place, and could report an executed operation as not executed.
+    let was_sent_in_field = stamp.is_in(field);
+    if !was_sent_in_field {
         return None;
     }
     Some(stamp.to_string())
 }
 
-/// Returns the value for [`Subject::quoted_key`].
+/// Returns `key` with the quotes that it has in a request header. Returns `None` if it has none
+/// there, or if the verdict does not depend on `{key}`.
 fn quoted_key(policy: &Policy, headers: &HeaderMap, key: &IdempotencyKey) -> Option<String> {
-    let mut in_verdict = policy.probe()?.placeholders();
-    let uses_key = in_verdict.any(|placeholder| *placeholder == Placeholder::Key);
+    let mut verdict_placeholders = policy.probe()?.placeholders();
+    let uses_key = verdict_placeholders.any(|placeholder| *placeholder == Placeholder::Key);
     if !uses_key {
         return None;
     }
 
+    // A route can have several key sources, so this finds a header whose value parses to `key`.
     for field in policy.key.fields() {
         if let FieldSource::Header(name) = field
             && let Some(value) = headers.get(name)

@@ -15,7 +15,7 @@ use crate::runtime::boot_time::BootTime;
 
 /// How long a finished probe stays listed. This far exceeds the time between reading a record and
 /// starting its probe.
-const FINISHED_RETENTION: Duration = Duration::from_secs(10);
+const KEEP_FINISHED_FOR: Duration = Duration::from_secs(10);
 
 /// Ensures that this process runs at most one probe per record at a time.
 #[derive(Debug, Default)]
@@ -48,7 +48,7 @@ pub(super) enum Turn<'a> {
 
 impl ProbeTable {
     /// Reserves the right to probe the record, if that is possible. `read_started` is when the
-    /// caller began to read the record.
+    /// request began to read the record.
     pub(super) fn try_begin(&self, record_id: RecordId, read_started: BootTime) -> Turn<'_> {
         let mut entries = self.entries.lock();
         if let Some(running) = entries.running.get(&record_id) {
@@ -101,7 +101,7 @@ impl Drop for ProbeGuard<'_> {
         entries.running.remove(&self.record_id);
 
         let finished = &mut entries.recently_finished;
-        finished.retain(|probe| probe.ended_at.elapsed() < FINISHED_RETENTION);
+        finished.retain(|probe| probe.ended_at.elapsed() < KEEP_FINISHED_FOR);
         finished.push(FinishedProbe {
             record_id: self.record_id,
             ended_at: BootTime::now(),
@@ -117,7 +117,7 @@ pub(super) struct OtherProbe {
 
 impl OtherProbe {
     /// Waits for the probe to end, and returns whether it left the outcome unknown. Otherwise the
-    /// record may have changed, and the caller must read it again.
+    /// record may have changed, and the request must read it again.
     pub(super) async fn ends_inconclusive(mut self) -> bool {
         // The wait fails if the guard is dropped without `finish_inconclusive`.
         let waited = self.is_inconclusive.wait_for(|value| *value).await;

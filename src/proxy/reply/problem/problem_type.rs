@@ -92,7 +92,7 @@ impl ProblemType {
         }
     }
 
-    /// Returns the kind of error that a Stripe-style SDK raises.
+    /// Returns the kind of error that a Stripe-style SDK should raise for this problem.
     pub(super) fn sdk_category(self) -> SdkCategory {
         match self {
             Self::KeyMissing
@@ -100,7 +100,8 @@ impl ProblemType {
             | Self::KeyReused
             | Self::InProgress
             | Self::CallerChanged => SdkCategory::Idempotency,
-            // These can have status 409, but are not caused by the request.
+            // These count as errors of the API although their status can be 409, because the
+            // request did not cause them.
             Self::OutcomeUnknown | Self::ResponseNotStored => SdkCategory::Api,
             Self::CallerUnknown
             | Self::RequestInvalid
