@@ -46,7 +46,7 @@ pub struct Server {
     connections: TaskTracker,
     /// Wakes the accept loop after a connection closes or the limit changes.
     capacity_changed: Notify,
-    /// Cancelled when shutdown has drained all requests. Connections then flush and close.
+    /// Cancelled once no request is running at shutdown. Connections then flush and close.
     drained: CancellationToken,
 }
 
@@ -115,7 +115,8 @@ impl Server {
         proxy.requests.wait().await;
         proxy.outcome_tasks.wait().await;
 
-        // A finished execution may have spawned a task to read the rest of an abandoned response.
+        // If a client has left during a response, a task reads the rest from the upstream. It
+        // counts as a request, and an execution may have started one since the first wait.
         proxy.requests.wait().await;
 
         // An upstream that responded early may still be receiving a request body.

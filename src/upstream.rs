@@ -6,13 +6,13 @@
 //! of the request the upstream may have received, which determines whether a retry is safe.
 //!
 //! Each URL in `upstream.url` is a [`Target`]. Each address that it resolves to is an [`Endpoint`]
-//! with its own pools. [`headers`] rewrites messages for forwarding. The caller is responsible for
-//! retries and for all timeouts except `connect_timeout`.
+//! with its own pools. [`headers`] rewrites messages for forwarding. The calling code is
+//! responsible for resending a request, and for all timeouts except `connect_timeout`.
 //!
 //! A *head* is the request line or status line with the headers. A *permit* ([`UpstreamPermit`]) is
 //! one of the `upstream.max_connections` places for concurrent protected requests. An address is
-//! *down* while it is unreachable or keeps failing. It is then skipped, except for an occasional
-//! retry.
+//! *down* while it is unreachable or keeps failing. It is then skipped, except that an occasional
+//! checkout tests whether it has recovered.
 
 mod body;
 mod connect;
@@ -65,6 +65,7 @@ pub(crate) type RequestBody = UnsyncBoxBody<Bytes, BoxError>;
 pub struct Upstream {
     settings: Settings,
     endpoints: Endpoints,
+    /// The request bodies that are still being sent after their response has arrived.
     uploads: Arc<Uploads>,
     permits: Permits,
 }
@@ -74,9 +75,9 @@ pub struct Upstream {
 pub enum Freshness {
     /// Reuse any connection that the pool offers.
     Any,
-    /// Like `Any`, but an HTTP/2 connection must have received data within `idle_reuse`. This is
-    /// for a request that is not safe to repeat, because the upstream may be about to close a
-    /// long-idle connection.
+    /// Like `Any`, but an HTTP/2 connection must have received data within `upstream.idle_reuse`.
+    /// The upstream may be about to close a connection that has been idle for longer, so use this
+    /// for a request that is not safe to repeat.
     Recent,
     /// Always use a new connection.
     New,
@@ -87,7 +88,7 @@ pub enum Freshness {
 pub enum Purpose {
     /// A request that has claimed its idempotency key.
     Protected,
-    /// A request without idempotency protection that is not a protocol upgrade.
+    /// An unprotected request, whose body may be streamed. It is not a protocol upgrade.
     Streamed,
     /// An `Upgrade` request. Uses HTTP/1.1 unless the configuration requires HTTP/2.
     Upgrade,
@@ -106,8 +107,8 @@ struct Requirements {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reuse {
     Allowed {
-        /// The longest time since an HTTP/2 connection last received data. The HTTP/1.1 pool has
-        /// its own, stricter rule.
+        /// An HTTP/2 connection is reused only if it has received data within this time. The
+        /// HTTP/1.1 pool ignores this, and applies its own idle limits.
         max_http2_idle: Duration,
     },
     Forbidden,
@@ -145,9 +146,10 @@ impl Upstream {
         &self.settings
     }
 
-    /// Acquires a permit for a protected request. A `route` can take only its share of the permits,
-    /// so that some remain for other routes (see `permits`). With `None`, any free permit will do.
-    /// Returns `None` if none is available within `connect_timeout`.
+    /// Acquires a permit for a protected request, or returns `None` after `connect_timeout`.
+    ///
+    /// A `route` can take only its share of the permits, so that some remain for other routes.
+    /// Without a route, any free permit will do.
     pub async fn acquire_permit(&self, route: Option<&RouteName>) -> Option<UpstreamPermit> {
         timeout(self.settings.connect_timeout, self.permits.acquire(route))
             .await
@@ -157,14 +159,15 @@ impl Upstream {
     /// Waits for unfinished uploads, which occur when the upstream responds before it has read the
     /// whole request body.
     pub async fn wait_for_uploads(&self) {
+        // `TaskTracker::wait` returns only once the tracker is closed. Closing stops no upload.
         self.uploads.pending.close();
         self.uploads.pending.wait().await;
     }
 
     /// Returns a pooled or new connection, within `connect_timeout`.
     ///
-    /// The addresses take turns. One that is down is passed over, unless its retry is due. If the
-    /// chosen address is unreachable, or none could be chosen, the others are tried.
+    /// The addresses are chosen round-robin. One that is down is skipped, unless it is due for a
+    /// recovery test. If the chosen address is unreachable, or none is chosen, the rest are tried.
     ///
     /// # Errors
     /// Fails if no address provides a connection in time.
@@ -173,8 +176,8 @@ impl Upstream {
         freshness: Freshness,
         purpose: Purpose,
     ) -> Result<Connection, ConnectError> {
-        // Most requests reuse a connection. The block and the box keep the state for connecting out
-        // of their future.
+        // Most requests reuse a connection, so this future is kept small: the block ends its locals
+        // before the await, and the large future that connects is boxed.
         let connecting = {
             let requirements = Requirements {
                 purpose,
@@ -182,20 +185,21 @@ impl Upstream {
                 reuse: self.reuse_for(freshness),
             };
 
-            let first = self.endpoints.take_turn(requirements.started);
-            if let Some(endpoint) = &first
+            let chosen = self.endpoints.take_turn(requirements.started);
+            if let Some(endpoint) = &chosen
                 && !endpoint.health.is_down()
                 && let Some(idle) = endpoint.take_idle(requirements, requirements.started)
             {
                 return Ok(Connection::reused(idle, endpoint));
             }
-            Box::pin(self.connect_to_any(first, requirements))
+            Box::pin(self.connect_to_any(chosen, requirements))
         };
         connecting.await
     }
 
     fn reuse_for(&self, freshness: Freshness) -> Reuse {
         let max_http2_idle = match freshness {
+            // Despite its module, this is the idle timeout of both pools.
             Freshness::Any => http1::IDLE_TIMEOUT,
             Freshness::Recent => self.settings.idle_reuse,
             Freshness::New => return Reuse::Forbidden,
@@ -217,7 +221,8 @@ impl Upstream {
             Ok(response) => is_gateway_error(response),
             Err(error) => match error.state {
                 SendState::HeadIncomplete | SendState::ResponseLost => true,
-                // The request is sent again, so nothing was lost.
+                // The upstream did not process the request, which can safely be resent. That counts
+                // as neither a failure nor a success.
                 SendState::NeverWritten | SendState::Refused => return,
             },
         };
@@ -247,21 +252,21 @@ impl Upstream {
             .await
     }
 
-    /// Tries each address until one provides a connection: `first`, which is the address whose turn
-    /// it is, and then the others from the healthiest down. For each address, it
+    /// Tries each address until one provides a connection. It starts with the address that the
+    /// round-robin has `chosen`, if any, and continues with the healthiest. For each address, it
     ///
     /// 1. takes a pooled connection, if there is one and reuse is allowed;
     /// 2. otherwise connects, which sends no request bytes;
     /// 3. records in the address's health whether that succeeded.
     async fn connect_to_any(
         &self,
-        first: Option<Arc<Endpoint>>,
+        chosen: Option<Arc<Endpoint>>,
         requirements: Requirements,
     ) -> Result<Connection, ConnectError> {
         let started = tokio::time::Instant::from_std(requirements.started);
         let deadline = started + self.settings.connect_timeout;
         // This may have to wait for the first DNS lookup.
-        let candidates = timeout_at(deadline, self.endpoints.candidates(first.as_ref()))
+        let candidates = timeout_at(deadline, self.endpoints.candidates(chosen.as_ref()))
             .await
             .map_err(|_elapsed| ConnectError::ConnectTimeout)??;
 
@@ -272,11 +277,12 @@ impl Upstream {
                 break;
             }
 
-            // An address that is down gets its turn only when its retry is due. Only a new
-            // connection shows whether it is reachable again.
+            // An address that is down is chosen in order to test it. Only a new connection shows
+            // whether it is reachable again.
             let mut requirements = requirements;
-            let is_retry = index == 0 && first.is_some() && endpoint.health.is_down();
-            if is_retry {
+            let is_chosen = index == 0 && chosen.is_some();
+            let is_recovery_test = is_chosen && endpoint.health.is_down();
+            if is_recovery_test {
                 requirements.reuse = Reuse::Forbidden;
             }
             if let Some(idle) = endpoint.take_idle(requirements, Instant::now()) {
@@ -340,8 +346,8 @@ fn is_gateway_error(response: &Response<UpstreamBody>) -> bool {
 
 /// Returns how long connecting to `endpoint` may take.
 ///
-/// Normally it gets half of `time_left`, so that the `next` address can still be tried. It gets all
-/// of it if there is no next address, or if `endpoint` is up and `next` is down.
+/// Half of `time_left` is kept for the `next` address, unless that one is less likely to work: it
+/// is down while `endpoint` is up.
 fn time_for_attempt(
     endpoint: &Endpoint,
     next: Option<&Arc<Endpoint>>,
@@ -411,8 +417,8 @@ impl Connection {
         } = self;
         let mut request = request.into();
 
-        // `Host` was set for the first URL, before an address was chosen. Replace it if this
-        // address has its own.
+        // The request was built for the first URL in `upstream.url`, before an address was chosen.
+        // If each URL has its own `Host`, it must be replaced.
         if let Some(host) = &endpoint.host
             && let Some(value) = request.headers_mut().get_mut(header::HOST)
         {

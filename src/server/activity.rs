@@ -4,18 +4,23 @@
 //! reports through two guards: [`ActiveRequest`] lasts until the end of its response, and
 //! [`UploadGuard`] as long as its body is being read. `timeouts` enforces the deadlines.
 //!
-//! A *head* is the request line with the headers. The first row that applies gives the timeout:
+//! A *head* is the request line with the headers. A write is *blocked* while it waits for the
+//! client to read. The first row that applies gives the timeout:
 //!
 //! | The connection | Timeout | Measured from |
 //! |---|---|---|
-//! | Is *blocked*: a write waits for the client to read | 4 × `idle_timeout` | The wait's start |
+//! | Has a blocked write | 4 × `idle_timeout` | The start of that write's wait |
 //! | Has an active request | None | |
-//! | Has not started a request | The shorter of the next two | The last progress |
+//! | Has not started a request | min(`header_timeout`, `idle_timeout`) | The last progress |
 //! | Has received part of a head | `header_timeout` | The head's first byte |
 //! | Is between requests | `idle_timeout` | The last progress |
 //!
-//! *Progress* is the start of the connection or of a head, a read of a request body, the end of a
-//! request, or the end of a blocked write.
+//! Each of these events is *progress*:
+//!
+//! - The connection is accepted.
+//! - The first byte of a head, or any part of a request body, is read (HTTP/1 only).
+//! - A blocked write completes.
+//! - A request ends.
 
 use std::{sync::Arc, task::Poll, time::Duration};
 
@@ -37,9 +42,11 @@ pub(super) struct Activity {
     idle_timeout: Duration,
 }
 
-/// Reading and writing progress independently, so each has its own fields. On HTTP/2, where
-/// requests overlap and control frames arrive between them, `head` is never `Partial` and `upload`
-/// is always `Done`.
+/// The fields are in three groups: the whole connection, its input, and its output.
+///
+/// On HTTP/2, received bytes may belong to any request or to a control frame. Incomplete heads and
+/// bodies are therefore not tracked there: `head` is never `Partial`, and `upload` is always
+/// `Done`.
 #[derive(Debug)]
 struct State {
     is_h2: bool,
@@ -58,7 +65,8 @@ struct State {
     /// Whether a write is waiting for the client to read. This can last long after hyper has
     /// consumed the response body.
     is_blocked: bool,
-    /// When the latest blocked write started waiting.
+    /// When the latest blocked write started waiting. Until there is one, this is when the
+    /// connection was accepted.
     blocked_since: Instant,
     /// Whether the response has no framing, so that closing the connection marks its end.
     is_close_delimited: bool,
@@ -129,8 +137,8 @@ impl Activity {
         self.idle_timeout.saturating_mul(STALL_TIMEOUT_FACTOR)
     }
 
-    /// Returns when the connection times out in its current state, or `None` while a request is
-    /// being served.
+    /// Returns when the connection times out in its current state, or `None` while
+    /// [`Self::is_serving`] is true.
     ///
     /// A slow download has no deadline. A fully stalled one does, because it would hold the
     /// response's memory forever.
@@ -213,8 +221,10 @@ impl Activity {
         self.state().is_blocked
     }
 
-    /// Returns when the socket was last blocked: now if it still is, and otherwise the start of the
-    /// last blocked write.
+    /// Returns the current time while a write is blocked, and otherwise [`Self::blocked_since`].
+    ///
+    /// A blocked write delays all HTTP/2 streams of the connection. A stream is therefore reset as
+    /// stalled only if its timeout has also passed since this time.
     pub(super) fn last_blocked(&self) -> Instant {
         let state = self.state();
         if state.is_blocked {
@@ -224,26 +234,28 @@ impl Activity {
         }
     }
 
-    /// Returns when a blocked socket last accepted data, which is when the current write started
-    /// waiting.
-    pub(super) fn last_write_progress(&self) -> Instant {
+    /// Returns when the latest blocked write started waiting. If it is still blocked, the socket
+    /// has accepted no data since then.
+    pub(super) fn blocked_since(&self) -> Instant {
         self.state().blocked_since
     }
 
     /// Records whether a write or flush had to wait for the client.
     pub(super) fn record_write<T>(&self, written: &Poll<T>) {
         let mut state = self.state();
-        if state.is_blocked && written.is_ready() {
+        let was_blocked = state.is_blocked;
+        let is_blocked = written.is_pending();
+
+        if was_blocked && !is_blocked {
             state.last_progress = Instant::now();
-        } else if !state.is_blocked && written.is_pending() {
+        } else if !was_blocked && is_blocked {
             state.blocked_since = Instant::now();
         }
-        state.is_blocked = written.is_pending();
+        state.is_blocked = is_blocked;
     }
 
-    /// Records received bytes, which are progress if they belong to an upload or start a request
-    /// head. Later bytes of a head are not, so that a slow client cannot extend `header_timeout`.
-    /// Empty lines do not start a request (RFC 9112 §2.2); some clients send one after a body.
+    /// Records received bytes, which are progress if they belong to a request body or start a head.
+    /// Later bytes of a head are not, so that a slow client cannot extend `header_timeout`.
     pub(super) fn record_read(&self, bytes: &[u8]) {
         let mut state = self.state();
         if state.upload == Upload::Receiving {
@@ -252,6 +264,7 @@ impl Activity {
         }
 
         let awaits_head = !state.is_h2 && state.active_requests == 0 && state.head != Head::Partial;
+        // Empty lines do not start a head (RFC 9112 §2.2). Some clients send one after a body.
         if awaits_head && !bytes.iter().copied().all(is_cr_or_lf) {
             state.head = Head::Partial;
             state.last_progress = Instant::now();
@@ -268,8 +281,8 @@ impl Activity {
         self.state().has_http_ended = true;
     }
 
-    /// Waits for the current [`Self::deadline`]. This suits only a parked connection, because later
-    /// activity does not move the wait.
+    /// Sleeps until [`Self::deadline`]. The deadline is read only once, so this suits only a parked
+    /// connection, on which nothing happens that could move it.
     pub(super) async fn timed_out(&self) {
         match self.deadline() {
             Some(deadline) => tokio::time::sleep_until(deadline).await,
@@ -317,8 +330,8 @@ impl Drop for ActiveRequest {
     }
 }
 
-/// Tracks a request body. Dropping it without calling `finish` leaves the upload marked as
-/// incomplete.
+/// Tracks the body of an HTTP/1 request. Dropping it without calling `finish` marks the body as
+/// [`Upload::Abandoned`].
 #[derive(Debug)]
 #[must_use]
 pub(super) struct UploadGuard {

@@ -1,4 +1,5 @@
-//! Wraps a client connection's socket for hyper, and reports its reads and writes to [`Activity`].
+//! Wraps a client connection's socket for hyper, and reports its reads and writes to [`Activity`],
+//! which derives the connection's timeouts from them.
 //!
 //! The wrapper can also hold input that has been read but not parsed: the bytes that were read to
 //! detect the HTTP version, or those that hyper returns when an idle connection frees its buffers.
@@ -32,7 +33,10 @@ impl<I: AsyncRead + Unpin> ActivityIo<I> {
         }
     }
 
-    /// Queues unparsed bytes to be read again, skipping leading empty lines.
+    /// Queues bytes that hyper has read but not parsed, so that the next read returns them again.
+    ///
+    /// Leading empty lines are dropped. Some clients send one after a body, and it would be taken
+    /// for the start of the next request, so that the connection would not count as idle.
     pub(super) fn put_back(&mut self, unparsed: &[u8]) {
         let leading_newlines = unparsed
             .iter()
@@ -48,14 +52,14 @@ impl<I: AsyncRead + Unpin> ActivityIo<I> {
         !self.buffered.is_empty()
     }
 
-    /// Reads from the connection, and records what arrived.
-    fn poll_read_new(
+    /// Reads from the socket, and records what arrived.
+    fn poll_read_and_record(
         &mut self,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let filled_before = buf.filled().len();
-        let read = self.poll_read_inner(cx, buf);
+        let read = self.poll_read_socket(cx, buf);
         self.activity.set_read_pending(read.is_pending());
         ready!(read)?;
 
@@ -80,18 +84,20 @@ impl<I: AsyncRead + Unpin> ActivityIo<I> {
             return Ok(());
         }
 
-        // Fill the rest of `buf` now. A second read would make hyper grow its buffer permanently.
-        // This read is not recorded, because hyper gets it together with the buffered bytes, which
-        // were. If it finds the end of the input, the next read finds that again.
-        match self.poll_read_inner(cx, buf) {
+        // The rest of `buf` is filled now, because hyper would grow its buffer permanently if it
+        // had to read again.
+        //
+        // To hyper this is all one read, and it has been recorded above. If the socket is at the
+        // end of its input, the next read finds that again and records it.
+        match self.poll_read_socket(cx, buf) {
             Poll::Ready(result) => result,
             Poll::Pending => Ok(()),
         }
     }
 
-    /// Reads from the connection, and treats a missing TLS `close_notify` as a normal end of
+    /// Reads from the socket, and treats a missing TLS `close_notify` as a normal end of
     /// stream. HTTP framing already detects truncated requests (RFC 9112 §9.8).
-    fn poll_read_inner(
+    fn poll_read_socket(
         &mut self,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
@@ -110,7 +116,7 @@ impl<I: AsyncRead + Unpin> AsyncRead for ActivityIo<I> {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if self.buffered.is_empty() {
-            self.poll_read_new(cx, buf)
+            self.poll_read_and_record(cx, buf)
         } else {
             Poll::Ready(self.read_buffered(cx, buf))
         }

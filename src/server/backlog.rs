@@ -3,18 +3,22 @@
 //! A response's *backlog* is the data that has been passed to hyper but not written to the socket.
 //! hyper can hold that data long after it has dropped the body, so the body cannot tell when the
 //! backlog is gone. Instead, each piece of data holds an `Arc` of the [`Backlog`], and all other
-//! references are weak. The `Backlog` is thus dropped with the last piece. A waiting HTTP/2
-//! response head has no such data, so `Lists::heads` holds its backlog.
+//! references are weak. The `Backlog` is thus dropped with the last piece.
 //!
 //! A backlog goes through these steps:
 //!
-//! 1. The response's [`BacklogTracker`] creates it when hyper takes data and none is waiting.
+//! 1. The response's [`BacklogTracker`] creates it when hyper takes data, unless the response
+//!    still has one.
 //! 2. After each poll of hyper, [`Backlogs::monitor`] registers the backlogs that still exist with
 //!    the memory budget. Most are gone by then, and the budget never learns of them.
 //! 3. If memory is short, the budget sheds a backlog through its [`BacklogHandle`]. On HTTP/2, that
-//!    resets the stream.
-//! 4. If the data is still in memory then, `monitor` completes, and `listener` closes the
-//!    connection.
+//!    aborts the task of the response's stream, which normally frees the data.
+//! 4. If the data is still in memory, as on HTTP/1, `monitor` completes. The `listener` module then
+//!    closes the connection.
+//!
+//! On HTTP/2, many response *heads* (status and headers) can be queued behind a blocked socket, so
+//! each head gets a backlog of its own. A head cannot hold an `Arc` as data does. The connection
+//! therefore holds these backlogs until the socket is no longer blocked.
 
 use std::{
     collections::VecDeque,
@@ -41,10 +45,11 @@ use crate::{
 
 /// The number of concurrent streams, and therefore of unsent responses, on an HTTP/2 connection.
 pub(super) const MAX_STREAMS: u16 = 200;
-/// The state and buffers of an HTTP/1 connection, including 64 KiB of TLS output.
+/// The estimated bytes for an HTTP/1 connection's state and buffers, including 64 KiB of TLS
+/// output.
 const CONNECTION_OVERHEAD: usize = 128 << 10;
-/// The task and state of an HTTP/2 stream, and the unused part of the buffer that its body was read
-/// into.
+/// The estimated bytes for an HTTP/2 stream's task and state, and for the unused part of the buffer
+/// that its body was read into.
 const STREAM_OVERHEAD: usize = 16 << 10;
 
 /// The backlogs of one connection.
@@ -57,10 +62,9 @@ pub(super) struct Backlogs {
 
 #[derive(Default)]
 struct Lists {
-    /// The backlogs that were created since the connection was last polled.
-    new: Vec<Weak<Backlog>>,
-    /// The backlogs for the heads (status and headers) of HTTP/2 responses. Flow control does not
-    /// delay them, so they wait only on a blocked socket.
+    /// The backlogs that [`Backlogs::monitor`] has not yet registered with the budget.
+    unregistered: Vec<Weak<Backlog>>,
+    /// The backlogs of HTTP/2 response heads, oldest first. Only this list keeps them alive.
     heads: VecDeque<Arc<Backlog>>,
     /// The backlogs that were shed, but may still be in memory.
     shed: Vec<Weak<Backlog>>,
@@ -68,20 +72,20 @@ struct Lists {
 
 /// The unsent data of one response. It is dropped when hyper drops the last of that data.
 struct Backlog {
-    /// Bytes of the response that already count against the budget.
+    /// Bytes that already count against the budget, such as those of a buffered body.
     reserved: usize,
-    /// Bytes to add to the budget while the response waits.
+    /// Bytes that count against the budget only once the backlog is registered, such as buffers.
     overhead: usize,
     /// The HTTP/2 stream whose reset frees the backlog, or `None` if only closing the connection
     /// does.
     stream: Option<Arc<StreamProgress>>,
     /// The registration with the budget, which ends when the backlog is dropped.
-    waiting: OnceLock<WaitingResponse>,
+    registration: OnceLock<WaitingResponse>,
 }
 
 impl Backlogs {
-    /// Reports waiting responses to the budget. Completes when only closing the connection can free
-    /// a shed response.
+    /// Registers new backlogs with the budget. Completes when only closing the connection can free
+    /// a backlog that was shed.
     ///
     /// The connection's task must poll this each time after it has polled hyper.
     pub(super) async fn monitor(self: &Arc<Self>, proxy: &Arc<Proxy>, activity: &Arc<Activity>) {
@@ -94,13 +98,13 @@ impl Backlogs {
             // Dropping the returned guard gives back the unit of work that this check took.
             drop(ready!(coop::poll_proceed(cx)));
 
-            // If no socket write is waiting for the client to read, the HTTP/2 heads have been
-            // sent.
+            // HTTP/2 flow control does not apply to heads. Unless a write to the socket is blocked,
+            // they have therefore all been sent.
             if !activity.is_blocked() {
                 self.lists.lock().heads.clear();
             }
 
-            while let Some(backlog) = self.take_new() {
+            while let Some(backlog) = self.take_unregistered() {
                 self.register(&backlog, proxy, activity);
             }
             self.poll_must_close(cx)
@@ -123,7 +127,7 @@ impl Backlogs {
             proxy: Arc::clone(proxy),
         };
         let budget = &proxy.memory;
-        backlog.waiting.get_or_init(|| {
+        backlog.registration.get_or_init(|| {
             let memory = ResponseMemory {
                 reserved: backlog.reserved,
                 overhead: backlog.overhead,
@@ -132,30 +136,30 @@ impl Backlogs {
         });
     }
 
-    /// Adds a backlog for the head of an HTTP/2 response. Keeps at most one head per possible
-    /// stream.
+    /// Adds a backlog for the head of an HTTP/2 response, whose headers take `bytes` of memory.
     fn add_head(&self, bytes: usize) {
         let backlog = Arc::new(Backlog {
             reserved: 0,
             overhead: STREAM_OVERHEAD + bytes,
             stream: None,
-            waiting: OnceLock::new(),
+            registration: OnceLock::new(),
         });
 
+        // At most `MAX_STREAMS` responses can be unsent, so a full list drops its oldest head.
         let mut lists = self.lists.lock();
         if lists.heads.len() == usize::from(MAX_STREAMS) {
             lists.heads.pop_front();
         }
-        lists.new.push(Arc::downgrade(&backlog));
+        lists.unregistered.push(Arc::downgrade(&backlog));
         lists.heads.push_back(backlog);
         self.connection_task.wake();
     }
 
-    /// Removes and returns a new backlog whose data is still unsent.
-    fn take_new(&self) -> Option<Arc<Backlog>> {
+    /// Removes and returns an unregistered backlog. Skips those whose data has been sent meanwhile.
+    fn take_unregistered(&self) -> Option<Arc<Backlog>> {
         let mut lists = self.lists.lock();
-        while let Some(new) = lists.new.pop() {
-            if let Some(backlog) = new.upgrade() {
+        while let Some(weak) = lists.unregistered.pop() {
+            if let Some(backlog) = weak.upgrade() {
                 return Some(backlog);
             }
         }
@@ -177,8 +181,8 @@ impl Backlogs {
                 return Poll::Ready(());
             }
 
-            // The aborted stream task is already scheduled on this thread. Check again after it has
-            // run.
+            // `BacklogHandle::shed` has aborted the stream's task, but the task ends only when this
+            // thread next runs it. That may free the backlog, so check again afterwards.
             cx.waker().wake_by_ref();
         }
         Poll::Pending
@@ -199,7 +203,7 @@ impl UnreadResponse for BacklogHandle {
     fn last_progress(&self) -> Instant {
         match &self.stream {
             Some(stream) => stream.last_chunk(),
-            None => self.activity.last_write_progress(),
+            None => self.activity.blocked_since(),
         }
     }
 
@@ -224,10 +228,10 @@ pub(super) struct BacklogTracker {
     /// The size of the response's headers. It counts for as long as the body waits, because a
     /// stored response's headers and body share a buffer.
     head_bytes: usize,
-    /// The memory that the body holds to produce its next frames.
+    /// The memory that a streaming body holds to produce its next frames. Zero for other bodies.
     streaming: StreamingMemory,
-    /// The backlog of the unwritten data. It is weak, so that a response that only waits for the
-    /// upstream is not shed.
+    /// The response's backlog. It is weak, so that it ends when all data so far has been sent. A
+    /// response that only waits for more data from the upstream thus cannot be shed.
     current: Weak<Backlog>,
 }
 
@@ -236,7 +240,8 @@ impl BacklogTracker {
     pub(super) fn start(backlogs: Arc<Backlogs>, response: &Response<Body>) -> Self {
         let stream = StreamProgress::current();
         let head_bytes = header_bytes(response.headers());
-        if stream.is_some() {
+        let is_h2 = stream.is_some();
+        if is_h2 {
             backlogs.add_head(head_bytes);
         }
 
@@ -251,19 +256,20 @@ impl BacklogTracker {
         }
     }
 
-    /// Adds `data` to the backlog until the result is dropped.
+    /// Returns `data` for passing to hyper. The result has the same bytes, and keeps the backlog
+    /// alive until its last clone or slice is dropped.
     pub(super) fn track(&mut self, data: Bytes) -> Bytes {
         let backlog = match self.current.upgrade() {
             Some(backlog) => backlog,
             None => self.start_backlog(data.len()),
         };
-        // The result has the same bytes, and holds `backlog` until its last clone or slice is
-        // dropped.
         with_guard(data, backlog)
     }
 
-    /// Creates a backlog. Only the size of its first frame is counted, because a buffered body is a
-    /// single frame, and so is the buffered prefix of a streaming body.
+    /// Creates a backlog, whose size is fixed from then on.
+    ///
+    /// Whatever part of a body was buffered is its first frame. Later frames are streamed, and
+    /// `self.streaming` already covers their memory.
     fn start_backlog(&mut self, first_frame_bytes: usize) -> Arc<Backlog> {
         let is_h2 = self.stream.is_some();
         let transport_overhead = if is_h2 {
@@ -275,12 +281,12 @@ impl BacklogTracker {
             reserved: first_frame_bytes + self.streaming.reserved,
             overhead: transport_overhead + self.head_bytes + self.streaming.buffers,
             stream: self.stream.clone(),
-            waiting: OnceLock::new(),
+            registration: OnceLock::new(),
         });
 
         self.current = Arc::downgrade(&backlog);
-        let new = Weak::clone(&self.current);
-        self.backlogs.lists.lock().new.push(new);
+        let weak = Weak::clone(&self.current);
+        self.backlogs.lists.lock().unregistered.push(weak);
 
         // HTTP/1 needs no wake-up, because the connection's own task polls the body.
         if is_h2 {

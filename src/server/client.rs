@@ -3,15 +3,20 @@
 //! hyper does not read beyond a request while serving it, so [`Client`] peeks at the socket. A TCP
 //! reset is certainly a disconnect. A *half-close* (a FIN) ends only the client's input, and the
 //! client may still be reading, so it counts only after a delay. Unread data, such as an upload,
-//! hides a half-close from a peek.
+//! hides a half-close from a peek. The socket's *close flags*, which the runtime reports with its
+//! readiness, show it nevertheless.
 //!
-//! The two methods that wait for a disconnect complete as follows:
+//! A request waits with `disconnected` until its response starts, and with
+//! `disconnected_during_response` while the response streams. They complete as follows:
 //!
 //! | The socket has | `disconnected` | `disconnected_during_response` |
 //! |---|---|---|
 //! | An error or a reset | When a peek fails | When a peek or the close flags show it |
-//! | A half-close | After [`HALF_CLOSE_GRACE`] | After the delay that `grace` selects |
+//! | A half-close | After [`HALF_CLOSE_GRACE`] | Likewise, or after `response_timeout` (*) |
 //! | A half-close behind unread data | Not until that is read | After `response_timeout` |
+//!
+//! (*) A protected request gets this longer delay. Its streamed response may never be stored, and a
+//! retry could then not get it.
 
 use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
@@ -28,8 +33,7 @@ use crate::{
 /// How long a client that has closed its write side is assumed to be still reading.
 ///
 /// A FIN can mean either "no more requests" or a full close (RFC 9112 §9.6), and the socket cannot
-/// distinguish them. After this long without output, an unprotected request is cancelled. Responses
-/// that cannot be replayed get longer: see [`ClientConnection::disconnected_during_response`].
+/// distinguish them. After this long without output, an unprotected request is cancelled.
 const HALF_CLOSE_GRACE: Duration = Duration::from_secs(2);
 
 /// How often to check for a disconnect while unread input hides it.
@@ -84,6 +88,7 @@ impl Client {
 
     /// Waits for input, without consuming it.
     async fn peek_input(&self) -> io::Result<Input> {
+        // The extra byte shows whether the input is longer than a `close_notify` alert.
         let mut buffer = [0_u8; MAX_CLOSE_NOTIFY_BYTES + 1];
         let peeked = self.socket.peek(&mut buffer).await?;
 
@@ -120,6 +125,7 @@ impl ClientConnection for Client {
 
     fn state(&self) -> ClientState {
         match self.peek_input().now_or_never() {
+            // `None` means that the peek would have to wait, so nothing has arrived.
             None | Some(Ok(Input::Data)) => ClientState::Open,
             Some(Ok(Input::End)) => ClientState::Closed,
             Some(Err(_)) => ClientState::Reset,
@@ -145,7 +151,7 @@ impl ClientConnection for Client {
         grace: HalfCloseGrace,
         response_timeout: Duration,
     ) -> BoxFuture<'static, ()> {
-        let grace = match grace {
+        let half_close_delay = match grace {
             HalfCloseGrace::Short => HALF_CLOSE_GRACE,
             HalfCloseGrace::ResponseTimeout => response_timeout,
         };
@@ -154,7 +160,7 @@ impl ClientConnection for Client {
             let delay = loop {
                 match self.peek_input().await {
                     Ok(Input::Data) => {}
-                    Ok(Input::End) => break grace,
+                    Ok(Input::End) => break half_close_delay,
                     Err(_) => return,
                 }
 
@@ -169,7 +175,8 @@ impl ClientConnection for Client {
                     return;
                 }
                 if ready.is_read_closed() {
-                    // The unread data may be an upload that the upstream is consuming slowly.
+                    // The client has half-closed behind the unread data. That may be an upload
+                    // which the upstream is consuming slowly, so the delay is always the long one.
                     break response_timeout;
                 }
 

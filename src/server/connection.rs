@@ -28,7 +28,8 @@ pub(super) struct Connection<'a> {
 }
 
 impl Connection<'_> {
-    /// Marks `request` as active, and returns the future of its response.
+    /// Counts `request` among the connection's requests in progress, and returns the future of its
+    /// response.
     fn start_request(
         &self,
         request: Request<Incoming>,

@@ -167,7 +167,8 @@ async fn remove_stale_socket(path: &Path) -> io::Result<()> {
     fs::remove_file(path)
 }
 
-/// Accepts connections and spawns each on a worker, until draining starts.
+/// Accepts connections and spawns each on a worker, until shutdown reaches [`Phase::Draining`],
+/// in which only running requests continue.
 pub(super) async fn accept_loop(server: &Arc<Server>, listener: &Listener, workers: &Workers) {
     let shutdown = &server.proxy.shutdown;
     let error_log = LogLimiter::<60>::new();
@@ -235,7 +236,8 @@ fn spawn_connection(server: Arc<Server>, connection: NewConnection, workers: &Wo
     // The connection's future is created inside the task, because a future that is moved into an
     // async block is stored twice.
     runtime.spawn(async move {
-        // `accept` has registered the socket with the main runtime.
+        // `accept` has registered the socket with the main runtime, which would otherwise keep
+        // handling its I/O events.
         let socket = if worker.runtime.is_some() {
             socket.move_to_current_runtime()
         } else {
@@ -265,6 +267,7 @@ async fn serve_connection(server: &Server, socket: Socket, peer: Option<IpAddr>)
     let settings = &config.settings;
     let socket = Arc::new(socket);
     let client = Client::new(Arc::clone(&socket), peer);
+    // This tracks the connection's traffic, to enforce the two timeouts.
     let activity = Activity::start(settings.header_timeout, settings.idle_timeout);
 
     let negotiation = Box::pin(timeout(
@@ -278,7 +281,7 @@ async fn serve_connection(server: &Server, socket: Socket, peer: Option<IpAddr>)
     };
     // If the negotiation has timed out or failed, returning closes the connection.
     let Ok(Some(Negotiated {
-        sniffed,
+        sniffed: already_read,
         is_h2,
         io,
         client,
@@ -287,7 +290,7 @@ async fn serve_connection(server: &Server, socket: Socket, peer: Option<IpAddr>)
         return;
     };
 
-    let io = ActivityIo::new(sniffed, io, Arc::clone(&activity));
+    let io = ActivityIo::new(already_read, io, Arc::clone(&activity));
     let connection = Connection {
         server,
         settings,
@@ -303,9 +306,11 @@ async fn serve_connection(server: &Server, socket: Socket, peer: Option<IpAddr>)
 
     let client = &connection.client;
     tokio::select! {
+        // `monitor` must be polled after each poll of `serving`.
         biased;
         () = serving => {}
-        // The memory budget has shed an unread response that only closing the connection can free.
+        // `backlogs` are the responses that the client has not read yet. This completes if the
+        // memory budget has shed one that only closing the connection can free.
         () = client.backlogs.monitor(&server.proxy, &connection.activity) => {
             // A normal close would leave the unread output in the kernel's memory.
             client.socket.reset_on_close();

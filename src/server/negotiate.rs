@@ -17,7 +17,7 @@ const H2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// A connection whose transport and HTTP version are known.
 pub(super) struct Negotiated {
-    /// Bytes already read to detect the HTTP version.
+    /// The first bytes of the client's HTTP data, which have already been read from `io`.
     pub(super) sniffed: Bytes,
     pub(super) is_h2: bool,
     pub(super) io: Transport,
@@ -80,8 +80,9 @@ async fn negotiate_tls(
         }
     };
 
-    // ALPN has already chosen the version, so the bytes are not inspected here. Reading them waits
-    // for the client's first data, as on a plaintext connection.
+    // ALPN has already chosen the version, so the bytes are not inspected here. They are still
+    // read, so that the caller's timeout on the negotiation covers the wait for the client's first
+    // data, as it does on a plaintext connection.
     let sniffed = sniff(&mut stream).await.ok()?;
     Some(Negotiated {
         sniffed,

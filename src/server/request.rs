@@ -131,8 +131,8 @@ impl Delivery {
 
         if is_close_delimited && let Some(socket) = self.http10_socket {
             guard.active.set_close_delimited();
-            // A normal close would make a truncated body appear complete. `connection::http1`
-            // undoes this once the whole body has been sent.
+            // A normal close would make a truncated body appear complete, so closing sends a TCP
+            // reset. `connection::http1` restores the normal close once the whole body is sent.
             socket.reset_on_close();
         }
         guard.access.record_response(response.status());
@@ -154,8 +154,8 @@ impl Delivery {
                 deferred_error: None,
                 guard,
             };
-            // Progress tracking must be outermost, so that the guard lives until the last chunk is
-            // passed to hyper.
+            // On HTTP/2, `track_progress` passes each frame to hyper in smaller chunks. It must be
+            // the outer wrapper, so that the guard lives until hyper has taken the last chunk.
             stall_timeout::track_progress(guarded.boxed_unsync(), self.trailers)
         })
     }
@@ -171,7 +171,8 @@ impl Delivery {
             return true;
         }
 
-        // A chunked body that ends ambiguously could hide another request.
+        // If a chunked request body had trailers or was not read to its end, a proxy in front of
+        // oncegate may disagree about where the next request starts (request smuggling).
         if !self.keep_alive.is_safe() {
             return true;
         }

@@ -1,7 +1,7 @@
 //! The TCP or Unix socket of a client connection.
 //!
 //! One [`Socket`] has two users. hyper reads and writes it through [`Transport`]. Requests only
-//! peek at it, in `client`, to notice a disconnect while hyper is not reading.
+//! peek at it, in the module `client`, to notice a disconnect while hyper is not reading.
 
 use std::{
     io,

@@ -31,12 +31,12 @@ use tokio::{
 use super::activity::Activity;
 use crate::{BoxError, proxy::body::Body, runtime::atomic_instant::AtomicInstant};
 
-/// Bodies are split into chunks of one HTTP/2 frame, so that a slow reader still shows regular
-/// progress.
+/// The largest *chunk*. Each data frame of a body is passed to hyper in chunks, so that a slow
+/// reader still shows regular progress. This is HTTP/2's default maximum frame size.
 const CHUNK_BYTES: usize = 16 << 10;
 
-/// A frame of at most this size nearly always fits the flow-control window, so it is passed on
-/// whole.
+/// A body frame of at most this size is passed on whole, because it nearly always fits the
+/// flow-control window. [`next_chunk_length`] explains why a larger one is always split.
 const MAX_UNSPLIT_BYTES: usize = 1 << 10;
 
 tokio::task_local! {
@@ -75,7 +75,7 @@ impl StreamProgress {
         }
     }
 
-    /// Returns whether the stream's task has ended.
+    /// Returns whether the stream's task has ended, or has not been set yet.
     pub(super) fn is_finished(&self) -> bool {
         self.task.get().is_none_or(AbortHandle::is_finished)
     }
@@ -105,6 +105,7 @@ impl StreamProgress {
 pub(super) struct StreamExecutor {
     /// How long a client may take to accept a chunk.
     pub(super) timeout: Duration,
+    /// The state of the connection, which shows when writes to its socket were last blocked.
     pub(super) activity: Arc<Activity>,
 }
 
@@ -123,8 +124,8 @@ where
 }
 
 impl StreamExecutor {
-    /// Runs `stream`, but ends early if the client stalls. Dropping hyper's future resets the
-    /// stream.
+    /// Runs `stream`, hyper's future for one HTTP/2 stream, but ends early if the client stalls.
+    /// That drops the future, which resets the stream.
     fn limit_stalls(
         self,
         mut stream: Pin<Box<impl Future>>,
@@ -145,8 +146,9 @@ impl StreamExecutor {
                     return Poll::Pending;
                 };
                 if deadline <= Instant::now() {
-                    // If the whole socket is or was blocked, this stream may only be queued behind
-                    // others. Measure the timeout from the socket's last blocked write instead.
+                    // The client may be reading other streams while this one is queued behind them
+                    // on a full socket. The stream is therefore reset only once a whole timeout has
+                    // also passed since the socket was last blocked.
                     deadline = self.activity.last_blocked() + self.timeout;
                 }
                 if deadline <= Instant::now() {
@@ -158,8 +160,8 @@ impl StreamExecutor {
 
                 let timer =
                     timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
-                // Deadlines only move later, so a running timer is left alone and is reset when it
-                // fires.
+                // Deadlines only move later, so a running timer can only be early. When it fires,
+                // the loop checks the deadline again and restarts it.
                 if timer.is_elapsed() {
                     timer.as_mut().reset(deadline);
                 }
@@ -246,8 +248,8 @@ impl http_body::Body for ProgressBody {
     }
 }
 
-/// Returns the length of the next chunk of a large frame, of which `remaining` bytes are left. That
-/// must be at least one.
+/// Returns the length of the next chunk of a body frame over [`MAX_UNSPLIT_BYTES`], of which
+/// `remaining` bytes are left. `remaining` must not be zero.
 ///
 /// The last byte is a chunk of its own. hyper accepts a chunk as soon as part of it fits the
 /// flow-control window, and after the last chunk the stream's task ends, with its stall timeout. A

@@ -6,7 +6,8 @@
 //!
 //! `header_timeout` starts at the first byte of a request, and `idle_timeout` applies between
 //! requests. hyper's `header_read_timeout` cannot separate the two, because it also runs while a
-//! keep-alive connection is idle.
+//! keep-alive connection is idle. The write-stall timeout applies while a client reads none of its
+//! response.
 
 use std::{
     pin::Pin,
@@ -73,8 +74,8 @@ impl<C: Future<Output = hyper::Result<()>>> Future for TimedConnection<C> {
 
         // The deadlines are checked after the poll above, because it updates `activity`.
         loop {
-            // This is a shortcut. While a request is being served there is no deadline, so only a
-            // timer that has fired needs the code below, which resets it.
+            // While a request is being served there is no deadline, so the checks below are
+            // skipped. If the timer has fired, they still run, in order to reset it.
             if self.activity.is_serving() {
                 ready!(self.timer.as_mut().poll(cx));
             }

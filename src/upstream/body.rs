@@ -18,7 +18,7 @@ use super::{
 use crate::BoxError;
 
 /// A request body that filters its trailers and reports its end to the connection's
-/// [`WriteTracker`].
+/// [`WriteTracker`], which needs that to tell whether the whole request has been sent.
 #[derive(Debug)]
 pub(super) struct TrackedBody {
     inner: RequestBody,

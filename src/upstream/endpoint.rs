@@ -36,18 +36,19 @@ pub struct Endpoint {
     pub(super) target: Target,
     /// `None` for a Unix socket.
     pub(super) address: Option<SocketAddr>,
-    /// The `Host` header for this address, if each URL has its own. It replaces the one in the
-    /// request, which is built for the first URL before an address is chosen.
+    /// A replacement for the request's `Host` header. It is set if `Host` must name the upstream,
+    /// and `upstream.url` has several entries. A request is built before its address is chosen, so
+    /// until then its `Host` names the first entry.
     pub(super) host: Option<HeaderValue>,
     http: HttpVersion,
-    /// Idle HTTP/1.1 connections.
+    /// The idle HTTP/1.1 connections. The pool also has the address as text, for log messages.
     pub(super) pool: Arc<Pool>,
     /// Protected requests get separate HTTP/2 connections. An upstream may close a connection after
     /// too many stream resets, so on a shared connection a client could break protected requests by
     /// cancelling unprotected ones.
     http2_protected: Http2Pool,
     /// HTTP/2 connections for all other requests.
-    http2_streamed: Http2Pool,
+    http2_unprotected: Http2Pool,
     /// Whether the upstream chose HTTP/1.1 when it was last offered both versions.
     prefers_http1: AtomicBool,
     pub(super) health: HealthTracker,
@@ -75,7 +76,7 @@ impl Endpoint {
             http: settings.http,
             pool,
             http2_protected: Http2Pool::default(),
-            http2_streamed: Http2Pool::default(),
+            http2_unprotected: Http2Pool::default(),
             prefers_http1: AtomicBool::new(false),
             health,
         })
@@ -107,7 +108,7 @@ impl Endpoint {
     }
 
     /// Opens a connection, or shares an HTTP/2 connection that another task is opening. The caller
-    /// applies the timeout.
+    /// applies the timeout. `uploads` tracks HTTP/1.1 request bodies that outlast their response.
     pub(super) async fn connect(
         &self,
         settings: &Settings,
@@ -183,7 +184,8 @@ impl Endpoint {
     fn http2_pool(&self, purpose: Purpose) -> &Http2Pool {
         match purpose {
             Purpose::Protected => &self.http2_protected,
-            Purpose::Streamed | Purpose::Upgrade => &self.http2_streamed,
+            // `Streamed` stands for any unprotected request that is not an upgrade.
+            Purpose::Streamed | Purpose::Upgrade => &self.http2_unprotected,
         }
     }
 

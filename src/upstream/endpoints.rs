@@ -3,6 +3,19 @@
 //! A background task looks up each host name. Each address is an `Endpoint` with its own
 //! connections, so an address that disappears from DNS gets no further request, however busy its
 //! connections are.
+//!
+//! Requests take turns among the addresses whose [`Health`] is `Up`. Any other address is *down*,
+//! for one of two reasons:
+//!
+//! - `Unreachable`: an attempt to connect has failed. It is up again once an attempt succeeds.
+//! - `Failing`: it accepts connections, but keeps losing responses or returning gateway errors. It
+//!   is up again once the application responds.
+//!
+//! An address that is down is skipped. From time to time it is due for a *retry*: one request tries
+//! it, to test whether it has recovered.
+//!
+//! A request first gets one address from [`Endpoints::take_turn`]. Unless it can reuse a connection
+//! to that address, it then tries all [`Endpoints::candidates`] in order.
 
 use std::{
     io,
@@ -21,7 +34,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{ConnectError, Endpoint, Settings, Target, health::Health};
 
-/// The time between DNS lookups. The system resolver does not report a record's TTL.
+/// The time between DNS lookups. The system resolver does not report the TTL of its answers.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The time before a failed lookup is repeated.
@@ -31,16 +44,17 @@ const LOOKUP_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// cannot be told apart from a deleted name.
 const MAX_ADDRESS_AGE: Duration = Duration::from_secs(30);
 
-/// An address is skipped after this many consecutive lost responses or gateway errors. Fewer can be
-/// caused by a restart or by one request.
+/// An address can become `Failing` after this many consecutive lost responses or gateway errors.
+/// Fewer can be caused by a restart or by one request.
 const MAX_FAILURES: u32 = 3;
 
 /// All addresses of the upstream. Dropping it stops the DNS lookups.
 #[derive(Debug)]
 pub(super) struct Endpoints {
     table: Arc<Table>,
-    /// The round-robin counter.
+    /// The round-robin counter. Modulo the number of addresses, it is the index of the next one.
     turn: AtomicUsize,
+    /// One task for each host name.
     lookup_tasks: Vec<AbortOnDropHandle<()>>,
 }
 
@@ -50,8 +64,9 @@ struct Table {
     endpoints: ArcSwap<Vec<Arc<Endpoint>>>,
     /// One entry for each name that has been looked up.
     last_lookups: watch::Sender<Vec<LastLookup>>,
-    /// Held while deciding whether one more failing address may be skipped.
-    skip_lock: Mutex<()>,
+    /// Held while deciding whether one more address may become `Failing`, so that concurrent
+    /// failures cannot exceed the limit on such addresses.
+    failing_limit_lock: Mutex<()>,
 }
 
 /// The result of the most recent DNS lookup for a target.
@@ -101,9 +116,8 @@ impl Endpoints {
         }
     }
 
-    /// Advances the rotation to the next address that is up or due for a retry, and returns it.
-    /// Only one caller gets each retry. Returns `None` if there is no such address. If there is
-    /// only one address, it is returned whatever its health.
+    /// Returns the next address in round-robin order that is up or due for a retry, or `None` if
+    /// there is none. If the upstream has only one address, it is returned even if it is down.
     pub(super) fn take_turn(&self, now: Instant) -> Option<Arc<Endpoint>> {
         let endpoints = self.table.endpoints.load();
         if let [only] = endpoints.as_slice() {
@@ -113,6 +127,7 @@ impl Endpoints {
         for _ in 0..endpoints.len() {
             let turn = self.turn.fetch_add(1, Relaxed);
             let endpoint = &endpoints[turn % endpoints.len()];
+            // `claim_retry` succeeds for only one caller each time that a retry is due.
             let may_try = !endpoint.health.is_down() || endpoint.health.claim_retry(now);
             if may_try {
                 return Some(Arc::clone(endpoint));
@@ -121,8 +136,9 @@ impl Endpoints {
         None
     }
 
-    /// Returns all addresses in the order to try them: `first`, then the healthiest. If there is
-    /// none yet, waits for the first lookups.
+    /// Returns all addresses in the order to try them. `first` is the result of
+    /// [`Self::take_turn`]. It is followed by the addresses that are `Up`, then `Failing`, then
+    /// `Unreachable`. If there is no address yet, this waits for the first DNS lookups.
     pub(super) async fn candidates(
         &self,
         first: Option<&Arc<Endpoint>>,
@@ -133,7 +149,8 @@ impl Endpoints {
             return Err(self.table.resolve_error());
         }
 
-        // The sort is stable, so equally healthy addresses keep their round-robin order.
+        // This is the round-robin order, which the stable sort keeps among equally healthy
+        // addresses.
         let start = self.turn.load(Relaxed) % candidates.len();
         candidates.rotate_left(start);
 
@@ -159,19 +176,19 @@ impl Endpoints {
             .await;
     }
 
-    /// Records a lost response or a gateway error from `endpoint`, and skips it if that keeps
-    /// happening.
+    /// Records a lost response or a gateway error from `endpoint`, which becomes `Failing` if that
+    /// keeps happening.
     ///
-    /// At least half of the reachable addresses stay in use. The failures may have a cause that all
-    /// addresses share, or the requests themselves may cause them. Skipping more addresses would
-    /// then not help.
+    /// At most half of the reachable addresses become `Failing`. The failures may have a cause that
+    /// all addresses share, or the requests themselves may cause them. Skipping more addresses
+    /// would then not help.
     pub(super) fn record_failure(&self, endpoint: &Endpoint, now: Instant) {
         let consecutive_failures = endpoint.health.record_failure();
         if consecutive_failures < MAX_FAILURES {
             return;
         }
 
-        let _skip_guard = self.table.skip_lock.lock();
+        let _guard = self.table.failing_limit_lock.lock();
         let all = self.table.endpoints.load();
         let count = |health| {
             let healths = all.iter().map(|other| other.health.current());
@@ -179,8 +196,8 @@ impl Endpoints {
         };
         let failing = count(Health::Failing);
         let reachable = failing + count(Health::Up);
-        // Skipping one more address would leave fewer than half of the reachable ones in use.
-        if failing >= reachable / 2 {
+        let max_failing = reachable / 2;
+        if failing >= max_failing {
             return;
         }
 
@@ -309,7 +326,8 @@ mod tests {
         })
     }
 
-    /// Returns the last digit of each of the next `count` addresses, or `-` where there is none.
+    /// Takes `count` turns, and returns the last digit of each address, or `-` for a turn without
+    /// one. For example, "23" means 10.0.0.2 and then 10.0.0.3.
     fn turns(endpoints: &Endpoints, now: Instant, count: usize) -> String {
         let next_digit = || match endpoints.take_turn(now) {
             Some(endpoint) => endpoint.target.authority().pop().unwrap(),
@@ -377,7 +395,8 @@ mod tests {
         first.health.record_success();
         assert_eq!(turns(&endpoints, now, 4), "1345");
 
-        // Unreachable addresses cannot take over the requests, so the third is not skipped.
+        // Only three addresses remain reachable, so only one may be `Failing`. The second already
+        // is, so the third stays up.
         fourth
             .health
             .record_unreachable(&ConnectError::ConnectTimeout, now);

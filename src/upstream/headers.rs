@@ -5,6 +5,9 @@
 //! repeated headers are grouped at the first occurrence. Values are handled as bytes and need not
 //! be UTF-8.
 //!
+//! A repeated header has several *lines*, and a comma-separated line has several *members*. The
+//! *forwarding headers*, such as `Forwarded` and `X-Forwarded-For`, describe the client.
+//!
 //! Each lookup in a `HeaderMap` hashes the name, even if the header is absent. Most messages lack
 //! headers such as `TE` and `Upgrade`, so the functions here find them in one loop over the names
 //! that are present, instead of looking each one up.
@@ -118,8 +121,8 @@ const RECORD_ID: &str = "idempotency-record-id";
 ///   headers are added.
 /// - `Max-Forwards` is decremented for `OPTIONS`.
 ///
-/// Framing headers are left for [`super::Connection::send`] to set. Extensions are preserved
-/// because they record the original header case.
+/// `Content-Length` and `Transfer-Encoding` are left for [`super::Connection::send`] to set.
+/// Extensions are preserved because they record the original header case.
 ///
 /// # Errors
 /// Returns an error if there are too many headers or the authority is invalid.
@@ -144,9 +147,9 @@ pub(crate) fn rewrite_request(
 
     // A header that gets a new value later is kept, so that it keeps its position.
     let must_remove = |name: &HeaderName| match *name {
-        // `Host` is set below, and the other two are set when the request is sent.
+        // `Host` is set below. `Connection::send` sets the headers that delimit the body.
         header::HOST | header::CONTENT_LENGTH | header::TRANSFER_ENCODING => false,
-        // These three stay only if the proxy sends its own value.
+        // `Connection`, `TE` and `Upgrade` stay only if `own` will replace their values.
         header::CONNECTION => own.connection().is_none(),
         header::TE => !own.accepts_trailers,
         header::UPGRADE => own.upgrade.is_none(),
@@ -156,6 +159,7 @@ pub(crate) fn rewrite_request(
             is_hop_by_hop(name)
                 || nominated.contains(name)
                 || is_record_id(name)
+                // This is a forwarding header that the peer may not set.
                 || forwarded::is_spoofed(name, hop)
         }
     };
@@ -174,10 +178,11 @@ pub(crate) fn rewrite_request(
     }
     forwarded::add_hop(headers, hop, settings.forwarded)?;
 
+    // The nominated names must also be removed from the trailers, which arrive after the body.
     if !nominated.names.is_empty() {
         parts.extensions.insert(TrailerFilter::new(nominated));
     }
-    // A target without an authority already has the right form.
+    // A target without an authority, such as `/orders?page=2`, is forwarded as it is.
     if parts.uri.authority().is_some() {
         parts.uri = request_target(&parts);
     }
@@ -222,10 +227,10 @@ impl OwnHopByHop {
 
 /// Rewrites an upstream response head for the client. Returns the filter for its trailers.
 ///
-/// Removes hop-by-hop headers (except `Upgrade` on a 101) and a `Content-Length` overridden by
-/// `Transfer-Encoding` (RFC 9112 §6.3). Preserves `Trailer`, the reason phrase and header case, and
-/// does not add `Via`. The version becomes HTTP/1.1, because a truncated HTTP/1.0 response can
-/// appear complete.
+/// - Hop-by-hop headers are removed, except that a 101 keeps `Upgrade` and `Connection: Upgrade`.
+/// - A `Content-Length` that `Transfer-Encoding` overrides is removed (RFC 9112 §6.3).
+/// - `Trailer`, the reason phrase and header case are preserved, and `Via` is not added.
+/// - The version becomes HTTP/1.1, because a truncated HTTP/1.0 response can appear complete.
 #[must_use]
 pub(super) fn rewrite_response(head: &mut response::Parts) -> TrailerFilter {
     let is_switching = head.status == StatusCode::SWITCHING_PROTOCOLS;
@@ -258,6 +263,7 @@ pub(super) fn rewrite_response(head: &mut response::Parts) -> TrailerFilter {
 /// Reduces a repeated `Content-Length`, such as `5, 5`, to its first value, and removes an empty
 /// one. The values are all equal, because hyper has already rejected conflicting lengths.
 fn keep_first_content_length(headers: &mut HeaderMap) {
+    // The usual case, a single number, needs no change.
     let is_number = |line: &[u8]| !line.is_empty() && line.iter().all(u8::is_ascii_digit);
     if only_line(headers, header::CONTENT_LENGTH).is_some_and(is_number) {
         return;
@@ -272,11 +278,10 @@ fn keep_first_content_length(headers: &mut HeaderMap) {
 }
 
 impl NominatedHeaders {
-    /// Returns the names listed in `Connection`, other than `close` and the standard hop-by-hop and
-    /// framing headers.
+    /// Returns the names that the `Connection` header in `headers` nominates.
     fn listed_in(headers: &HeaderMap) -> Self {
         let names = list(headers, header::CONNECTION)
-            .filter(|member| !is_standard_connection_option(member))
+            .filter(|member| !cannot_be_nominated(member))
             .map(<[u8]>::to_ascii_lowercase)
             .collect();
         Self { names }
@@ -289,7 +294,9 @@ impl NominatedHeaders {
     }
 }
 
-fn is_standard_connection_option(member: &[u8]) -> bool {
+/// Returns whether a `member` of `Connection` has no effect on which headers are removed. `close`
+/// names no header, and [`HOP_BY_HOP`] and [`FRAMING`] headers have their own rules.
+fn cannot_be_nominated(member: &[u8]) -> bool {
     let is_member = |name: &str| member.eq_ignore_ascii_case(name.as_bytes());
     is_member("close")
         || HOP_BY_HOP.into_iter().any(is_member)
@@ -480,7 +487,8 @@ fn decrement_max_forwards(value: &HeaderValue) -> HeaderValue {
     }
 }
 
-/// Returns whether `name` is [`RECORD_ID`], including spellings with underscores.
+/// Returns whether `name` is [`RECORD_ID`]. Spellings with underscores count too, because CGI-style
+/// servers do not tell `_` from `-`.
 fn is_record_id(name: &HeaderName) -> bool {
     is_same_name(name.as_str(), RECORD_ID)
 }

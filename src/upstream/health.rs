@@ -8,7 +8,8 @@
 //! | `Unreachable` | An attempt to connect fails. | A successful attempt to connect. |
 //! | `Failing` | Requests keep failing after they were sent. | A response from the application. |
 //!
-//! `endpoints` decides when an address is `Failing`, because that depends on the other addresses.
+//! The module `endpoints` decides when an address is `Failing`, because that depends on the other
+//! addresses.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
@@ -20,8 +21,8 @@ use parking_lot::Mutex;
 use super::ConnectError;
 
 /// The bounds of the delay between two retries of an address that is down. The delay equals the
-/// time for which the address has been down, so it doubles: retries come after 1, 2, 4, 8 seconds
-/// and so on.
+/// time for which the address has been down, so it doubles: retries come 1, 2, 4, 8 seconds and so
+/// on after the outage began.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
@@ -30,8 +31,8 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Health {
     Up,
-    /// It accepts connections, but loses responses or returns gateway errors. Only another response
-    /// shows recovery.
+    /// It accepts connections, but loses responses or returns gateway errors. A successful attempt
+    /// to connect therefore does not show recovery.
     Failing,
     /// The last attempt to connect failed.
     Unreachable,

@@ -10,11 +10,15 @@
 //! forbids reuse. Dropping an [`Http1Connection`] closes its socket, even with a request in flight.
 //!
 //! A *head* is the request line or status line with the headers. An *upload* is the sending of a
-//! request body. A *permit* is one of the `upstream.max_connections` places, which every protected
-//! request holds. The [`WriteTracker`] of a connection records how much of the request has been
-//! written, and the [`Pool`] decides whether a connection is safe to reuse.
+//! request body. The [`WriteTracker`] of a connection records how much of the request has been
+//! written.
 //!
-//! A failed send reports its [`SendState`] as follows:
+//! If the upstream closes an idle connection just as a request is sent on it, the outcome of that
+//! request is unknown. After one unannounced close, the [`Pool`] therefore *pauses* reuse: for a
+//! while, every request to that address gets a new connection.
+//!
+//! A failed send reports a [`SendState`], which says whether the upstream may have received the
+//! request. `NeverWritten` is safe to retry, and `ResponseLost` is an unknown outcome.
 //!
 //! | Failure | State |
 //! |---|---|
@@ -97,7 +101,8 @@ impl Http1Checkout {
 
     /// Gives up the connection after the response body has been read to its end.
     pub(super) fn finish(self) {
-        self.connection.recycle(self.after_response, self.pool);
+        self.connection
+            .reuse_or_close(self.after_response, self.pool);
     }
 
     /// See [`super::Connection::send`]. Dropping the future closes the connection.
@@ -122,8 +127,8 @@ impl Http1Checkout {
         let request_info = RequestInfo::new(&request);
 
         // A future is as large as the values that it holds across an `await`, and every request
-        // pays for that. The block keeps the request out of this future. For the same reason, the
-        // rare error paths here and in `handle_response` are boxed.
+        // pays for that. The block ends the scope of the unboxed request before the `await`. The
+        // rare error paths here and in `handle_response` are boxed to keep the future small too.
         let sending = {
             let request = self.start_tracking(*request);
             self.connection.sender.try_send_request(request)
@@ -214,6 +219,7 @@ impl Http1Checkout {
 
         let trailer_filter = headers::rewrite_response(&mut head);
         if head.status == StatusCode::SWITCHING_PROTOCOLS {
+            // The socket now belongs to the new protocol, so it must outlive `self`.
             self.connection.detach();
             return Ok(Response::from_parts(head, UpstreamBody::detached(body)));
         }
@@ -232,7 +238,8 @@ impl Http1Checkout {
     /// 1. If the upstream does not keep the connection open, it is closed.
     /// 2. If the upload is unfinished, see [`Self::choose_after_early_response`].
     /// 3. A body with neither a length nor chunks ends when the upstream closes the connection
-    ///    (RFC 9112 §6.3). The pool must not see that close, because it would pause all reuse.
+    ///    (RFC 9112 §6.3). That connection is not offered to the pool, which would take the close
+    ///    for an unannounced one and pause reuse.
     /// 4. A connection that NTLM or Negotiate has authenticated must not serve another caller.
     /// 5. Any other connection is reused.
     fn choose_after_response(
@@ -245,7 +252,8 @@ impl Http1Checkout {
         if !response_info.is_persistent {
             return AfterResponse::Close;
         }
-        if !self.tracker().is_sent() {
+        let has_upload_ended = self.tracker().is_sent();
+        if !has_upload_ended {
             return self.choose_after_early_response(status);
         }
 
@@ -263,8 +271,9 @@ impl Http1Checkout {
     ///
     /// An upstream may respond first and read the request body afterwards. If the request is
     /// protected and the response is a success, retries will get a replay of that success, so the
-    /// upstream must really receive the whole body. Any other upload is abandoned.
+    /// upstream must really receive the whole body. Any other upload is cut off.
     fn choose_after_early_response(&self, status: StatusCode) -> AfterResponse {
+        // Every protected request holds an `upstream.max_connections` permit.
         let is_protected = self.tracker().has_permit();
         let is_error = status.is_client_error() || status.is_server_error();
         if is_protected && !is_error {

@@ -72,7 +72,7 @@ pub(super) struct Http2Connection {
     /// The concurrent stream limit, from the upstream's first SETTINGS frame. If the upstream
     /// lowers it later, it refuses the excess streams.
     max_streams: usize,
-    /// `http` or `https`
+    /// Either `http` or `https`.
     scheme: &'static str,
     _task: AbortOnDropHandle<()>,
 }
@@ -238,7 +238,7 @@ impl Http2Stream {
             Err(error) => return Err(unsent_error(original_head, body, error.into())),
         };
         let trailer_filter = TrailerFilter::of_request(&original_head.extensions);
-        // Streams share a socket, so their writes are not tracked.
+        // Streams share a socket, so the bytes written to it say nothing about one request.
         let write_tracker = None;
         let request =
             Request::from_parts(head, TrackedBody::new(body, write_tracker, trailer_filter));

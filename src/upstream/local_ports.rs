@@ -54,6 +54,8 @@ pub(super) async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
         }
     }
 
+    // The kernel chooses the port. The socket still needs `SO_REUSEADDR`, so that a later
+    // connection can ask for that port.
     let stream = new_socket(address)?.connect(address).await?;
     let port = stream.local_addr()?.port();
     RECENT_PORTS.lock().record(port, Instant::now());
@@ -124,6 +126,7 @@ impl RecentPorts {
         Some(port)
     }
 
+    /// Appends `port`, unless the list is full.
     fn record(&mut self, port: u16, now: Instant) {
         if self.0.len() < MAX_RECENT_PORTS {
             self.0.push_back(RecentPort { port, used_at: now });

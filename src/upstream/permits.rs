@@ -37,8 +37,8 @@ pub struct UpstreamPermit {
 #[derive(Debug)]
 struct HeldPermits {
     _total: OwnedSemaphorePermit,
-    /// A permit from the route's reserve or from the common part. `None` if the request has no
-    /// route, or the limit is too small to share.
+    /// A permit from the route's reserve or from the common part. `None` if `acquire` was given
+    /// no route, or the limit is too small to share.
     _share: Option<OwnedSemaphorePermit>,
 }
 
@@ -56,8 +56,8 @@ impl Permits {
         }
     }
 
-    /// Waits for a permit. See [`super::Upstream::acquire_permit`]. Never returns `None`, because
-    /// the semaphores are never closed.
+    /// Waits for a permit within the share of `route`, or for any free one if `route` is `None`.
+    /// Never returns `None`, because the semaphores are never closed.
     pub(super) async fn acquire(&self, route: Option<&RouteName>) -> Option<UpstreamPermit> {
         let mut share = None;
         if let Some(route) = route

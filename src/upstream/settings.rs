@@ -13,8 +13,8 @@ pub struct Settings {
     pub http: HttpVersion,
     /// The TLS client configuration. Always set if there is a [`Target::Tls`].
     pub tls: Option<tls::Client>,
-    /// Timeout for opening a connection, over all addresses. Also limits the wait for an
-    /// [`UpstreamPermit`](super::UpstreamPermit).
+    /// Timeout for opening a connection, over all addresses. Also limits how long a request waits
+    /// while `max_connections` is reached.
     pub connect_timeout: Duration,
     /// The time limit for probes and authorization requests, and the default `response_timeout` of
     /// routes.
@@ -24,8 +24,8 @@ pub struct Settings {
     /// retries.
     pub max_execution: Duration,
     /// HTTP/1.1 connections are reused only after the upstream has been seen to keep an idle one
-    /// open for this long (see `http1::pool`). Zero disables their reuse. The value is also the
-    /// limit for [`Freshness::Recent`](super::Freshness::Recent).
+    /// open for this long (see `http1::pool`). Zero disables their reuse. On HTTP/2, a request that
+    /// is not safe to repeat reuses only a connection that has received data within this time.
     pub idle_reuse: Duration,
     /// Maximum number of concurrent protected requests.
     pub max_connections: usize,
@@ -60,8 +60,8 @@ pub enum Target {
 }
 
 impl Settings {
-    /// Returns the `Host` for a request that has none, or with [`HostPolicy::Upstream`]: that of
-    /// the first URL.
+    /// Returns the authority of the first URL. It is sent as the `Host` if a request has none, or
+    /// if the policy is [`HostPolicy::Upstream`].
     pub fn authority(&self) -> String {
         match self.targets.first() {
             Some(target) => target.authority(),
@@ -69,8 +69,8 @@ impl Settings {
         }
     }
 
-    /// Returns the host (or socket path) and port for trace attributes, or the list if there are
-    /// several URLs.
+    /// Returns the host (or socket path) and port for trace attributes. If there are several URLs,
+    /// it returns them joined by commas, and no port.
     pub fn address(&self) -> (String, Option<u16>) {
         match self.targets.as_slice() {
             [Target::Tcp { host, port } | Target::Tls { host, port }] => {

@@ -50,8 +50,8 @@ fn loopback(port: u16) -> Target {
     }
 }
 
-/// A client that is ready to reuse connections, and the TCP listener it connects to. The test acts
-/// as the server.
+/// An [`Upstream`], which is the HTTP client under test, and the TCP listener that it connects to.
+/// The test acts as the server.
 ///
 /// A pool normally reuses nothing until it has seen a connection stay open for `idle_reuse`. The
 /// fixture skips that wait with `assume_evidence`.
@@ -322,6 +322,7 @@ async fn next_data(body: &mut UpstreamBody) -> Bytes {
 
 /// Returns the HTTP/1.1 pool of an upstream that has one address.
 fn pool(upstream: &Upstream) -> Arc<http1::pool::Pool> {
+    // `take_turn` chooses the address for the next request, which here is always the same.
     Arc::clone(&upstream.endpoints.take_turn(Instant::now()).unwrap().pool)
 }
 
@@ -463,6 +464,7 @@ async fn permits_are_limited_and_released_on_drop() {
     settings.connect_timeout = Duration::from_millis(30);
     let upstream = Upstream::new(settings);
 
+    // `max_connections` sets the number of permits. Acquiring one opens no connection.
     let permit = upstream.acquire_permit(None).await.unwrap();
     assert!(
         upstream.acquire_permit(None).await.is_none(),

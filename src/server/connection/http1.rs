@@ -157,7 +157,8 @@ async fn close(connection: &Connection<'_>, reason: &CloseReason) {
     }
 
     // When a close-delimited response starts, its socket is set to close with a reset, so that even
-    // a crash does not make it appear complete. Only a complete response undoes that.
+    // a crash does not make it appear complete. Returning early keeps that setting, and
+    // `close_normally` undoes it.
     if activity.is_close_delimited() {
         let may_be_truncated = matches!(reason, CloseReason::Failed(_)) || activity.is_blocked();
         if may_be_truncated {

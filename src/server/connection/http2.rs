@@ -72,8 +72,8 @@ pub(in crate::server) async fn serve(connection: &Connection<'_>, io: Io) {
         () = request_from_late_client.notified() => {}
     }
 
-    // Send the GOAWAY, and serve the running requests. hyper is polled first, so that it writes
-    // what it can before the check below.
+    // Send the GOAWAY, and serve the running requests. `biased` polls the connection first, so that
+    // it has written what it can before `is_blocked` is tested below.
     timed.connection().graceful_shutdown();
     tokio::select! {
         biased;

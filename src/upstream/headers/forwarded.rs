@@ -18,9 +18,9 @@ const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
-/// This process's name in `Via` (RFC 9110 §7.6.3). Each request gets a `Via` member such as `1.1
-/// NAME`, which depends only on the client's HTTP version. The three possible members are built in
-/// advance.
+/// This process's name in `Via` (RFC 9110 §7.6.3). Each request gets a `Via` member such as
+/// `1.1 NAME`, which depends only on the client's HTTP version. The three possible members are
+/// built in advance.
 #[derive(Debug)]
 pub(crate) struct Pseudonym {
     name: String,
@@ -110,7 +110,8 @@ fn add_x_forwarded(headers: &mut HeaderMap, hop: &ClientHop<'_>) -> Result<(), R
         append_member(headers, X_FORWARDED_FOR, header_value(address.into())?)?;
     }
 
-    // These two describe the original request, so the values of a trusted peer take precedence.
+    // The host and protocol describe the original request, so existing values are kept. Only a
+    // trusted peer's are still present here.
     if !hop.authority.is_empty()
         && let Entry::Vacant(host) = entry(headers, X_FORWARDED_HOST)?
     {

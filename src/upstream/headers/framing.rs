@@ -1,5 +1,5 @@
 //! Sets `Content-Length` or `Transfer-Encoding` on an upstream request (RFC 9112 §6), based on the
-//! actual body instead of the client's headers.
+//! actual body instead of the client's headers. These two are the *framing* headers.
 
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request,
@@ -41,8 +41,15 @@ pub(crate) fn set_framing(request: &mut Request<RequestBody>) -> Result<(), MaxS
         .keys()
         .any(|other| is_framing(other) && *other != name);
 
+    // Most requests already have the right header, and need no new value.
+    if let Some(length) = length
+        && !has_other_framing
+        && has_nonzero_content_length(headers, length)
+    {
+        return Ok(());
+    }
+
     let value = match length {
-        Some(length) if !has_other_framing && has_content_length(headers, length) => return Ok(()),
         Some(length) => HeaderValue::from(length),
         None => HeaderValue::from_static("chunked"),
     };
@@ -54,9 +61,9 @@ pub(crate) fn set_framing(request: &mut Request<RequestBody>) -> Result<(), MaxS
     Ok(())
 }
 
-/// Returns whether there is one `Content-Length`, which is `length` without a sign or padding. It
-/// is `false` for a length of zero, so the caller then writes the header again.
-fn has_content_length(headers: &HeaderMap, length: u64) -> bool {
+/// Returns whether there is exactly one `Content-Length`, whose value is `length` and is not zero.
+fn has_nonzero_content_length(headers: &HeaderMap, length: u64) -> bool {
+    // Requiring a first digit from 1 to 9 rejects `+5` and `05`, which `parse` would accept.
     let Some(line @ [b'1'..=b'9', ..]) = only_line(headers, CONTENT_LENGTH) else {
         return false;
     };

@@ -153,6 +153,8 @@ fn server_wide_options_uses_asterisk_form() {
         assert_eq!(sent.uri.to_string(), expected, "{uri}");
     }
 
+    // A parsed URI does not show whether it ended in `/`. A CORS preflight or an HTTP/2 request is
+    // taken to mean the root path, and not the whole server.
     let root = Case::options("http://other.test/");
     let preflight = root.rewrite(&["access-control-request-method: POST"]);
     assert_eq!(preflight.uri, "/");
@@ -568,6 +570,7 @@ fn response_hop_by_hop_headers_are_removed() {
         ["content-length: 5"]
     );
 
+    // `Transfer-Encoding` overrides `Content-Length`, and is itself hop-by-hop.
     let overridden = ["content-length: 5", "transfer-encoding: chunked"];
     assert!(rewritten_response(200, &overridden).is_empty());
 }

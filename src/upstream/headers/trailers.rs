@@ -1,7 +1,8 @@
 //! Removes trailers that are unsafe to forward.
 //!
 //! Some of the unsafe names depend on the message's head, which is gone by the time its trailers
-//! arrive. A [`TrailerFilter`] keeps them until then. That of a request travels in its extensions.
+//! arrive. A [`TrailerFilter`] keeps them until then. A request's filter is stored in the request's
+//! extensions.
 
 use std::sync::Arc;
 
@@ -58,7 +59,7 @@ pub(in crate::upstream) struct TrailerFilter {
 /// upstream that merges trailers into headers would otherwise trust values that the proxy never
 /// checked.
 ///
-/// `head` must come from [`super::rewrite_request`], which would replace an existing filter.
+/// Call this after [`super::rewrite_request`], which would replace the filter and lose `names`.
 pub(crate) fn exclude_from_trailers(head: &mut request::Parts, names: &Arc<[HeaderName]>) {
     let filter = head.extensions.get_or_insert_default::<TrailerFilter>();
     filter.configured = Some(Arc::clone(names));

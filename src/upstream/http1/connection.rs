@@ -4,7 +4,10 @@
 //! aborts that task, which closes the socket.
 //!
 //! An *upload* is the sending of a request body. It outlasts the response if the upstream responds
-//! before it has read the body. A *permit* is one of the `upstream.max_connections` places.
+//! before it has read the body. Such an upload is *pending* until it is fully written. Its
+//! connection then *lingers*: it stays open, because the upstream may still be processing the body.
+//!
+//! A *permit* is one of the `upstream.max_connections` places.
 
 use std::{
     sync::{Arc, Weak},
@@ -36,21 +39,20 @@ const MAX_BUFFER: usize = 512 * 1024;
 /// How long to wait after a response for the connection to become ready for another request.
 const READY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// If the upstream responds before reading the whole request body, the upload continues. The
-/// connection is closed once no data has been written for this long.
+/// A pending upload or a lingering connection is closed once no data has been written for this
+/// long.
 const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How often to check the progress of a request body that is still being sent after the upstream
-/// has responded.
+/// How often to check a pending upload or a lingering connection.
 const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Uploads (request bodies) that outlast their response, over all addresses of the upstream.
+/// Counts the uploads that outlast their response, over all addresses of the upstream. Each holds
+/// a token of one of the two counts.
 #[derive(Debug, Default)]
 pub(in crate::upstream) struct Uploads {
-    /// Request bodies still being sent after the upstream has already responded.
+    /// The pending uploads, for which shutdown waits.
     pub(in crate::upstream) pending: TaskTracker,
-    /// Connections whose request body was finished after the response. They stay open because the
-    /// upstream may still be processing the body.
+    /// The lingering connections. They have the same limit as the pool, `MAX_IDLE_CONNECTIONS`.
     lingering: TaskTracker,
 }
 
@@ -60,8 +62,10 @@ pub(in crate::upstream) struct Http1Connection {
     /// `None` once the connection has been upgraded or closed.
     task: Option<AbortOnDropHandle<()>>,
     pub(super) sender: SendRequest<TrackedBody>,
+    /// Shows how much of the current request has been written, and holds its permit.
     pub(super) tracker: Arc<WriteTracker>,
-    /// Maximum idle time: the upstream's `Keep-Alive: timeout=` minus a safety margin.
+    /// Maximum idle time: the upstream's `Keep-Alive: timeout=` minus a safety margin, or
+    /// `IDLE_TIMEOUT` if that is less or the header is missing.
     pub(super) keep_alive: Duration,
     /// Index of the worker thread that runs `task`.
     pub(super) worker: usize,
@@ -73,7 +77,8 @@ pub(in crate::upstream) struct Http1Connection {
 pub(super) enum AfterResponse {
     /// Offer it to the pool.
     Reuse,
-    /// The upstream responded before the whole request body was sent. Send the rest, then close.
+    /// The upstream responded before the whole request body was sent. Send the rest, linger, and
+    /// then close.
     FinishUpload,
     /// Close it at once.
     Close,
@@ -129,17 +134,17 @@ impl Http1Connection {
 
     /// Carries out `action` once a response has ended. A connection that is to be reused is closed
     /// instead if it does not become ready in time, or `pool` no longer exists.
-    pub(super) fn recycle(mut self, action: AfterResponse, pool: Weak<Pool>) {
+    pub(super) fn reuse_or_close(mut self, action: AfterResponse, pool: Weak<Pool>) {
         match action {
             // Dropping `self` closes the connection.
             AfterResponse::Close => {}
             AfterResponse::Reuse if self.sender.is_ready() => self.return_to_pool(&pool),
-            // The body can end slightly before the connection task becomes ready, so a task waits
-            // for that. If the connection closes instead, it is still passed to the pool, which
-            // thereby learns that the upstream closes connections without announcing it.
+            // The response body can end slightly before hyper is ready for another request.
             AfterResponse::Reuse => {
                 tokio::spawn(async move {
                     let ready_or_closed = timeout(READY_TIMEOUT, self.sender.ready()).await;
+                    // The pool also gets a connection that has closed, and thereby learns that the
+                    // upstream closes connections without announcing it.
                     if ready_or_closed.is_ok() {
                         self.return_to_pool(&pool);
                     }
@@ -161,14 +166,14 @@ impl Http1Connection {
     async fn finish_upload(self, upload_token: TaskTrackerToken) {
         let responded_at = tokio::time::Instant::now();
         let progress = WriteProgress(Arc::clone(&self.tracker));
-        let is_active = || {
+        let is_worth_keeping = || {
             let last_activity = progress.last_write().max(responded_at);
             !self.is_closed() && last_activity.elapsed() < UPLOAD_STALL_TIMEOUT
         };
 
         // hyper does not report that a request is fully written, so this task polls.
         loop {
-            if !is_active() {
+            if !is_worth_keeping() {
                 return;
             }
             if self.tracker.is_sent() {
@@ -186,7 +191,7 @@ impl Http1Connection {
             return;
         }
         let _linger_token = self.uploads.lingering.token();
-        while is_active() {
+        while is_worth_keeping() {
             sleep(UPLOAD_POLL_INTERVAL).await;
         }
     }
@@ -228,8 +233,6 @@ mod tests {
     use super::*;
     use crate::upstream::{RequestBody, headers::trailers::TrailerFilter, tests::with_timeout};
 
-    /// After an upload has finished, its connection *lingers*: it stays open until the upstream
-    /// closes it. At most `MAX_IDLE_CONNECTIONS` connections may linger at once.
     #[tokio::test]
     async fn finished_upload_lingers_only_below_the_limit() {
         for (other_count, lingers) in [

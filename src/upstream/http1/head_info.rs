@@ -63,7 +63,7 @@ impl RequestInfo {
         response_info: &ResponseInfo,
     ) -> Result<(), &'static str> {
         if head.status == StatusCode::SWITCHING_PROTOCOLS {
-            if !self.offered_upgrade(&head.headers) {
+            if !self.has_offered_upgrade(&head.headers) {
                 return Err("the upstream switched to a protocol that the request did not offer");
             }
             return Ok(());
@@ -82,7 +82,7 @@ impl RequestInfo {
     }
 
     /// Returns whether a 101 response names at least one protocol, and only offered ones.
-    fn offered_upgrade(&self, response_headers: &HeaderMap) -> bool {
+    fn has_offered_upgrade(&self, response_headers: &HeaderMap) -> bool {
         let mut chosen = headers::list(response_headers, header::UPGRADE).peekable();
         chosen.peek().is_some()
             && chosen.all(|protocol| self.upgrade.contains(&protocol.to_ascii_lowercase()))
@@ -144,7 +144,8 @@ fn uses_connection_auth(value: &HeaderValue) -> bool {
 }
 
 /// Returns the maximum idle time implied by `Keep-Alive: timeout=N`. Subtracts one second, or half
-/// of N if that is less, to avoid reusing the connection just as the upstream closes it.
+/// of N if that is less, to avoid reusing the connection just as the upstream closes it. The
+/// result is at most [`IDLE_TIMEOUT`], the pool's own limit.
 fn parse_keep_alive(headers: &HeaderMap) -> Option<Duration> {
     let parameters = headers.get(&KEEP_ALIVE)?.to_str().ok()?;
     let announced = parameters.split(',').find_map(parse_timeout_parameter)?;

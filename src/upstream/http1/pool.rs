@@ -5,19 +5,21 @@
 //! they close after every response or after a short idle time, and do so *without notice*, that is,
 //! without `Connection: close`. The pool therefore follows three rules:
 //!
-//! 1. Nothing is reused until one *watched* connection has stayed open and idle for `idle_reuse`.
+//! 1. Nothing is reused until one *watched* connection has stayed open and idle for its whole
+//!    *lifetime*: `upstream.idle_reuse`, or the upstream's `Keep-Alive` timeout if that is shorter.
 //!    That is the *evidence*. The other connections are closed meanwhile, because an idle
 //!    connection can occupy one of the upstream's workers.
-//! 2. A connection is then reused only within half of that time.
-//! 3. If the upstream closes a connection earlier and without notice, the evidence is discarded.
-//!    A *pause* follows, in which no connection is reused or watched.
+//! 2. An idle connection is then reused only within half of its lifetime. After that it is
+//!    *expired*, and the pool closes it.
+//! 3. An *early close* is one without notice, before the lifetime has ended. It discards the
+//!    evidence. A *pause* follows, in which no connection is reused or watched.
 //!
 //! The pool thus moves through the [`Phase`]s in this order:
 //!
 //! ```text
 //! Unwatched --a response ends--> Watching --it stays open--> Reusing
 //!     ^                             |                           |
-//!     +-------- Paused <------------+--a close without notice---+
+//!     +-------- Paused <------------+------an early close-------+
 //! ```
 
 use std::{
@@ -34,30 +36,31 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{Http1Connection, MAX_IDLE_CONNECTIONS};
 use crate::{runtime::workers, upstream::Target};
 
-/// The bounds of a pause. It doubles if the previous one ended less than `MAX_PAUSE` ago.
+/// The bounds of a pause's length. A pause is twice as long as the previous one if that ended less
+/// than `MAX_PAUSE` ago, and otherwise lasts `MIN_PAUSE`.
 const MIN_PAUSE: Duration = Duration::from_secs(60);
 const MAX_PAUSE: Duration = Duration::from_secs(16 * 60);
 
 /// A pause for a remote address ends early once this many connections have been closed in it.
 ///
 /// During a pause, every request opens and closes its own connection. If the upstream does not use
-/// TCP timestamps, the local port of each stays unusable for a minute (see `local_ports`). Linux
-/// has only about 28,000 such ports, so a long pause could use them all.
+/// TCP timestamps, Linux cannot reuse the local port of each for a minute (`TIME_WAIT`). It has
+/// only about 28,000 such ports, so a long pause could use them all. On loopback, Linux reuses
+/// the ports by default, and Unix sockets have none.
 const MAX_CLOSED_PER_PAUSE: usize = 10_000;
 
 /// The shortest time between two checks for expired connections.
 const MIN_SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A worker thread prefers its own connection only if it has been idle for at most this long. The
-/// window is short because the upstream may close an older connection just as a request is sent,
-/// leaving the outcome unknown.
+/// A worker thread prefers its own connection to a newer one only if it has been idle for at most
+/// this long. The longer a connection has been idle, the likelier the upstream is to close it.
 const WORKER_AFFINITY_WINDOW: Duration = Duration::from_millis(100);
 
 /// A bounded pool of idle connections.
 ///
-/// The most recently used connection is reused first. As an exception, a worker thread prefers a
-/// connection that it drives itself if that connection has only just become idle. This avoids
-/// waking another thread for each read and write. A background task closes expired connections.
+/// The most recently used connection is reused first. As an exception, a worker thread prefers its
+/// *own* connection, one whose I/O task runs on that thread. This avoids waking another thread for
+/// each read and write. A background task closes expired connections.
 #[derive(Debug)]
 pub(in crate::upstream) struct Pool {
     /// The address, for log messages.
@@ -71,7 +74,7 @@ pub(in crate::upstream) struct Pool {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Watches one connection, and then closes expired ones. See [`maintain`].
+    /// Runs [`maintain`], from the start of a watch until the next pause.
     task: Option<AbortOnDropHandle<()>>,
     /// The evidence: how long the watched connection stayed open.
     stays_open: Option<Duration>,
@@ -110,7 +113,7 @@ enum WatchResult {
 struct IdleConnection {
     connection: Http1Connection,
     since: Instant,
-    /// How long the upstream is expected to keep it open.
+    /// How long the upstream is expected to keep it open. It never exceeds the evidence.
     lifetime: Duration,
 }
 
@@ -141,7 +144,7 @@ impl Pool {
         let index = select_connection(&state.idle, now)?;
         let connection = state.idle.remove(index)?.connection;
 
-        // The upstream has closed it early and without notice (rule 3).
+        // The connection is not expired, so this is an early close (rule 3).
         if connection.is_closed() {
             self.start_pause(&mut state, now);
             return None;
@@ -158,13 +161,15 @@ impl Pool {
         }
 
         let mut state = self.state.lock();
+        // The response announced no close, so this is an early close (rule 3).
         if connection.is_closed() {
             self.start_pause(&mut state, now);
             return;
         }
 
-        // A connection that is not stored below is dropped, which closes it. One that stays open
-        // carries no request, so it gives up its place in `upstream.max_connections`, its permit.
+        // In `Watching` and `Paused`, the connection is dropped, which closes it. Otherwise it
+        // stays open but releases its permit, so that it does not count towards
+        // `upstream.max_connections` while it is idle.
         match state.phase(now) {
             Phase::Unwatched => {
                 connection.tracker.release_permit();
@@ -200,10 +205,13 @@ impl Pool {
         self.start_pause(&mut self.state.lock(), Instant::now());
     }
 
-    /// Applies the result of the watch, and closes the connections that are too old to reuse.
-    /// Starts a pause instead if the watched connection or an idle one has closed early.
+    /// Starts a pause if the watched connection or an idle one has closed early. Otherwise stores
+    /// the evidence, and closes the expired connections.
+    ///
+    /// Every sweep of one task gets the same `watch`, so only the first changes the evidence.
     fn sweep(&self, watch: WatchResult) {
         let mut state = self.state.lock();
+        // This is tokio's clock, so that tests can control it.
         let now = tokio::time::Instant::now().into_std();
 
         let has_early_close = state.idle.iter().any(|entry| entry.has_closed_early(now));
@@ -215,12 +223,12 @@ impl Pool {
             }
         };
 
-        // A pause on another thread may just have aborted the task that runs this sweep. Its
-        // evidence is then out of date.
+        // Another thread may have started a pause while this sweep waited for the lock. That aborts
+        // this task only at its next `await`, and the discarded evidence must not be restored.
         let is_aborted = state.task.is_none();
         if !is_aborted {
             state.stays_open = Some(stays_open);
-            state.idle.retain(|entry| entry.is_fresh(now));
+            state.idle.retain(|entry| !entry.is_expired(now));
         }
     }
 
@@ -272,18 +280,19 @@ impl State {
     }
 }
 
-/// Watches whether `connection` stays open for `duration`. If so, enables reuse, and closes expired
-/// connections until a pause aborts this task.
-async fn maintain(pool: Weak<Pool>, connection: Http1Connection, duration: Duration) {
-    sleep(duration).await;
+/// Watches whether `connection` stays open for its `lifetime`, and then sweeps the pool until a
+/// pause aborts this task. The first sweep enables reuse, or starts a pause if the watch failed.
+async fn maintain(pool: Weak<Pool>, connection: Http1Connection, lifetime: Duration) {
+    sleep(lifetime).await;
     let watch = if connection.is_open_and_idle() {
-        WatchResult::StayedOpen(duration)
+        WatchResult::StayedOpen(lifetime)
     } else {
         WatchResult::Closed
     };
+    // The watched connection has expired by now, so it is never reused.
     drop(connection);
 
-    let sweep_interval = MIN_SWEEP_INTERVAL.max(duration / 2);
+    let sweep_interval = MIN_SWEEP_INTERVAL.max(lifetime / 2);
     while let Some(pool) = pool.upgrade() {
         pool.sweep(watch);
         // The sleeping task must not keep the pool alive.
@@ -293,7 +302,7 @@ async fn maintain(pool: Weak<Pool>, connection: Http1Connection, duration: Durat
 }
 
 /// Returns the index of this worker's newest connection if it is within [`WORKER_AFFINITY_WINDOW`],
-/// and otherwise of the newest overall. Returns `None` if that connection is too old to reuse.
+/// and otherwise of the newest overall. Returns `None` if there is none that is not expired.
 fn select_connection(idle: &VecDeque<IdleConnection>, now: Instant) -> Option<usize> {
     let current_worker = workers::current_index();
     let newest_own = idle
@@ -307,10 +316,10 @@ fn select_connection(idle: &VecDeque<IdleConnection>, now: Instant) -> Option<us
     }
 
     let newest = idle.back()?;
-    if newest.is_fresh(now) {
-        Some(idle.len() - 1)
-    } else {
+    if newest.is_expired(now) {
         None
+    } else {
+        Some(idle.len() - 1)
     }
 }
 
@@ -324,9 +333,8 @@ impl IdleConnection {
         self.lifetime / 2
     }
 
-    /// Returns whether the connection is still young enough to be reused.
-    fn is_fresh(&self, now: Instant) -> bool {
-        self.age(now) <= self.max_reuse_age()
+    fn is_expired(&self, now: Instant) -> bool {
+        self.age(now) > self.max_reuse_age()
     }
 
     fn has_closed_early(&self, now: Instant) -> bool {
@@ -381,6 +389,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn reuse_needs_evidence_and_ends_at_half_of_its_time() {
         let pool = pool(LOOPBACK);
+        // `sleep` advances the watch. The ages of idle connections depend only on the times that
+        // are passed to `put` and `take`.
         let now = Instant::now();
         let _watched = put(&pool, now).await;
 
@@ -434,7 +444,7 @@ mod tests {
                 server.shutdown().await.unwrap();
             }
             // Wait until the proxy's end closes: in answer to the shutdown, or else because the
-            // sweep finds the connection too old.
+            // sweep finds that the connection has expired.
             assert_eq!(server.read(&mut [0]).await.unwrap(), 0);
             sleep(IDLE_REUSE).await;
 

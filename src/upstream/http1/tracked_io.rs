@@ -1,5 +1,9 @@
 //! A socket wrapper for HTTP/1.1 that tracks how much of the current request has been written.
 //!
+//! A failed request is safe to retry only if the upstream has received none of it. To find that
+//! out, hyper is given an [`Http1Io`], which records each write in a shared [`WriteTracker`].
+//! [`WriteProgress`] is a read-only view of that tracker for other modules.
+//!
 //! The *head* of a request is its request line and headers, and ends with a blank line. The
 //! [`SendState`] of a failed request follows from two facts: whether any byte was written, and
 //! whether that blank line was. Both are final only after the *connection task*, in which hyper
@@ -35,12 +39,13 @@ use crate::{
     upstream::{SendState, UpstreamPermit, socket::Socket},
 };
 
-/// How long to wait for an aborted connection to close. Short, because this wait is part of the
-/// last step of shutdown.
+/// How long [`WriteProgress::is_unwritten`] waits for the socket to close. It is short, because
+/// shutdown waits for it too when it aborts running requests.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The most bytes that one read returns. If a read filled a 64 KiB buffer, hyper would double it,
-/// and a slow client keeps several such buffers allocated.
+/// The most bytes that one read returns. hyper doubles its read buffer whenever a read fills it, so
+/// this stops the buffer from growing beyond 64 KiB. That matters because a response to a slow
+/// client keeps several such buffers allocated.
 const MAX_READ_BYTES: u64 = 64 * 1024 - 1;
 
 /// The socket and its write state, shared between the connection task and the sender of the
@@ -60,11 +65,11 @@ pub(in crate::upstream) struct WriteTracker {
     flushed: AtomicBool,
     /// Once set, later writes are discarded.
     write_failed: AtomicBool,
-    /// The time of the last write, other than the first write of a request. That is often the only
-    /// one, so most requests never read the clock.
+    /// The time of the last write, which shows whether a long upload has stalled. The first write
+    /// of a request is not timed. It is often the only one, so most requests never read the clock.
     last_write: AtomicInstant,
-    /// The request's share of `upstream.max_connections`. It is stored here, so that closing the
-    /// socket releases it.
+    /// The request's permit under `upstream.max_connections`. It is stored here, so that closing
+    /// the socket releases it.
     permit: Mutex<Option<UpstreamPermit>>,
 }
 
@@ -82,8 +87,8 @@ impl WriteProgress {
     /// Returns `true` if a cancelled request is certain never to reach the upstream: the socket is
     /// closed and no byte of the request was written.
     ///
-    /// The request may still be queued for the connection task, so this waits briefly for the
-    /// socket to close. Returns `false` if it stays open.
+    /// While the socket is open, the connection task could still write the request, so this waits
+    /// briefly for it to close. Returns `false` if it stays open.
     pub async fn is_unwritten(&self) -> bool {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         while self.0.socket.lock().is_some() {
@@ -120,8 +125,8 @@ impl WriteTracker {
         self.body_ended.store(false, Ordering::Release);
     }
 
-    /// Records the end of the request body. hyper may still buffer its last bytes, so only a later
-    /// flush counts.
+    /// Records the end of the request body. hyper may still buffer its last bytes, so the request
+    /// is not sent until the next flush.
     pub(in crate::upstream) fn mark_body_ended(&self) {
         self.flushed.store(false, Ordering::Release);
         self.body_ended.store(true, Ordering::Release);
@@ -134,8 +139,8 @@ impl WriteTracker {
             && !self.write_failed.load(Ordering::Acquire)
     }
 
-    /// Returns how much of the current request the peer may have received: nothing, part of the
-    /// head, or the whole head or more (`ResponseLost`). Final only once writing has stopped.
+    /// Returns the state that the current request has if it fails now. Once its whole head has been
+    /// written, that is `ResponseLost`. The result is final only after writing has stopped.
     pub(super) fn send_state(&self) -> SendState {
         if self.written.load(Ordering::Acquire) == 0 {
             return SendState::NeverWritten;
@@ -165,7 +170,8 @@ impl WriteTracker {
         drop(permit);
     }
 
-    /// See [`Socket::is_open_and_idle`].
+    /// Returns whether the socket is open and has nothing to read. See
+    /// [`Socket::is_open_and_idle`].
     pub(super) fn is_open_and_idle(&self) -> bool {
         self.socket
             .lock()
@@ -202,8 +208,8 @@ impl WriteTracker {
         self.write_failed.store(true, Ordering::Release);
     }
 
-    /// Returns whether an early response may precede the write `error`, which must then be hidden
-    /// from hyper. That is so if the peer has closed after part of the request was written.
+    /// Returns whether the upstream may have responded before a write failed with `error`. That is
+    /// possible if it has closed the connection after part of the request was written.
     fn may_have_early_response(&self, error: &io::Error) -> bool {
         let peer_closed = matches!(
             error.kind(),
@@ -275,8 +281,10 @@ impl AsyncWrite for Http1Io {
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let tracker = &self.0;
+        // Reporting discarded data as written lets hyper go on to read an early response.
+        let discard = || Poll::Ready(Ok(total_len(bufs)));
         if tracker.write_failed.load(Ordering::Acquire) {
-            return Poll::Ready(Ok(total_len(bufs)));
+            return discard();
         }
 
         let result = ready!(tracker.with_socket(|socket| socket.poll_write_vectored(cx, bufs)));
@@ -285,7 +293,7 @@ impl AsyncWrite for Http1Io {
             Err(error) => {
                 tracker.mark_write_failed();
                 if tracker.may_have_early_response(error) {
-                    return Poll::Ready(Ok(total_len(bufs)));
+                    return discard();
                 }
             }
         }
@@ -309,7 +317,7 @@ impl AsyncWrite for Http1Io {
         }
 
         // hyper flushes only when its own buffer is empty, so neither hyper nor TLS holds a byte
-        // now. The flag is also set after a failed write, but `is_sent` checks for that.
+        // now. The flag is also set after a failed write, but `is_sent` is false in that case.
         self.0.flushed.store(true, Ordering::Release);
         Poll::Ready(Ok(()))
     }
@@ -321,6 +329,7 @@ impl AsyncWrite for Http1Io {
 
 impl Drop for Http1Io {
     fn drop(&mut self) {
+        // The tracker can outlive this object, so the socket is closed explicitly.
         self.0.socket.lock().take();
         self.0.release_permit();
     }
@@ -396,6 +405,7 @@ mod tests {
     #[tokio::test]
     async fn request_is_sent_after_body_end_and_flush() {
         let (tracker, mut socket, _peer) = socket_pair();
+        // This starts a request whose body has not ended yet.
         tracker.start_request();
 
         socket.write_all(b"\r\n\r\n").await.unwrap();
@@ -417,6 +427,7 @@ mod tests {
         peer.write_all(b"response").await.unwrap();
         drop(peer);
 
+        // The peer has closed, so these writes fail, but their errors are hidden.
         socket.write_all(b"\r\n").await.unwrap();
         socket.write_all(b"body").await.unwrap();
         socket.flush().await.unwrap();
@@ -502,6 +513,7 @@ mod tests {
         let (tracker, mut socket) = WriteTracker::new(Box::new(BufWriter::new(local)));
         tracker.mark_body_ended();
 
+        // The buffer accepts the head. The flush then fails, but its error is hidden.
         let head = b"POST / HTTP/1.1\r\n\r\n";
         socket.write_all(head).await.unwrap();
         socket.flush().await.unwrap();

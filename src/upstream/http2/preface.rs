@@ -26,7 +26,8 @@ const MAX_PREFACE_LEN: usize = 4096;
 
 /// Inspects the data from a socket before it reaches hyper.
 pub(super) struct ReadObserver {
-    read_times: Arc<AtomicInstant>,
+    /// The time of the last read that returned data.
+    last_read: Arc<AtomicInstant>,
     /// `None` once parsing has finished.
     pending_preface: Option<PendingPreface>,
 }
@@ -46,15 +47,15 @@ pub(super) struct ServerPreface {
 }
 
 impl ReadObserver {
-    /// Returns an observer that updates `read_times`, and the channel that receives the preface.
-    pub(super) fn new(read_times: Arc<AtomicInstant>) -> (Self, oneshot::Receiver<ServerPreface>) {
+    /// Returns an observer that updates `last_read`, and the channel that receives the preface.
+    pub(super) fn new(last_read: Arc<AtomicInstant>) -> (Self, oneshot::Receiver<ServerPreface>) {
         let (sender, receiver) = oneshot::channel();
         let pending = PendingPreface {
             received: Vec::new(),
             sender,
         };
         let observer = Self {
-            read_times,
+            last_read,
             pending_preface: Some(pending),
         };
         (observer, receiver)
@@ -64,8 +65,7 @@ impl ReadObserver {
         if bytes.is_empty() {
             return;
         }
-        // `touch` stores the current time as that of the last read.
-        self.read_times.touch();
+        self.last_read.touch();
 
         let Some(mut pending) = self.pending_preface.take() else {
             return;

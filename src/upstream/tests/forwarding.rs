@@ -98,6 +98,7 @@ async fn response_at_client(request: &str, response: &str, end: &str) -> String 
     client.read_until(end).await
 }
 
+/// The one change of order is that the lines of a repeated header end up together.
 #[tokio::test]
 async fn request_header_order_and_case_are_preserved() {
     let request = "\
@@ -123,6 +124,7 @@ async fn request_header_order_and_case_are_preserved() {
     assert_eq!(head_at_upstream(STREAMED, request).await, expected);
 }
 
+/// `\u{e9}` is not ASCII, and must not hide the valid name that follows it in `Connection`.
 #[tokio::test]
 async fn hop_by_hop_headers_are_not_forwarded() {
     let request = "\

@@ -62,10 +62,10 @@ async fn connection_serves_sequential_requests() {
     assert!(second.is_err());
 }
 
-// The runtime is multi-threaded, so that the connection task can lag behind the test.
 /// With `max_connections = 1`, the next request starts as soon as the only permit is released. The
 /// connection must be back in the pool by then, or that request would open a second one. The
-/// requests are repeated because this is a race.
+/// requests are repeated because this is a race, and the runtime is multi-threaded so that the
+/// connection task can lag behind the test.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn connection_is_pooled_before_permit_is_released() {
     let fixture = TcpFixture::with_settings(|settings| settings.max_connections = 1).await;
