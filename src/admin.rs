@@ -169,9 +169,9 @@ impl Admin {
         server::serve(listener, self.router(), Arc::clone(&self.auth), stop).await;
     }
 
-    /// Returns all routes. Each request must have the client's [`SocketAddr`] as an extension.
+    /// Returns all endpoints. Each request must have the client's [`SocketAddr`] as an extension.
     fn router(self: &Arc<Self>) -> Router {
-        let token_routes: Router = Router::new()
+        let token_endpoints: Router = Router::new()
             .merge(records::router())
             .route("/drain", post(drain))
             .route("/reload", post(reload))
@@ -181,17 +181,16 @@ impl Admin {
             .fallback(not_found)
             .with_state(Arc::clone(self));
 
-        // The token must be checked before routing. A layer on `token_routes` itself would run
+        // The token must be checked before routing. A layer on `token_endpoints` itself would run
         // after routing, and axum would add an `Allow` header to a 401, which reveals that the path
-        // exists. An outer router without routes therefore gets the layer, and passes every request
-        // on.
+        // exists. An empty outer router therefore gets the layer, and passes every request on.
         let require_token =
             middleware::map_request_with_state(Arc::clone(&self.auth), auth::require_token);
         let authenticated: Router = Router::new()
-            .fallback_service(token_routes)
+            .fallback_service(token_endpoints)
             .layer(require_token);
 
-        // These routes need no token. Every other path does, even one that does not exist. The
+        // These endpoints need no token. Every other path does, even one that does not exist. The
         // console redirects `GET /`, and passes other methods on `/` to `authenticated`.
         Router::new()
             .merge(console::router(authenticated.clone()))

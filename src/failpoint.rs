@@ -44,11 +44,11 @@ pub use enabled::{Defect, names};
 #[cfg(any(test, feature = "failpoints"))]
 pub(crate) use enabled::{Stage, VERSION, announce, hit, is_injected};
 
-/// The version string printed by `--version`.
+/// The version string printed by `--version`. A build with failpoints appends a warning to it.
 #[cfg(not(any(test, feature = "failpoints")))]
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Does nothing, because failpoints are disabled in this build.
+/// Does nothing. In a build with failpoints, it logs a warning that the binary is for tests.
 #[cfg(not(any(test, feature = "failpoints")))]
 #[inline]
 pub(crate) fn announce() {}

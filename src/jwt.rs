@@ -135,7 +135,7 @@ impl Verifier {
             Err(rejection) => return Err(VerifyError::Rejected(rejection)),
         }
 
-        // Verify again with the current keys, whether or not the refresh succeeded.
+        // The issuer may have a new key. The token is verified again even if the refresh fails.
         let _ = self.cache.refresh_on_demand(&cached).await;
         let refreshed = self.cached_keys()?;
         match self.verify_with(token, &refreshed) {

@@ -123,8 +123,9 @@ fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     }
 }
 
-/// Returns the identity that a [`server::Server`] would derive from the first certificate in `pem`,
-/// without verifying it. Returns `None` if the certificate has neither a URI nor a subject.
+/// Returns the name by which a [`server::Server`] would identify a client that presents the first
+/// certificate in `pem`, without verifying it. Returns `None` if the certificate has neither a URI
+/// nor a subject.
 ///
 /// # Errors
 /// Fails if `pem` contains no parsable certificate.

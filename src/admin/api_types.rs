@@ -63,7 +63,8 @@ pub(crate) enum RecordState {
     Unreadable,
 }
 
-/// A record's metadata. An unreadable record has only `id`, `state` and `problem`.
+/// A record's metadata. An unreadable record has only `id`, `state` and `problem`, which says why
+/// it cannot be decoded.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct RecordInfo {
     pub(crate) id: String,
@@ -88,7 +89,7 @@ pub(crate) struct RecordInfo {
     pub(crate) trace_id: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) stamp: Option<String>,
-    /// Values by source, such as `json:/order_id`.
+    /// The value of each reference, by where it was read from, such as `json:/order_id`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) references: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "Option::is_none")]

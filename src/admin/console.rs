@@ -76,7 +76,7 @@ const FILES: &[StaticFile] = &[
 
 /// Returns the routes for the console's files, and redirects to them from `/` and `/ui`.
 ///
-/// `fallback` gets the other methods on `/`, which is not a file of the console.
+/// Only `GET` and `HEAD` are redirected. `fallback` handles any other method on `/`.
 pub(super) fn router<S: Clone + Send + Sync + 'static>(fallback: Router) -> Router<S> {
     // The target is relative, so that it also works behind a reverse proxy that adds a path prefix.
     let redirect = || get(async || Redirect::temporary("ui/"));

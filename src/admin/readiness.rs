@@ -27,11 +27,11 @@ use crate::{
     telemetry::log::with_sources,
 };
 
-/// How long a ping result is reused, so that frequent probes do not load the store.
+/// How long a ping result is reused, so that frequent checks do not load the store.
 const PING_CACHE_TTL: Duration = Duration::from_millis(250);
 
 /// The timeout for pinging the store. It applies even if `store.timeout` is longer, because
-/// readiness probes typically time out after 1 to 3 seconds.
+/// callers of `/readyz` typically time out after 1 to 3 seconds.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The suspensions that do not fail `/startupz`. A store reports them only after it has accepted

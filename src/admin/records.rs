@@ -36,7 +36,7 @@ use crate::{
     telemetry::timestamp,
 };
 
-/// Returns the routes under `/records`. The caller must add authentication.
+/// Returns the routes under `/records`. They have no authentication of their own.
 pub(super) fn router() -> Router<Arc<Admin>> {
     Router::new()
         .route("/records", get(list))

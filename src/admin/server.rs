@@ -194,6 +194,7 @@ impl Connection {
 
     async fn respond(&self, request: Request<Incoming>) -> Result<Response, Infallible> {
         let (mut head, body) = request.into_parts();
+        // The router logs the client's address with rejected tokens and operators' changes.
         head.extensions.insert(self.peer);
 
         let is_authorized = self.auth.check(&head.headers).is_ok();

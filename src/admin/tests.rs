@@ -357,11 +357,12 @@ async fn stalled_client_is_disconnected() {
 
 #[tokio::test(start_paused = true)]
 async fn incomplete_requests_do_not_block_health_probe() {
-    // This is shorter than the header timeout, so only eviction can free a connection in time.
+    // This is shorter than the header timeout, so the health check is answered in time only if the
+    // server closes another connection to make room for it.
     const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 
     // A running blocking task stops tokio from advancing the paused clock, so no timeout fires
-    // for 30 real seconds.
+    // while the test waits for real sockets. The task ends with the test, or after 30 real seconds.
     let (_hold_clock, released) = std::sync::mpsc::channel::<()>();
     tokio::task::spawn_blocking(move || released.recv_timeout(Duration::from_secs(30)));
 

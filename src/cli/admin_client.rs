@@ -242,8 +242,8 @@ impl AdminClient {
         }
     }
 
-    /// Returns the pages of `GET /records` with these filters, and ends after the first error. A
-    /// record may appear more than once.
+    /// Returns the pages of `GET /records` with these filters. The iterator ends after the first
+    /// error. The API may list a record more than once.
     pub(super) fn record_pages(
         &self,
         filters: ListQuery,
@@ -303,7 +303,8 @@ impl AdminClient {
     }
 }
 
-/// Sends a GET request without a token, and returns the status and body.
+/// Sends a GET request, and returns the status and body. Unlike [`AdminClient::get`], this sends no
+/// token and accepts any status.
 pub(super) async fn get(
     address: &str,
     path: &str,

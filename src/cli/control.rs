@@ -11,8 +11,9 @@ use super::{
 use crate::admin::api_types::Reloaded;
 
 pub(super) fn drain(connection: &AdminArgs) -> Result<Exit, CliError> {
-    // If the configuration file is invalid, this tries the default address and token, unless
-    // `--config` names the file. A bad edit must not prevent a graceful shutdown.
+    // The admin address and token come from the configuration file, but a bad edit to it must not
+    // prevent a graceful shutdown. If the file is invalid, this therefore tries their defaults,
+    // unless the file was named explicitly with `--config`.
     let client = connection.client_or(OnError::UseDefault)?;
     client.post::<IgnoredAny>("/drain", None)?;
 

@@ -103,6 +103,8 @@ async fn wait_for_interrupt() -> Result<(), BoxError> {
     Ok(())
 }
 
+/// The demo's configuration. Its requests have no credentials, so `anonymous = "share"` treats them
+/// all as one caller.
 const CONFIG: &str = r#"
 server.listen = "127.0.0.1:0"
 upstream.url = "http://${API}"

@@ -56,10 +56,10 @@ pub(super) fn caller_and_id(
     policy: &Policy,
     headers: &HeaderMap,
     query: &str,
-    credentials: &VerifiedIdentity,
+    identity: &VerifiedIdentity,
     key: &IdempotencyKey,
 ) -> Result<(Caller, RecordId), CallerError> {
-    let caller = Caller::identify(&policy.scope, headers, query, credentials)?;
+    let caller = Caller::identify(&policy.scope, headers, query, identity)?;
     // `keyed` replaces the ID with its HMAC if `store.hash_key` is set.
     let record_id =
         RecordId::derive(&settings.proxy.namespace, &caller, key).keyed(&settings.store.hash_key);

@@ -76,7 +76,7 @@ pub(super) struct Args {
 fn parse_time(text: &str) -> Result<WallMillis, &'static str> {
     const EXPECTED: &str = "expected a time such as 2026-12-01T04:18:48Z";
 
-    // This parser, which probes use too, returns Unix seconds. A time before 1970 is rejected.
+    // Probes use this parser too. It returns Unix seconds, which are negative before 1970.
     let signed_seconds = verdict::parse_time(text).ok_or(EXPECTED)?;
     let seconds = u64::try_from(signed_seconds).map_err(|_| EXPECTED)?;
     let millis = seconds.checked_mul(1000).ok_or(EXPECTED)?;
@@ -88,9 +88,9 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let loaded = config_lookup::load(args.config.as_deref(), "explain the request with")?;
 
     let explanation = report::explain(&loaded.settings, &request);
-    let printed = output::print(&explanation.text);
+    let explanation_exit = output::print(&explanation.text);
     if !args.probe {
-        return Ok(printed);
+        return Ok(explanation_exit);
     }
 
     let Some(protected) = explanation.protected else {
@@ -98,14 +98,15 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
             "cannot probe: the request has no record ID; see the lines above",
         ));
     };
-    let probed = send_probe(args, &loaded.settings, &request, &protected)?;
-    // Both values are exit codes of a write to standard output. `or` keeps the first failure.
-    Ok(printed.or(probed))
+    let probe_exit = send_probe(args, &loaded.settings, &request, &protected)?;
+    // Either write to standard output may have failed. `or` keeps the first failure.
+    Ok(explanation_exit.or(probe_exit))
 }
 
 /// Returns the request that the arguments describe.
 fn read_request(args: &Args) -> Result<ExplainRequest, CliError> {
     let credentials = VerifiedIdentity {
+        // A JWT is read later, from the request's headers.
         token: None,
         certificate: derive_id::read_certificate_name(args.client_cert.as_deref())?,
         upstream: args.identity.as_deref().map(UpstreamIdentity::new),
@@ -142,6 +143,7 @@ fn send_probe(
     let mut text = String::new();
     for step in &steps {
         let printable = step.replace(char::is_control, " ");
+        // The padding aligns the step with the values in the explanation above it.
         text += &format!("probe        {printable}\n");
     }
     let printed = output::print(&text);

@@ -64,7 +64,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 
     // The first `?` fails if the runtime cannot start, and the second if the instance is unhealthy
     // or unreachable.
-    let health = block_on(probe(&address, path))?;
+    let health = block_on(query(&address, path))?;
     let body = health?;
 
     // Ignore write errors: a full disk behind stdout must not get a healthy instance restarted.
@@ -73,7 +73,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 }
 
 /// Returns the response body if the instance is healthy.
-async fn probe(address: &str, path: &str) -> Result<String, CliError> {
+async fn query(address: &str, path: &str) -> Result<String, CliError> {
     let reason = match admin_client::get(address, path, LIMITS).await {
         Ok((StatusCode::OK, body)) => return Ok(body),
         Ok((status, body)) => format!("{status} {}", body.trim_end()),
@@ -124,13 +124,13 @@ mod tests {
     #[tokio::test]
     async fn only_200_is_healthy() {
         let address = serve_once(b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nok\n").await;
-        assert_eq!(probe(&address, "/livez").await, Ok("ok\n".to_owned()));
+        assert_eq!(query(&address, "/livez").await, Ok("ok\n".to_owned()));
 
         let not_ready =
             b"HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\n\r\n{\"ready\":false}\n";
         let address = serve_once(not_ready).await;
         assert_eq!(
-            probe(&address, "/readyz").await,
+            query(&address, "/readyz").await,
             unhealthy("503 Service Unavailable {\"ready\":false}")
         );
     }
@@ -139,7 +139,7 @@ mod tests {
     async fn invalid_response_is_unhealthy_and_closed_port_is_unreachable() {
         for response in ["SSH-2.0-hello\r\n", ""] {
             let address = serve_once(response.as_bytes()).await;
-            let error = probe(&address, "/livez").await.unwrap_err();
+            let error = query(&address, "/livez").await.unwrap_err();
             assert_eq!(error.exit, Exit::Failed);
         }
 
@@ -151,7 +151,7 @@ mod tests {
             .expect("a free port");
         let address = socket.local_addr().expect("an address").to_string();
 
-        let error = probe(&address, "/livez").await.unwrap_err();
+        let error = query(&address, "/livez").await.unwrap_err();
         assert_eq!(error.exit, Exit::Unavailable);
     }
 
@@ -167,7 +167,7 @@ mod tests {
             stream
         };
 
-        let (health, _stream) = tokio::join!(probe(&address, "/livez"), silent_server);
+        let (health, _stream) = tokio::join!(query(&address, "/livez"), silent_server);
 
         assert_eq!(health, unhealthy("no complete response within 2 s"));
     }

@@ -49,7 +49,8 @@ pub(super) struct Args {
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let from = config::parse_store_url(&args.from)
         .map_err(|error| CliError::usage(format!("--from: {error}")))?;
-    let loaded = config_lookup::load(args.config.as_deref(), "name the new store")?;
+    let config_purpose = "name the new store";
+    let loaded = config_lookup::load(args.config.as_deref(), config_purpose)?;
     let settings = loaded.settings;
 
     let source = format!(

@@ -61,8 +61,8 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         Format::Json => output::print_json(&json!(report)),
     };
 
-    // The default route may be unverified, unless `--route` names it. `check` therefore needs the
-    // names.
+    // `check` needs the names because `[defaults]` may get no traffic. Unlike other routes, it
+    // fails for being unverified only if `--route` names it.
     let failures = report.check(&args.route);
     if args.check && !failures.is_empty() {
         let reasons = failures.join("; ");

@@ -42,7 +42,7 @@ impl ConfigSource {
         retain_admin_keys(&mut root, keys);
 
         // `parse_tree` has reported problems with any flag or variable, which may concern keys that
-        // are not loaded here. Only an error from reading the file is kept.
+        // are not loaded here. They are replaced with the errors from reading the file, if any.
         report.diagnostics = read_errors;
         if has_syntax_error {
             let message = "invalid TOML; using the `[admin]` settings that can still be read";

@@ -5,7 +5,7 @@ use schemars::Schema;
 use serde_json::json;
 use toml::{Spanned, de::DeValue};
 
-/// The section and name of each key whose schema has [`allow_string`].
+/// The section and name of each such list. Its schema must also be passed to [`allow_string`].
 const KEYS: [(&str, &str); 2] = [("server", "trusted_proxies"), ("upstream", "url")];
 
 /// Makes the schema of a list accept a string too.

@@ -133,8 +133,9 @@ fn deserialize_table<'i, T>(
         return Some(first_pass);
     }
 
-    // Its result may hold a list that the user never wrote: `methods = ["post", "put"]` has become
-    // `[]`. Validation would complain about that list, so a second pass inherits it instead.
+    // The first pass keeps what is left of a list after its invalid elements are removed. If all
+    // are invalid, that is `[]`, which the user never wrote and validation would complain about.
+    // A second pass therefore takes any list with an invalid element from `base` instead.
     reject_until_valid(table, base, PartialLists::Inherit, deserialize, report)
 }
 

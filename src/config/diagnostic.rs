@@ -54,6 +54,8 @@ impl Diagnostic {
         let offset = span.as_ref().map_or(0, |span| span.start);
         let position = source.position(offset);
 
+        // `source` is the file's text, followed by the settings from the command line and the
+        // environment. The offset determines which of these parts is named.
         Self {
             file: source.part_name(offset).to_owned(),
             line: position.line,

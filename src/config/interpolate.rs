@@ -72,9 +72,9 @@ pub(super) fn interpolate(
 fn reject_string(span: Span, failure: FailedReference, report: &mut Report) {
     let FailedReference { reference, error } = failure;
 
-    // The error points to the reference if it can be found in the text that diagnostics quote. That
-    // fails if the reference is masked or written with TOML escapes, and the error then points to
-    // the whole string.
+    // The error points to the reference if it can be found in `report.source`, the file's text with
+    // its secrets masked. If the reference is masked or written with TOML escapes, the error points
+    // to the whole string.
     let error_span = match report.source.slice(&span).find(&reference) {
         Some(offset) => {
             let start = span.start + offset;

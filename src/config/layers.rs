@@ -164,10 +164,8 @@ impl ConfigSource {
 
     /// Returns whether oncegate runs as in the quick start: with `--upstream` and without a file.
     ///
-    /// Only then does `anonymous` default to `"share"`, which is unsafe for an API with users.
-    ///
-    /// With `"share"`, all requests without credentials count as one caller, and so can get each
-    /// other's responses.
+    /// Only then does `anonymous` default to `"share"`. That is unsafe for an API with users: all
+    /// requests without credentials count as one caller, and so can get each other's responses.
     pub(crate) fn is_quick_start(&self) -> bool {
         self.file.is_none() && self.flags.upstream.is_some()
     }
@@ -202,8 +200,8 @@ impl ConfigSource {
     /// Merges the other layers into the file's tree, whose references must not have been expanded
     /// yet.
     pub(super) fn merge(&self, root: &mut DeTable<'_>, report: &mut Report) {
-        // The text that diagnostics quote has all variables in one part, followed by all flags.
-        // Everything that appends a variable to it therefore comes before the flags.
+        // The first two steps append variables to the text that diagnostics quote. They precede
+        // `merge_flags`, so that the variables form one part of that text, and the flags another.
         self.merge_variables(root, report);
         self.check_defaults_variable(report);
         self.merge_flags(root, report);

@@ -1,7 +1,7 @@
 //! Reports the required keys that are missing.
 //!
-//! The check reads the TOML tree. A deserialized file has `None` both for a missing value and for
-//! an invalid one, which already has its own error.
+//! The check reads the TOML tree, because after deserialization a missing value and an invalid one
+//! are both `None`. An invalid value has its own error, and must not also be reported as missing.
 
 use toml::{Spanned, de::DeValue};
 

@@ -12,12 +12,12 @@ use toml::de::DeValue;
 pub(crate) struct Key {
     /// The name of the route, or `None` outside the routes.
     pub(crate) route: Option<String>,
-    /// The dotted key.
+    /// The dotted key, such as `store.url`, or `key.sources` within a route.
     pub(crate) path: String,
 }
 
-/// Hashes of the file and of each value that is set, after references have been expanded. Values
-/// may be secrets, so they are not kept.
+/// Hashes of the file and of each value that is set, with each `${…}` in it expanded. Values may
+/// be secrets, so they are not kept.
 #[derive(Clone, Debug, Default)]
 pub struct Revision {
     /// The hash of the file's text.

@@ -2,6 +2,10 @@
 //!
 //! The schema has two forms. [`SCHEMA`] is derived from the structs in `file`, and is used while a
 //! configuration is loaded. [`schema`] adapts it for editors, and `oncegate schema` prints that.
+//!
+//! Here, a *key* is the name of a value in a TOML table, and a *keyword* is a member of a schema,
+//! such as `type` or `default`. A *reference* is a `${…}` in a value, which is expanded when the
+//! file is loaded.
 
 use std::sync::LazyLock;
 
@@ -10,8 +14,10 @@ use serde_json::{Map, Value, json};
 
 use super::{file::ConfigFile, value::remove_defaults};
 
-/// The schema as derived from [`ConfigFile`], with all subschemas inlined instead of `$ref`. The
-/// `title` of a value is the text that follows "expected" in an error, such as `an integer`.
+/// The schema as derived from [`ConfigFile`], with all subschemas inlined instead of `$ref`.
+///
+/// Error messages quote the keyword `title`: a value with the title `an integer` gives "expected an
+/// integer".
 pub(super) static SCHEMA: LazyLock<Value> = LazyLock::new(|| derive_schema().to_value());
 
 fn derive_schema() -> Schema {
@@ -40,10 +46,10 @@ pub fn schema() -> Value {
     // Routes inherit from `[defaults]`, so showing the built-in default would be misleading.
     for (name, _) in keys(defaults_schema()) {
         let pointer = format!("/properties/route/items/properties/{name}");
-        if let Some(route_key) = schema.pointer_mut(&pointer)
-            && let Ok(route_key) = <&mut Schema>::try_from(route_key)
+        if let Some(key_schema) = schema.pointer_mut(&pointer)
+            && let Ok(key_schema) = <&mut Schema>::try_from(key_schema)
         {
-            remove_defaults(route_key);
+            remove_defaults(key_schema);
         }
     }
 
@@ -75,7 +81,7 @@ fn adapt_for_editors(schema: &mut Schema) {
 /// Makes the schema of a table require the keys that have no default, and refuse unknown keys.
 fn restrict_keys(table: &mut Schema) {
     let required: Value = keys(table.as_value())
-        .filter(|(_, key)| is_required(key))
+        .filter(|(_, key_schema)| is_required(key_schema))
         .map(|(name, _)| name)
         .collect();
     table.insert("required".to_owned(), required);
@@ -110,13 +116,13 @@ pub(super) fn is_integer_or_boolean(schema: &Value) -> bool {
 /// Returns whether `schema` is a value without a default, or a table that contains one.
 fn is_required(schema: &Value) -> bool {
     match with_type(schema, "object") {
-        Some(table) => keys(table).any(|(_, key)| is_required(key)),
+        Some(table) => keys(table).any(|(_, key_schema)| is_required(key_schema)),
         None => schema.get("default").is_none(),
     }
 }
 
-/// Returns the first `anyOf` alternative of `schema` that has the type `json_type`, or else
-/// `schema` itself if it has that type.
+/// Returns the form of `schema` that has the type `json_type`, if there is one. A key that accepts
+/// several forms, such as a string or a table, lists them in `anyOf`.
 pub(super) fn with_type<'s>(schema: &'s Value, json_type: &str) -> Option<&'s Value> {
     let alternatives = schema["anyOf"].as_array().into_iter().flatten();
     let mut candidates = alternatives.chain([schema]);
@@ -129,16 +135,16 @@ pub(super) fn keys(schema: &Value) -> impl Iterator<Item = (&str, &Value)> {
     properties
         .into_iter()
         .flatten()
-        .map(|(name, key)| (name.as_str(), key))
+        .map(|(name, key_schema)| (name.as_str(), key_schema))
 }
 
 /// Returns the dotted name and schema of each key in a table and its nested tables.
 fn nested_keys(schema: &Value) -> Vec<(String, &Value)> {
     let mut all = Vec::new();
-    for (name, key) in keys(schema) {
-        all.push((name.to_owned(), key));
-        for (inner_name, inner_key) in nested_keys(key) {
-            all.push((format!("{name}.{inner_name}"), inner_key));
+    for (name, key_schema) in keys(schema) {
+        all.push((name.to_owned(), key_schema));
+        for (inner_name, inner_schema) in nested_keys(key_schema) {
+            all.push((format!("{name}.{inner_name}"), inner_schema));
         }
     }
     all
@@ -147,9 +153,9 @@ fn nested_keys(schema: &Value) -> Vec<(String, &Value)> {
 /// Returns the defaults of a table as a TOML document.
 pub(super) fn defaults_toml(schema: &Value) -> String {
     let mut document = String::new();
-    for (name, key) in nested_keys(schema) {
+    for (name, key_schema) in nested_keys(schema) {
         // JSON and TOML write scalars and lists in the same way.
-        if let Some(default) = key.get("default") {
+        if let Some(default) = key_schema.get("default") {
             document.push_str(&format!("{name} = {default}\n"));
         }
     }
@@ -174,6 +180,7 @@ pub(super) fn all_keys() -> Vec<DeclaredKey> {
         }
     }
 
+    // The loop above misses the keys of `[[route]]`, because that is a list of tables.
     for (name, _) in keys(route_schema()) {
         let is_in_defaults = defaults_schema()["properties"].get(name).is_some();
         if !is_in_defaults {
@@ -185,7 +192,8 @@ pub(super) fn all_keys() -> Vec<DeclaredKey> {
     all
 }
 
-/// Returns whether `name` is a key in some section, and its value is not a secret.
+/// Returns whether `name` is a key in some table, and its value is not a secret. A diagnostic that
+/// quotes the file masks the values of other keys.
 pub(super) fn is_public_setting(name: &str) -> bool {
     // `key` covers `encryption_key`, `hash_key` and the private key of a TLS table.
     const SECRET_SUFFIXES: [&str; 4] = ["token", "key", "password", "sentinel_auth"];
@@ -206,8 +214,8 @@ mod tests {
     /// `[defaults]`.
     fn declared_keys() -> Vec<(String, &'static Value)> {
         let mut all = nested_keys(&SCHEMA);
-        for (name, key) in nested_keys(route_schema()) {
-            all.push((format!("route.{name}"), key));
+        for (name, key_schema) in nested_keys(route_schema()) {
+            all.push((format!("route.{name}"), key_schema));
         }
 
         all.retain(|(name, _)| name != "route" && !is_inherited(name));
@@ -238,17 +246,18 @@ mod tests {
         }
     }
 
+    /// `config/oncegate.toml` is the example file that documents every key.
     #[test]
     fn reference_config_lists_every_key() {
-        let reference = DeTable::parse(include_str!("../../config/oncegate.toml")).unwrap();
+        let example = DeTable::parse(include_str!("../../config/oncegate.toml")).unwrap();
         let mut written = Vec::new();
-        collect_written_keys(reference.get_ref(), "", &mut written);
+        collect_written_keys(example.get_ref(), "", &mut written);
         written.retain(|name| !is_inherited(name));
         written.sort();
 
         let mut declared: Vec<_> = declared_keys()
             .into_iter()
-            .filter(|(_, key)| with_type(key, "object").is_none())
+            .filter(|(_, key_schema)| with_type(key_schema, "object").is_none())
             .map(|(name, _)| name)
             .collect();
         declared.sort();
@@ -260,12 +269,12 @@ mod tests {
     fn every_key_is_documented_and_defaulted_or_required() {
         let required_keys = ["upstream", "upstream.url", "route.name", "route.path"];
 
-        for (name, key) in declared_keys() {
-            let description = key["description"].as_str().unwrap_or_default();
+        for (name, key_schema) in declared_keys() {
+            let description = key_schema["description"].as_str().unwrap_or_default();
             assert!(description.len() > 10, "{name} needs a doc comment");
 
             assert_eq!(
-                is_required(key),
+                is_required(key_schema),
                 required_keys.contains(&name.as_str()),
                 "{name} needs either a default or a check in `required::check`"
             );

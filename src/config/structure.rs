@@ -29,7 +29,8 @@ pub(super) fn check(root: &Spanned<DeValue<'_>>, report: &mut Report) {
 /// Checks `value` and everything within it. `path` is its dotted name, or empty for the root.
 fn check_value(value: &Spanned<DeValue<'_>>, schema: &Value, path: &str, report: &mut Report) {
     // A `${…}` reference is a string even if it stands for an integer or boolean, so its type is
-    // not checked. Its span is in `expanded`, or in `rejected` if it could not be expanded.
+    // not checked. References have been expanded by now, so they are recognized by their span: it
+    // is in `expanded`, or in `rejected` if the expansion failed.
     let span = value.span();
     let is_reference = report.expanded.contains_key(&span) || report.rejected.contains(&span);
     if is_reference && is_integer_or_boolean(schema) {

@@ -44,6 +44,7 @@ fn syntax_error_hint(message: &str, marked_text: Option<&str>) -> Option<&'stati
     let lacks_quotes =
         message.starts_with("string values must be quoted") || message.starts_with("invalid float");
 
+    // A user who sets `outcome` twice probably wants a preset together with further conditions.
     if is_redefinition && marked_text == Some("outcome") {
         Some(COMBINATION_HINT)
     } else if lacks_quotes {

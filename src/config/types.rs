@@ -107,6 +107,7 @@ impl FromText for ReplicaCount {
         }
 
         let count = parse_integer(text, 0..=MAX_REPLICAS)?;
+        // The count is at most `MAX_REPLICAS`, so the conversion cannot fail.
         Ok(Self(u32::try_from(count).ok()))
     }
 
@@ -308,6 +309,7 @@ impl FromText for Method {
 
 impl FromText for AuthorizeRequest {
     const EXPECTED: &'static str = "a request like \"GET /me\"";
+    // The setting is optional, and the empty string clears it.
     const PATTERN: &'static str = "^$|^(GET|HEAD) /";
 
     fn parse(text: &str) -> Result<Self, ParseError> {

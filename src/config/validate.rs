@@ -79,7 +79,8 @@ fn build_settings(
     let defaults = routes::resolve_defaults(file, report);
     let routes = routes::resolve(file, report);
     if let Some(routes) = &routes {
-        // A retry may change the field in `replay.echo`, so no route may be selected by that field.
+        // `replay.echo` names a field that may differ in each retry. If a route's `when` read that
+        // field, a retry could get another route than the first attempt.
         echo::check_when(file, routes, &defaults, report);
     }
 
@@ -133,6 +134,7 @@ fn resolve_upstream(
     report: &mut Report,
 ) -> Option<upstream::Settings> {
     let response_timeout = section.response_timeout.value.0;
+    // The check compares `response_timeout` with `max_execution`, so either can be at fault.
     let span = span_or_fallback(&section.response_timeout, &section.max_execution);
     route_rules::check_response_timeout(response_timeout, span, section, report);
 

@@ -5,11 +5,15 @@
 //! other crates. Every value keeps its *span*, the byte range at which it was written, so that a
 //! diagnostic can point to it.
 //!
-//! A value is deserialized in these steps:
+//! Before deserialization, `${…}` references are expanded, and `config::structure` checks each
+//! value's TOML type against the schema. A value is then deserialized in these steps:
 //!
 //! 1. The TOML string, integer, boolean or nested list is converted to [`Text`].
 //! 2. [`FromText::parse`] parses that text, or returns a [`ParseError`].
 //! 3. Such an error gets its span, and passes through serde as a [`ValueError`].
+//!
+//! A value from `${…}` may be a secret, and most parse errors quote their input. A [`ValueError`]
+//! therefore also has a *redacted* message, which `config::report` shows for such a value.
 
 use std::{borrow::Cow, fmt, ops::Range};
 
@@ -59,8 +63,8 @@ impl ParseError {
     }
 }
 
-/// A value with its span. A built-in default has none, and an inherited value has the span where it
-/// was written.
+/// A value with its span. A built-in default has none. A value that a route inherits from
+/// `[defaults]` keeps the span that it has there.
 #[derive(Clone)]
 pub(super) struct Located<T> {
     pub(super) value: T,
@@ -74,7 +78,8 @@ impl<T> Located<T> {
         Self { value, span }
     }
 
-    /// Returns the value's position in the file, or `None` if the value was inherited from `base`.
+    /// Returns the span of a route's own value. Returns `None` if the route has inherited `base`,
+    /// the same setting in `[defaults]`, in which case both have the same span.
     pub(super) fn span_if_overridden(&self, base: &Self) -> Option<Span> {
         if self.span == base.span {
             return None;
@@ -94,18 +99,17 @@ pub(super) trait FromText: Sized {
     const EXPECTED: &'static str;
     /// The allowed strings, if the type is an enumeration.
     const CHOICES: &'static [&'static str] = &[];
-    /// Whether errors from `parse` are guaranteed not to quote secret input.
+    /// Whether errors from `parse` never quote a secret, and so need no redacted message.
     const ERRORS_OMIT_INPUT: bool = false;
     /// A regular expression for the JSON Schema, or empty for none.
     const PATTERN: &'static str = "";
 
-    /// Parses `text`. Text from `${…}` may be secret, so its errors are replaced with a generic
-    /// message unless `ERRORS_OMIT_INPUT` is set.
+    /// Parses `text`. The error may quote it, unless `ERRORS_OMIT_INPUT` is set.
     fn parse(text: &str) -> Result<Self, ParseError>;
 
-    /// Returns the JSON Schema, without the keywords that come from the constants above. Its `type`
-    /// determines which TOML values are passed to `parse`. An optional `x-type` names the type in
-    /// the configuration reference.
+    /// Returns the JSON Schema, to which [`Located`] adds `EXPECTED`, `CHOICES` and `PATTERN`. The
+    /// schema's `type` says which TOML types the setting accepts. An optional `x-type` names the
+    /// type in the configuration reference.
     fn schema() -> Schema {
         json_schema!({ "type": "string" })
     }
@@ -129,6 +133,8 @@ impl<T: FromText> FromText for Option<T> {
     fn schema() -> Schema {
         let mut schema = T::schema();
         schema.insert("default".to_owned(), "".into());
+        // `T::PATTERN` would refuse the empty string. A constant cannot extend it, so the pattern
+        // is set here, and `Self::PATTERN` stays empty.
         if !T::PATTERN.is_empty() {
             schema.insert("pattern".to_owned(), format!("^$|{}", T::PATTERN).into());
         }
@@ -150,8 +156,8 @@ fn expected<T: FromText>() -> String {
 pub(super) struct ValueError {
     pub(super) span: Option<Span>,
     pub(super) error: ParseError,
-    /// The message to show instead if the value may be secret, or `None` if `error` does not quote
-    /// the value.
+    /// The message that replaces `error` if the value came from the environment or `${…}`. It is
+    /// `None` if `error` is always safe to show.
     pub(super) redacted: Option<String>,
 }
 
@@ -171,6 +177,7 @@ impl ValueError {
             redacted: Some("unexpected type".to_owned()),
         });
 
+        // Only `parse_value` sets a span. For other errors, toml knows it.
         if decoded.span.is_none() {
             decoded.span = error.span();
         }

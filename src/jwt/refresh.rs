@@ -1,17 +1,18 @@
 //! Caches the issuer's JSON Web Key Set (JWKS) for the `Verifier`, and refreshes it in a background
 //! task.
 //!
-//! Only one load runs at a time. If a refresh fails, the cached keys stay in use for up to
-//! [`MAX_KEY_AGE`]. A well-formed JWKS without usable keys is the exception: the issuer has revoked
-//! its keys, so the cache is cleared.
-//!
-//! A *load*, or refresh, reads the file or downloads the URL once. It starts in one of two ways:
+//! The cache is refreshed by a *load*, which reads the file or downloads the URL once. A load
+//! starts in one of two ways:
 //!
 //! - The *periodic* task loads on a timer. [`KeyCache::refresh_now`] makes it load early, after the
 //!   configuration has been reloaded.
 //! - A token with an unknown signing key causes a load *on demand*, in a task of its own
 //!   ([`KeyCache::refresh_on_demand`]). Any client can send such a token, so these loads are
 //!   rate-limited.
+//!
+//! Only one load runs at a time. If it fails, the cached keys stay in use for up to
+//! [`MAX_KEY_AGE`]. A well-formed JWKS without usable keys is the exception: the issuer has revoked
+//! its keys, so the cache is cleared.
 
 use std::{
     path::Path,
@@ -57,13 +58,13 @@ const DEFAULT_TTL: Duration = Duration::from_secs(5 * 60);
 const MIN_TTL_SECS: u64 = 60;
 const MAX_TTL_SECS: u64 = 10 * 60;
 
-/// How long cached keys stay in use without a successful refresh.
+/// How long cached keys stay in use without a successful load.
 const MAX_KEY_AGE: Duration = Duration::from_secs(24 * 3600);
 
 /// How often a JWKS file is read again.
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Minimum interval between refreshes triggered by tokens with an unknown key.
+/// Minimum interval between loads on demand.
 const ON_DEMAND_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The retry delay doubles after each failure, up to `MAX_BACKOFF`.
@@ -101,7 +102,7 @@ struct Shared {
 /// State carried from one JWKS load to the next. Its mutex is held for the whole load.
 #[derive(Debug, Default)]
 struct RefreshState {
-    /// Time of the last refresh triggered by a token with an unknown signing key.
+    /// When the last load on demand started.
     last_on_demand: Option<Instant>,
     /// Number of consecutive failed loads.
     failures: u32,
@@ -178,11 +179,11 @@ impl KeyCache {
         self.shared.refresh_requested.notify_one();
     }
 
-    /// Reloads the JWKS after a token's signing key was not found in `previous`.
+    /// Loads the JWKS after a token's signing key was not found in `previous`.
     ///
     /// Does nothing if the cache has since been updated, or within [`ON_DEMAND_INTERVAL`] of the
-    /// last such refresh. Runs in its own task so that cancelling one request does not abort a load
-    /// that other requests are waiting for.
+    /// last load on demand. Runs in its own task so that cancelling one request does not abort a
+    /// load that other requests are waiting for.
     pub(super) fn refresh_on_demand(&self, previous: &Arc<CachedKeys>) -> JoinHandle<()> {
         let shared = Arc::clone(&self.shared);
         let previous = Arc::clone(previous);

@@ -218,7 +218,7 @@ impl Claims {
         let issuer = match self.0.get("iss") {
             None => String::new(),
             Some(Value::String(issuer)) => issuer.clone(),
-            // jsonwebtoken also accepts an array of issuers.
+            // jsonwebtoken accepts an array of issuers too, but a caller must have only one.
             Some(_) => return Err(TokenError::Malformed),
         };
 

@@ -24,17 +24,19 @@ static LARGE_BODY_PERMITS: LazyLock<Semaphore> = LazyLock::new(body_permits);
 /// the worst case.
 const MAX_INLINE_BYTES: usize = 64 << 10;
 
-/// The most permits for one size of body. It keeps the parsers' memory independent of the CPU
-/// count.
+/// The most permits for medium bodies, and for large ones. It keeps the parsers' memory independent
+/// of the CPU count.
 const MAX_BODY_PERMITS: usize = 4;
 
-/// Returns the permits for one size of body. They leave half of the CPUs to the workers.
+/// Returns the semaphore for either medium or large bodies. Neither kind alone can occupy more than
+/// half of the CPUs, unless there is only one.
 fn body_permits() -> Semaphore {
     let half_of_cpus = workers::default_count() / 2;
     Semaphore::new(half_of_cpus.clamp(1, MAX_BODY_PERMITS))
 }
 
-/// Runs `work` on a blocking thread. At most as many calls run at once as there are worker threads.
+/// Runs `work` on a blocking thread. At most [`workers::default_count`] calls run at once, which is
+/// normally one per CPU.
 ///
 /// # Errors
 /// Fails if `work` panics or the runtime is shutting down.
@@ -48,7 +50,8 @@ pub(crate) async fn run<T: Send + 'static>(
 /// smaller requests.
 ///
 /// A small body is handled inline, which is cheaper than switching threads. Medium and large bodies
-/// each have their own queue, and neither takes the permits of [`run`], which replays need.
+/// each have their own queue, and neither takes the permits of [`run`], with which replays decode
+/// stored responses.
 ///
 /// # Errors
 /// See [`run`].

@@ -1,12 +1,17 @@
 //! Accounting for memory used by buffered bodies (`limits.body_memory`).
 //!
 //! One budget covers request bodies, upstream responses, and stored responses loaded for replay.
-//! Each holds a [`Reservation`], and its caller decides what to do if that cannot grow. [`shares`]
-//! has the table of how much each kind of body may use.
+//! Each body has a [`Reservation`], whose owner decides what to do if it cannot grow. A transfer
+//! also reserves its *overhead*, which is the memory that it uses besides its body, such as its
+//! task and connection buffers.
 //!
 //! To make room, the budget *sheds* transfers that are waiting for their clients: it aborts them,
-//! which frees their memory. It can shed [`uploads`], which are request bodies that are still being
-//! received, and [`responses`] that have not been read yet.
+//! which frees their memory. It can shed [`uploads`], whose clients have yet to send the rest of a
+//! request body, and waiting [`responses`], whose clients have yet to read them. Such a transfer is
+//! *stalled* once it has made no progress for two seconds.
+//!
+//! A *share* is the part of the limit that one kind of use may take. For example, waiting responses
+//! may together hold 3/4 of it. [`shares`] calculates them all.
 
 mod reservation;
 mod responses;
@@ -31,7 +36,7 @@ use self::{responses::WaitingResponses, shares::Shares, uploads::WaitingUploads}
 /// The memory for the task and store command of a write that continues in the background.
 const BACKGROUND_WRITE_OVERHEAD: usize = 16 << 10;
 
-/// A limit on the total size of buffered bodies. Clones share the same budget.
+/// A limit on the total size of buffered bodies. Clones refer to the same budget.
 #[derive(Clone, Debug)]
 pub struct MemoryBudget {
     counters: Arc<Counters>,
@@ -44,7 +49,7 @@ pub struct MemoryBudget {
 struct Counters {
     limit: AtomicU64,
     used: AtomicU64,
-    /// The part of `used` that consists of large request bodies.
+    /// The part of `used` that consists of request bodies over [`LARGE_REQUEST_BYTES`].
     large: AtomicU64,
     uploads: WaitingUploads,
     responses: WaitingResponses,
@@ -71,14 +76,15 @@ impl Counters {
         self.used() > self.shares().pressure_threshold()
     }
 
-    /// Sheds waiting responses if they hold more than their share. Only their own tasks can free
-    /// them, so this starts before the budget is exhausted.
+    /// Sheds waiting responses if they hold more than their share. The share is less than the
+    /// limit, because a shed response frees its memory only when its task next runs.
     fn shed_excess_responses(&self) {
         let used = self.used();
         let share = self.shares().waiting_responses(used);
 
-        // `shed_above` adds up the sizes of the responses. Replays of one record can share a body,
-        // which that sum counts several times. `used` counts it once, so it is checked first.
+        // `shed_above` compares the share with the sum of the responses' sizes. That sum is too
+        // high if several replays send the same buffer, which `used` counts only once. The
+        // responses cannot really exceed their share unless `used` does too.
         if used > share {
             self.responses.shed_above(share);
         }
@@ -96,9 +102,9 @@ pub(crate) struct PartialUpload {
 /// The memory that a response holds while it waits for its client, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ResponseMemory {
-    /// The part that has a reservation already.
+    /// The memory that has a reservation already, such as a buffered body.
     pub(crate) reserved: usize,
-    /// The part that has none, such as the connection's buffers.
+    /// The memory that has no reservation yet, such as the connection's buffers.
     pub(crate) overhead: usize,
 }
 
@@ -146,9 +152,9 @@ impl MemoryBudget {
 
     /// Completes once more than half of the budget is in use, which is called *pressure*.
     ///
-    /// A duplicate request that waits for the first one keeps its body in memory. Under pressure it
-    /// must stop waiting and free that body. Only its own task can do so, which takes time, so the
-    /// signal comes while half of the budget is still free.
+    /// A request that waits for another one with the same key keeps its body in memory. It awaits
+    /// this future too, and then gives up and frees that body. That happens only when its task next
+    /// runs, so the signal comes while half of the budget is still free.
     pub(crate) async fn pressure(&self) {
         loop {
             // This is created before the check, so that a notification just after the check is not
@@ -161,9 +167,11 @@ impl MemoryBudget {
         }
     }
 
-    /// Holds an `upload` that has received `body_length` bytes until more `input` arrives, and
-    /// returns both. Returns `None` if the upload is refused or shed. Uploads are shed in the order
-    /// of their `last_progress`.
+    /// Awaits `input`, the client's next data, for an `upload` that has received `body_length`
+    /// bytes. Meanwhile the budget owns the upload, so that any thread can shed it and free its
+    /// data at once. The upload with the oldest `last_progress` is shed first.
+    ///
+    /// Returns the upload and the output of `input`, or `None` if the upload is refused or shed.
     pub(crate) async fn wait_for_upload<F: Future>(
         &self,
         upload: PartialUpload,
@@ -184,15 +192,15 @@ impl MemoryBudget {
 
     /// Returns whether an upload that has received `body_length` bytes may wait for more.
     ///
-    /// A shed upload is *closing*, and keeps its connection buffers, until its task runs. During a
-    /// burst, thousands of other tasks can run first, so uploads are refused until that memory is
-    /// free.
+    /// A shed upload is *closing* until its task next runs, and still uses its overhead. During a
+    /// burst, thousands of other tasks can run first. To bound that memory, uploads are refused
+    /// while the closing ones hold more than their share.
     fn admits_upload(&self, body_length: usize) -> bool {
         let share = self.counters.shares().closing_uploads(body_length);
         self.counters.uploads.closing_bytes() <= share
     }
 
-    /// Sheds every upload that has made no progress for two seconds, regardless of memory usage.
+    /// Sheds every stalled upload, regardless of memory usage.
     pub(crate) fn shed_stalled_uploads(&self) {
         self.counters.uploads.shed_stalled();
     }
@@ -207,6 +215,8 @@ impl MemoryBudget {
         let mut overhead = self.reserve();
         overhead.grow_beyond_limit(self.cap_overhead(memory.overhead));
 
+        // A response counts only up to a cap. Otherwise one that is larger than the share of all
+        // waiting responses would always be shed, and could never be delivered.
         let total_bytes = memory.reserved as u64 + overhead.bytes;
         let counted_bytes = total_bytes.min(self.counters.shares().one_waiting_response());
         let id = self
@@ -228,8 +238,8 @@ impl MemoryBudget {
         reservation
     }
 
-    /// Returns how many bytes to reserve for one request's `overhead`, which is the memory that it
-    /// uses besides its body, such as its task and connection buffers.
+    /// Returns how many bytes to reserve for one transfer's `overhead`. The result is at most 1/32
+    /// of the limit, so that overhead alone does not exhaust a very small budget.
     pub(crate) fn cap_overhead(&self, overhead: usize) -> usize {
         let max_overhead = self.counters.shares().one_overhead();
         overhead.min(usize::try_from(max_overhead).unwrap_or(usize::MAX))
@@ -241,7 +251,8 @@ impl MemoryBudget {
     }
 }
 
-/// Keeps `guard` alive until the last clone or slice of the result is dropped.
+/// Returns `bytes` with a `guard` attached, such as their [`Reservation`]. The guard is dropped
+/// with the last clone or slice of the result.
 pub(crate) fn with_guard(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
     Bytes::from_owner(GuardedBytes {
         bytes,
@@ -357,8 +368,8 @@ mod tests {
         let mut running = budget.reserve();
         assert!(running.grow_or_shed(400 * MIB));
 
-        // The budget is full, so this overhead exceeds it. The responses may then keep only 250
-        // MiB.
+        // The budget is full, so this overhead exceeds the limit. The share of waiting responses
+        // then falls from 3/4 to 1/4, which is 250 MiB.
         let memory = ResponseMemory {
             reserved: 0,
             overhead: 10,
@@ -395,6 +406,7 @@ mod tests {
         let overhead = 10 * MIB;
         let first = Response::wait(&budget, body);
 
+        // A second response sends the same buffer, so it reserves only its overhead.
         let memory = ResponseMemory {
             reserved: body,
             overhead,
@@ -410,10 +422,12 @@ mod tests {
         let budget = budget_in_mib(1000);
         let responses = three_responses(&budget, 250 * MIB);
 
+        // The responses are within their share and are not stalled, so none is shed.
         assert!(!budget.reserve().grow_or_shed(400 * MIB));
         assert_eq!(are_shed(&responses), [false; 3]);
 
-        // Two stalled responses must go to free 400 MiB.
+        // Once they are stalled, two are shed to free 400 MiB. The body is still refused, because
+        // that memory is freed only later.
         advance(STALLED_AFTER).await;
         assert!(!budget.reserve().grow_or_shed(400 * MIB));
         assert_eq!(are_shed(&responses), [true, true, false]);
@@ -421,8 +435,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn very_small_budget_sheds_only_stalled_responses() {
-        // The responses hold more than 3/4 of this limit. But up to 12 MiB (`MIN_ALLOWANCE`), only
-        // stalled responses are shed.
+        // The responses exceed their share of 750 bytes. But while they hold at most 12 MiB
+        // (`responses::MIN_ALLOWANCE`), only stalled ones are shed.
         let budget = MemoryBudget::new(1000);
         let responses = three_responses(&budget, 300);
         assert_eq!(are_shed(&responses), [false; 3]);
@@ -445,6 +459,8 @@ mod tests {
         let mut running = budget.reserve();
         assert!(running.grow_or_shed(64 * MIB));
 
+        // The budget is full. `cover` grows a reservation to fit a `Need`, and may exceed the limit
+        // only for a small body.
         let mut larger_replay = budget.reserve();
         assert!(!larger_replay.cover(replay_of(SMALL + 1)));
 

@@ -15,8 +15,8 @@ use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio_util::sync::CancellationToken;
 
-/// After how many ticks a runtime checks for tasks that other threads have woken. tokio's default
-/// of 31 increases the latency of store replies.
+/// After how many task polls a runtime checks for tasks that other threads have woken. A store's
+/// reply can come from another thread, so tokio's default of 31 increases its latency.
 const GLOBAL_QUEUE_INTERVAL: u32 = 3;
 
 /// The index of every thread that is not a worker.

@@ -25,8 +25,8 @@ pub(crate) struct ShadowRegistry {
 
 impl ShadowRegistry {
     /// Counts and logs how enforce mode would have handled one request. `status` is `None` if the
-    /// upstream did not respond. `stored_success` is whether the request's shadow record has been
-    /// completed with a 2xx or 3xx.
+    /// upstream did not respond. `stored_success` is whether shadow mode, which keeps its own
+    /// records, has completed this request's record with a 2xx or 3xx.
     pub(crate) fn record_verdict(
         &self,
         route: &RouteName,

@@ -7,7 +7,7 @@ pub(super) const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent"
 const INVALID_VERSION: u8 = 0xFF;
 const SAMPLED_FLAG: u8 = 0x01;
 
-/// The contents of a `traceparent` header. `Display` gives its value.
+/// The contents of a `traceparent` header. `Display` gives its value, `00-TRACE-PARENT-FLAGS`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 #[display("00-{trace}-{}-{:02x}", hex::encode(parent), u8::from(*sampled))]
 pub struct TraceContext {

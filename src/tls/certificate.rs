@@ -28,6 +28,7 @@ pub enum ExpiryStatus {
     /// The certificate is valid and not close to expiry.
     Valid,
     /// The certificate expires within a week and is in the last third of its validity period.
+    /// Without the second condition, a short-lived certificate would always have this status.
     ExpiringSoon,
     /// The validity period has ended.
     Expired,

@@ -27,8 +27,8 @@ use super::{
     verifier::Verifier,
 };
 
-/// Unvalidated settings for a TLS [`Client`]. Certificates and keys are PEM, so it must not derive
-/// `Debug`.
+/// Unvalidated settings for a TLS [`Client`]. Certificates and keys are PEM. The type has no
+/// `Debug`, which would print the private key.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct ClientSettings {
     /// Trusted CA certificates, or `None` for the system trust store.

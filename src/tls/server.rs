@@ -96,8 +96,8 @@ impl ServerSettings {
             return file.clone();
         }
 
-        // The setting is inline PEM, which a reload cannot change. An error in it, such as a key
-        // mismatch, must come from a changed file, so the certificate's file is reported.
+        // The setting is inline PEM, which a reload cannot change. It can only have become invalid
+        // as a key that no longer matches the certificate, so the certificate's file is reported.
         self.cert.file.clone().unwrap_or_default()
     }
 }

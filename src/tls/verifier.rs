@@ -42,9 +42,10 @@ pub enum Verification {
     /// The issuer and the host name, by the rules of the web.
     #[default]
     Standard,
-    /// The issuer, like libpq. It requires [`ClientSettings::ca`](super::ClientSettings::ca).
+    /// Only the issuer, like PostgreSQL's `sslmode=verify-ca`. It requires
+    /// [`ClientSettings::ca`](super::ClientSettings::ca).
     Issuer,
-    /// Like `Issuer`, and the host name.
+    /// Like `Issuer`, and also the host name, like `sslmode=verify-full`.
     IssuerAndName,
     /// Any certificate is accepted.
     None,
@@ -54,7 +55,7 @@ pub enum Verification {
 #[derive(Debug)]
 pub(super) struct Verifier {
     verification: Verification,
-    /// The configured certificates.
+    /// The certificates in the CA file.
     trusted: Vec<CertificateDer<'static>>,
     /// The same certificates as trust anchors, for verifying chains.
     roots: RootCertStore,

@@ -19,14 +19,15 @@ use crate::admin::api_types::{ReleaseRequest, ResolveRequest};
 
 const MAX_REASON_CHARS: usize = 500;
 
-/// The statuses that an operator can store for replay.
+/// The statuses that an operator can store for replay. A 1xx status is not a final response.
 const FINAL_STATUSES: Range<u16> = 200..600;
 
 /// A validated resolve or release request.
 pub(super) struct Change {
     pub(super) action: OperatorAction,
     pub(super) reason: String,
-    /// The attempt that the operator checked, if given.
+    /// The attempt that the operator checked, if given. It keeps the change from being applied to a
+    /// retry that has taken over the record since.
     pub(super) attempt: Option<Attempt>,
 }
 

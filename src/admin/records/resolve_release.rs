@@ -11,6 +11,8 @@
 //! 3. Write with compare-and-swap. If the record has changed since step 1, the operator gets 409
 //!    and the newer record is preserved.
 //! 4. Log the change or the failure in the audit log.
+//!
+//! In step 3, a swap that gets no reply from the store is sent again. Each sending is a *try*.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -33,13 +35,12 @@ use crate::{
     telemetry::metrics::Metrics,
 };
 
-/// The `timeout` for [`swap_with_retry`], which retries for four times as long. These 4 seconds are
-/// less than the 10 seconds that an admin connection may last (`CONNECTION_TIMEOUT` in
-/// `admin/server.rs`).
+/// [`swap_with_retry`] retries for four times this long. That must be less than the 10 seconds that
+/// an admin connection may last (`CONNECTION_TIMEOUT` in `admin/server.rs`).
 const STORE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Change {
-    /// Applies the change to one record and writes the result to the audit log.
+    /// Applies the operator's request to one record, and writes the result to the audit log.
     pub(super) async fn apply(
         &self,
         store: &Store,
@@ -63,10 +64,10 @@ impl Change {
             audit.route = Some(&*stored.record.route.0);
         }
 
-        // A record that is resolved as executed gets this new token, which identifies the write.
-        let token = random_operator_token()?;
+        // If the record is resolved as executed, this token replaces that of its claim.
+        let operator_token = random_operator_token()?;
         let write = match self
-            .check_and_write(store, &record_id, current, token)
+            .check_and_write(store, &record_id, current, operator_token)
             .await
         {
             Ok(write) => write,
@@ -83,7 +84,7 @@ impl Change {
             metrics.record_operator_resolution(audit.route);
         }
 
-        let after = if deletes_record(&write) {
+        let after = if ends_in_deletion(&write) {
             "free"
         } else {
             "completed"
@@ -114,21 +115,22 @@ impl Change {
     }
 
     /// Performs steps 2 and 3 on the `current` record, and returns the write that was applied.
+    /// For the forced release of a running request, that is the first of its two writes.
     async fn check_and_write(
         &self,
         store: &Store,
         record_id: &RecordId,
         current: Lookup<'_>,
-        token: ClaimToken,
+        operator_token: ClaimToken,
     ) -> Result<Write, Failure> {
         let (expect, write) =
-            operator::decide(&self.action, current, token).map_err(Failure::NotAllowed)?;
+            operator::decide(&self.action, current, operator_token).map_err(Failure::NotAllowed)?;
 
-        // `current` may be out of date by now. That is safe: a later attempt has another token, and
-        // the write expects the token that was read.
-        if let Some(checked) = self.attempt
+        // `current` may be out of date by now. That is safe: a later attempt has another claim
+        // token, and the swap expects the one that was read.
+        if let Some(named_attempt) = self.attempt
             && let Lookup::Record(stored) = current
-            && checked != Attempt::new(stored.record.token, stored.record.started_at)
+            && named_attempt != Attempt::new(stored.record.token, stored.record.started_at)
         {
             return Err(Failure::OtherAttempt);
         }
@@ -145,7 +147,7 @@ impl Change {
             result = swap(store, record_id, still_unknown, &Write::Delete).await?;
         }
 
-        check_applied(result, &write, token)?;
+        check_applied(result, &write, operator_token)?;
         Ok(write)
     }
 }
@@ -161,8 +163,8 @@ async fn swap(
         .map_err(Failure::Store)
 }
 
-/// Returns whether the claim with `token` is unknown, given the result of marking it so.
-fn is_marked_unknown(swapped: &SwapResult, token: ClaimToken) -> bool {
+/// Returns whether the claim has an unknown outcome after a `MarkUnknown` swap returned `swapped`.
+fn is_marked_unknown(swapped: &SwapResult, claim_token: ClaimToken) -> bool {
     match swapped {
         SwapResult::Applied | SwapResult::Recreated => true,
         // Despite the conflict, the same claim may be unknown already. Either an earlier try was
@@ -170,26 +172,29 @@ fn is_marked_unknown(swapped: &SwapResult, token: ClaimToken) -> bool {
         // example because the lease has expired.
         SwapResult::Conflict {
             current: Some(stored),
-        } => stored.record.token == token && stored.is_outcome_unknown(),
+        } => stored.record.token == claim_token && stored.is_outcome_unknown(),
         SwapResult::Conflict { current: None } => false,
     }
 }
 
-/// Fails unless `result` shows that `write` was applied. `token` is the one that the write gives to
-/// a record that it completes.
-fn check_applied(result: RetriedSwap, write: &Write, token: ClaimToken) -> Result<(), Failure> {
+/// Fails unless `result`, which is that of the last swap, shows that the change was applied.
+fn check_applied(
+    result: RetriedSwap,
+    write: &Write,
+    operator_token: ClaimToken,
+) -> Result<(), Failure> {
     let current = match result.swapped {
         SwapResult::Applied | SwapResult::Recreated => return Ok(()),
         SwapResult::Conflict { current } => current,
     };
 
-    // An earlier try of this write may have been applied although its reply was lost. The retry
-    // then conflicts with the result of that try. There are two signs of this:
-    // - The record has `token`, which is random and which only this write stores.
-    // - The record is gone, this write deletes it, and an earlier try got no reply.
+    // An earlier try of this write may have been applied although its reply was lost. The next
+    // try then conflicts with its result.
+    let had_unanswered_try = result.delayed_write;
     let was_applied_earlier = match &current {
-        Some(stored) => stored.record.token == token,
-        None => result.delayed_write && deletes_record(write),
+        // The token is random, so no other write can have stored it.
+        Some(stored) => stored.record.token == operator_token,
+        None => had_unanswered_try && ends_in_deletion(write),
     };
     if was_applied_earlier {
         return Ok(());
@@ -199,8 +204,9 @@ fn check_applied(result: RetriedSwap, write: &Write, token: ClaimToken) -> Resul
     Err(Failure::ChangedConcurrently { new_state })
 }
 
-/// Returns whether `write` leaves no record. A deletion follows `MarkUnknown`.
-fn deletes_record(write: &Write) -> bool {
+/// Returns whether a change that begins with `write` leaves no record. `MarkUnknown` counts,
+/// because `check_and_write` follows it with a deletion.
+fn ends_in_deletion(write: &Write) -> bool {
     match write {
         Write::Delete | Write::MarkUnknown(_) => true,
         Write::Complete(_) | Write::Claim(_) | Write::Renew(_) | Write::Restore(_) => false,
@@ -246,7 +252,7 @@ fn describe_write(write: &Write) -> String {
 enum Failure {
     /// The record's state does not allow the action.
     NotAllowed(ActionError),
-    /// The operator checked another attempt than the record's.
+    /// The operator named an attempt that is not the record's.
     OtherAttempt,
     /// The store refused the write, or did not confirm it.
     Store(StoreError),

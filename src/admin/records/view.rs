@@ -27,7 +27,7 @@ const SHOWN_CALLER_BYTES: usize = 16;
 /// Returns the response to `GET /records/{id}` for a readable record.
 pub(super) fn details(id: &RecordId, stored: &StoredRecord, now: WallMillis) -> RecordDetails {
     let record = &stored.record;
-    // A record's token shows whether an operator or a probe has resolved it.
+    // An operator or a probe that completes a record writes a token with a recognizable prefix.
     let resolver = record.token.resolver();
 
     RecordDetails {

@@ -1,7 +1,7 @@
 //! The demo's scenarios and their checks.
 //!
-//! The API withholds its response until the scenario releases it, so timeouts and overlaps are
-//! deterministic.
+//! The API is the demo's fake payment API. With `Behavior::Stall` it withholds its response until
+//! the scenario sets `Behavior::Respond`, so timeouts and overlaps are deterministic.
 
 use std::{
     fmt::{self, Display},
@@ -249,7 +249,8 @@ impl Demo<'_> {
     }
 }
 
-/// Creates more unknown outcomes for the console. The API charges only some of these payments.
+/// Creates more unknown outcomes, for the user to resolve in the web console. The API charges only
+/// some of these payments.
 pub(super) async fn leave_unknown_payments(api: &PaymentApi, proxy: &str) -> Result<(), BoxError> {
     for (key, behavior) in [
         ("order-1005", Behavior::Crash),

@@ -15,6 +15,7 @@ use crate::{
 
 /// The credentials of a request, including the claims of its JWT.
 pub(super) struct Authenticated {
+    /// Despite the name of its type, this may hold an unverified JWT. `token_note` says so.
     pub(super) credentials: VerifiedIdentity,
     /// Says whether the JWT was verified. `None` if `scope` requires no JWT.
     pub(super) token_note: Option<&'static str>,

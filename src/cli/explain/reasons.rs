@@ -78,6 +78,7 @@ pub(super) fn describe_passthrough(reason: PassthroughReason, policy: &Policy) -
         PassthroughReason::Preflight => "CORS preflight requests are always forwarded".to_owned(),
         PassthroughReason::Grpc => "gRPC is never protected".to_owned(),
         PassthroughReason::NotObserved => "shadow mode did not wait for the body".to_owned(),
+        // An `Undecided` request has no key either, and none of its possible routes requires one.
         PassthroughReason::NoKey | PassthroughReason::Undecided => {
             let sources = key_sources(policy);
             // The message says "header" only if all of the key's sources are headers.

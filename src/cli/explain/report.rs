@@ -10,6 +10,17 @@
 //!    observes it in shadow mode.
 //! 5. The values that oncegate takes from the request or adds to it, such as references.
 //! 6. The key, the caller, the fingerprint and the record ID.
+//!
+//! ```text
+//! request      POST /api/payments/7
+//! host         api.example.com
+//! route        pay (*.example.com/api/payments/{id})
+//! policy       mode enforce, methods POST
+//!              …
+//! protected    yes: idempotency-key carries a key of 8 bytes
+//! caller       identified by header:authorization
+//! …
+//! ```
 
 use oncegate_core::{
     idempotency::{
@@ -42,7 +53,7 @@ use crate::{
 const SHADOW_NOTE: &str = "forwarded unchanged and counted; the result in enforce mode would be:";
 const CANCEL_NOTE: &str = "never forwarded; gets 410 cancelled where a retry would be executed";
 
-/// What `--probe` needs to know about a protected request.
+/// What `explain --probe` needs in order to send the route's probe for a protected request.
 pub(super) struct Protected<'s> {
     pub(super) route: &'s Route,
     pub(super) key: IdempotencyKey,
@@ -52,7 +63,7 @@ pub(super) struct Protected<'s> {
 /// The result of [`explain`].
 pub(super) struct Explanation<'s> {
     pub(super) text: String,
-    /// `None` if no record ID could be derived.
+    /// `None` if the request is rejected or passed through, or its record ID cannot be derived.
     pub(super) protected: Option<Protected<'s>>,
 }
 
@@ -87,8 +98,7 @@ pub(super) fn explain<'s>(settings: &'s Settings, request: &ExplainRequest) -> E
 /// is needed and small enough.
 fn route_request<'s>(settings: &'s Settings, request: &ExplainRequest) -> Routed<'s> {
     let head = request.head();
-    let unread_body = None;
-    let without_body = settings.routes.admit(&head, unread_body);
+    let without_body = settings.routes.admit(&head, None);
 
     match limit_of_needed_body(&without_body) {
         Some(limit) if request.body.len() as u64 <= limit => {
@@ -101,8 +111,9 @@ fn route_request<'s>(settings: &'s Settings, request: &ExplainRequest) -> Routed
 /// Returns the most bytes of the body that the proxy would read in order to route the request
 /// again, or `None` if it does not need the body.
 fn limit_of_needed_body(routed: &Routed<'_>) -> Option<u64> {
-    if let Some(limit_for_when) = routed.body_limit {
-        return Some(limit_for_when);
+    // `body_limit` is set if a `when` condition reads the body.
+    if let Some(limit) = routed.body_limit {
+        return Some(limit);
     }
 
     let key_needs_body = routed.admission == Admission::NeedsBody;
@@ -141,6 +152,8 @@ impl<'s> Report<'s, '_> {
 
     /// Adds the selected route, and the `when` conditions that kept others from being selected.
     fn add_route(&mut self, routed: &Routed<'_>) {
+        // A condition is undecided if its field cannot be read. Several routes may then be
+        // possible, and `self.route` is the one whose metrics count the request.
         let is_undecided = routed.failed.iter().any(|failure| failure.is_undecided());
         if is_undecided {
             self.line(
@@ -173,18 +186,18 @@ impl<'s> Report<'s, '_> {
     }
 
     /// Adds what follows from the route's `admission`. Returns the protected request, or `None` if
-    /// it is passed through or its record ID cannot be derived here.
+    /// it is passed through or only the upstream can identify its caller.
     ///
     /// # Errors
-    /// Returns the rejection that the proxy would send. It has not been added yet.
+    /// Returns the rejection that the proxy would send, for [`Self::add_rejection`] to describe.
     fn add_admission(&mut self, admission: Admission) -> Result<Option<Protected<'s>>, Rejection> {
         let policy = &self.route.policy;
         let head = self.request.head();
 
-        // Two headers can turn the route's decision into a rejection. A method override header is
-        // rejected if it would bypass `key.required`. `Idempotency-Cancel` is rejected unless the
-        // request is protected, because a cancellation must never be forwarded.
+        // A header such as `X-HTTP-Method-Override` is rejected if it would bypass `key.required`.
         let admission = self.settings.routes.check_method_override(&head, admission);
+        // `Idempotency-Cancel` is rejected unless the request is protected, because a cancellation
+        // must never be forwarded.
         let admission = self.request.cancel.admit(policy, admission);
 
         match admission {
@@ -199,8 +212,8 @@ impl<'s> Report<'s, '_> {
                 self.line("shadow", SHADOW_NOTE);
                 self.add_protection(key_or_rejection?)
             }
-            // `route_request` leaves this admission only if the body is too large to be searched
-            // for a key.
+            // The key depends on the body. `route_request` would have passed the body to the route,
+            // so it must be too large.
             Admission::NeedsBody => {
                 if !self.route.is_enforcing() {
                     self.line("shadow", SHADOW_NOTE);
@@ -216,20 +229,25 @@ impl<'s> Report<'s, '_> {
         self.line("protected", format!("rejected: {reason}"));
     }
 
-    /// Continues [`Self::add_admission`] for a request that has a valid key.
+    /// Adds parts 5 and 6 of the output, for a request that has a valid key. The result means the
+    /// same as that of [`Self::add_admission`].
     fn add_protection(&mut self, key: IdempotencyKey) -> Result<Option<Protected<'s>>, Rejection> {
         let request = self.request;
         let route = self.route;
         let scope = &route.policy.scope;
 
+        // `token_note` says whether the request's JWT was verified, if `scope` requires one.
         let Authenticated {
             credentials,
             token_note,
         } = authenticate(self.settings, &route.policy, request)?;
         self.add_request_values(&key);
 
+        // With `forward-auth`, the proxy asks the upstream for the caller's ID. `explain` does not,
+        // so it knows that ID only if the user has passed it with `--identity`.
+        let has_identity_flag = request.credentials.upstream.is_some();
         if let Some(auth) = &scope.forward_auth
-            && request.credentials.upstream.is_none()
+            && !has_identity_flag
         {
             self.add_missing_identity(&auth.request.to_string());
             return Ok(None);
@@ -277,7 +295,8 @@ impl<'s> Report<'s, '_> {
             credentials,
             key,
         );
-        // A cancellation without credentials gets another rejection than an ordinary request.
+        // If the request has no credentials and is a cancellation, `on_unidentified` replaces the
+        // rejection with one that says that only a verified caller can cancel.
         let (caller, record_id) =
             identified.map_err(|error| request.cancel.on_unidentified(error.into()))?;
 
@@ -294,7 +313,8 @@ impl<'s> Report<'s, '_> {
         })
     }
 
-    /// Adds the request's references, its stamp and the value that a replay would echo.
+    /// Adds the request's references, its stamp and its *echo*: the value, such as a JSON-RPC `id`,
+    /// that a replay copies from the retry into the stored response.
     fn add_request_values(&mut self, key: &IdempotencyKey) {
         let request = self.request;
         let policy = &self.route.policy;
@@ -317,7 +337,8 @@ impl<'s> Report<'s, '_> {
         }
     }
 
-    /// Explains a request whose caller only the upstream can identify, in reply to `auth_request`.
+    /// Ends the output of a request whose caller is unknown without `--identity`. `auth_request`
+    /// describes the `forward-auth` request that the proxy would send.
     fn add_missing_identity(&mut self, auth_request: &str) {
         self.add_key();
         self.add_caller(&format!(
@@ -332,6 +353,7 @@ impl<'s> Report<'s, '_> {
         );
     }
 
+    /// Adds the line that says that the request is protected, and where its key comes from.
     fn add_key(&mut self) {
         let key = describe_key(&self.route.policy, self.request);
         self.line("protected", format!("yes: {key}"));
@@ -341,7 +363,8 @@ impl<'s> Report<'s, '_> {
     fn add_caller(&mut self, description: &str) {
         self.line("caller", description);
 
-        // These are the request's tenant and credential headers that `scope` does not list.
+        // Some headers that `scope` does not list, such as `X-Tenant-Id`, are hashed into the
+        // caller tag. A retry with other values in them finds the record, but is refused.
         let compared = compared_headers(&self.route.policy.scope, &self.request.headers);
         if !compared.is_empty() {
             let names = list(&compared);

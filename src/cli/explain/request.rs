@@ -16,8 +16,8 @@ pub(super) struct ExplainRequest {
     pub(super) headers: HeaderMap,
     /// The `Idempotency-Cancel` header, which has been removed from `headers`.
     pub(super) cancel: CancelHeader,
-    /// The identity in `--client-cert`, and the caller ID in `--identity`. The latter stands in for
-    /// the upstream's answer if `scope` lists `forward-auth`.
+    /// The identity in `--client-cert`, and the caller ID in `--identity`. If `scope` lists
+    /// `forward-auth`, the proxy asks the upstream for the caller ID, but `explain` uses this one.
     pub(super) credentials: VerifiedIdentity,
     pub(super) body: Vec<u8>,
 }
@@ -41,6 +41,7 @@ impl ExplainRequest {
         };
         let uri: Uri = target.parse().map_err(|_| invalid_target())?;
         let path_and_query = uri.path_and_query().ok_or_else(invalid_target)?.as_str();
+        // `example.com:80`, for example, has an authority but no scheme.
         let is_partial_url = uri.authority().is_some() != uri.scheme().is_some();
         if is_partial_url || !path_and_query.starts_with('/') {
             return Err(invalid_target());

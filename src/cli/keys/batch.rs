@@ -4,7 +4,8 @@
 //! not. The command is safe to repeat, because the admin API rejects a verdict for any other
 //! attempt.
 //!
-//! Each row with a verdict takes these steps:
+//! A *row* here is one entry of the file, which names a record. Each row with a verdict takes these
+//! steps:
 //!
 //! 1. Read the record, and stop unless the verdict is still applicable ([`comparison`]).
 //! 2. Refuse to attach a response that may belong to another caller ([`shared_reference`]).

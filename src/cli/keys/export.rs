@@ -97,6 +97,8 @@ fn escape_formula(text: &str) -> String {
     escaped
 }
 
+/// Returns whether `cell` starts like a formula, ignoring leading whitespace and quotes. Some
+/// spreadsheets also accept the full-width forms of the four characters.
 fn is_formula(cell: &str) -> bool {
     let content = cell.trim_start_matches(|first: char| first.is_whitespace() || first == '"');
     content.starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠'])

@@ -151,6 +151,7 @@ fn table_rows(records: &[RecordInfo]) -> String {
         let state = record.state.as_ref();
         let since = record.since.as_deref().unwrap_or("-");
         let route = record.route.as_deref().unwrap_or("-");
+        // This column says why the outcome is unknown, or else why the record cannot be read.
         let reason = match &record.unknown_reason {
             Some(reason) => reason,
             None => record.problem.as_deref().unwrap_or_default(),

@@ -88,9 +88,10 @@ pub(super) fn cancel_parameter() -> Value {
     })
 }
 
-/// Returns the value of the extension `x-idempotency-key`, or `None` if the key's only source is
-/// described by parameters. A key in the body is described here and not in the body's schema,
-/// because other operations may share that schema.
+/// Returns the value of the extension `x-idempotency-key`, which describes what a parameter cannot:
+/// several sources, a key in the body, or `request-hash`. Returns `None` if the route has none of
+/// these. A key in the body is not added to the body's schema, because other operations may share
+/// that schema.
 pub(super) fn key_extension(policy: &Policy) -> Option<Value> {
     let rules = &policy.key;
     if rules.sources.len() == 1 && !rules.has_body_field() && !rules.has_request_hash() {
@@ -109,6 +110,7 @@ pub(super) fn key_extension(policy: &Policy) -> Option<Value> {
     }
 
     let sources: Vec<String> = rules.sources.iter().map(ToString::to_string).collect();
+    // With `request-hash`, a request that sends no key still has one.
     let required = rules.required && !rules.has_request_hash();
     Some(json!({ "sources": sources, "required": required, "description": sentences.join(" ") }))
 }

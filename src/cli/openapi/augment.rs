@@ -4,8 +4,8 @@
 //! An *operation* is one method of one path in the document. Each one takes these steps:
 //!
 //! 1. Choose the route that protects it, and leave it unchanged if there is none. The route can
-//!    depend on the server, or on the content of a request (`when`). The first is then used, with a
-//!    warning.
+//!    depend on the server, or on the content of a request (`when`). The first matching route is
+//!    then used, with a *note*, which is a warning for the document's author.
 //! 2. Add the parameters for the key and for `Idempotency-Cancel`, unless they are declared.
 //! 3. Add oncegate's error responses.
 //! 4. Add the `Idempotency-Status` header to every response.
@@ -140,7 +140,7 @@ enum Protection {
 /// A member of the document is not the map or list that OpenAPI requires.
 struct WrongStructure;
 
-/// Finds the route of one operation, extends the operation, and collects warnings about it.
+/// Finds the route of one operation, extends the operation, and collects notes about it.
 struct OperationEditor<'a> {
     document: &'a Document,
     operation: &'a OperationNode<'a>,
@@ -323,8 +323,9 @@ impl<'a> OperationEditor<'a> {
             return Some(*same);
         }
 
-        // The name of an unresolved parameter is a guess, such as `IdempotencyKey` for
-        // `Idempotency-Key`. Only such a name may differ in case and punctuation.
+        // If a parameter is a `$ref` that cannot be resolved, its name is guessed from the
+        // reference, such as `IdempotencyKey` for `Idempotency-Key`. Only such a name may differ in
+        // case and punctuation.
         let similar = parameters
             .iter()
             .find(|parameter| names_are_similar(parameter.name, name))?;

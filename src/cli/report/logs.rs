@@ -73,7 +73,7 @@ struct Line<'a> {
     route: Cow<'a, str>,
     /// For a warning, the mode of its route.
     mode: &'a str,
-    /// For a suspected duplicate, whether the API may have refused an attempt.
+    /// For a suspected duplicate, whether the API may have refused one of the two attempts.
     doubtful: bool,
     /// For an ignored key, the name of its header.
     header: &'a str,
@@ -82,7 +82,7 @@ struct Line<'a> {
     /// For a predicted rejection, its problem type, such as `key-reused`.
     #[serde(borrow)]
     reason: Cow<'a, str>,
-    /// For a duplicate, the outcome of the original request.
+    /// For a prediction about a retry, the outcome of the original request.
     first: &'a str,
     status: Option<u16>,
     /// For a prediction, whether the request counts as a stored 2xx or 3xx.
@@ -169,7 +169,8 @@ impl LogTotals {
                     status: line.status,
                 });
             }
-            // The API may have refused this request, for example with a redirect to a login page.
+            // This is not counted, because the operation may have executed only once. The API may
+            // have refused an attempt, for example with a redirect to a login page.
             SUSPECTED_LOG_TARGET if line.doubtful => {}
             SUSPECTED_LOG_TARGET => {
                 self.extend_period(line.timestamp);

@@ -53,6 +53,7 @@ fn unmatched_text(counts: &BTreeMap<String, u64>) -> String {
 
 fn route_text(route: &RouteReport) -> String {
     let title = format!("[{}] {} ({})", route.protection, route.name, route.mode);
+    // The report may come from logs or another process, and must not control the terminal.
     let mut text = title.replace(char::is_control, "");
     if let Some(counts) = &route.requests {
         text += &format!(": {} with a key", requests(counts.with_key));
@@ -71,6 +72,7 @@ fn route_text(route: &RouteReport) -> String {
     for (label, findings) in [
         ("after a lost response", route.lost_response.as_slice()),
         ("problem", &route.problems),
+        // These say why no request has yet shown that the route protects anything.
         ("unverified", &route.causes),
         ("note", &route.notes),
     ] {
@@ -126,6 +128,8 @@ fn unevaluated_text(stats: &ShadowStats) -> String {
     text
 }
 
+/// Lists the duplicates that shadow mode forwarded, with a row for each pair of the original's
+/// outcome and the duplicate's status, such as `running -> 201`.
 fn duplicates_text(stats: &ShadowStats) -> String {
     let mut text = String::new();
 
@@ -145,7 +149,7 @@ fn duplicates_text(stats: &ShadowStats) -> String {
     text
 }
 
-/// Returns the text to print after the problem type `reason`, which may be empty.
+/// Returns the explanation to print after the problem type `reason`, or `""` if there is none.
 fn reason_hint(reason: &str) -> &'static str {
     match reason {
         "key-reused" => " (same key, different request)",

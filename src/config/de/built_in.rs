@@ -27,7 +27,8 @@ fn defaults(schema: &serde_json::Value) -> DeTable<'static> {
         .expect("the defaults are valid TOML")
         .into_inner();
 
-    // The spans refer to the generated text, and not to the user's file.
+    // A span is a position that error messages point to in the user's file. These spans refer to
+    // the generated text instead, so they are cleared.
     for (_, value) in table.iter_mut() {
         clear_spans(value);
     }

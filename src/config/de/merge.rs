@@ -59,8 +59,9 @@ impl Merger<'_> {
                 continue;
             };
 
-            // A value that replaces a rejected one takes its span too. Validation then finds the
-            // error at that span (`Report::is_invalid`), and knows that the value is a substitute.
+            // An inherited value that replaces a rejected one gets the rejected span. Validation
+            // then finds the error at that span (`Report::is_invalid`), and so knows that the user
+            // did not write this value.
             merged.insert(key.clone(), Spanned::new(written.span(), value));
         }
         merged

@@ -1,8 +1,9 @@
 //! Masks secrets in configuration text before a diagnostic quotes it.
 //!
 //! Files with syntax errors are quoted too, so the rule needs no parser: each line is masked from
-//! the first place where a secret could begin. `${VAR}` and `${file:PATH}` stay visible. Messages
-//! are not masked: the parsers of secret values must keep their input out of error messages.
+//! the first place where a secret could begin. The placeholders `${VAR}` and `${file:PATH}` stay
+//! visible. A diagnostic's own message is not masked, so the parsers of secret values must keep
+//! their input out of it.
 //!
 //! For example, `url = "redis://:pw@h"` becomes `url = "redis://******`. Each character is replaced
 //! by one of the same UTF-8 length, so the spans of diagnostics stay valid.
@@ -39,7 +40,7 @@ static USER_AND_PASSWORD: LazyLock<Regex> =
 
 /// Matches `${VAR}` or `${file:PATH}`. It also matches the escaped form `$${…}`, which is literal
 /// text and may be a secret.
-static REFERENCE: LazyLock<Regex> = LazyLock::new(|| regex(r"\$+\{(\w+|file:[^}]*)\}"));
+static PLACEHOLDER: LazyLock<Regex> = LazyLock::new(|| regex(r"\$+\{(\w+|file:[^}]*)\}"));
 
 fn regex(pattern: &str) -> Regex {
     Regex::new(pattern).expect("the pattern is valid")
@@ -58,7 +59,7 @@ pub(in crate::config) fn redact(text: &str) -> String {
 
 fn redact_line(line: &str) -> String {
     let visible_length = visible_length(line);
-    let references: Vec<_> = REFERENCE
+    let placeholders: Vec<_> = PLACEHOLDER
         .find_iter(line)
         .filter(|found| !found.as_str().starts_with("$$"))
         .map(|found| found.range())
@@ -66,8 +67,8 @@ fn redact_line(line: &str) -> String {
 
     let mut redacted = String::new();
     for (offset, character) in line.char_indices() {
-        let is_in_reference = references.iter().any(|range| range.contains(&offset));
-        if offset < visible_length || is_in_reference || character.is_control() {
+        let is_in_placeholder = placeholders.iter().any(|range| range.contains(&offset));
+        if offset < visible_length || is_in_placeholder || character.is_control() {
             redacted.push(character);
         } else {
             // The mask has the same UTF-8 length as the character.
@@ -195,7 +196,7 @@ mod tests {
             assert_eq!(redact(text), text);
         }
 
-        // A reference and the line ending stay visible in a masked value.
+        // A placeholder and the line ending stay visible in a masked value.
         assert_eq!(redact("token = \"${T}é\"\r\n"), "token = *${T}·*\r\n");
     }
 

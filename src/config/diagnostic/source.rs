@@ -1,7 +1,8 @@
 //! The text that diagnostics quote, and the conversion of byte offsets into lines and columns.
 //!
-//! The text consists of *parts*: first the configuration file, and then the variables and the
-//! flags, each on its own line. A byte range can therefore point to a value in any layer.
+//! The text consists of *parts*: first the configuration file, and then the environment variables
+//! and the command-line flags, each on its own line. A *span*, which is a byte range in the text,
+//! can therefore point to a value wherever it was set.
 
 use std::ops::Range;
 

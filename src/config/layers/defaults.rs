@@ -1,5 +1,6 @@
 //! The defaults that depend on how oncegate is run: in the container image, as a system service, or
-//! as in the quick start. They replace the built-in defaults, and every other layer overrides them.
+//! as in the quick start. They replace the built-in defaults, and every other *layer*, such as the
+//! file or a flag, overrides them.
 
 use std::path::{Path, PathBuf};
 
@@ -22,7 +23,7 @@ const CONTAINER_DEFAULTS: [(&str, &str); 5] = [
     ("log.format", "json"),
 ];
 
-/// The directory of a system service's file, to which the service cannot write.
+/// The directory of a system service's configuration file. The service cannot write there.
 const SYSTEM_DIR: &str = "/etc/oncegate";
 
 /// Each key that names a file that oncegate writes, and its default for a configuration file in
@@ -35,11 +36,12 @@ const STATE_DEFAULTS: [(&str, &str); 2] = [
 /// The default of `admin.token_file` in [`STATE_DEFAULTS`].
 pub(in crate::config) const SYSTEM_TOKEN_FILE: &str = "/var/lib/oncegate/oncegate.token";
 
-/// The key whose default differs if [`ConfigSource::is_quick_start`] holds, and its default then.
+/// The default that differs in the quick start, which is a run with `--upstream` and without a
+/// file. It makes all requests without credentials count as one caller.
 const QUICK_START_DEFAULTS: [(&str, &str); 1] = [("defaults.anonymous", "share")];
 
 impl ConfigSource {
-    /// Adds the defaults that depend on how oncegate is run. `de` applies all others later.
+    /// Adds the defaults that depend on how oncegate is run. Deserialization applies all others.
     pub(super) fn merge_defaults(&self, root: &mut DeTable<'_>) {
         let is_container = self.variable(DEFAULTS_VARIABLE) == Some("container");
 

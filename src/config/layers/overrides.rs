@@ -3,7 +3,8 @@
 //! Each one sets a *key*, such as `store.url`, to a string. Unlike a value in the file, that string
 //! has no `${…}` references, and its relative paths start at the working directory.
 //!
-//! Each is also appended to the text that diagnostics quote. Its *span* is its byte range there.
+//! A diagnostic points to a *span*: a byte range in the file's text. A flag or variable is not in
+//! the file, so a line for it is appended to a copy of that text, and its span lies in that line.
 
 use std::path::Path;
 
@@ -29,7 +30,7 @@ struct Override<'a> {
 }
 
 impl Flags {
-    /// Returns each flag that was given, except `--require`.
+    /// Returns each flag that was given and sets one key. That excludes `--require`.
     fn given(&self) -> Vec<Override<'_>> {
         let all = [
             ("--upstream", "upstream.url", &self.upstream),
@@ -66,8 +67,8 @@ impl ConfigSource {
                 continue;
             }
 
-            // Like a `${…}` reference, the variable is shown by name, because its value may be a
-            // secret.
+            // The value may be a secret. For a span in `expanded`, diagnostics show the given name
+            // in place of the value, as they do for a `${…}` reference.
             let span = append_variable(name, report);
             report.expanded.insert(span.clone(), name.to_owned());
 
@@ -98,6 +99,7 @@ impl ConfigSource {
     /// Writes a flag or variable into the tree, and warns if that replaces a value of the file.
     /// Diagnostics about the new value point to `span`.
     fn set(&self, root: &mut DeTable<'_>, setting: &Override<'_>, span: Span, report: &mut Report) {
+        // This fails only if the file's section is not a table, which a later step reports.
         let Some(place) = place_of(root, setting.key) else {
             return;
         };
@@ -119,6 +121,7 @@ impl ConfigSource {
     /// working directory. If they stayed relative, validation would resolve them against the
     /// directory of the configuration file.
     fn with_absolute_paths(&self, key: &str, value: &str) -> String {
+        // `base_dir` is the directory against which validation resolves paths.
         let base_is_working_dir = self.base_dir().as_os_str().is_empty();
         if base_is_working_dir {
             return value.to_owned();

@@ -24,6 +24,7 @@ impl ConfigSource {
         let mut names = BTreeSet::new();
 
         for text in &self.flags.require {
+            // This adds the flag to the text that diagnostics quote, so that they can point to it.
             let span = append_flag("--require", text, report);
             if file_has_routes {
                 let message = "--require cannot be used with a file that has routes";

@@ -36,7 +36,8 @@ impl ClientTls {
 
     /// Builds the TLS client, or reports an error under the name `section` and returns `None`.
     ///
-    /// `base` says how the server is verified. Its `ca` is used if this table sets none.
+    /// `base` has the settings from outside this table, such as those in a PostgreSQL URL. It says
+    /// how the server is verified, and its `ca` is used if this table sets none.
     pub(in crate::config) fn build_client(
         &self,
         section: &str,

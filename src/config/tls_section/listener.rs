@@ -54,6 +54,7 @@ impl ServerTls {
         let invalid = match setting {
             Setting::Ca => ca_setting,
             Setting::Key => key_setting,
+            // Only a TLS client has a `ServerName`, so that error does not occur here.
             Setting::Cert | Setting::ServerName => cert_setting,
         };
         report.error(invalid.pem.span.clone(), invalid.unusable_message(&reason));

@@ -1,8 +1,8 @@
 //! Parses the patterns that a request is matched against: a route's `host` and `path`, and
 //! `key.pattern`. Each type has its own parser in `oncegate_core`, to which this module adds hints.
 //!
-//! A call of `Self::parse` below reaches that parser, not `FromText::parse`, because an inherent
-//! method takes precedence.
+//! The calls of `Self::parse` below are not recursive. They reach the type's own parser, because an
+//! inherent method takes precedence over `FromText::parse`.
 
 use oncegate_core::{
     idempotency::policy::KeyPattern,

@@ -5,9 +5,9 @@ use oncegate_core::idempotency::{FieldSource, policy::ScopeSource};
 
 use crate::config::value::{FromText, ParseError};
 
-/// The standard headers that cannot be used in `trusted-header:NAME`. That setting strips the
-/// header from untrusted requests, which would break them. `HeaderName::parse` already rejects the
-/// framing headers.
+/// The standard headers that cannot be used in `trusted-header:NAME`. That entry removes the header
+/// from every request that does not come from a trusted proxy, and requests need these.
+/// `HeaderName::parse`, from [`FromText`], already rejects others, such as `Host` and `TE`.
 const RESERVED_HEADERS: [&str; 8] = [
     "authorization",
     "content-encoding",

@@ -29,7 +29,8 @@ pub(super) fn resolve_listen(listen: &ListenAddress, base_dir: &Path) -> ListenA
 /// Reports an admin or upstream address that equals `server.listen`. Both listeners may use port 0
 /// (any free port).
 ///
-/// Nothing is reported if either listener is invalid, because it then has its default address.
+/// Nothing is reported if either listener is invalid, because its default address then stands in
+/// for it, and a clash with that would be misleading.
 pub(super) fn check(
     listen: &ListenAddress,
     upstream: Option<&upstream::Settings>,

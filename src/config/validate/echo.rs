@@ -60,17 +60,18 @@ pub(super) fn check_when(
     report: &mut Report,
 ) {
     for (route, section) in routes.iter().zip(&file.routes) {
-        let mut affected = vec![route];
+        // These are the routes between which `route`'s `when` chooses.
+        let mut candidates = vec![route];
         for other in routes.iter().chain([defaults]) {
             // This holds if some request matches both routes, and `route` is tried first.
             if route.takes_requests_from(other) {
-                affected.push(other);
+                candidates.push(other);
             }
         }
 
         for condition in &section.selector.when.value {
             let field = &condition.value.field;
-            let echoing = affected.iter().find(|candidate| {
+            let echoing = candidates.iter().find(|candidate| {
                 echo_in_use(&candidate.policy).is_some_and(|echo| may_read(field, echo))
             });
             let Some(echoing) = echoing else {

@@ -33,8 +33,9 @@ pub(super) fn reads_field(source: &ScopeSource, field: &FieldSource) -> bool {
 /// Returns whether the fingerprint covers `field`, so that a retry in which it differs is rejected
 /// with `key-reused`.
 ///
-/// This does not consider `replay.echo`, whose value the fingerprint also leaves out. The module
-/// `echo` refuses the settings that could read that value.
+/// The fingerprint also leaves out the value that `replay.echo` copies from a retry into its
+/// replay. This function ignores that, because the module `echo` validates the settings that could
+/// read that value.
 pub(super) fn is_fingerprinted(field: &FieldSource, rules: &Rules) -> bool {
     use FieldSource::{Body, Form, Header, Json, Query, Xml};
 

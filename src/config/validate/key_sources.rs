@@ -144,7 +144,7 @@ fn check_only_one_setting(rules: &Rules, file: &ConfigFile, report: &mut Report)
 
 /// Checks one field of an idempotency key. It must not be a credential or an entry in `scope`,
 /// because a key is not secret and does not identify a caller. It gets a warning if it is inside an
-/// array that the fingerprint ignores.
+/// array that the fingerprint ignores. `span` is where its key source is written.
 fn check_field(field: &FieldSource, span: Option<&Span>, rules: &Rules, report: &mut Report) {
     let scope = &rules.scope.value;
     if let Some(entry) = scope.iter().find(|entry| reads_field(&entry.value, field)) {

@@ -38,6 +38,7 @@ pub(super) fn resolve(
             report.error(setting.span.clone(), message).hint(hint);
         }
 
+        // `probe.upstream` cannot be an https URL, and the API's HTTP version does not apply to it.
         let settings = upstream::Settings {
             targets: vec![target],
             http: HttpVersion::Http1,

@@ -90,7 +90,7 @@ pub(super) fn resolve(
 }
 
 /// Returns the CAs that the URL selects, or else those of `PGSSLROOTCERT`. Returns `None` if
-/// neither is set, or if `store.tls.ca` is set, which the caller loads with the rest of
+/// neither is set, or if `store.tls.ca` is set, which is loaded later with the rest of
 /// `[store.tls]`.
 ///
 /// # Errors
@@ -143,7 +143,9 @@ fn choose_mode(
         return Ok(url_mode);
     }
 
+    // An invalid value is an error even if `[store.tls]` overrides it.
     let variable_mode = mode_from_variable(env)?;
+
     // The variable may be meant for another program, so it cannot weaken `[store.tls]`.
     if store.tls.is_set() {
         return Ok(SslMode::VerifyFull);

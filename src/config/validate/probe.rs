@@ -5,14 +5,14 @@
 //! filled in from the retry. Without `probe.match`, the response's status is the answer. With it,
 //! the probe is a *search*: the operation must be found in the response's body.
 //!
-//! No status may be in both `executed` and `not_executed`. With `unknown = "probe"`, these checks
-//! follow:
+//! `probe.executed` and `probe.not_executed` list the statuses that give each answer. No status may
+//! be in both. With `unknown = "probe"`, these checks follow:
 //!
 //! 1. `probe.path` is set.
 //! 2. The settings of a search fit together (`search`).
 //! 3. Some status gives an answer, and `probe.status` is valid for a replay.
 //! 4. Unless the route is off, each placeholder can be used (`placeholders`), and the probe cannot
-//!    take an earlier operation for this one (`attempt`).
+//!    mistake an earlier operation with the same values for this one (`attempt`).
 
 mod attempt;
 mod placeholders;

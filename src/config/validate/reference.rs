@@ -144,6 +144,7 @@ fn credential_cause(field: &FieldSource, file: &ConfigFile) -> Option<&'static s
         }
     }
 
+    // A `scope` can also list query parameters.
     let is_in_scope = file
         .scope_sources()
         .any(|source| reads_field(&source.value, field));
@@ -177,23 +178,23 @@ fn is_listed_as_credential(header: &HeaderName, file: &ConfigFile) -> bool {
 /// segments, as in the JSON Pointer `/card/cvc` or the form field `card[cvc]`.
 pub(crate) fn is_credential_name(name: &str) -> bool {
     let last_segment = name.rsplit(['/', '[']).next().unwrap_or(name);
-    let last_word = lowercase_letters(last_segment);
-    if CREDENTIAL_NAMES.contains(&last_word.as_str()) {
+    let last_letters = lowercase_letters(last_segment);
+    if CREDENTIAL_NAMES.contains(&last_letters.as_str()) {
         return true;
     }
 
     // The remaining rules look at the letters of all segments together, so `/api/key` counts as
     // `apikey`. A final `value` is removed, so `/token/value` counts as `token`.
-    let letters = lowercase_letters(name);
-    let unwrapped = letters.trim_end_matches("value");
-    if unwrapped.contains("password") {
+    let all_letters = lowercase_letters(name);
+    let stem = all_letters.trim_end_matches("value");
+    if stem.contains("password") {
         return true;
     }
 
     let has_suffix = CREDENTIAL_SUFFIXES
         .iter()
-        .any(|suffix| unwrapped.ends_with(suffix));
-    has_suffix && !KEY_NAMES.contains(&last_word.as_str())
+        .any(|suffix| stem.ends_with(suffix));
+    has_suffix && !KEY_NAMES.contains(&last_letters.as_str())
 }
 
 /// Returns the ASCII letters of `text`, in lower case.

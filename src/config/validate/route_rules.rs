@@ -1,5 +1,5 @@
 //! Checks the rules of one route, or of `[defaults]`, for conflicts with each other and with the
-//! global sections, and resolves the keys that determine a request's caller.
+//! global sections, and resolves the settings that determine a request's caller.
 //!
 //! Each setting is a `Located`: a value and its *span*, which is where it is written. A setting
 //! that failed to parse has been reported and replaced by its default. `Report::is_invalid` detects

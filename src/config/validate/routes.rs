@@ -58,6 +58,7 @@ pub(super) fn resolve(file: &ConfigFile, report: &mut Report) -> Option<Vec<Rout
         let selector = &section.selector;
         let path = selector.path.as_ref().map(|path| &path.value);
         conditions::check_when(section, report);
+        // The headers that `when` reads are added to the fingerprint.
         let rules = conditions::rules_with_when_headers(section);
         let policy = resolve_policy(&rules, path, file, report);
 
@@ -89,15 +90,16 @@ pub(super) fn resolve(file: &ConfigFile, report: &mut Report) -> Option<Vec<Rout
         });
     }
 
-    if routes.len() < file.routes.len() {
+    let has_skipped_route = routes.len() < file.routes.len();
+    if has_skipped_route {
         return None;
     }
     Some(routes)
 }
 
 /// Returns the `reference` and `stamp` of `policy` that the route sets itself, and omits those that
-/// it inherits. The route's requests are expected to have its own fields, whereas those in
-/// `[defaults]` may be meant for other routes.
+/// it inherits. The route's report warns if its requests never have one of these fields. An
+/// inherited field causes no warning, because it may be meant for other routes.
 fn own_fields(rules: &Rules, defaults: &Rules, policy: &Policy) -> OwnFields {
     let mut fields = OwnFields::default();
 
@@ -153,8 +155,8 @@ fn resolve_policy(
         OrAuto::Auto if path.is_some() => ROUTE_MAX_EXECUTIONS,
         OrAuto::Auto => DEFAULTS_MAX_EXECUTIONS,
     };
-    // A record stores the request's path as one more reference, and has room for only
-    // `MAX_REFERENCES` of them.
+    // With `keep_path`, a record stores the request's path as one more reference. That is turned
+    // off if the configured references leave no room for it.
     let keep_path = rules.keep_path.value && rules.reference.value.len() < MAX_REFERENCES;
 
     let policy = Policy {

@@ -109,7 +109,7 @@ fn report_unused(key: &str, span: &Option<Span>, hint: &str, report: &mut Report
     report.error(span.clone(), message).hint(hint);
 }
 
-/// Makes the path of a database file or a Redis socket relative to `base_dir`.
+/// Resolves a relative path to a database file or a Redis socket against `base_dir`.
 fn resolve_relative_path(location: &mut Location, base_dir: &Path) {
     match location {
         Location::File(path) => *path = base_dir.join(&path),

@@ -115,8 +115,8 @@ fn check_trusted_proxies(file: &ConfigFile, settings: &Settings, report: &mut Re
 }
 
 fn check_unreachable_routes(file: &ConfigFile, settings: &Settings, report: &mut Report) {
-    // The two lists have the same routes in the same order, because `settings` is built only if no
-    // route was skipped.
+    // The two lists have the same routes in the same order, because `settings` is built only if
+    // every `[[route]]` section has become a route.
     for (route, section) in settings.routes.routes.iter().zip(&file.routes) {
         let hint = match settings.routes.reachability(route) {
             Reachability::Reachable => continue,

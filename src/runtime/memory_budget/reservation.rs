@@ -1,7 +1,14 @@
 //! One body's part of the memory budget, and how it grows.
 //!
-//! Growing can *shed* other transfers, which aborts them to free their memory. A shed upload frees
-//! its buffer at once. A shed response is freed only when its own task next runs.
+//! If the budget is full, a growing reservation *sheds* transfers that are waiting for their
+//! clients: it aborts them to free their memory. There are two kinds:
+//!
+//! - An *upload* is a request body that is still being received. Shedding frees its buffer at once.
+//! - An *unread response* is one that its client has not read yet. Shedding frees it only when its
+//!   own task next runs.
+//!
+//! A transfer is *stalled* if it has made no progress for two seconds. A *share* is the fraction of
+//! the budget's limit that one kind of body may use.
 
 use std::sync::{
     Arc,
@@ -20,10 +27,12 @@ use super::{
 #[derive(Debug)]
 #[must_use]
 pub struct Reservation {
+    /// The totals of the whole budget, and the transfers that it can shed.
     pub(super) counters: Arc<Counters>,
-    /// This reservation's part of `Counters::used`.
+    /// This reservation's part of `counters.used`, the total of all reservations.
     pub(super) bytes: u64,
-    /// This reservation's part of `Counters::large`.
+    /// This reservation's part of `counters.large`, the total of all request bodies over
+    /// [`LARGE_REQUEST_BYTES`]. That is a separate count, so `bytes` does not exclude these bytes.
     large_bytes: u64,
 }
 
@@ -45,16 +54,17 @@ impl Reservation {
         self.large_bytes > 0
     }
 
-    /// Grows the reservation until it covers `need`, and returns whether it could.
+    /// Grows the reservation to `need.total_bytes()`, and returns whether it could.
     ///
-    /// 1. A large request must first fit into the share of all large requests.
+    /// 1. A large request body must first fit into the share of all such bodies, which is half of
+    ///    the limit.
     /// 2. The missing bytes are reserved within the limit, with shedding if necessary.
-    /// 3. If that fails, a small body may exceed the limit by a certain amount.
+    /// 3. If that fails, a small body may exceed the limit, so that larger ones cannot block it.
     pub(crate) fn cover(&mut self, need: Need) -> bool {
         if let Need::Request { body_length, .. } = need
             && body_length as u64 > LARGE_REQUEST_BYTES
         {
-            let fits_share = self.join_large_requests(body_length as u64);
+            let fits_share = self.count_as_large_request(body_length as u64);
             if !fits_share {
                 return false;
             }
@@ -69,32 +79,38 @@ impl Reservation {
             return true;
         }
 
+        // Only a small body has a raised limit.
         match self.counters.shares().raised_limit(need) {
-            Some(raised_limit) => self.take_if_free(missing, raised_limit),
+            Some(raised_limit) => self.grow_within(missing, raised_limit),
             None => false,
         }
     }
 
     /// Reserves `additional` bytes within the limit, and sheds uploads until they fit.
     ///
-    /// If they still do not fit, it reserves nothing, sheds waiting responses, and returns `false`.
+    /// If they still do not fit, it reserves nothing, sheds unread responses, and returns `false`.
     /// Their memory is freed too late for this call, but makes room for the client's retry.
     #[must_use]
     pub fn grow_or_shed(&mut self, additional: usize) -> bool {
         let shares = self.counters.shares();
         loop {
-            let fits = self.take_if_free(additional, shares.limit);
+            let fits = self.grow_within(additional, shares.limit);
             if fits {
                 return true;
             }
+
+            // The upload that has waited longest is shed if it is stalled, or if all uploads
+            // together exceed their share.
             let has_shed = self.counters.uploads.shed_oldest(shares.active_uploads());
             if !has_shed {
                 break;
             }
         }
 
-        let needed_by_retry = self.bytes + additional as u64;
+        // Unread responses that exceed their share are shed first. Stalled ones then make room for
+        // the retry, which starts with an empty reservation and so needs the full size.
         self.counters.shed_excess_responses();
+        let needed_by_retry = self.bytes + additional as u64;
         self.counters.responses.shed_stalled(needed_by_retry);
         false
     }
@@ -108,9 +124,9 @@ impl Reservation {
         }
     }
 
-    /// Counts a body towards the share of large requests, and returns whether it fits. Sheds other
-    /// large uploads, stalled or not, if necessary.
-    fn join_large_requests(&mut self, body_length: u64) -> bool {
+    /// Raises `large_bytes` to `body_length`, and returns whether that fits into the share of large
+    /// requests. Sheds other large uploads, stalled or not, if necessary.
+    fn count_as_large_request(&mut self, body_length: u64) -> bool {
         let missing = body_length.saturating_sub(self.large_bytes);
         let share = self.counters.shares().large_requests();
         loop {
@@ -133,24 +149,26 @@ impl Reservation {
 
     /// Reserves `additional` bytes if the total stays within `limit`, and returns whether it did.
     /// Sheds nothing.
-    fn take_if_free(&mut self, additional: usize, limit: u64) -> bool {
+    fn grow_within(&mut self, additional: usize, limit: u64) -> bool {
         let additional = additional as u64;
         let fits = try_add(&self.counters.used, additional, limit);
         if fits {
             self.bytes += additional;
         }
 
+        // Once more than half of the budget is in use, duplicate requests that wait for an outcome
+        // are told to stop waiting, which frees their bodies.
         if self.counters.is_under_pressure() {
             self.counters.pressure.notify_waiters();
         }
         fits
     }
 
-    /// Ties the reservation to `bytes`. It is released when the last clone or slice of the result
+    /// Ties the reservation to `data`. It is released when the last clone or slice of the result
     /// is dropped.
     #[must_use]
-    pub fn attach_to(self, bytes: Bytes) -> Bytes {
-        with_guard(bytes, self)
+    pub fn attach_to(self, data: Bytes) -> Bytes {
+        with_guard(data, self)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Orders the responses that are waiting for their clients, so that the longest-waiting one is
 //! *shed* (aborted to free its memory) first. A response is *stalled* if its client has read
-//! nothing for [`STALLED_AFTER`].
+//! nothing for [`STALLED_AFTER`]. Its wait starts anew whenever the client reads part of it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,8 +41,8 @@ struct Queue {
 struct Entry {
     response: Box<dyn UnreadResponse>,
     bytes: u64,
-    /// The response's last progress when it was last checked. It is updated only when the entry is
-    /// about to be shed, so that sending data does not take the lock.
+    /// A copy of `response.last_progress()`, which may be out of date. Only [`Queue::oldest`]
+    /// updates it, so that sending data does not take the lock.
     known_progress: Instant,
 }
 
@@ -93,8 +93,8 @@ impl WaitingResponses {
 
     /// Removes the next response that [`Self::shed_above`] must shed.
     ///
-    /// Shedding can drop the response, which calls [`Self::remove`], so it must happen after the
-    /// lock is released.
+    /// The caller sheds it after the lock is released. Shedding can drop the response, which calls
+    /// [`Self::remove`] and would take the lock again.
     fn take_oldest_above(&self, allowance: u64) -> Option<Entry> {
         let mut queue = self.0.lock();
         let oldest = queue.oldest()?;

@@ -1,29 +1,17 @@
-//! How much of a memory budget each use may take. This file only calculates sizes.
+//! Calculates how much of a memory budget each kind of body may use.
 //!
-//! A body that does not fit within the limit is refused, except for these:
+//! The budget's *limit* is its size in bytes. The sizes that follow from it are of two kinds:
 //!
-//! | Body | May exceed the limit by | Because |
-//! |---|---|---|
-//! | Request up to 16 KiB | 1/16 of it | Larger bodies must not block it. |
-//! | Replay up to 64 KiB | 1/8 of it, at least 1 MiB | An admitted request needs its response. |
-//! | Upstream response up to 64 KiB | Any amount | Its request has executed. |
-//! | Response in a background write | Any amount | Its request has executed. |
+//! - A *share* is the part of the limit that one use may take, so that it leaves room for others.
+//!   For example, request bodies over 1 MiB may together hold half of the limit.
+//! - A *raised limit* lets a small body into a budget that is already full.
 //!
-//! Some uses also have a share of their own:
+//! Nothing is enforced here. The budget compares its usage with these sizes, and then refuses a
+//! body or *sheds* a transfer, which means that it aborts the transfer to free its memory.
 //!
-//! | Use | Share of the limit | Above the share |
-//! |---|---|---|
-//! | Request bodies over 1 MiB | 1/2 | Their uploads are shed, or the new one is refused. |
-//! | Uploads | 1/16 | A full budget sheds even those that are not stalled. |
-//! | Closing uploads | 1/16, at least 4 MiB | Uploads over 16 KiB are refused. |
-//! | Closing uploads | Three times that | All uploads are refused. |
-//! | Waiting responses | 3/4, or 1/4 if the limit is exceeded | They are shed. |
-//! | One waiting response | 1/2 | The rest does not count towards the share above. |
-//! | One request's overhead | 1/32 | The rest is not reserved. |
-//! | Everything | 1/2 | Duplicate requests stop waiting. |
-//!
-//! While waiting responses hold at most 12 MiB, [`responses`](super::responses) sheds only those
-//! that are stalled. [`uploads`](super::uploads) explains *closing* uploads.
+//! A *transfer* is an upload (a request body that is still arriving) or a waiting response (one
+//! that its client has yet to read). Its *overhead* is the memory that it uses besides its body,
+//! such as its task and connection buffers.
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
@@ -32,10 +20,10 @@ const MIB: u64 = 1 << 20;
 const SMALL_REQUEST_BYTES: u64 = 16 * KIB;
 /// A request body over this size is *large*.
 pub(crate) const LARGE_REQUEST_BYTES: u64 = MIB;
-/// Responses up to this size are buffered and replayed even when the budget is exhausted.
+/// The largest body of a *small* response, which is buffered and replayed even in a full budget.
 pub(crate) const SMALL_RESPONSE_BYTES: u64 = 64 * KIB;
 
-/// What memory is needed for, with sizes in bytes. The body's length decides which share applies.
+/// What memory is needed for, with sizes in bytes. The body's length decides whether it is small.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Need {
     /// A request body.
@@ -47,11 +35,10 @@ pub(crate) enum Need {
     /// The replay of a stored response.
     Replay {
         body_length: u64,
-        /// The memory that the replay takes, such as for decompression.
+        /// All memory that the replay takes, including any for decompression.
         total_bytes: usize,
     },
-    /// A response from the upstream. A small one always fits, because discarding it would leave the
-    /// client's retries with nothing to replay.
+    /// A response from the upstream.
     UpstreamResponse { body_length: usize },
 }
 
@@ -72,16 +59,19 @@ pub(super) struct Shares {
 }
 
 impl Shares {
-    /// Returns how far `need` may raise the budget's usage if shedding does not make room, or
-    /// `None` if it must stay within the limit.
+    /// Returns the limit that applies to `need` if shedding does not make room for it. Returns
+    /// `None` unless its body is small.
     pub(super) fn raised_limit(self, need: Need) -> Option<u64> {
         let excess = match need {
+            // Larger bodies that have filled the budget must not block small requests.
             Need::Request { body_length, .. } if is_small_request(body_length) => self.limit / 16,
             // This is more than small requests get, so that an admitted request has room for its
             // replay. The minimum lets a very small budget still replay its responses.
             Need::Replay { body_length, .. } if is_small_response(body_length) => {
                 (self.limit / 8).max(MIB)
             }
+            // This always fits. The request has executed, so discarding its response would leave
+            // the client's retries with nothing to replay.
             Need::UpstreamResponse { body_length } if is_small_response(body_length as u64) => {
                 u64::MAX
             }
@@ -93,21 +83,26 @@ impl Shares {
     }
 
     /// Returns what large request bodies may hold together, so that a few of them cannot block all
-    /// others.
+    /// others. Beyond this, a large upload is shed or the new body is refused.
     pub(super) fn large_requests(self) -> u64 {
         self.limit / 2
     }
 
-    /// Returns what uploads may hold together before those that are not stalled are shed. Below
-    /// this, other bodies are the cause of a shortage.
+    /// Returns what uploads may keep together when the budget is full. Beyond this, even uploads
+    /// that are making progress are shed. Within it, only stalled ones are, because most of the
+    /// memory is then held by other bodies.
     pub(super) fn active_uploads(self) -> u64 {
         self.limit / 16
     }
 
-    /// Returns what closing uploads may hold before an upload with `body_length` bytes so far is
-    /// refused. Small uploads are refused last.
+    /// Returns how much overhead *closing* uploads may hold together. An upload is closing from
+    /// when it is shed until its task next runs and frees the overhead.
+    ///
+    /// Beyond this, another upload that has received `body_length` bytes is refused instead of
+    /// waiting for more data. A small one gets a higher threshold, so that it is refused last.
     pub(super) fn closing_uploads(self, body_length: usize) -> u64 {
-        // The minimum lets one upload displace several from a small budget.
+        // To fit into a small budget, one upload may have to shed several others. The minimum keeps
+        // their overhead from getting that upload refused.
         let share = (self.limit / 16).max(4 * MIB);
         if is_small_request(body_length) {
             3 * share
@@ -117,30 +112,32 @@ impl Shares {
     }
 
     /// Returns what waiting responses may hold together while `used` bytes of the budget are in
-    /// use.
+    /// use. Beyond this, they are shed.
     pub(super) fn waiting_responses(self, used: u64) -> u64 {
         let quarter = self.limit / 4;
         if used > self.limit {
-            // Running requests need more than was left for them, and they cannot be shed.
+            // Running requests need more than the quarter that is normally left for them. They
+            // cannot be shed, so the responses must make room.
             quarter
         } else {
             self.limit - quarter
         }
     }
 
-    /// Returns the most that one response counts towards [`Self::waiting_responses`]. Otherwise one
-    /// that exceeds that share by itself would always be shed, and could never be delivered.
+    /// Returns the most that one response counts towards [`Self::waiting_responses`]. Without this
+    /// cap, a response larger than that whole share would always be shed, and never be delivered.
     pub(super) fn one_waiting_response(self) -> u64 {
         self.limit / 2
     }
 
-    /// Returns the most overhead to reserve for one request, so that a very small budget remains
-    /// usable.
+    /// Returns the most overhead to reserve for one transfer, so that overhead alone does not
+    /// exhaust a very small budget.
     pub(super) fn one_overhead(self) -> u64 {
         self.limit / 32
     }
 
     /// Returns the usage above which the budget is under [pressure](super::MemoryBudget::pressure).
+    /// A request that waits for another with the same key then gives up, which frees its body.
     pub(super) fn pressure_threshold(self) -> u64 {
         self.limit / 2
     }

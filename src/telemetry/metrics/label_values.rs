@@ -163,7 +163,7 @@ impl From<Option<StatusCode>> for CodeClass {
 pub enum UpstreamPhase {
     /// No connection could be established.
     Connect,
-    /// Connected, but no bytes were written.
+    /// Connected, but no bytes were written, or the upstream refused the HTTP/2 stream.
     Unsent,
     /// Only part of the request head was written. A request whose whole head was written fails in a
     /// later phase.
@@ -208,7 +208,7 @@ pub enum StoreErrorKind {
     NotSent,
     /// The store rejected the command.
     Refused,
-    /// The store has stopped accepting writes.
+    /// The store accepts no more writes until the process restarts.
     Frozen,
     /// The store is temporarily not accepting new idempotency keys.
     Suspended,

@@ -171,8 +171,9 @@ pub struct RouteMetrics {
     pub(crate) unknown: PerLabel<UnknownReasonKind, Counter>,
     /// Resolutions of unknown outcomes.
     pub(crate) resolved: PerLabel<ResolvedBy, Counter>,
-    /// Checks of the route's probe.
+    /// The verdicts of probes for operations that have just executed, which test the probe itself.
     pub(crate) probe_checks: PerLabel<ProbeVerdict, Counter>,
+    /// Further counts for the report on the route, such as the requests with and without a key.
     pub(crate) tally: RouteTally,
 }
 

@@ -1,4 +1,9 @@
 //! Per-route counts that only `oncegate report` shows. They are not exported as metrics.
+//!
+//! Some counts set apart *doubtful* responses, which have no error status but may still be a
+//! refusal: a redirect, for example to a login page, or a body that could not be tested against the
+//! route's `outcome` conditions. They are weak evidence that a setting is wrong, because anyone can
+//! cause them without valid credentials.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +11,8 @@ use oncegate_core::idempotency::new_key_retries::RecentKeys;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 
-/// The counts of one route. The first four fields are used only if it enforces idempotency.
+/// The counts of one route. Keys, references and stamps are counted only if it enforces
+/// idempotency.
 #[derive(Debug, Default)]
 pub(crate) struct RouteTally {
     /// Requests that had an idempotency key, even an invalid one.
@@ -15,13 +21,12 @@ pub(crate) struct RouteTally {
     pub(crate) without_key: Counter,
     /// Whether requests have had the fields that the route's `reference` setting names.
     pub(crate) references: MissingFields,
-    /// Whether requests could be given the route's `stamp`.
+    /// Whether oncegate could add a stamp to requests, in the field that `stamp` names.
     pub(crate) stamps: MissingFields,
     /// The *suspected duplicates*: requests that executed again with the same key and fingerprint,
-    /// under another credential. This counts those in which neither attempt got a redirect.
+    /// under another credential. This counts those in which neither response was doubtful.
     pub(crate) suspected_duplicates: Counter,
-    /// The suspected duplicates in which an attempt got a redirect. They are weaker evidence,
-    /// because a redirect can be a refusal that leads to a login page.
+    /// The suspected duplicates in which a response was doubtful.
     pub(crate) doubtful_duplicates: Counter,
     /// The recent requests from which `proxy::new_key_retries` notices a retry with a new key.
     pub(crate) recent_keys: Mutex<RecentKeys>,
@@ -41,20 +46,20 @@ enum Presence {
     Missing(Misses),
 }
 
-/// The successful requests that have lacked a field.
+/// The numbers of successful requests that have lacked a field.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Misses {
     pub(crate) total: u64,
-    /// How many of them the API certainly accepted. The others may be a stranger's.
+    /// The part of `total` whose response was not doubtful.
     pub(crate) accepted: u64,
 }
 
 impl Presence {
-    fn after_request(self, is_present: bool, may_be_refusal: bool) -> Self {
+    fn after_request(self, is_present: bool, is_doubtful: bool) -> Self {
         match self {
             Self::Missing(mut misses) if !is_present => {
                 misses.total += 1;
-                if !may_be_refusal {
+                if !is_doubtful {
                     misses.accepted += 1;
                 }
                 Self::Missing(misses)
@@ -65,23 +70,24 @@ impl Presence {
 }
 
 impl MissingFields {
-    /// Counts one request.
-    pub(crate) fn record(&self, field: &str, is_present: bool, may_be_refusal: bool) {
+    /// Counts one successful request. `is_present` says whether it had `field`, and `is_doubtful`
+    /// describes its response.
+    pub(crate) fn record(&self, field: &str, is_present: bool, is_doubtful: bool) {
         let mut fields = self.0.lock();
 
         // `entry` would allocate the name for every request.
         if let Some(presence) = fields.get_mut(field) {
-            *presence = presence.after_request(is_present, may_be_refusal);
+            *presence = presence.after_request(is_present, is_doubtful);
         } else {
             let initial = Presence::Missing(Misses::default());
-            let presence = initial.after_request(is_present, may_be_refusal);
+            let presence = initial.after_request(is_present, is_doubtful);
             fields.insert(field.to_owned(), presence);
         }
     }
 
-    /// Returns the requests so far if none of them had `field`. Returns `None` if one had it, or if
+    /// Returns how many requests have lacked `field`. Returns `None` if any request had it, or if
     /// there has been no request.
-    pub(crate) fn requests_if_never_present(&self, field: &str) -> Option<Misses> {
+    pub(crate) fn misses_if_never_present(&self, field: &str) -> Option<Misses> {
         match self.0.lock().get(field) {
             Some(Presence::Missing(misses)) => Some(*misses),
             Some(Presence::Seen) | None => None,

@@ -121,6 +121,7 @@ impl RequestSpan {
     }
 
     /// Ends the span after the response has been sent or the client has disconnected.
+    /// `response_info` is called only if the span is being recorded.
     pub fn end(&mut self, response_info: impl FnOnce() -> ResponseInfo) {
         let Some(mut inner) = self.0.take() else {
             return;
@@ -168,6 +169,7 @@ impl SpanParent {
         method: &Method,
         upstream: impl FnOnce() -> (String, Option<u16>),
     ) -> UpstreamSpan {
+        // Even an unsampled request needs this span, because it supplies `traceparent`.
         let Some(inner) = &self.0 else {
             return UpstreamSpan(None);
         };
@@ -240,6 +242,7 @@ impl UpstreamSpan {
         };
 
         if !inner.continues_trace && headers.contains_key(TRACESTATE) {
+            // `HeaderMap::remove` would change the order of the other headers.
             *headers = filter_headers(headers, |name| name != TRACESTATE);
         }
 

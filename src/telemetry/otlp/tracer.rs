@@ -174,6 +174,7 @@ impl Endpoint {
             });
         };
 
+        // The variable for traces holds the full URL, and the general one holds a base URL.
         let value = env_var(variable).unwrap_or_default();
         let url = if variable == TRACES_ENDPOINT_VAR {
             value
@@ -320,12 +321,15 @@ fn bounded_number(variable: &str, default: usize) -> usize {
 /// Builds the OpenTelemetry resource (the attributes that describe this service) from the
 /// environment. The service name and version default to oncegate's own.
 fn resource() -> Resource {
+    // Each builder reads the environment. A builder cannot be inspected, so one is built to see
+    // what it finds.
     let detected = Resource::builder().build();
     let mut builder = Resource::builder();
 
     // The specification gives OTEL_SERVICE_NAME precedence over OTEL_RESOURCE_ATTRIBUTES, but the
     // SDK does the reverse.
     let detected_name = detected.get(&Key::from_static_str("service.name"));
+    // Without a configured name, the SDK reports one that starts with `unknown_service`.
     let is_unnamed = detected_name.is_none_or(|name| name.as_str().starts_with("unknown_service"));
     if let Some(name) = env_var("OTEL_SERVICE_NAME") {
         builder = builder.with_service_name(name);

@@ -1,7 +1,8 @@
 //! Compares an operator's verdict with its record as it is now.
 //!
-//! A *verdict* says whether one *attempt* (one claim of a key) was executed. The record may have
-//! changed since the operator exported it. The first row that matches gives the result:
+//! Each *row* of the operator's file can have a *verdict*, which says whether one *attempt* (one
+//! claim of a key) was executed. The record may have changed since the operator exported it. The
+//! first matching line of this table gives the result:
 //!
 //! | The record is now | Verdict "executed" | Verdict "not executed" |
 //! |---|---|---|
@@ -144,8 +145,8 @@ fn holds_attempt(record: &RecordDetails, attempt: Attempt) -> bool {
     current == attempt || (is_resolved && current.is_same_request(attempt))
 }
 
-/// Returns whether `request` attaches a response, and an operator has resolved `record` with
-/// another one.
+/// Returns whether `request`, the admin API call that applies a verdict, gives a response to
+/// replay, and an operator has already resolved `record` with another one.
 fn has_other_response(record: &RecordDetails, request: &ResolveRequest) -> bool {
     if request.status.is_none() || !record.resolved_by_operator {
         return false;

@@ -1,4 +1,6 @@
 //! Splits a verdict file in CSV into rows, as any spreadsheet may have saved it.
+//!
+//! A *verdict file* is an export of records in which an operator has noted which were executed.
 
 use serde_json::{Map, Value, json};
 
@@ -163,6 +165,6 @@ fn read_cells(columns: &[Option<&str>], record: &csv::ByteRecord) -> Result<Fiel
         object.insert(name.to_owned(), json!(text));
     }
 
-    // Going through JSON lets both formats share the `Deserialize` implementation of `Fields`.
+    // Going through JSON reuses the `Deserialize` implementation that reads a JSON verdict file.
     serde_json::from_value(Value::Object(object)).map_err(|error| error.to_string())
 }

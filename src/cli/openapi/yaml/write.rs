@@ -95,6 +95,7 @@ fn format_string(text: &str) -> String {
     let has_syntax = text.contains(": ")
         || text.contains(" #")
         || text.ends_with(|last: char| last == ':' || last.is_whitespace());
+    // An ambiguous text, such as `on` or `1.0`, might not be read back as a string without quotes.
     if !has_syntax && !is_ambiguous(text) && !text.contains(needs_escape) {
         return text.to_owned();
     }

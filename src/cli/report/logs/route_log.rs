@@ -1,7 +1,14 @@
 //! Turns what the logs have shown about one route into the report on that route.
 //!
-//! A *stored success* is a request with a key whose 2xx or 3xx response was stored. A route without
-//! one is *unverified*, unless it has a problem.
+//! The report rates a route with the first of these that applies:
+//!
+//! - *Problem*: the logs show one, such as a suspected duplicate or an ignored key.
+//! - *Observed*: shadow mode has logged a *stored success*, which is a request with a key whose 2xx
+//!   or 3xx response was stored.
+//! - *Unverified*: nothing shows that the route works.
+//!
+//! The successes of an enforcing route are not counted from logs, so only a warning makes such a
+//! route appear here.
 
 use oncegate_core::idempotency::{policy::Mode, shadow::ShadowStats};
 
@@ -10,19 +17,22 @@ use crate::report::{Examples, Finding, IGNORED_KEYS_FOR_PROBLEM, RouteReport, Sh
 /// What the logs have shown about one route in one mode.
 #[derive(Default)]
 pub(super) struct RouteLog {
+    /// The counts of shadow mode's predictions, or `None` if the logs have no prediction.
     pub(super) shadow: Option<ShadowStats>,
-    /// Whether a request in shadow mode has had a stored 2xx or 3xx.
+    /// Whether shadow mode has logged a stored success.
     pub(super) has_success: bool,
-    /// The number of warnings about suspected duplicates.
+    /// The number of warnings that a retry seems to have executed again under another credential.
     pub(super) suspected_duplicates: u64,
-    /// The number of warnings about ignored keys, and the headers that they have named.
+    /// The warnings that clients send their key in a header that the route ignores. This holds
+    /// their number, and a few of the header names.
     pub(super) ignored_key_warnings: Examples,
 }
 
 impl RouteLog {
+    /// Returns the report on the route. `mode_name` is its mode as the logs spell it.
     pub(super) fn into_report(self, name: String, mode_name: String) -> RouteReport {
         let mode = self.mode_for_rating();
-        let shown = self.shown();
+        let evidence = self.evidence_of_success();
 
         let mut report = RouteReport {
             name,
@@ -41,28 +51,29 @@ impl RouteLog {
             report.add_shadow(stats);
         }
 
-        // The number of requests without a key is unknown, because they are not logged unless the
-        // route requires a key.
+        // `add_shadow` has filled in the request counts. The logs cannot supply the one for
+        // requests without a key, because those are logged only if the route requires a key.
         if let Some(counts) = &mut report.requests {
             counts.without_key = None;
         }
 
-        report.conclude(mode, shown);
+        // This sets the rating, so it must follow the addition of all problems.
+        report.conclude(mode, evidence);
         report
     }
 
-    /// Returns the mode in which the route is rated as observed, unverified or a problem.
+    /// Returns the mode that the rating assumes, which is inferred from the kinds of log line.
     fn mode_for_rating(&self) -> Mode {
         match self.shadow {
             Some(_) => Mode::Shadow,
-            // Without predictions, the route is in the logs only because of a warning. That makes
-            // it a problem in either mode, so the choice does not matter.
+            // The route has only warnings. Its rating is then "problem" in both shadow and enforce
+            // mode, so either will do.
             None => Mode::Enforce,
         }
     }
 
     /// Returns whether the logs show a stored success on this route, or else the likely causes.
-    fn shown(&self) -> Shown {
+    fn evidence_of_success(&self) -> Shown {
         if self.has_success {
             return Shown::Success;
         }

@@ -3,6 +3,10 @@
 //!
 //! For example, a probe that matches only the amount and the customer would find last week's
 //! payment of the same amount, and report the attempt as executed.
+//!
+//! A probe is a *search* if it sets `probe.match` (the field `conditions`). Its answer then comes
+//! from the response body, and otherwise from the status. Both `probe.match` and `probe.path` can
+//! contain *placeholders*, such as `{key}`, which are filled with the attempt's values.
 
 use oncegate_core::idempotency::{
     FieldSource,
@@ -26,7 +30,7 @@ pub(super) fn check(
     if identifies_attempt(probe, probe_path, key_sources) {
         return;
     }
-    // A setting that identifies the attempt may have been invalid, which has been reported.
+    // An earlier error may be about the very setting that was meant to identify the attempt.
     if report.has_errors() {
         return;
     }
@@ -88,9 +92,8 @@ fn identifies_attempt(
 
 /// Returns the placeholders on which the probe's answer certainly depends.
 ///
-/// A search gets its answer by comparing members of the body, so these are the placeholders in
-/// `probe.match`. Otherwise they are those of the path. The query never counts, because the
-/// upstream may ignore a filter.
+/// For a search, these are the placeholders in `probe.match`. Otherwise they are those of the path.
+/// The query never counts, because the upstream may ignore a filter.
 fn compared_placeholders<'p>(probe: &'p Probe, probe_path: &'p ProbePath) -> Vec<&'p Placeholder> {
     if !probe.is_search() {
         return probe_path.placeholders_before_query().collect();

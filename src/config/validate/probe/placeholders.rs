@@ -1,19 +1,30 @@
-//! Checks that each placeholder of a probe can be filled in, and that it has the same value in a
-//! retry as in the request that the upstream received. Otherwise the probe would look for another
-//! operation.
+//! Checks the placeholders of a probe, such as `{key}` in `probe.path = "/orders/{key}"`.
+//!
+//! A probe fills them in from a retry and its record. Each must have a value then, and it must be
+//! the value that the upstream saw in the original request. Otherwise the probe would look for
+//! another operation.
+//!
+//! Three settings can contain placeholders:
+//!
+//! - `probe.path` is what the probe requests.
+//! - `probe.match` makes the probe a *search*, which looks for the operation in a JSON list.
+//! - `probe.fetch` is requested afterwards, so only it can use a value that the search found.
 //!
 //! A placeholder gets the error of the first row that applies:
 //!
 //! | Placeholder | Refused if |
 //! |---|---|
 //! | `{key}`, or a key header | `key.forward = false` withholds the header from the upstream. |
-//! | `{key}`, `{record_id}`, `{stamp}`, `{since}` | The route's path has such a parameter. |
+//! | `{key}`, `{record_id}`, `{stamp}`, `{since}` | A path parameter has the same name. |
 //! | `{key}`, `{record_id}` | The route's only key source is `request-hash`. |
 //! | `{stamp}` | The route has no `stamp`. |
-//! | `{key}` | A key source combines several fields. |
+//! | `{key}` | A key source combines several fields, so the upstream never sees the key. |
 //! | A path parameter, such as `{id}` | The route's path has no such parameter. |
-//! | A value that a search found, `{result:…}` | It is not in `probe.fetch`. |
+//! | A value that a search found, `{result:…}` | It is used outside `probe.fetch`. |
 //! | A field of the request, such as `{json:/id}` | A retry could change it. |
+//!
+//! `{since}` is a time shortly before the operation's first attempt. A `request-hash` key is a hash
+//! of the request, so it cannot tell two identical operations apart.
 
 use oncegate_core::{
     idempotency::{
@@ -33,8 +44,9 @@ use crate::config::{
     value::{Located, Span},
 };
 
-/// Checks the placeholders in `probe.match`, `probe.path` and `probe.fetch`. `route_path` is `None`
-/// for `[defaults]`.
+/// Checks the placeholders in `probe.match`, `probe.path` and `probe.fetch`.
+///
+/// `rules` are the settings of a route or of `[defaults]`, which has no `route_path`.
 pub(super) fn check(
     rules: &Rules,
     route_path: Option<&PathTemplate>,
@@ -49,6 +61,7 @@ pub(super) fn check(
     };
     let probe = &rules.probe;
 
+    // `conditions` is the setting `probe.match`.
     for condition in probe.conditions.values() {
         checker.check(&condition.value, Place::Match, &condition.span, report);
     }
@@ -60,7 +73,7 @@ pub(super) fn check(
     }
 }
 
-/// The setting of `probe` that contains a template.
+/// The setting that contains a template: `probe.match`, `probe.path` or `probe.fetch`.
 #[derive(Clone, Copy, PartialEq)]
 enum Place {
     Match,
@@ -105,7 +118,7 @@ impl PlaceholderChecker<'_> {
     ) -> Option<PlaceholderProblem> {
         use Placeholder::{Field, Key, Parameter, RecordId, Since, Stamp};
 
-        if self.is_withheld(placeholder) {
+        if self.is_withheld_from_upstream(placeholder) {
             return Some(PlaceholderProblem {
                 description: "never reaches the upstream, because `key.forward` is false",
                 hint: "every probe would miss; use `{stamp}` or `{record_id}`",
@@ -154,7 +167,7 @@ impl PlaceholderChecker<'_> {
 
     /// Returns whether `placeholder` may read a key header that `key.forward = false` removes from
     /// the upstream request.
-    fn is_withheld(&self, placeholder: &Placeholder) -> bool {
+    fn is_withheld_from_upstream(&self, placeholder: &Placeholder) -> bool {
         if self.rules.key.forward.value {
             return false;
         }
@@ -183,6 +196,7 @@ impl PlaceholderChecker<'_> {
     }
 
     /// Returns whether a retry can have another value in `field`, and still be accepted as a retry.
+    /// That is so unless the field is part of the key or of the fingerprint.
     fn may_differ_in_retry(&self, field: &FieldSource) -> bool {
         // A field of the only key source cannot differ, because that would be another key.
         if let Some(source) = only_source(self.key_sources)

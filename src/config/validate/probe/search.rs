@@ -2,10 +2,10 @@
 //!
 //! | Setting | Meaning |
 //! |---|---|
-//! | `match` (the field `conditions`) | The members that identify the operation's result. |
-//! | `results` | The array of results. |
-//! | `total` | The number of results on all pages. |
-//! | `timestamp` | The time of a result. |
+//! | `match` (the field `conditions`) | The JSON members that identify the operation's result. |
+//! | `results` | Where the body has the array of results. |
+//! | `total` | Where the response has the number of results on all pages. |
+//! | `timestamp` | Where a result has its time. |
 //! | `fetch` | A second path, whose response is replayed instead of the result. |
 //!
 //! A probe without `match` is not a search: the response's status is its answer.
@@ -69,8 +69,8 @@ fn refuse_search_settings(probe: &Probe, probe_path: &ProbePath, report: &mut Re
     }
 
     // An API may ignore a filter in the query and still answer 200, so its status proves nothing. A
-    // lookup service is exempt, because it is written for this probe. The module `attempt`
-    // still requires that the part before the `?` identifies the operation.
+    // lookup service is exempt, because it is written for this probe. `probe.upstream` names such
+    // a service.
     let asks_api = probe.upstream.value.is_none();
     let (cause, span) = if probe.results.value.is_some() {
         ("`probe.results`", &probe.results.span)

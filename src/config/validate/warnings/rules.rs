@@ -161,6 +161,7 @@ fn check_settle(rules: &Rules, base: &Rules, settings: &Settings, report: &mut R
 fn check_probe_statuses(rules: &Rules, base: &Rules, report: &mut Report) {
     let probe = &rules.probe;
 
+    // A *search* is a probe with `match`, whose answer is in the body and not in the status.
     if probe.is_search() && !probe.not_executed.value.is_empty() {
         let overrides = [probe
             .not_executed
@@ -227,6 +228,7 @@ fn check_body_limits(rules: &Rules, settings: &Settings, report: &mut Report) {
         );
         let hint = "a larger body can never be buffered; raise `limits.body_memory` or lower the \
                     body limit";
+        // An inherited limit has the span of `[defaults]`, and the report removes such duplicates.
         report.warning(limit.span.clone(), message).hint(hint);
     }
 }

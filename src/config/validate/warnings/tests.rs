@@ -81,7 +81,7 @@ fn warns_about_unencrypted_remote_redis() {
     let warnings = warnings_for(&store(local_url, "wait_replicas = 1"));
     assert!(!warnings.contains(&expected), "{warnings:?}");
 
-    // These are 32 bytes in base64.
+    // A key has 32 bytes, which are 43 characters in base64.
     let key = "A".repeat(43);
     let keys = format!("encryption_key = '{key}'\nhash_key = '{key}'");
     assert_no_warnings(&store("redis://redis", &keys));
@@ -191,7 +191,7 @@ fn warns_once_at_each_setting_that_gives_up_a_part_of_the_guarantee() {
         let inherited = format!("[defaults]\n{setting}\n{ROUTE}");
         let own = format!("{ROUTE}{setting}");
 
-        // The second column is the line of the setting, with which the warning starts.
+        // The warning starts with the number of the line that has the setting.
         for (file, line) in [(inherited, "6:"), (own, "8:")] {
             let warning = only_warning(&file);
             assert!(warning.starts_with(line), "{file}: {warning}");

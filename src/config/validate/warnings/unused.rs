@@ -1,5 +1,5 @@
-//! Warnings about a table of a route or of `[defaults]` that is set, but that no other setting
-//! enables.
+//! Warnings about a `forward_auth` or `probe` table that has no effect, because `scope` or
+//! `unknown` does not enable it.
 
 use oncegate_core::idempotency::policy::ScopeSource;
 
@@ -7,8 +7,8 @@ use crate::config::{file::ConfigFile, report::Report, route_section::Rules, type
 
 /// Warns about each `forward_auth.request` and `probe.path` that no route uses.
 ///
-/// A value is used if the section that sets it uses it, or if a route that inherits it does. In
-/// both cases, that section's setting has the same span.
+/// A value in `[defaults]` may be used only by a route that inherits it. An inherited value keeps
+/// its span, its position in the file, so equal spans identify the sections that share a value.
 pub(super) fn check(file: &ConfigFile, report: &mut Report) {
     for request in file.all_rules().map(|rules| &rules.forward_auth.request) {
         let is_used = file.all_rules().any(|rules| {
