@@ -138,6 +138,7 @@ fn running_and_paused_instances_stop(source: &Backend) {
     wait_for_mark(&running);
     expect_unavailable(&running, "new");
     expect_unavailable(&running, "small");
+    running.wait_not_ready();
     assert!(running.admin_get("/readyz").text().contains("store: moved"));
 
     // Neither an operator, a reload nor a start changes the marked store.

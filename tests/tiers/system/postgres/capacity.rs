@@ -132,8 +132,11 @@ fn full_disk_stops_new_keys_until_a_large_record_fits() {
     let stored = (0..20)
         .take_while(|key| send(*key).idempotency_status() == "executed")
         .count();
-    assert!(is_full(&proxy));
     // Claims are small, and would still fit.
+    expect_unavailable(&proxy, &upstream, "new");
+    // `/readyz` may still give the answer that it cached at startup.
+    proxy.wait_not_ready();
+    assert!(is_full(&proxy));
     proxy.wait_log_text("PostgreSQL has run out of disk space; free some");
     proxy.wait_until("two test writes have failed", || {
         expect_unavailable(&proxy, &upstream, "new");

@@ -95,6 +95,8 @@ fn expect_full_until_memory_is_freed(
     let proxy = config.start();
     redis.command(&["CONFIG", "SET", "maxmemory", "1"]);
     proxy.wait_log_text("out of memory: raise maxmemory");
+    proxy.wait_not_ready();
+
     let polls = || {
         Scrape::fetch(&proxy)
             .get("oncegate_store_operation_seconds_count{op=\"health\",backend=\"redis\"}")
