@@ -3,7 +3,8 @@
 //! Besides its records, a partition has two Redis keys ([`LossKeys`]):
 //!
 //! - `epoch` lists the current *epoch* and then some earlier ones. An epoch is a random ID that is
-//!   replaced after each loss of data. The list is empty in a new store.
+//!   replaced after each loss of data. The list is empty in a new store. The epoch that this
+//!   instance adopted last is the *known* epoch.
 //! - `quarantine` exists during a *quarantine*, the period after a loss in which new claims are
 //!   refused.
 //!
@@ -26,7 +27,13 @@
 //!
 //! The monitor *polls* each primary every second, and reads the current epoch of its partitions.
 //! Unless a partition [is unchanged](PartitionState::is_unchanged), the poll then reads both keys,
-//! and follows [`PartitionState::next_step`] until it can adopt an epoch.
+//! and follows [`PartitionState::next_step`] until it can adopt an epoch. A poll that completes all
+//! its checks has *verified* the partition, but only for claims on the connection that it used.
+//!
+//! # Migrations
+//!
+//! A partition is *migrating* while its cluster slot is moved to another node. It is *split* if an
+//! interrupted migration may have left some of its keys on a node that requests do not reach.
 
 use std::time::Duration;
 
@@ -37,29 +44,6 @@ use super::{
     epoch::{Epoch, EpochList, EpochReply, LossKeys},
     quarantine::{Quarantine, StoredQuarantine},
 };
-
-/// What this instance knows about one partition.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct PartitionState {
-    /// The *known* epoch: the one that this instance read last.
-    pub epoch: Option<Epoch>,
-    /// The connection on which a poll last *verified* the partition, by completing all its checks.
-    pub verified_on: Option<ConnectionId>,
-    /// The latest quarantine, which may be over.
-    pub quarantine: Option<Quarantine>,
-    /// A loss that is not yet stored in Redis for other instances.
-    pub(crate) unreported_loss: Option<LossCause>,
-    /// What this instance last wrote to its counter, if it has one in this partition. The counter
-    /// is a number in Redis that the instance keeps raising, so a lower value reveals a rollback.
-    pub counter: Option<WrittenCounter>,
-    /// Whether the partition's primary has too little free memory for new claims.
-    pub is_full: bool,
-    /// Whether the partition's cluster slot is being moved to another node, or is split.
-    pub is_migrating: bool,
-    /// Whether an interrupted migration may have left some of the partition's keys on a node that
-    /// requests do not reach.
-    pub is_split: bool,
-}
 
 /// Why a partition accepts no claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,18 +80,6 @@ pub enum ClaimVerdict {
     Indeterminate,
 }
 
-/// What a poll does after it has read a partition's [`LossKeys`].
-#[must_use]
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NextStep {
-    /// [Adopt](PartitionState::adopt) this epoch, because every loss has been reported.
-    Adopt(Epoch),
-    /// Store a quarantine and then a new epoch, and read the keys again.
-    ReportLoss(LossCause),
-    /// Store the first epoch of a new store, and read the keys again.
-    StartFirstEpoch,
-}
-
 impl Preconditions {
     /// Judges a claim by the `epoch` that it read after it was written.
     pub fn check(self, epoch: EpochReply) -> ClaimVerdict {
@@ -121,6 +93,40 @@ impl Preconditions {
             EpochReply::Redirected | EpochReply::Unreadable => ClaimVerdict::Indeterminate,
         }
     }
+}
+
+/// What a poll does after it has read a partition's [`LossKeys`].
+#[must_use]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NextStep {
+    /// [Adopt](PartitionState::adopt) this epoch, because every loss has been reported.
+    Adopt(Epoch),
+    /// Store a quarantine and then a new epoch, and read the keys again.
+    ReportLoss(LossCause),
+    /// Store the first epoch of a new store, and read the keys again.
+    StartFirstEpoch,
+}
+
+/// What this instance knows about one partition.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PartitionState {
+    /// The known epoch, or `None` until a poll has adopted one.
+    pub epoch: Option<Epoch>,
+    /// The connection on which a poll last verified the partition.
+    pub verified_on: Option<ConnectionId>,
+    /// The latest quarantine, which may be over.
+    pub quarantine: Option<Quarantine>,
+    /// A loss that is not yet stored in Redis for other instances.
+    pub(crate) unreported_loss: Option<LossCause>,
+    /// What this instance last wrote to its counter, if it has one in this partition. The counter
+    /// is a number in Redis that the instance keeps raising, so a lower value reveals a rollback.
+    pub counter: Option<WrittenCounter>,
+    /// Whether the partition's primary has too little free memory for new claims.
+    pub is_full: bool,
+    /// Whether the partition is migrating or split.
+    pub is_migrating: bool,
+    /// Whether the partition is split.
+    pub is_split: bool,
 }
 
 impl PartitionState {
@@ -156,6 +162,15 @@ impl PartitionState {
             .filter(|quarantine| quarantine.is_active(now))
     }
 
+    /// Starts a quarantine, or gives the running one this `cause`. Its end never moves earlier.
+    fn extend_quarantine(&mut self, cause: LossCause, until: Duration) {
+        let until = match self.quarantine {
+            Some(previous) => previous.until.max(until),
+            None => until,
+        };
+        self.quarantine = Some(Quarantine { until, cause });
+    }
+
     /// Starts a quarantine of the given `length`, and has the next poll report the loss.
     pub fn record_loss(&mut self, cause: LossCause, length: Duration, now: Duration) {
         self.extend_quarantine(cause, now + length);
@@ -164,8 +179,9 @@ impl PartitionState {
 
     /// Starts a quarantine of the given `length` after a claim was [unsafe](ClaimVerdict::Unsafe).
     ///
-    /// Unlike `record_loss`, this does not ask for a report, because the epoch may have been
-    /// replaced by another instance's report. The next poll decides that from the [`LossKeys`].
+    /// Unlike `record_loss`, this does not ask for a report. The claim may have read another epoch
+    /// because another instance has reported the loss already. The next poll reads the
+    /// [`LossKeys`], and reports the loss only if they show no report.
     pub fn record_unsafe_claim(&mut self, cause: LossCause, length: Duration, now: Duration) {
         // A poll may already have found a more specific cause.
         let cause = match self.active_quarantine(now) {
@@ -212,10 +228,11 @@ impl PartitionState {
             && self.unreported_loss.is_none()
     }
 
-    /// Compares `stored`, the counter's value in Redis, with what this instance last wrote to it.
+    /// Returns `stored`, the value of this instance's counter in Redis, if it is the value that
+    /// this instance last wrote, and that write was in the known epoch.
     ///
-    /// Returns the value and its epoch if the two are equal and the write was in the known epoch.
-    /// After `None`, the poll must check the partition as if it had changed.
+    /// `None` means that a rollback is not ruled out. The poll must then read the [`LossKeys`],
+    /// even if the partition [is unchanged](Self::is_unchanged).
     #[must_use]
     pub fn unchanged_counter(&self, stored: Option<u64>) -> Option<CounterReading> {
         let written = self.counter?;
@@ -265,7 +282,7 @@ impl PartitionState {
     ) {
         // Another instance may have written the key first, so `stored` may be its list. If the lost
         // epoch is A, then `[B, A]` is a report, whoever wrote it. `[B]` is not, because its writer
-        // may have taken the emptied store for a new one.
+        // may have taken the emptied store for a new one. Without a lost epoch, any list will do.
         let is_listed = lost_epoch.is_none_or(|epoch| stored.contains(epoch));
 
         // If a loss with another cause was detected in the meantime, it needs its own report.
@@ -274,15 +291,6 @@ impl PartitionState {
         if is_listed && is_same_loss {
             self.unreported_loss = None;
         }
-    }
-
-    /// Starts a quarantine, or gives the running one this `cause`. Its end never moves earlier.
-    fn extend_quarantine(&mut self, cause: LossCause, until: Duration) {
-        let until = match self.quarantine {
-            Some(previous) => previous.until.max(until),
-            None => until,
-        };
-        self.quarantine = Some(Quarantine { until, cause });
     }
 }
 

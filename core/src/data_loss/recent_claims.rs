@@ -27,13 +27,13 @@ use crate::idempotency::RecordId;
 /// so this is large enough that each of the 64 partitions is likely to have one.
 const MAX_CLAIMS: usize = 512;
 
-/// The newest claims of this instance that Redis has acknowledged.
-#[derive(Debug, Default)]
-pub struct RecentClaims {
-    /// The claims, oldest first.
-    claims: VecDeque<RecentClaim>,
+/// Returns for how long a record certainly exists. Half the retention leaves a margin for delayed
+/// replies and for drift of the Redis clock.
+fn certain_lifetime(retention: Duration) -> Duration {
+    retention / 2
 }
 
+/// A claim whose record is expected to exist.
 #[derive(Debug)]
 struct RecentClaim {
     id: RecordId,
@@ -44,8 +44,16 @@ struct RecentClaim {
     /// Until this time, Redis must have either the record or evidence of its
     /// [deletion](super::deletion). Afterwards both may have expired, so the claim is not checked.
     exists_until: Duration,
-    /// Whether [`RecentClaims::complete`] has moved `exists_until` to an earlier time.
+    /// Whether `exists_until` was moved to an earlier time, because the record was to be completed
+    /// with a shorter retention than its claim had.
     is_shortened: bool,
+}
+
+/// The newest claims of this instance that Redis has acknowledged.
+#[derive(Debug, Default)]
+pub struct RecentClaims {
+    /// The claims, oldest first.
+    claims: VecDeque<RecentClaim>,
 }
 
 impl RecentClaims {
@@ -108,6 +116,18 @@ impl RecentClaims {
         self.claims.retain(|claim| !predicate(&claim.id));
     }
 
+    /// Returns the claims that still have to be checked on `connection`, newest first.
+    fn unverified_claims(
+        &self,
+        connection: ConnectionId,
+        now: Duration,
+    ) -> impl Iterator<Item = &RecentClaim> {
+        self.claims
+            .iter()
+            .rev()
+            .filter(move |claim| claim.verified_on != connection && now < claim.exists_until)
+    }
+
     /// Returns the records that must exist but have not been verified on `connection`, newest
     /// first.
     pub fn unverified(&self, connection: ConnectionId, now: Duration) -> Vec<RecordId> {
@@ -142,28 +162,12 @@ impl RecentClaims {
             return false;
         };
 
-        // A purge deletes only completed records, so `explains` needs the time of the completion.
-        // All that is known here is that it cannot have preceded the claim.
+        // A purge deletes only completed records, so it can explain the missing record only if it
+        // came after the completion. The time of the completion is not known here, so any purge
+        // since the claim counts.
         let claim_age = now.saturating_sub(claim.acknowledged_at);
         !deletion.explains(Completed::Within(claim_age))
     }
-
-    fn unverified_claims(
-        &self,
-        connection: ConnectionId,
-        now: Duration,
-    ) -> impl Iterator<Item = &RecentClaim> {
-        self.claims
-            .iter()
-            .rev()
-            .filter(move |claim| claim.verified_on != connection && now < claim.exists_until)
-    }
-}
-
-/// Returns for how long a record certainly exists. Half the retention leaves a margin for delayed
-/// replies and for drift of the Redis clock.
-fn certain_lifetime(retention: Duration) -> Duration {
-    retention / 2
 }
 
 #[cfg(test)]

@@ -36,6 +36,165 @@ pub(super) const MAX_VALUE_BYTES: usize = 1 << 20;
 
 const UTF8_BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";
 
+/// The reason a value cannot be read. The messages never include data from the HTTP message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+pub enum ExtractError {
+    /// The value, or a member or element that contains it, appears more than once.
+    #[error("it appears more than once")]
+    Ambiguous,
+    /// The value is not valid UTF-8, is a JSON value other than a string, an integer or `null`, or
+    /// has XML children.
+    #[error("it is not a UTF-8 string or an integer")]
+    NotText,
+    /// The body or its `Content-Type` has a syntax error.
+    #[error("the body or its Content-Type is malformed")]
+    Malformed,
+    /// An XML body has an internal subset, as in `<!DOCTYPE a [...]>`. The definitions in the
+    /// brackets could change the value.
+    #[error("the XML body has a DOCTYPE with an internal subset")]
+    InternalSubset,
+    /// The value is an XML attribute, and the body has a `DOCTYPE`. A parser that loads the DTD
+    /// could see another value.
+    #[error("the DTD of the XML body could supply or change the attribute")]
+    DependsOnDtd,
+    /// A JSON body has an array where the pointer needs an object, as with `/op` in `[{"op": 1}]`.
+    /// [`FieldSource::extract`] reports such a value as absent. Only `routes::when`, which selects
+    /// a route by the value, treats it as an error.
+    #[error("the body has an array in place of an object")]
+    MemberOfArray,
+    /// The value depends on a header that `Connection` lists, and that the upstream would therefore
+    /// not receive. That is the value's own header or, for a value in the body, `Content-Type` or
+    /// `Content-Encoding`. Only `routes::when` returns this error.
+    #[error("the Connection header would remove a header that it depends on")]
+    HopByHop,
+    /// The body has a content coding or an unsupported charset.
+    #[error("the body is compressed or uses an unsupported charset")]
+    Encoded,
+    /// Neither the `Content-Type` nor the content matches the source, as with a form for a `json:`
+    /// source.
+    #[error("the body has a different format")]
+    OtherFormat,
+    /// The value is too long, or the body cannot be searched in bounded memory.
+    #[error("it is too long, or the body is too large or too deeply nested")]
+    TooLarge,
+}
+
+/// Returns the only item. Several items are ambiguous, because applications may use the first, the
+/// last or all of them.
+fn at_most_one<T>(mut items: impl Iterator<Item = T>) -> Result<Option<T>, ExtractError> {
+    let Some(first) = items.next() else {
+        return Ok(None);
+    };
+    match items.next() {
+        Some(_) => Err(ExtractError::Ambiguous),
+        None => Ok(Some(first)),
+    }
+}
+
+/// Fails if `value` is too long to be copied.
+fn check_length(value: &[u8]) -> Result<(), ExtractError> {
+    if value.len() > MAX_VALUE_BYTES {
+        return Err(ExtractError::TooLarge);
+    }
+    Ok(())
+}
+
+/// Copies `value` into a string. Fails if it is too long or is not UTF-8.
+fn to_text(value: &[u8]) -> Result<String, ExtractError> {
+    check_length(value)?;
+    String::from_utf8(value.to_vec()).map_err(|_| ExtractError::NotText)
+}
+
+/// Returns the result of a parser that was given one source. A parser returns one result for each
+/// source, so the list is never empty, and `Malformed` only avoids a panic.
+fn only_result<T>(results: Vec<Result<T, ExtractError>>) -> Result<T, ExtractError> {
+    let first = results.into_iter().next();
+    first.unwrap_or(Err(ExtractError::Malformed))
+}
+
+/// The parts of a request or response that can contain a value.
+#[derive(Clone, Copy)]
+pub struct Message<'a> {
+    /// The headers.
+    pub headers: &'a HeaderMap,
+    /// The query as sent, without the `?`. Empty for a response.
+    pub query: &'a str,
+    /// The complete body, without transfer coding.
+    pub body: &'a [u8],
+}
+
+impl<'a> Message<'a> {
+    /// Returns the view of a request.
+    pub fn request(head: &RequestHead<'a>, body: &'a [u8]) -> Self {
+        Self {
+            headers: head.headers,
+            query: head.query(),
+            body,
+        }
+    }
+
+    /// Returns the body together with its parsed `Content-Type`.
+    ///
+    /// # Errors
+    /// Fails if the body is compressed, or if its `Content-Type` is malformed.
+    pub(super) fn typed_body(&self) -> Result<Body<'a>, ExtractError> {
+        if has_content_encoding(self.headers) {
+            return Err(ExtractError::Encoded);
+        }
+
+        // The first piece is the media type, and the others are its parameters.
+        let content_type = self.content_type()?;
+        let mut pieces = split_unquoted(content_type, b';').ok_or(ExtractError::Malformed)?;
+        if pieces.is_empty() {
+            return Err(ExtractError::Malformed);
+        }
+        let media_type = pieces.remove(0);
+
+        let after_mark = self.body.strip_prefix(UTF8_BYTE_ORDER_MARK);
+        Ok(Body {
+            content: after_mark.unwrap_or(self.body),
+            has_byte_order_mark: after_mark.is_some(),
+            media_type: media_type.to_ascii_lowercase(),
+            parameters: pieces,
+        })
+    }
+
+    /// Returns the value of `Content-Type`, which is empty if the header is absent.
+    fn content_type(&self) -> Result<&'a [u8], ExtractError> {
+        let values = self.headers.get_all(header::CONTENT_TYPE);
+        match at_most_one(values.iter()) {
+            Ok(Some(value)) => Ok(value.as_bytes()),
+            Ok(None) => Ok(b""),
+            // `Content-Type` is repeated. The error `Ambiguous` is reserved for a repetition of the
+            // wanted value.
+            Err(_) => Err(ExtractError::Malformed),
+        }
+    }
+
+    /// Searches the body for one value with `find`, which returns `None` if that is absent. An
+    /// empty body yields `None` without a search.
+    ///
+    /// # Errors
+    /// Fails if [`typed_body`](Self::typed_body) or `find` does. Also fails if `find` returns
+    /// `None` for a body whose charset could hide the value.
+    pub(super) fn read_body<T>(
+        &self,
+        find: impl FnOnce(&Body<'_>) -> Result<Option<T>, ExtractError>,
+    ) -> Result<Option<T>, ExtractError> {
+        if self.body.is_empty() {
+            return Ok(None);
+        }
+
+        let body = self.typed_body()?;
+        let value = find(&body)?;
+        if value.is_none() {
+            // In a charset such as UTF-16 or EBCDIC, the name may be present as other bytes.
+            body.check_charset()?;
+        }
+        Ok(value)
+    }
+}
+
 /// The location of a value in a message. `FromStr` and `Display` use the configuration syntax.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, derive_more::Display)]
 pub enum FieldSource {
@@ -178,165 +337,6 @@ fn parse_field_name(name: &str) -> Result<String, ParseSourceError> {
         return Err(ParseSourceError::FieldName);
     }
     Ok(name.to_owned())
-}
-
-/// The reason a value cannot be read. The messages never include data from the HTTP message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
-pub enum ExtractError {
-    /// The value, or a member or element that contains it, appears more than once.
-    #[error("it appears more than once")]
-    Ambiguous,
-    /// The value is not valid UTF-8, is a JSON value other than a string, an integer or `null`, or
-    /// has XML children.
-    #[error("it is not a UTF-8 string or an integer")]
-    NotText,
-    /// The body or its `Content-Type` has a syntax error.
-    #[error("the body or its Content-Type is malformed")]
-    Malformed,
-    /// An XML body has an internal subset, as in `<!DOCTYPE a [...]>`. The definitions in the
-    /// brackets could change the value.
-    #[error("the XML body has a DOCTYPE with an internal subset")]
-    InternalSubset,
-    /// The value is an XML attribute, and the body has a `DOCTYPE`. A parser that loads the DTD
-    /// could see another value.
-    #[error("the DTD of the XML body could supply or change the attribute")]
-    DependsOnDtd,
-    /// A JSON body has an array where the pointer needs an object, as with `/op` in `[{"op": 1}]`.
-    /// [`FieldSource::extract`] reports such a value as absent. Only `routes::when`, which selects
-    /// a route by the value, treats it as an error.
-    #[error("the body has an array in place of an object")]
-    MemberOfArray,
-    /// The value depends on a header that `Connection` lists, and that the upstream would therefore
-    /// not receive. That is the value's own header or, for a value in the body, `Content-Type` or
-    /// `Content-Encoding`. Only `routes::when` returns this error.
-    #[error("the Connection header would remove a header that it depends on")]
-    HopByHop,
-    /// The body has a content coding or an unsupported charset.
-    #[error("the body is compressed or uses an unsupported charset")]
-    Encoded,
-    /// Neither the `Content-Type` nor the content matches the source, as with a form for a `json:`
-    /// source.
-    #[error("the body has a different format")]
-    OtherFormat,
-    /// The value is too long, or the body cannot be searched in bounded memory.
-    #[error("it is too long, or the body is too large or too deeply nested")]
-    TooLarge,
-}
-
-/// The parts of a request or response that can contain a value.
-#[derive(Clone, Copy)]
-pub struct Message<'a> {
-    /// The headers.
-    pub headers: &'a HeaderMap,
-    /// The query as sent, without the `?`. Empty for a response.
-    pub query: &'a str,
-    /// The complete body, without transfer coding.
-    pub body: &'a [u8],
-}
-
-impl<'a> Message<'a> {
-    /// Returns the view of a request.
-    pub fn request(head: &RequestHead<'a>, body: &'a [u8]) -> Self {
-        Self {
-            headers: head.headers,
-            query: head.query(),
-            body,
-        }
-    }
-
-    /// Returns the body together with its parsed `Content-Type`.
-    ///
-    /// # Errors
-    /// Fails if the body is compressed, or if its `Content-Type` is malformed.
-    pub(super) fn typed_body(&self) -> Result<Body<'a>, ExtractError> {
-        if has_content_encoding(self.headers) {
-            return Err(ExtractError::Encoded);
-        }
-
-        // The first piece is the media type, and the others are its parameters.
-        let content_type = self.content_type()?;
-        let mut pieces = split_unquoted(content_type, b';').ok_or(ExtractError::Malformed)?;
-        if pieces.is_empty() {
-            return Err(ExtractError::Malformed);
-        }
-        let media_type = pieces.remove(0);
-
-        let after_mark = self.body.strip_prefix(UTF8_BYTE_ORDER_MARK);
-        Ok(Body {
-            content: after_mark.unwrap_or(self.body),
-            has_byte_order_mark: after_mark.is_some(),
-            media_type: media_type.to_ascii_lowercase(),
-            parameters: pieces,
-        })
-    }
-
-    /// Searches the body for one value with `find`, which returns `None` if that is absent. An
-    /// empty body yields `None` without a search.
-    ///
-    /// # Errors
-    /// Fails if [`typed_body`](Self::typed_body) or `find` does. Also fails if `find` returns
-    /// `None` for a body whose charset could hide the value.
-    pub(super) fn read_body<T>(
-        &self,
-        find: impl FnOnce(&Body<'_>) -> Result<Option<T>, ExtractError>,
-    ) -> Result<Option<T>, ExtractError> {
-        if self.body.is_empty() {
-            return Ok(None);
-        }
-
-        let body = self.typed_body()?;
-        let value = find(&body)?;
-        if value.is_none() {
-            // In a charset such as UTF-16 or EBCDIC, the name may be present as other bytes.
-            body.check_charset()?;
-        }
-        Ok(value)
-    }
-
-    /// Returns the value of `Content-Type`, which is empty if the header is absent.
-    fn content_type(&self) -> Result<&'a [u8], ExtractError> {
-        let values = self.headers.get_all(header::CONTENT_TYPE);
-        match at_most_one(values.iter()) {
-            Ok(Some(value)) => Ok(value.as_bytes()),
-            Ok(None) => Ok(b""),
-            // `Content-Type` is repeated. The error `Ambiguous` is reserved for a repetition of the
-            // wanted value.
-            Err(_) => Err(ExtractError::Malformed),
-        }
-    }
-}
-
-/// Returns the only item. Several items are ambiguous, because applications may use the first, the
-/// last or all of them.
-fn at_most_one<T>(mut items: impl Iterator<Item = T>) -> Result<Option<T>, ExtractError> {
-    let Some(first) = items.next() else {
-        return Ok(None);
-    };
-    match items.next() {
-        Some(_) => Err(ExtractError::Ambiguous),
-        None => Ok(Some(first)),
-    }
-}
-
-/// Fails if `value` is too long to be copied.
-fn check_length(value: &[u8]) -> Result<(), ExtractError> {
-    if value.len() > MAX_VALUE_BYTES {
-        return Err(ExtractError::TooLarge);
-    }
-    Ok(())
-}
-
-/// Copies `value` into a string. Fails if it is too long or is not UTF-8.
-fn to_text(value: &[u8]) -> Result<String, ExtractError> {
-    check_length(value)?;
-    String::from_utf8(value.to_vec()).map_err(|_| ExtractError::NotText)
-}
-
-/// Returns the result of a parser that was given one source. A parser returns one result for each
-/// source, so the list is never empty, and `Malformed` only avoids a panic.
-fn only_result<T>(results: Vec<Result<T, ExtractError>>) -> Result<T, ExtractError> {
-    let first = results.into_iter().next();
-    first.unwrap_or(Err(ExtractError::Malformed))
 }
 
 #[cfg(test)]

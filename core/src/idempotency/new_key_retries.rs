@@ -11,9 +11,10 @@
 //! - A later request with the same caller and fingerprint may have succeeded. This is the *retry*.
 //! - The first key has not been sent again. A key that is sent again is *repeated*.
 //!
-//! The report shows cases as a note, or as a problem if enough of them are *certain*. A case is
-//! certain only if the upstream accepted the credentials of both requests, so that someone without
-//! valid credentials cannot make the report show a problem.
+//! The report shows cases as a note, or as a problem if enough of them are *certain*. Someone
+//! without valid credentials must not be able to cause a problem. A case is therefore certain only
+//! if the upstream accepted the credentials of both requests: the retry definitely succeeded, and
+//! the first request had the same credentials or definitely succeeded too.
 //!
 //! The retry with the new key often ends before the first request, and the first key can be
 //! repeated at any time. [`RecentKeys`] therefore keeps the evidence, and counts the cases only
@@ -83,7 +84,51 @@ impl KeyedRequest {
     }
 }
 
-/// What a request has achieved at the upstream, whether or not its client learned of it.
+/// Whether a response was tested against all conditions in `outcome.release_if` and
+/// `outcome.unknown_if`, which recognize a failure that is reported inside a 200.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OutcomeCheck {
+    /// Every condition was tested, or the route has none.
+    Complete,
+    /// Some conditions depend on the response body, which was not read.
+    BodyNotRead,
+}
+
+impl OutcomeCheck {
+    /// Returns how far a response can be tested if its body is not available.
+    pub fn without_body(policy: &Policy) -> Self {
+        if policy.outcome_reads_body() {
+            Self::BodyNotRead
+        } else {
+            Self::Complete
+        }
+    }
+}
+
+/// Whether the upstream accepted a request to which it did not answer with an error. The variants
+/// are ordered from the weaker to the stronger.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Acceptance {
+    /// The response may be a refusal: a redirect, for example to a login page, or a body that could
+    /// not be tested against the route's conditions.
+    Doubtful,
+    /// Nothing suggests that the upstream refused the request.
+    Presumed,
+}
+
+impl Acceptance {
+    /// Judges a response by its `status`, which is not an error, and by how far it was tested.
+    pub fn of(status: StatusCode, check: OutcomeCheck) -> Self {
+        if status.is_redirection() || check == OutcomeCheck::BodyNotRead {
+            Self::Doubtful
+        } else {
+            Self::Presumed
+        }
+    }
+}
+
+/// How a request's execution has ended, whether or not its client learned of it. The variants are
+/// in order of how likely it is that the request succeeded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Ending {
     /// The request was not executed, or the upstream answered with an error.
@@ -118,49 +163,6 @@ impl Ending {
     }
 }
 
-/// Whether a response was tested against all conditions in `outcome.release_if` and
-/// `outcome.unknown_if`, which recognize a failure that is reported inside a 200.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OutcomeCheck {
-    /// Every condition was tested, or the route has none.
-    Complete,
-    /// Some conditions depend on the response body, which was not read.
-    BodyNotRead,
-}
-
-impl OutcomeCheck {
-    /// Returns how far a response can be tested if its body is not available.
-    pub fn without_body(policy: &Policy) -> Self {
-        if policy.outcome_reads_body() {
-            Self::BodyNotRead
-        } else {
-            Self::Complete
-        }
-    }
-}
-
-/// Whether the upstream accepted a request to which it did not answer with an error. The variants
-/// are ordered from the weaker to the stronger.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Acceptance {
-    /// The response may be a refusal: a redirect, for example to a login page, or a body that could
-    /// not be tested against the route's conditions.
-    Doubtful,
-    /// Nothing suggests that the upstream refused the request.
-    Presumed,
-}
-
-impl Acceptance {
-    /// Judges a response by its `status`, and by how far it was tested.
-    pub fn of(status: StatusCode, check: OutcomeCheck) -> Self {
-        if status.is_redirection() || check == OutcomeCheck::BodyNotRead {
-            Self::Doubtful
-        } else {
-            Self::Presumed
-        }
-    }
-}
-
 /// A request's [`Ending`], and whether its client missed it. Both are known once the execution and
 /// the client are done.
 #[derive(Clone, Copy, Debug, Default)]
@@ -169,55 +171,6 @@ pub struct Conclusion {
     pub ending: Ending,
     /// Whether the client may have received the upstream's response. If not, it missed the result.
     pub is_delivered: bool,
-}
-
-/// The cases of one route.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Cases {
-    /// The number of cases.
-    pub total: u64,
-    /// The number of certain cases: the retry definitely succeeded, and the first request had the
-    /// same credentials or succeeded too.
-    certain: u64,
-    /// Whether any key has been repeated, which shows that some client retries correctly.
-    pub has_repeated_key: bool,
-}
-
-impl Cases {
-    /// Returns whether the cases are a problem, and not only a note. They stay a note once some
-    /// client of the route has been seen to retry correctly.
-    pub fn is_problem(self) -> bool {
-        self.certain >= PROBLEM_CASES && !self.has_repeated_key
-    }
-
-    /// Counts `entry` if it is a case.
-    fn add(&mut self, entry: &Entry) {
-        let (Progress::Missed { ending, .. }, Some(retry)) = (entry.progress, entry.retry) else {
-            return;
-        };
-
-        // Only a definite success shows that the upstream accepted a request's credentials. Having
-        // the same caller is not enough, because anyone can name a caller in an unverified token.
-        let is_certain = match retry {
-            Retry::PossibleSuccess => false,
-            Retry::OtherCredentials => ending == Ending::Success,
-            Retry::SameCredentials => true,
-        };
-
-        self.total += 1;
-        if is_certain {
-            self.certain += 1;
-        }
-    }
-}
-
-/// A request that is running, or whose result its client has missed.
-#[derive(Debug)]
-struct Entry {
-    request: KeyedRequest,
-    progress: Progress,
-    /// The strongest evidence of a retry with a new key so far.
-    retry: Option<Retry>,
 }
 
 /// What has become of the request of an [`Entry`].
@@ -243,6 +196,15 @@ enum Retry {
     OtherCredentials,
     /// The later request succeeded with the same credentials.
     SameCredentials,
+}
+
+/// A request that is running, or whose result its client has missed.
+#[derive(Debug)]
+struct Entry {
+    request: KeyedRequest,
+    progress: Progress,
+    /// The strongest evidence of a retry with a new key so far.
+    retry: Option<Retry>,
 }
 
 impl Entry {
@@ -278,13 +240,53 @@ impl Entry {
     }
 }
 
+/// The cases of one route.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Cases {
+    /// The number of cases.
+    pub total: u64,
+    /// How many of them are certain.
+    certain: u64,
+    /// Whether any key has been repeated, which shows that some client retries correctly.
+    pub has_repeated_key: bool,
+}
+
+impl Cases {
+    /// Returns whether the cases are a problem, and not only a note. They stay a note once some
+    /// client of the route has been seen to retry correctly.
+    pub fn is_problem(self) -> bool {
+        self.certain >= PROBLEM_CASES && !self.has_repeated_key
+    }
+
+    /// Counts `entry` if it is a case.
+    fn add(&mut self, entry: &Entry) {
+        let (Progress::Missed { ending, .. }, Some(retry)) = (entry.progress, entry.retry) else {
+            return;
+        };
+
+        // `ending` is that of the first request. If the retry had other credentials, only the first
+        // request's own success shows that its credentials were valid. Having the same caller is
+        // not enough, because anyone can name a caller in an unverified token.
+        let is_certain = match retry {
+            Retry::PossibleSuccess => false,
+            Retry::OtherCredentials => ending == Ending::Success,
+            Retry::SameCredentials => true,
+        };
+
+        self.total += 1;
+        if is_certain {
+            self.certain += 1;
+        }
+    }
+}
+
 /// One route's running requests and missed results.
 #[derive(Debug, Default)]
 pub struct RecentKeys {
     /// The entries are in order of arrival, with one for each record. An entry is removed when its
     /// result is delivered, so the list is usually short.
     entries: Vec<Entry>,
-    /// The cases whose entries were removed from a full list.
+    /// The cases whose entries were removed from a full list. Only the two counts are used.
     evicted: Cases,
     /// Whether any key has been repeated.
     has_repeated_key: bool,

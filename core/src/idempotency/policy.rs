@@ -1,7 +1,13 @@
 //! The idempotency settings of a route, after defaults and inheritance have been applied.
 //!
-//! [`Policy`] holds all of them. `docs/reference/configuration.md` describes each setting for
+//! [`Policy`], at the end of this file, holds all of them. The types of its fields come first: the
+//! mode, then who the caller is ([`ScopeRules`]), what a retry must repeat ([`FingerprintRules`]),
+//! and how a retry is answered. `docs/reference/configuration.md` describes each setting for
 //! operators.
+//!
+//! Two mechanisms keep callers apart. The values that `scope` lists are part of the record ID by
+//! default, so two callers that send the same key get separate records. The caller tag in a record
+//! also covers other headers ([`CallerHeaders`]), and a retry with another tag is rejected.
 
 pub mod condition;
 mod key_rules;
@@ -21,85 +27,6 @@ pub use self::{
     upstream_status::{ParseStatusError, Preset, StatusClass, StatusClasses, StatusPattern},
 };
 use super::message::{FieldSource, JsonPointer, ParseSourceError};
-
-/// The idempotency settings of one route.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Policy {
-    /// Whether the route is enforced, observed or unprotected.
-    pub mode: Mode,
-    /// The methods that are protected.
-    pub methods: Vec<Method>,
-    /// Where to find the key and how to validate it.
-    pub key: KeyRules,
-    /// How to identify the caller.
-    pub scope: ScopeRules,
-    /// Which parts of a request must match in a retry.
-    pub fingerprint: FingerprintRules,
-    /// How to handle a retry while the first request is executing.
-    pub in_flight: InFlight,
-    /// How long a claim stays valid without renewal.
-    pub lease: Duration,
-    /// How long a record is stored after its last write.
-    pub retention: Duration,
-    /// How to handle a retry when the outcome is unknown.
-    pub unknown: OnUnknown,
-    /// The field in which a [stamp](super::identity::stamp) is added to forwarded requests.
-    pub stamp: Option<FieldSource>,
-    /// The parts of a request that are stored to identify its record.
-    pub reference: Vec<ReferenceSource>,
-    /// Whether the request's path is stored as one more reference, until the record is completed.
-    /// A record has room for only a few references, so this is false, whatever the configuration
-    /// says, if `reference` uses them all.
-    pub keep_path: bool,
-    /// Which response statuses store the response, release the key or leave the outcome unknown.
-    pub outcome: StatusClasses,
-    /// Conditions under which a response releases the key, although `outcome` would store it.
-    pub release_if: Vec<Condition>,
-    /// Conditions under which a response leaves the outcome unknown, although `outcome` would store
-    /// it.
-    pub unknown_if: Vec<Condition>,
-    /// The status for a key that is reused with another fingerprint: 422 or 409.
-    pub mismatch_status: StatusCode,
-    /// The largest protected request body, in bytes.
-    pub max_request_body: u64,
-    /// The largest response body that is stored for replay, in bytes.
-    pub max_response_body: u64,
-    /// Header filtering and authorization for replays.
-    pub replay: ReplayRules,
-    /// How long a client waits for the response head, and then for each chunk of a body that is
-    /// being buffered.
-    pub response_timeout: Duration,
-    /// The maximum number of concurrent executions, or 0 for no limit.
-    pub max_executions: usize,
-    /// How to handle requests while the store is unavailable.
-    pub store_down: OnStoreDown,
-}
-
-impl Policy {
-    /// Returns whether `method` is one of the protected methods, ignoring case.
-    ///
-    /// Methods are case-sensitive (RFC 9110 §9.1), but some servers treat `post` as `POST`, which
-    /// must not bypass protection.
-    pub(crate) fn has_method(&self, method: &Method) -> bool {
-        self.methods
-            .iter()
-            .any(|listed| listed.as_str().eq_ignore_ascii_case(method.as_str()))
-    }
-
-    /// Returns whether `release_if` or `unknown_if` needs the body of a response.
-    pub fn outcome_reads_body(&self) -> bool {
-        let mut conditions = self.release_if.iter().chain(&self.unknown_if);
-        conditions.any(|condition| condition.field.reads_body())
-    }
-
-    /// Returns the probe settings, if `unknown = "probe"`.
-    pub fn probe(&self) -> Option<&ProbePlan> {
-        match &self.unknown {
-            OnUnknown::Probe(plan) => Some(plan),
-            OnUnknown::Hold | OnUnknown::Retry => None,
-        }
-    }
-}
 
 /// Whether a route is protected.
 #[derive(
@@ -129,96 +56,6 @@ impl Mode {
     pub fn as_str(self) -> &'static str {
         self.into()
     }
-}
-
-/// How a route identifies callers.
-///
-/// Two mechanisms keep callers apart. The values of `sources` are part of the record ID by default,
-/// so two callers that send the same key get separate records. The caller tag in a record also
-/// covers other headers ([`CallerHeaders`]), and a retry with another tag is rejected.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ScopeRules {
-    /// The credentials listed in `scope`. Those present in a request together identify its caller.
-    /// If the list is empty, all requests count as one caller.
-    pub sources: Vec<ScopeSource>,
-    /// How to handle a request that has none of the credentials listed in `scope`.
-    pub anonymous: Anonymous,
-    /// `key.uniqueness`: whether the caller is part of the record ID.
-    pub uniqueness: Uniqueness,
-    /// The `forward_auth` settings. They are present if and only if `sources` contains
-    /// [`ScopeSource::ForwardAuth`].
-    pub forward_auth: Option<ForwardAuth>,
-    /// Which headers the caller tag covers. This never affects record IDs.
-    pub caller_headers: CallerHeaders,
-}
-
-impl ScopeRules {
-    /// Returns whether `scope` has a `jwt:` entry, which requires a verified JWT.
-    pub fn requires_jwt(&self) -> bool {
-        self.sources
-            .iter()
-            .any(|source| matches!(source, ScopeSource::Jwt(_)))
-    }
-
-    /// Returns the names of the query parameters listed in `scope`.
-    pub fn query_names(&self) -> impl Iterator<Item = &str> {
-        self.sources
-            .iter()
-            .filter(|source| matches!(source, ScopeSource::Query(_)))
-            .map(ScopeSource::name)
-    }
-}
-
-/// The set of requests within which an idempotency key is unique.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
-#[strum(serialize_all = "kebab-case")]
-pub enum Uniqueness {
-    /// The same key from two callers names two records.
-    #[default]
-    Caller,
-    /// The key alone names the record. Any caller but the first gets 409 `caller-changed`.
-    Global,
-}
-
-impl fmt::Display for Uniqueness {
-    /// Uses the configuration syntax. The ID settings store these names, so they must never change.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = match self {
-            Self::Caller => "caller",
-            Self::Global => "global",
-        };
-        f.pad(name)
-    }
-}
-
-/// How to ask the upstream who the caller is.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ForwardAuth {
-    /// The request to send with the caller's credentials.
-    pub request: AuthorizeRequest,
-    /// The header or JSON member of a 2xx response that contains the caller's ID.
-    pub identity: FieldSource,
-    /// The credential headers that the upstream checks, besides `Authorization` and `Cookie`.
-    pub headers: Vec<HeaderName>,
-    /// How long an ID is reused for an identical request. Zero disables the cache.
-    pub cache_ttl: Duration,
-}
-
-/// Adjusts which headers the caller tag covers, and which therefore must not differ in a retry.
-///
-/// By default, the tag covers each header whose name suggests a tenant or credential, such as
-/// `X-Tenant-Id`, even if `scope` does not list it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct CallerHeaders {
-    /// Headers that are covered whatever their name. This list takes precedence over `exclude`.
-    pub include: Vec<HeaderName>,
-    /// Headers that are left out despite their name. Besides those in `caller_headers.exclude`,
-    /// these are the headers that are already part of the fingerprint or carry the idempotency key.
-    pub exclude: Vec<HeaderName>,
-    /// Whether cookies are covered if the key source is `request-hash`, which uses the fingerprint
-    /// as the key. Two users who send the same request then have the same key, and cookies may be
-    /// all that tells them apart.
-    pub compares_cookies: bool,
 }
 
 /// An entry of the `scope` setting: a part of a request that identifies the caller.
@@ -309,25 +146,101 @@ pub enum Anonymous {
     Share,
 }
 
-/// The configurable parts of the request fingerprint.
+/// The set of requests within which an idempotency key is unique.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
+#[strum(serialize_all = "kebab-case")]
+pub enum Uniqueness {
+    /// The same key from two callers names two records.
+    #[default]
+    Caller,
+    /// The key alone names the record. Any caller but the first gets 409 `caller-changed`.
+    Global,
+}
+
+impl fmt::Display for Uniqueness {
+    /// Uses the configuration syntax. The ID settings store these names, so they must never change.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = match self {
+            Self::Caller => "caller",
+            Self::Global => "global",
+        };
+        f.pad(name)
+    }
+}
+
+/// A bodiless request, such as `GET /me`, that checks a caller's credentials. A 2xx response
+/// accepts them.
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{method} {target}")]
+pub struct AuthorizeRequest {
+    /// `GET` or `HEAD`.
+    pub method: Method,
+    /// Path and query.
+    pub target: PathAndQuery,
+}
+
+/// How to ask the upstream who the caller is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FingerprintRules {
-    /// How the body is normalized before hashing.
-    pub body: BodyFormat,
-    /// Parts of the body to exclude: JSON Pointers for `Json`, paths for `Xml`, field names for
-    /// `Form`.
-    pub ignore: Vec<String>,
-    /// Additional headers to include.
+pub struct ForwardAuth {
+    /// The request to send with the caller's credentials.
+    pub request: AuthorizeRequest,
+    /// The header or JSON member of a 2xx response that contains the caller's ID.
+    pub identity: FieldSource,
+    /// The credential headers that the upstream checks, besides `Authorization` and `Cookie`.
     pub headers: Vec<HeaderName>,
-    /// Whether [`BodyFormat::Auto`] normalizes JSON, which it does only up to 64 KiB.
-    ///
-    /// A retry that is formatted differently can cross that limit and get another fingerprint.
-    /// Usually it is then rejected. With the key source `request-hash`, the fingerprint is the key,
-    /// so the retry would execute again. This is therefore false on a route with that source.
-    pub detects_json: bool,
-    /// `replay.echo`: a JSON field, such as the `id` of JSON-RPC, that changes in each attempt. The
-    /// fingerprint omits its value, and a replay gets the value that the retry sent.
-    pub echo: Option<JsonPointer>,
+    /// How long an ID is reused for an identical request. Zero disables the cache.
+    pub cache_ttl: Duration,
+}
+
+/// Adjusts which headers the caller tag covers, and which therefore must not differ in a retry.
+///
+/// By default, the tag covers each header whose name suggests a tenant or credential, such as
+/// `X-Tenant-Id`, even if `scope` does not list it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CallerHeaders {
+    /// Headers that are covered whatever their name. This list takes precedence over `exclude`.
+    pub include: Vec<HeaderName>,
+    /// Headers that are left out despite their name. Besides those in `caller_headers.exclude`,
+    /// these are the headers that are already part of the fingerprint or carry the idempotency key.
+    pub exclude: Vec<HeaderName>,
+    /// Whether cookies are covered if the key source is `request-hash`, which uses the fingerprint
+    /// as the key. Two users who send the same request then have the same key, and cookies may be
+    /// all that tells them apart.
+    pub compares_cookies: bool,
+}
+
+/// How a route identifies callers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ScopeRules {
+    /// The credentials listed in `scope`. Those present in a request together identify its caller.
+    /// If the list is empty, all requests count as one caller.
+    pub sources: Vec<ScopeSource>,
+    /// How to handle a request that has none of the credentials listed in `scope`.
+    pub anonymous: Anonymous,
+    /// `key.uniqueness`: whether the caller is part of the record ID.
+    pub uniqueness: Uniqueness,
+    /// The `forward_auth` settings. They are present if and only if `sources` contains
+    /// [`ScopeSource::ForwardAuth`].
+    pub forward_auth: Option<ForwardAuth>,
+    /// Which headers the caller tag covers. This never affects record IDs.
+    pub caller_headers: CallerHeaders,
+}
+
+impl ScopeRules {
+    /// Returns whether `scope` has a `jwt:` entry, which requires a verified JWT.
+    pub fn requires_jwt(&self) -> bool {
+        self.sources
+            .iter()
+            .any(|source| matches!(source, ScopeSource::Jwt(_)))
+    }
+
+    /// Returns the names of the query parameters listed in `scope`.
+    pub fn query_names(&self) -> impl Iterator<Item = &str> {
+        self.sources
+            .iter()
+            .filter(|source| matches!(source, ScopeSource::Query(_)))
+            .map(ScopeSource::name)
+    }
 }
 
 /// How a body is compared.
@@ -375,6 +288,27 @@ impl fmt::Display for BodyFormat {
         };
         f.pad(name)
     }
+}
+
+/// The configurable parts of the request fingerprint.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FingerprintRules {
+    /// How the body is normalized before hashing.
+    pub body: BodyFormat,
+    /// Parts of the body to exclude: JSON Pointers for `Json`, paths for `Xml`, field names for
+    /// `Form`.
+    pub ignore: Vec<String>,
+    /// Additional headers to include.
+    pub headers: Vec<HeaderName>,
+    /// Whether [`BodyFormat::Auto`] normalizes JSON, which it does only up to 64 KiB.
+    ///
+    /// A retry that is formatted differently can cross that limit and get another fingerprint.
+    /// Usually it is then rejected. With the key source `request-hash`, the fingerprint is the key,
+    /// so the retry would execute again. This is therefore false on a route with that source.
+    pub detects_json: bool,
+    /// `replay.echo`: a JSON field, such as the `id` of JSON-RPC, that changes in each attempt. The
+    /// fingerprint omits its value, and a replay gets the value that the retry sent.
+    pub echo: Option<JsonPointer>,
 }
 
 /// How to handle a retry while the first request is executing.
@@ -434,17 +368,6 @@ pub struct ReplayRules {
     pub authorize: Option<AuthorizeRequest>,
 }
 
-/// A bodiless request, such as `GET /me`, that checks a caller's credentials. A 2xx response
-/// accepts them.
-#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
-#[display("{method} {target}")]
-pub struct AuthorizeRequest {
-    /// `GET` or `HEAD`.
-    pub method: Method,
-    /// Path and query.
-    pub target: PathAndQuery,
-}
-
 /// An entry of the `reference` setting. `FromStr` and `Display` use the configuration syntax.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum ReferenceSource {
@@ -466,6 +389,85 @@ impl FromStr for ReferenceSource {
             "path" => Ok(Self::Path),
             "key" => Ok(Self::Key),
             _ => text.parse().map(Self::Field),
+        }
+    }
+}
+
+/// The idempotency settings of one route.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Policy {
+    /// Whether the route is enforced, observed or unprotected.
+    pub mode: Mode,
+    /// The methods that are protected.
+    pub methods: Vec<Method>,
+    /// Where to find the key and how to validate it.
+    pub key: KeyRules,
+    /// How to identify the caller.
+    pub scope: ScopeRules,
+    /// Which parts of a request must match in a retry.
+    pub fingerprint: FingerprintRules,
+    /// How to handle a retry while the first request is executing.
+    pub in_flight: InFlight,
+    /// How long a claim stays valid without renewal.
+    pub lease: Duration,
+    /// How long a record is stored after its last write.
+    pub retention: Duration,
+    /// How to handle a retry when the outcome is unknown.
+    pub unknown: OnUnknown,
+    /// The field in which a [stamp](super::identity::stamp) is added to forwarded requests.
+    pub stamp: Option<FieldSource>,
+    /// The parts of a request that are stored to identify its record.
+    pub reference: Vec<ReferenceSource>,
+    /// Whether the request's path is stored as one more reference, until the record is completed.
+    /// A record has room for only a few references, so this is false, whatever the configuration
+    /// says, if `reference` uses them all.
+    pub keep_path: bool,
+    /// Which response statuses store the response, release the key or leave the outcome unknown.
+    pub outcome: StatusClasses,
+    /// Conditions under which a response releases the key, although `outcome` would store it.
+    pub release_if: Vec<Condition>,
+    /// Conditions under which a response leaves the outcome unknown, although `outcome` would store
+    /// it.
+    pub unknown_if: Vec<Condition>,
+    /// The status for a key that is reused with another fingerprint: 422 or 409.
+    pub mismatch_status: StatusCode,
+    /// The largest protected request body, in bytes.
+    pub max_request_body: u64,
+    /// The largest response body that is stored for replay, in bytes.
+    pub max_response_body: u64,
+    /// Header filtering and authorization for replays.
+    pub replay: ReplayRules,
+    /// How long a client waits for the response head, and then for each chunk of a body that is
+    /// being buffered.
+    pub response_timeout: Duration,
+    /// The maximum number of concurrent executions, or 0 for no limit.
+    pub max_executions: usize,
+    /// How to handle requests while the store is unavailable.
+    pub store_down: OnStoreDown,
+}
+
+impl Policy {
+    /// Returns whether `method` is one of the protected methods, ignoring case.
+    ///
+    /// Methods are case-sensitive (RFC 9110 §9.1), but some servers treat `post` as `POST`, which
+    /// must not bypass protection.
+    pub(crate) fn has_method(&self, method: &Method) -> bool {
+        self.methods
+            .iter()
+            .any(|listed| listed.as_str().eq_ignore_ascii_case(method.as_str()))
+    }
+
+    /// Returns whether `release_if` or `unknown_if` needs the body of a response.
+    pub fn outcome_reads_body(&self) -> bool {
+        let mut conditions = self.release_if.iter().chain(&self.unknown_if);
+        conditions.any(|condition| condition.field.reads_body())
+    }
+
+    /// Returns the probe settings, if `unknown = "probe"`.
+    pub fn probe(&self) -> Option<&ProbePlan> {
+        match &self.unknown {
+            OnUnknown::Probe(plan) => Some(plan),
+            OnUnknown::Hold | OnUnknown::Retry => None,
         }
     }
 }

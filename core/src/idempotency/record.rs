@@ -3,7 +3,8 @@
 //!
 //! A record's `idle` time is its age: the time since its last write, by the store's clock. Renewing
 //! the lease is a write too. A claim whose `idle` exceeds its lease has an unknown outcome, even
-//! while its stored state is still `Claimed`.
+//! while its stored state is still `Claimed`. Whoever finds such a claim may then *mark* it, by
+//! storing the state `Unknown` with the reason `LeaseExpired`.
 //!
 //! See [`swap`](super::protocol::swap) for the allowed transitions and [`codec`] for the storage
 //! format.
@@ -43,6 +44,28 @@ impl WallMillis {
     }
 }
 
+/// Who *resolved* a record: found out that its request was executed, and completed the record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::Display)]
+pub enum Resolver {
+    /// An operator, through the admin API.
+    #[strum(serialize = "an operator")]
+    Operator,
+    /// A probe of the upstream.
+    #[strum(serialize = "a probe")]
+    Probe,
+}
+
+impl Resolver {
+    /// Returns the prefix that marks this resolver's tokens. A random token matches it with
+    /// probability 2^-32, so the prefix is used only for reporting, never for a safety decision.
+    fn token_prefix(self) -> [u8; 4] {
+        match self {
+            Self::Operator => *b"oper",
+            Self::Probe => *b"prob",
+        }
+    }
+}
+
 /// A random fencing token that identifies one claim. Every change to an existing record must
 /// present its token. `Debug` shows the first four bytes, which is enough to distinguish claims in
 /// a log.
@@ -70,28 +93,6 @@ impl ClaimToken {
     }
 }
 
-/// Who *resolved* a record: found out that its request was executed, and completed the record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::Display)]
-pub enum Resolver {
-    /// An operator, through the admin API.
-    #[strum(serialize = "an operator")]
-    Operator,
-    /// A probe of the upstream.
-    #[strum(serialize = "a probe")]
-    Probe,
-}
-
-impl Resolver {
-    /// Returns the prefix that marks this resolver's tokens. A random token matches it with
-    /// probability 2^-32, so the prefix is used only for reporting, never for a safety decision.
-    fn token_prefix(self) -> [u8; 4] {
-        match self {
-            Self::Operator => *b"oper",
-            Self::Probe => *b"prob",
-        }
-    }
-}
-
 /// The configured name of a route. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, derive_more::Display, derive_more::From)]
 #[from(&str)]
@@ -110,147 +111,35 @@ impl RouteName {
     }
 }
 
-/// The stored state of one operation.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Record {
-    /// The claim's token, unless a [`Resolver`] has replaced it. Marking the record unknown keeps
-    /// the token, so that the claim holder can still store a response after its lease has expired.
-    pub token: ClaimToken,
-    /// The fingerprint of the request.
-    pub fingerprint: Fingerprint,
-    /// The caller tag: a hash of the credentials that the request carried.
-    pub caller: CallerTag,
-    /// How long the claim stays valid without renewal. Other instances use this value, not their
-    /// own setting.
-    pub lease: Duration,
-    /// How long the record is stored after its last write. Other instances use this value, not
-    /// their own setting.
-    pub retention: Duration,
-    /// When the request arrived, by the claim holder's wall clock.
-    pub started_at: WallMillis,
-    /// The route that the request matched.
-    pub route: RouteName,
-    /// Describes the request to an operator. `None` in shadow mode, and for most completed records.
-    pub details: Option<Arc<RequestDetails>>,
-    /// The state of the operation.
-    pub state: State,
+/// Why the outcome of an operation is unknown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::EnumDiscriminants)]
+#[strum_discriminants(
+    name(UnknownReasonKind),
+    doc = "An [`UnknownReason`] without its data."
+)]
+#[strum_discriminants(derive(strum::IntoStaticStr, strum::VariantArray, strum::VariantNames))]
+#[strum_discriminants(strum(serialize_all = "snake_case"))]
+pub enum UnknownReason {
+    /// The request was at least partly sent, and no complete response arrived.
+    ResponseLost,
+    /// `max_execution` elapsed before the upstream responded.
+    UpstreamTimeout,
+    /// The response, which had this status, does not show whether the request was executed.
+    UpstreamStatus(StatusCode),
+    /// The claim holder stopped renewing its lease because it crashed, hung or could not reach the
+    /// store.
+    LeaseExpired,
+    /// The proxy shut down before the upstream responded.
+    Shutdown,
+    /// The execution task failed because of a bug in oncegate.
+    InternalError,
 }
 
-impl Record {
-    /// Copies the response, if any, out of shared network buffers, so that it does not keep them
-    /// allocated.
-    pub fn detach_response(&mut self) {
-        let response = match &mut self.state {
-            State::Claimed => None,
-            State::Completed(response) => Some(response),
-            State::Unknown { response, .. } => response.as_mut(),
-        };
-        if let Some(response) = response {
-            response.detach();
-        }
+impl UnknownReason {
+    /// Returns the name used in logs, metrics and the admin API.
+    pub fn label(self) -> &'static str {
+        UnknownReasonKind::from(self).into()
     }
-
-    /// Returns whether the outcome is unknown, given the time `idle` since the last write. A lease
-    /// expires when `idle` is strictly greater than its duration.
-    pub(crate) fn is_outcome_unknown_after(&self, idle: Duration) -> bool {
-        self.unknown_for(idle).is_some()
-    }
-
-    /// Returns the time since the record was marked unknown or its lease expired, or `None` if
-    /// neither has happened.
-    pub(crate) fn unknown_for(&self, idle: Duration) -> Option<Duration> {
-        match self.state {
-            State::Claimed if idle > self.lease => Some(idle - self.lease),
-            State::Unknown { .. } => Some(idle),
-            State::Claimed | State::Completed(_) => None,
-        }
-    }
-
-    /// Returns whether an outcome was stored, so that the record remains until it expires or an
-    /// operator releases it.
-    ///
-    /// `LeaseExpired` does not count, because it says only that the claim holder has stopped
-    /// renewing. As with a live claim, the holder may still find that the request was not sent, and
-    /// delete the record.
-    pub fn has_recorded_outcome(&self) -> bool {
-        match self.state {
-            State::Claimed => false,
-            State::Unknown { reason, .. } => reason != UnknownReason::LeaseExpired,
-            State::Completed(_) => true,
-        }
-    }
-
-    /// Returns the arrival time and stamp of the request that created the record. After a takeover,
-    /// `started_at` belongs to the retry, and the original time is in `details`.
-    pub fn first_attempt(&self) -> FirstAttempt {
-        let Some(details) = &self.details else {
-            return FirstAttempt {
-                started_at: self.started_at,
-                stamp: None,
-            };
-        };
-
-        let started_at = match details.first_started_at {
-            Some(millis) => WallMillis(millis),
-            // The record has not been taken over.
-            None => self.started_at,
-        };
-        FirstAttempt {
-            started_at,
-            stamp: details.stamp,
-        }
-    }
-
-    /// Returns a copy marked unknown with [`UnknownReason::LeaseExpired`], whatever its state was.
-    #[must_use]
-    pub fn with_lease_expired(&self) -> Self {
-        Self {
-            state: State::Unknown {
-                reason: UnknownReason::LeaseExpired,
-                response: None,
-            },
-            ..self.clone()
-        }
-    }
-
-    /// Like [`with_lease_expired`](Self::with_lease_expired), but changes only a claim. A record
-    /// that is already unknown keeps its reason and response, and a completed one stays completed.
-    #[must_use]
-    pub(super) fn to_unknown(&self) -> Self {
-        match self.state {
-            State::Claimed => self.with_lease_expired(),
-            State::Completed(_) | State::Unknown { .. } => self.clone(),
-        }
-    }
-
-    /// Returns a copy completed with a `response` from an operator or probe.
-    ///
-    /// `token` comes from [`ClaimToken::for_resolver`]. If the original request finishes later, its
-    /// write fails because the token has changed, so it cannot overwrite `response`.
-    #[must_use]
-    pub fn resolved(&self, token: ClaimToken, response: StoredResponse) -> Self {
-        // To save space, a completed record keeps only some details, such as its references.
-        let details = self
-            .details
-            .as_deref()
-            .and_then(RequestDetails::after_completion);
-
-        Self {
-            token,
-            details,
-            state: State::Completed(response),
-            ..self.clone()
-        }
-    }
-}
-
-/// The request that created a record, which is the one that a probe looks for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FirstAttempt {
-    /// When it arrived, by the wall clock of the instance that received it.
-    pub started_at: WallMillis,
-    /// Its stamp, unless it had none or a retry that took over did not carry the same one.
-    pub stamp: Option<Stamp>,
 }
 
 /// The state of an operation.
@@ -327,34 +216,147 @@ impl From<&State> for StateKind {
     }
 }
 
-/// Why the outcome of an operation is unknown.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::EnumDiscriminants)]
-#[strum_discriminants(
-    name(UnknownReasonKind),
-    doc = "An [`UnknownReason`] without its data."
-)]
-#[strum_discriminants(derive(strum::IntoStaticStr, strum::VariantArray, strum::VariantNames))]
-#[strum_discriminants(strum(serialize_all = "snake_case"))]
-pub enum UnknownReason {
-    /// The request was at least partly sent, and no complete response arrived.
-    ResponseLost,
-    /// `max_execution` elapsed before the upstream responded.
-    UpstreamTimeout,
-    /// The response, which had this status, does not show whether the request was executed.
-    UpstreamStatus(StatusCode),
-    /// The claim holder stopped renewing its lease because it crashed, hung or could not reach the
-    /// store.
-    LeaseExpired,
-    /// The proxy shut down before the upstream responded.
-    Shutdown,
-    /// The execution task failed because of a bug in oncegate.
-    InternalError,
+/// The request that created a record, which is the one that a probe looks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FirstAttempt {
+    /// When it arrived, by the wall clock of the instance that received it.
+    pub started_at: WallMillis,
+    /// Its stamp, unless it had none or a retry that took over did not carry the same one.
+    pub stamp: Option<Stamp>,
 }
 
-impl UnknownReason {
-    /// Returns the name used in logs, metrics and the admin API.
-    pub fn label(self) -> &'static str {
-        UnknownReasonKind::from(self).into()
+/// The stored state of one operation.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Record {
+    /// The claim's token, unless a [`Resolver`] has replaced it. Marking the record unknown keeps
+    /// the token, so that the claim holder can still store a response after its lease has expired.
+    pub token: ClaimToken,
+    /// The fingerprint of the request.
+    pub fingerprint: Fingerprint,
+    /// The caller tag: a hash of the credentials that the request carried.
+    pub caller: CallerTag,
+    /// How long the claim stays valid without renewal. Other instances use this value, not their
+    /// own setting.
+    pub lease: Duration,
+    /// How long the record is stored after its last write. Other instances use this value, not
+    /// their own setting.
+    pub retention: Duration,
+    /// When the request arrived, by the claim holder's wall clock.
+    pub started_at: WallMillis,
+    /// The route that the request matched.
+    pub route: RouteName,
+    /// Describes the request to an operator. `None` in shadow mode, and for most completed records.
+    pub details: Option<Arc<RequestDetails>>,
+    /// The state of the operation.
+    pub state: State,
+}
+
+impl Record {
+    /// Copies the response, if any, out of shared network buffers, so that it does not keep them
+    /// allocated.
+    pub fn detach_response(&mut self) {
+        let response = match &mut self.state {
+            State::Claimed => None,
+            State::Completed(response) => Some(response),
+            State::Unknown { response, .. } => response.as_mut(),
+        };
+        if let Some(response) = response {
+            response.detach();
+        }
+    }
+
+    /// Returns whether the outcome is unknown, given the time `idle` since the last write. A lease
+    /// expires when `idle` is strictly greater than its duration.
+    pub(crate) fn is_outcome_unknown_after(&self, idle: Duration) -> bool {
+        self.unknown_for(idle).is_some()
+    }
+
+    /// Returns the time since the record was marked unknown or its lease expired, or `None` if
+    /// neither has happened.
+    pub(crate) fn unknown_for(&self, idle: Duration) -> Option<Duration> {
+        match self.state {
+            State::Claimed if idle > self.lease => Some(idle - self.lease),
+            State::Unknown { .. } => Some(idle),
+            State::Claimed | State::Completed(_) => None,
+        }
+    }
+
+    /// Returns whether an outcome was stored, be it a response or an unknown one. The record then
+    /// remains until its retention ends or an operator releases it.
+    ///
+    /// `LeaseExpired` does not count, because it says only that the claim holder has stopped
+    /// renewing. As with a live claim, the holder may still find that the request was not sent, and
+    /// delete the record.
+    pub fn has_recorded_outcome(&self) -> bool {
+        match self.state {
+            State::Claimed => false,
+            State::Unknown { reason, .. } => reason != UnknownReason::LeaseExpired,
+            State::Completed(_) => true,
+        }
+    }
+
+    /// Returns the arrival time and stamp of the request that created the record. After a takeover,
+    /// `started_at` belongs to the retry, and the original time is in `details`.
+    pub fn first_attempt(&self) -> FirstAttempt {
+        let Some(details) = &self.details else {
+            return FirstAttempt {
+                started_at: self.started_at,
+                stamp: None,
+            };
+        };
+
+        let started_at = match details.first_started_at {
+            Some(millis) => WallMillis(millis),
+            // The record has not been taken over.
+            None => self.started_at,
+        };
+        FirstAttempt {
+            started_at,
+            stamp: details.stamp,
+        }
+    }
+
+    /// Returns a copy marked unknown with [`UnknownReason::LeaseExpired`], whatever its state was.
+    #[must_use]
+    pub fn with_lease_expired(&self) -> Self {
+        Self {
+            state: State::Unknown {
+                reason: UnknownReason::LeaseExpired,
+                response: None,
+            },
+            ..self.clone()
+        }
+    }
+
+    /// Returns a copy in which a claim is marked unknown with [`UnknownReason::LeaseExpired`]. Any
+    /// other record is copied unchanged. A takeover restores the record that it replaced in this
+    /// form, because an expired claim that is written back would look like a running one.
+    #[must_use]
+    pub(super) fn to_unknown(&self) -> Self {
+        match self.state {
+            State::Claimed => self.with_lease_expired(),
+            State::Completed(_) | State::Unknown { .. } => self.clone(),
+        }
+    }
+
+    /// Returns a copy completed with a `response` from an operator or probe.
+    ///
+    /// `token` comes from [`ClaimToken::for_resolver`]. If the original request finishes later, its
+    /// write fails because the token has changed, so it cannot overwrite `response`.
+    #[must_use]
+    pub fn resolved(&self, token: ClaimToken, response: StoredResponse) -> Self {
+        // To save space, a completed record keeps only some details, such as its references.
+        let details = self
+            .details
+            .as_deref()
+            .and_then(RequestDetails::after_completion);
+
+        Self {
+            token,
+            details,
+            state: State::Completed(response),
+            ..self.clone()
+        }
     }
 }
 
@@ -373,7 +375,7 @@ impl StoredRecord {
         self.record.is_outcome_unknown_after(self.idle)
     }
 
-    /// Returns how long the record is certain not to expire, counted from when it was read.
+    /// Returns how long the record's retention is certain to last, counted from when it was read.
     pub fn min_time_to_live(&self) -> Duration {
         /// Allows for drift between the local clock and the store's clock.
         const TOLERANCE: Duration = Duration::from_secs(1);

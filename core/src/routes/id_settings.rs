@@ -30,9 +30,156 @@ use crate::idempotency::HashKey;
 /// Maps the name of a setting to its values, in the configuration syntax.
 type Values = BTreeMap<String, Vec<String>>;
 
-/// The name under which a matcher holds the result of [`overlapping_routes`]. It is not a setting,
-/// but it too determines which requests reach the route.
+/// Returns the values of the setting `name`, which are empty if it is absent.
+fn get<'v>(settings: &'v Values, name: &str) -> &'v [String] {
+    settings.get(name).map(Vec::as_slice).unwrap_or_default()
+}
+
+/// Stores `values` as the setting `name`, as texts and in their order.
+fn set(settings: &mut Values, name: &str, values: impl IntoIterator<Item = impl ToString>) {
+    let texts = values.into_iter().map(|value| value.to_string()).collect();
+    settings.insert(name.to_owned(), texts);
+}
+
+/// Returns the distinct texts of `values` in sorted order, for a list whose order has no effect.
+fn sorted(values: &[impl ToString]) -> Vec<String> {
+    let texts: BTreeSet<String> = values.iter().map(ToString::to_string).collect();
+    texts.into_iter().collect()
+}
+
+/// Describes each setting that differs between `old` and `new`. Each text starts with `place`.
+fn compare(place: &str, old: &Values, new: &Values) -> Vec<String> {
+    let names: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
+
+    let mut changes = Vec::new();
+    for name in names {
+        let before = get(old, name);
+        let after = get(new, name);
+        if before == after {
+            continue;
+        }
+
+        // The operator may have written this setting as `key.header`.
+        let alias = if name == "key.sources" {
+            " (or `key.header`)"
+        } else {
+            ""
+        };
+        changes.push(format!(
+            "{place}: `{name}`{alias} changes from {before:?} to {after:?}"
+        ));
+    }
+    changes
+}
+
+/// Returns the settings from which `route` derives record IDs.
+fn rules_of(route: &Route) -> Values {
+    let key = &route.policy.key;
+    let scope = &route.policy.scope;
+
+    let mut rules = Values::new();
+    set(&mut rules, "scope", sorted(&scope.sources));
+    set(&mut rules, "key.sources", &key.sources);
+    set(&mut rules, "key.per_path", [key.per_path]);
+    set(&mut rules, "key.uniqueness", [scope.uniqueness]);
+
+    // `ignore_case` affects the ID only with `key.per_path`, where it folds the case of the path.
+    if key.per_path && route.matcher.ignore_case {
+        set(&mut rules, "ignore_case", [true]);
+    }
+
+    if let Some(auth) = &scope.forward_auth {
+        set(&mut rules, "forward_auth.request", [&auth.request]);
+        set(&mut rules, "forward_auth.identity", [&auth.identity]);
+        set(&mut rules, "forward_auth.headers", sorted(&auth.headers));
+    }
+
+    // Only `request-hash` derives the ID from the fingerprint. With other key sources, a different
+    // fingerprint causes a 422, not a second execution.
+    if key.has_request_hash() {
+        let fingerprint = &route.policy.fingerprint;
+        set(&mut rules, "fingerprint.body", [fingerprint.body]);
+        set(
+            &mut rules,
+            "fingerprint.ignore",
+            sorted(&fingerprint.ignore),
+        );
+        set(
+            &mut rules,
+            "fingerprint.headers",
+            sorted(&fingerprint.headers),
+        );
+    }
+    rules
+}
+
+/// The name under which a matcher lists the routes that take some of its requests and have other
+/// rules. It is not a setting, but it too determines which requests the route's rules apply to.
 const OVERLAPPING_ROUTES: &str = "overlapping routes";
+
+/// Returns the settings that determine which requests `route` receives.
+fn matcher_of(route: &Route, table: &RouteTable) -> Values {
+    let matcher = &route.matcher;
+
+    let mut values = Values::new();
+    set(&mut values, "path", [matcher.path.as_str()]);
+    set(&mut values, "host", &matcher.host);
+    set(&mut values, "methods", sorted(&route.policy.methods));
+    set(&mut values, "ignore_case", [matcher.ignore_case]);
+    set(
+        &mut values,
+        OVERLAPPING_ROUTES,
+        overlapping_routes(route, table),
+    );
+
+    // An empty `when` is omitted, so that the matcher equals one that was stored without `when`.
+    if route.is_conditional() {
+        set(&mut values, "when", sorted(&matcher.when));
+    }
+    values
+}
+
+/// Describes the routes that are tried before `route`, match some of its requests, and have other
+/// rules. Adding such a route changes the IDs of the requests that it takes from `route`.
+fn overlapping_routes(route: &Route, table: &RouteTable) -> BTreeSet<String> {
+    let rules = rules_of(route);
+    table
+        .routes
+        .iter()
+        .filter(|other| other.takes_requests_from(route) && rules_of(other) != rules)
+        .map(|other| describe_requests(other))
+        .collect()
+}
+
+/// Describes the requests that match `route`, as in `PATCH,POST api.example/orders (any case)`.
+fn describe_requests(route: &Route) -> String {
+    let matcher = &route.matcher;
+
+    let mut text = sorted(&route.policy.methods).join(",");
+    text.push(' ');
+    if let Some(host) = &matcher.host {
+        text += &host.to_string();
+    }
+    text += matcher.path.as_str();
+
+    if matcher.ignore_case {
+        text += " (any case)";
+    }
+    if route.is_conditional() {
+        text += " when ";
+        text += &sorted(&matcher.when).join(" and ");
+    }
+    text
+}
+
+/// The settings of a custom route.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct RouteSettings {
+    /// Which requests `rules` apply to.
+    matcher: Values,
+    /// How the route derives record IDs.
+    rules: Values,
+}
 
 /// The settings of a configuration that determine record IDs. They contain no secrets.
 ///
@@ -45,7 +192,8 @@ pub struct IdSettings {
     defaults: Values,
     /// The custom routes, by name.
     routes: BTreeMap<String, RouteSettings>,
-    /// The names of the routes that are like the defaults. Only [`Self::replacing`] reads them.
+    /// The names of the routes that are like the defaults. They show that such a route used to
+    /// enforce, if it later becomes unprotected.
     like_defaults: BTreeSet<String>,
     /// The matchers of the unprotected routes, by name. Their rules are left out, because these
     /// routes protect no request.
@@ -54,20 +202,11 @@ pub struct IdSettings {
     is_enforcing: bool,
 }
 
-/// The settings of a custom route.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct RouteSettings {
-    /// Which requests `rules` apply to.
-    matcher: Values,
-    /// How the route derives record IDs.
-    rules: Values,
-}
-
 impl IdSettings {
     /// Describes `table`, `store.namespace` and `store.hash_key`.
     pub fn new(table: &RouteTable, namespace: &str, hash_key: &HashKey) -> Self {
-        // The hash key is a secret, so only its public ID is stored. If there is no hash key, the
-        // list of values is empty.
+        // The hash key is a secret, so only its public ID is stored. An `Option` serves as a list
+        // of values, which is empty if there is no hash key.
         let hash_key_id = hash_key.id().map(|id| format!("digest {id}"));
         let mut store = Values::new();
         set(&mut store, "namespace", [namespace]);
@@ -144,7 +283,7 @@ impl IdSettings {
     /// | Custom | Like the defaults, or absent | Its old rules with the new `[defaults]`. |
     /// | Like the defaults, or absent | Custom | The old `[defaults]` with its new rules. |
     /// | Custom | Unprotected | The matcher. |
-    /// | Unprotected | Custom | Nothing. |
+    /// | Unprotected | Custom | Nothing, because `old` has no rules for the route. |
     pub fn changes_from(&self, old: &Self) -> Vec<String> {
         // Settings that protect nothing derive no record IDs, so they cannot conflict.
         if !self.is_enforcing || !old.is_enforcing {
@@ -156,7 +295,6 @@ impl IdSettings {
 
         let custom_names: BTreeSet<&String> = old.routes.keys().chain(self.routes.keys()).collect();
         for name in custom_names {
-            // The route protected nothing in `old`, so it has no old rules to compare.
             if old.unprotected.contains_key(name) {
                 continue;
             }
@@ -168,29 +306,6 @@ impl IdSettings {
             }
         }
         changes
-    }
-
-    /// Describes the changes of the route `name`, which is unprotected on neither side. It may have
-    /// been added or removed.
-    fn changes_of_enforcing_route(&self, old: &Self, name: &str) -> Vec<String> {
-        let place = format!("route `{name}`");
-
-        let mut changes = Vec::new();
-        if let Some(before) = old.routes.get(name)
-            && let Some(after) = self.routes.get(name)
-        {
-            changes.extend(compare(&place, &before.matcher, &after.matcher));
-        }
-        changes.extend(compare(&place, old.rules(name), self.rules(name)));
-        changes
-    }
-
-    /// Returns the rules of the route `name`, or those of `[defaults]` if it has none of its own.
-    fn rules(&self, name: &str) -> &Values {
-        match self.routes.get(name) {
-            Some(route) => &route.rules,
-            None => &self.defaults,
-        }
     }
 
     /// Describes how the matcher of the route `name` has changed, if the route is custom in `old`
@@ -216,14 +331,39 @@ impl IdSettings {
         compare(&format!("route `{name}`"), &before, &after)
     }
 
+    /// Describes the changes of the route `name`, which is unprotected on neither side. It may have
+    /// been added or removed.
+    fn changes_of_enforcing_route(&self, old: &Self, name: &str) -> Vec<String> {
+        let place = format!("route `{name}`");
+
+        // Both sides have a matcher only if the route is custom on both.
+        let mut changes = Vec::new();
+        if let Some(before) = old.routes.get(name)
+            && let Some(after) = self.routes.get(name)
+        {
+            changes.extend(compare(&place, &before.matcher, &after.matcher));
+        }
+        changes.extend(compare(&place, old.rules(name), self.rules(name)));
+        changes
+    }
+
+    /// Returns the rules of the route `name`, or those of `[defaults]` if it has none of its own.
+    fn rules(&self, name: &str) -> &Values {
+        match self.routes.get(name) {
+            Some(route) => &route.rules,
+            None => &self.defaults,
+        }
+    }
+
     /// Returns the settings to store in place of `old`: a copy of `self`, in which a route that has
     /// become unprotected keeps its entry from `old`.
     ///
-    /// Such a route's records still exist, and other instances may still enforce it. If it were
-    /// stored as unprotected, its old rules would be forgotten, and it could later enforce with new
-    /// ones without [`Self::changes_from`] reporting them.
+    /// Suppose that a route goes from enforce mode to shadow mode, and later enforces again with
+    /// another `scope`. Its first records may still exist, so [`Self::changes_from`] must report
+    /// the new `scope`. It can do so only if the old rules stayed in the store in the meantime.
     ///
-    /// A custom route keeps its entry only if its matcher is unchanged.
+    /// The exception is a custom route whose matcher has changed too. `changes_from` reports that
+    /// change, and the old entry no longer describes the route, so it is stored as unprotected.
     #[must_use]
     pub fn replacing(&self, old: &Self) -> Self {
         let mut next = self.clone();
@@ -255,142 +395,4 @@ impl IdSettings {
             ..self.clone()
         }
     }
-}
-
-/// Returns the settings from which `route` derives record IDs.
-fn rules_of(route: &Route) -> Values {
-    let key = &route.policy.key;
-    let scope = &route.policy.scope;
-
-    let mut rules = Values::new();
-    set(&mut rules, "scope", sorted(&scope.sources));
-    set(&mut rules, "key.sources", &key.sources);
-    set(&mut rules, "key.per_path", [key.per_path]);
-    set(&mut rules, "key.uniqueness", [scope.uniqueness]);
-
-    // `ignore_case` affects the ID only with `key.per_path`, where it folds the case of the path.
-    if key.per_path && route.matcher.ignore_case {
-        set(&mut rules, "ignore_case", [true]);
-    }
-
-    if let Some(auth) = &scope.forward_auth {
-        set(&mut rules, "forward_auth.request", [&auth.request]);
-        set(&mut rules, "forward_auth.identity", [&auth.identity]);
-        set(&mut rules, "forward_auth.headers", sorted(&auth.headers));
-    }
-
-    // Only `request-hash` derives the ID from the fingerprint. With other key sources, a different
-    // fingerprint causes a 422, not a second execution.
-    if key.has_request_hash() {
-        let fingerprint = &route.policy.fingerprint;
-        set(&mut rules, "fingerprint.body", [fingerprint.body]);
-        set(
-            &mut rules,
-            "fingerprint.ignore",
-            sorted(&fingerprint.ignore),
-        );
-        set(
-            &mut rules,
-            "fingerprint.headers",
-            sorted(&fingerprint.headers),
-        );
-    }
-    rules
-}
-
-/// Returns the settings that determine which requests `route` receives.
-fn matcher_of(route: &Route, table: &RouteTable) -> Values {
-    let matcher = &route.matcher;
-
-    let mut values = Values::new();
-    set(&mut values, "path", [matcher.path.as_str()]);
-    set(&mut values, "host", &matcher.host);
-    set(&mut values, "methods", sorted(&route.policy.methods));
-    set(&mut values, "ignore_case", [matcher.ignore_case]);
-    set(
-        &mut values,
-        OVERLAPPING_ROUTES,
-        overlapping_routes(route, table),
-    );
-
-    // An empty `when` is omitted, so that the matcher equals one that was stored without `when`.
-    if route.is_conditional() {
-        set(&mut values, "when", sorted(&matcher.when));
-    }
-    values
-}
-
-/// Describes the routes that are tried before `route`, match some of its requests, and have other
-/// rules. Adding such a route changes the IDs of the requests that it takes from `route`.
-fn overlapping_routes(route: &Route, table: &RouteTable) -> BTreeSet<String> {
-    let rules = rules_of(route);
-    table
-        .routes
-        .iter()
-        .filter(|other| other.takes_requests_from(route) && rules_of(other) != rules)
-        .map(|other| describe_requests(other))
-        .collect()
-}
-
-/// Describes the requests that match `route`, as in `PATCH,POST api.example/orders (any case)`.
-fn describe_requests(route: &Route) -> String {
-    let matcher = &route.matcher;
-
-    let mut text = sorted(&route.policy.methods).join(",");
-    text.push(' ');
-    if let Some(host) = &matcher.host {
-        text += &host.to_string();
-    }
-    text += matcher.path.as_str();
-
-    if matcher.ignore_case {
-        text += " (any case)";
-    }
-    if route.is_conditional() {
-        text += " when ";
-        text += &sorted(&matcher.when).join(" and ");
-    }
-    text
-}
-
-/// Describes each setting that differs between `old` and `new`. Each text starts with `place`.
-fn compare(place: &str, old: &Values, new: &Values) -> Vec<String> {
-    let names: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
-
-    let mut changes = Vec::new();
-    for name in names {
-        let before = get(old, name);
-        let after = get(new, name);
-        if before == after {
-            continue;
-        }
-
-        // The operator may have written this setting as `key.header`.
-        let alias = if name == "key.sources" {
-            " (or `key.header`)"
-        } else {
-            ""
-        };
-        changes.push(format!(
-            "{place}: `{name}`{alias} changes from {before:?} to {after:?}"
-        ));
-    }
-    changes
-}
-
-/// Returns the values of the setting `name`, which are empty if it is absent.
-fn get<'v>(settings: &'v Values, name: &str) -> &'v [String] {
-    settings.get(name).map(Vec::as_slice).unwrap_or_default()
-}
-
-/// Stores `values` as the setting `name`, as texts and in their order.
-fn set(settings: &mut Values, name: &str, values: impl IntoIterator<Item = impl ToString>) {
-    let texts = values.into_iter().map(|value| value.to_string()).collect();
-    settings.insert(name.to_owned(), texts);
-}
-
-/// Returns the distinct texts of `values` in sorted order, for a list whose order has no effect.
-fn sorted(values: &[impl ToString]) -> Vec<String> {
-    let texts: BTreeSet<String> = values.iter().map(ToString::to_string).collect();
-    texts.into_iter().collect()
 }

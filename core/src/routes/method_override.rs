@@ -48,8 +48,10 @@ impl RouteTable {
         let override_indices = override_routes.iter().map(|route| route.index);
         let has_same_routes = actual_indices.eq(override_indices);
 
-        // If the candidates are the same, both methods end up on the same route. The override then
-        // bypasses nothing if that route requires a key for the actual method too.
+        // The request could reach any candidate of the override, so each one that requires a key
+        // counts as bypassed. The exception is a route that protects the request anyway: both
+        // methods have the same candidates, and so end up on the same route, and that route
+        // requires a key for the actual method too.
         override_routes.iter().any(|route| {
             let is_required_anyway = has_same_routes && route.requires_key(actual_method);
             route.requires_key(override_method) && !is_required_anyway

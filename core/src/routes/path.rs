@@ -3,6 +3,9 @@
 //! Canonicalization makes two spellings compare equal if an upstream may treat them as the same
 //! path. For example, `/api//%70ay;v=1/` and `/x/../api/pay` both become `/api/pay`. A canonical
 //! path is ASCII, with all other bytes percent-encoded in uppercase.
+//!
+//! Upstreams disagree about `%2F`: some read `/a%2Fb` as two segments, and others as one. A path
+//! with `%2F` therefore has two canonical forms, and routing may try both.
 
 use std::borrow::Cow;
 
@@ -10,6 +13,15 @@ use hex::FromHex;
 
 /// The length of a percent escape, such as `%2F`.
 const ESCAPE_BYTES: usize = 3;
+
+/// How [`decode`] treats `%2F`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum EncodedSlash {
+    /// It becomes `/`, and so separates two segments.
+    Decode,
+    /// It stays encoded inside its segment.
+    Keep,
+}
 
 /// Returns the canonical form of `path`, without its query.
 ///
@@ -43,8 +55,9 @@ pub(super) fn canonical_with_encoded_slashes(path: &str) -> Option<String> {
     Some(normalize_segments(&decoded))
 }
 
-/// Returns whether `path` has a dot segment or `%2F` in any spelling. An upstream that does not
-/// resolve them may give the request to a handler other than that of the canonical path.
+/// Returns whether `path` has `%2F` or a dot segment (`.` or `..`), in any spelling, such as `%2f`,
+/// `%2e` or `..;x`. An upstream that does not resolve them may give the request to a handler other
+/// than that of the canonical path.
 pub(super) fn is_ambiguous(path: &str) -> bool {
     let path = without_query(path);
     if is_canonical(path) {
@@ -64,31 +77,8 @@ fn without_query(path: &str) -> &str {
     }
 }
 
-/// Returns `segment` up to its first `;`.
-fn without_parameters(segment: &str) -> &str {
-    match segment.split_once(';') {
-        Some((name, _parameters)) => name,
-        None => segment,
-    }
-}
-
-/// Removes `;parameters` and empty segments, and resolves dot segments.
-pub(super) fn normalize_segments(decoded: &str) -> String {
-    let mut segments: Vec<&str> = Vec::new();
-    for segment in decoded.split('/') {
-        match without_parameters(segment) {
-            "" | "." => {}
-            ".." => {
-                segments.pop();
-            }
-            name => segments.push(name),
-        }
-    }
-    format!("/{}", segments.join("/"))
-}
-
-/// Returns `true` if `path` is certainly canonical already, which saves most requests an
-/// allocation.
+/// Returns `true` if a quick scan shows that `path` is canonical already, which saves most requests
+/// an allocation. It returns `false` for some canonical paths too, such as `/a%20b` and `/.git`.
 fn is_canonical(path: &str) -> bool {
     let Some(after_root) = path.strip_prefix('/') else {
         return false;
@@ -111,15 +101,6 @@ fn is_canonical(path: &str) -> bool {
         previous = byte;
     }
     true
-}
-
-/// How [`decode`] treats `%2F`.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum EncodedSlash {
-    /// It becomes `/`, and so separates two segments.
-    Decode,
-    /// It stays encoded inside its segment.
-    Keep,
 }
 
 /// Decodes unreserved characters (RFC 3986 §2.3) and optionally `%2F`. Uppercases other escapes and
@@ -151,14 +132,6 @@ pub(super) fn decode(path: &str, slashes: EncodedSlash) -> String {
     decoded
 }
 
-fn push_escape(text: &mut String, byte: u8) {
-    const HEX_DIGITS: &[u8; 16] = b"0123456789ABCDEF";
-
-    text.push('%');
-    text.push(char::from(HEX_DIGITS[usize::from(byte / 16)]));
-    text.push(char::from(HEX_DIGITS[usize::from(byte % 16)]));
-}
-
 /// Returns the byte that the escape at the start of `text` stands for, or `None` if `text` does not
 /// start with a valid escape.
 fn leading_escape(text: &[u8]) -> Option<u8> {
@@ -171,8 +144,40 @@ fn is_unreserved(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~')
 }
 
-/// Case-folds a canonical path, including non-ASCII letters, which some upstreams also match
-/// case-insensitively.
+fn push_escape(text: &mut String, byte: u8) {
+    const HEX_DIGITS: &[u8; 16] = b"0123456789ABCDEF";
+
+    text.push('%');
+    text.push(char::from(HEX_DIGITS[usize::from(byte / 16)]));
+    text.push(char::from(HEX_DIGITS[usize::from(byte % 16)]));
+}
+
+/// Removes `;parameters` and empty segments, and resolves dot segments.
+pub(super) fn normalize_segments(decoded: &str) -> String {
+    let mut segments: Vec<&str> = Vec::new();
+    for segment in decoded.split('/') {
+        match without_parameters(segment) {
+            "" | "." => {}
+            ".." => {
+                segments.pop();
+            }
+            name => segments.push(name),
+        }
+    }
+    format!("/{}", segments.join("/"))
+}
+
+/// Returns `segment` up to its first `;`.
+fn without_parameters(segment: &str) -> &str {
+    match segment.split_once(';') {
+        Some((name, _parameters)) => name,
+        None => segment,
+    }
+}
+
+/// Returns a form of a canonical path in which case no longer matters, for comparison with other
+/// such forms. Some upstreams also ignore the case of non-ASCII letters, so these are decoded and
+/// folded too: `/Caf%C3%89` becomes `/café`. If they are not UTF-8, only ASCII is folded.
 pub(super) fn fold_case(canonical: &str) -> String {
     let lowercase = canonical.to_ascii_lowercase();
     if !lowercase.contains('%') {

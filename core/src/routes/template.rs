@@ -2,12 +2,200 @@
 //!
 //! The canonical form gives all spellings of a path the same text. For example, `/api//%70ay;v=1/`
 //! and `/x/../api/pay` both become `/api/pay`.
+//!
+//! A [`PathTemplate`], such as `/orders/{id}.json`, is a list of [`Segment`]s. Each is either
+//! literal text (`orders`) or a [`Parameter`] (`{id}.json`). A final `{*name}` matches the rest of
+//! the path. If several templates match a path, the most specific one is preferred.
 
 use std::{cmp::Ordering, iter};
 
 use percent_encoding::percent_decode_str;
 
 use super::path::{EncodedSlash, canonical, decode, fold_case, normalize_segments};
+
+/// Whether paths are compared with or without regard to case, as a route's `ignore_case` says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Case {
+    Sensitive,
+    Ignored,
+}
+
+/// Literal text of a template, in two spellings: one for each [`Case`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Text {
+    exact: String,
+    folded: String,
+}
+
+impl Text {
+    fn new(text: &str) -> Self {
+        Self {
+            exact: text.to_owned(),
+            folded: fold_case(text),
+        }
+    }
+
+    fn get(&self, case: Case) -> &str {
+        match case {
+            Case::Sensitive => &self.exact,
+            Case::Ignored => &self.folded,
+        }
+    }
+}
+
+/// A segment of the form `prefix{name}suffix`. The prefix and the suffix may be empty.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Parameter {
+    prefix: Text,
+    name: String,
+    suffix: Text,
+}
+
+impl Parameter {
+    /// Returns the decoded text between the prefix and the suffix in `path_segment`, which is as
+    /// the client sent it.
+    fn value_in(&self, path_segment: &str) -> Option<String> {
+        let decode_fully = |text: &str| -> Vec<u8> { percent_decode_str(text).collect() };
+        let segment = decode_fully(path_segment);
+        let prefix = decode_fully(&self.prefix.exact);
+        let suffix = decode_fully(&self.suffix.exact);
+
+        let (start, rest) = segment.split_at_checked(prefix.len())?;
+        let value_length = rest.len().checked_sub(suffix.len())?;
+        let (value, end) = rest.split_at(value_length);
+
+        // The prefix and the suffix are checked again, because matching compared text that still
+        // had escapes. For example, the template `{id}0` matches the segment `a%20`. Fully decoded,
+        // that segment is `a` and a space, and does not end in `0`.
+        if !start.eq_ignore_ascii_case(&prefix) || !end.eq_ignore_ascii_case(&suffix) {
+            return None;
+        }
+        String::from_utf8(value.to_vec()).ok()
+    }
+}
+
+/// How specific a template is at one position. The variants are in ascending order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Specificity {
+    /// The template ends in `{*name}`.
+    Rest,
+    /// The template ends without `{*name}`. It is therefore preferred where both match: the path
+    /// `/a` goes to `/a` instead of `/a/{*rest}`.
+    End,
+    /// A parameter is more specific if its prefix and suffix are longer.
+    Parameter {
+        literal_bytes: usize,
+    },
+    Literal,
+}
+
+/// A segment of a template, which matches one segment of a path.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Segment {
+    Literal(Text),
+    Parameter(Parameter),
+}
+
+impl Segment {
+    /// Returns whether `path_segment` matches. For [`Case::Ignored`], it must be case-folded.
+    fn matches(&self, path_segment: &str, case: Case) -> bool {
+        match self {
+            Self::Literal(text) => text.get(case) == path_segment,
+            Self::Parameter(parameter) => path_segment
+                .strip_prefix(parameter.prefix.get(case))
+                .and_then(|rest| rest.strip_suffix(parameter.suffix.get(case)))
+                .is_some_and(|value| !value.is_empty()),
+        }
+    }
+
+    fn specificity(&self) -> Specificity {
+        match self {
+            Self::Literal(_) => Specificity::Literal,
+            Self::Parameter(parameter) => Specificity::Parameter {
+                literal_bytes: parameter.prefix.exact.len() + parameter.suffix.exact.len(),
+            },
+        }
+    }
+
+    /// Returns whether one segment of a path could match both, ignoring case.
+    fn overlaps(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Literal(text), segment) | (segment, Self::Literal(text)) => {
+                segment.matches(&text.folded, Case::Ignored)
+            }
+            (Self::Parameter(ours), Self::Parameter(theirs)) => {
+                let prefixes_fit = ours.prefix.folded.starts_with(&theirs.prefix.folded)
+                    || theirs.prefix.folded.starts_with(&ours.prefix.folded);
+                let suffixes_fit = ours.suffix.folded.ends_with(&theirs.suffix.folded)
+                    || theirs.suffix.folded.ends_with(&ours.suffix.folded);
+                prefixes_fit && suffixes_fit
+            }
+        }
+    }
+
+    /// Returns whether both match the same segments. The names of parameters do not matter.
+    fn is_equivalent(&self, other: &Self, case: Case) -> bool {
+        match (self, other) {
+            (Self::Literal(ours), Self::Literal(theirs)) => ours.get(case) == theirs.get(case),
+            (Self::Parameter(ours), Self::Parameter(theirs)) => {
+                ours.prefix.get(case) == theirs.prefix.get(case)
+                    && ours.suffix.get(case) == theirs.suffix.get(case)
+            }
+            (Self::Literal(_), Self::Parameter(_)) | (Self::Parameter(_), Self::Literal(_)) => {
+                false
+            }
+        }
+    }
+}
+
+/// The syntax of a template segment with braces: `prefix{name}suffix` or `{*name}`.
+struct Braces<'a> {
+    prefix: &'a str,
+    /// The name, without a `*`.
+    name: &'a str,
+    suffix: &'a str,
+    /// Whether the segment is `{*name}`.
+    is_rest: bool,
+}
+
+impl<'a> Braces<'a> {
+    /// Parses `segment`. Returns `None` if it has no braces, and so is a literal.
+    fn parse(segment: &'a str) -> Result<Option<Self>, String> {
+        let brace_count = segment.matches(['{', '}']).count();
+        if brace_count == 0 {
+            return Ok(None);
+        }
+
+        let invalid_segment = || {
+            let remedy = "use one parameter, as in `{id}` or `{id}.json`, or only `{*rest}`";
+            format!("`{segment}` is not a valid segment: {remedy}")
+        };
+        let (prefix, after_brace) = segment.split_once('{').ok_or_else(invalid_segment)?;
+        let (inside, suffix) = after_brace.split_once('}').ok_or_else(invalid_segment)?;
+
+        let is_rest = inside.starts_with('*');
+        let has_literal_text = !prefix.is_empty() || !suffix.is_empty();
+        if brace_count != 2 || (is_rest && has_literal_text) {
+            return Err(invalid_segment());
+        }
+
+        let name = inside.strip_prefix('*').unwrap_or(inside);
+        let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-');
+        if name.is_empty() || !name.bytes().all(is_name_byte) {
+            let remedy = "use letters, digits, `_` and `-`, as in `{id}`";
+            return Err(format!(
+                "`{segment}` has an invalid parameter name: {remedy}"
+            ));
+        }
+
+        Ok(Some(Self {
+            prefix,
+            name,
+            suffix,
+            is_rest,
+        }))
+    }
+}
 
 /// A path template, such as `/accounts/{id}/transfers` or `/files/{*rest}`.
 ///
@@ -22,13 +210,6 @@ pub struct PathTemplate {
     segments: Vec<Segment>,
     /// Whether the template ends in `{*name}`.
     has_rest: bool,
-}
-
-/// How paths are compared.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Case {
-    Sensitive,
-    Ignored,
 }
 
 impl PathTemplate {
@@ -222,183 +403,6 @@ fn split_segments(path: &str) -> impl Iterator<Item = &str> {
     path.split('/')
         .skip(1)
         .filter(|segment| !segment.is_empty())
-}
-
-/// How specific a template is at one position. The variants are in ascending order.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Specificity {
-    /// The template ends in `{*name}`.
-    Rest,
-    /// The template ends without `{*name}`. It is therefore preferred where both match: the path
-    /// `/a` goes to `/a` instead of `/a/{*rest}`.
-    End,
-    /// A parameter is more specific if its prefix and suffix are longer.
-    Parameter {
-        literal_bytes: usize,
-    },
-    Literal,
-}
-
-/// A segment of a template, which matches one segment of a path.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Segment {
-    Literal(Text),
-    Parameter(Parameter),
-}
-
-impl Segment {
-    /// Returns whether `path_segment` matches. For [`Case::Ignored`], it must be case-folded.
-    fn matches(&self, path_segment: &str, case: Case) -> bool {
-        match self {
-            Self::Literal(text) => text.get(case) == path_segment,
-            Self::Parameter(parameter) => path_segment
-                .strip_prefix(parameter.prefix.get(case))
-                .and_then(|rest| rest.strip_suffix(parameter.suffix.get(case)))
-                .is_some_and(|value| !value.is_empty()),
-        }
-    }
-
-    fn specificity(&self) -> Specificity {
-        match self {
-            Self::Literal(_) => Specificity::Literal,
-            Self::Parameter(parameter) => Specificity::Parameter {
-                literal_bytes: parameter.prefix.exact.len() + parameter.suffix.exact.len(),
-            },
-        }
-    }
-
-    /// Returns whether one segment of a path could match both, ignoring case.
-    fn overlaps(&self, other: &Self) -> bool {
-        match (self, other) {
-            (Self::Literal(text), segment) | (segment, Self::Literal(text)) => {
-                segment.matches(&text.folded, Case::Ignored)
-            }
-            (Self::Parameter(ours), Self::Parameter(theirs)) => {
-                let prefixes_fit = ours.prefix.folded.starts_with(&theirs.prefix.folded)
-                    || theirs.prefix.folded.starts_with(&ours.prefix.folded);
-                let suffixes_fit = ours.suffix.folded.ends_with(&theirs.suffix.folded)
-                    || theirs.suffix.folded.ends_with(&ours.suffix.folded);
-                prefixes_fit && suffixes_fit
-            }
-        }
-    }
-
-    /// Returns whether both match the same segments. The names of parameters do not matter.
-    fn is_equivalent(&self, other: &Self, case: Case) -> bool {
-        match (self, other) {
-            (Self::Literal(ours), Self::Literal(theirs)) => ours.get(case) == theirs.get(case),
-            (Self::Parameter(ours), Self::Parameter(theirs)) => {
-                ours.prefix.get(case) == theirs.prefix.get(case)
-                    && ours.suffix.get(case) == theirs.suffix.get(case)
-            }
-            (Self::Literal(_), Self::Parameter(_)) | (Self::Parameter(_), Self::Literal(_)) => {
-                false
-            }
-        }
-    }
-}
-
-/// A segment of the form `prefix{name}suffix`. The prefix and the suffix may be empty.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Parameter {
-    prefix: Text,
-    name: String,
-    suffix: Text,
-}
-
-impl Parameter {
-    /// Returns the decoded text between the prefix and the suffix in `path_segment`, which is as
-    /// the client sent it.
-    fn value_in(&self, path_segment: &str) -> Option<String> {
-        let decode_fully = |text: &str| -> Vec<u8> { percent_decode_str(text).collect() };
-        let segment = decode_fully(path_segment);
-        let prefix = decode_fully(&self.prefix.exact);
-        let suffix = decode_fully(&self.suffix.exact);
-
-        let (start, rest) = segment.split_at_checked(prefix.len())?;
-        let value_length = rest.len().checked_sub(suffix.len())?;
-        let (value, end) = rest.split_at(value_length);
-
-        // The prefix and the suffix are checked again, because matching compared text that still
-        // had escapes. For example, the template `{id}0` matches the segment `a%20`. Fully decoded,
-        // that segment is `a` and a space, and does not end in `0`.
-        if !start.eq_ignore_ascii_case(&prefix) || !end.eq_ignore_ascii_case(&suffix) {
-            return None;
-        }
-        String::from_utf8(value.to_vec()).ok()
-    }
-}
-
-/// Literal text of a template, in two spellings: one for each [`Case`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Text {
-    exact: String,
-    folded: String,
-}
-
-impl Text {
-    fn new(text: &str) -> Self {
-        Self {
-            exact: text.to_owned(),
-            folded: fold_case(text),
-        }
-    }
-
-    fn get(&self, case: Case) -> &str {
-        match case {
-            Case::Sensitive => &self.exact,
-            Case::Ignored => &self.folded,
-        }
-    }
-}
-
-/// The syntax of a template segment with braces: `prefix{name}suffix` or `{*name}`.
-struct Braces<'a> {
-    prefix: &'a str,
-    /// The name, without a `*`.
-    name: &'a str,
-    suffix: &'a str,
-    /// Whether the segment is `{*name}`.
-    is_rest: bool,
-}
-
-impl<'a> Braces<'a> {
-    /// Parses `segment`. Returns `None` if it has no braces, and so is a literal.
-    fn parse(segment: &'a str) -> Result<Option<Self>, String> {
-        let brace_count = segment.matches(['{', '}']).count();
-        if brace_count == 0 {
-            return Ok(None);
-        }
-
-        let invalid_segment = || {
-            let remedy = "use one parameter, as in `{id}` or `{id}.json`, or only `{*rest}`";
-            format!("`{segment}` is not a valid segment: {remedy}")
-        };
-        let (prefix, after_brace) = segment.split_once('{').ok_or_else(invalid_segment)?;
-        let (inside, suffix) = after_brace.split_once('}').ok_or_else(invalid_segment)?;
-
-        let is_rest = inside.starts_with('*');
-        let has_literal_text = !prefix.is_empty() || !suffix.is_empty();
-        if brace_count != 2 || (is_rest && has_literal_text) {
-            return Err(invalid_segment());
-        }
-
-        let name = inside.strip_prefix('*').unwrap_or(inside);
-        let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-');
-        if name.is_empty() || !name.bytes().all(is_name_byte) {
-            let remedy = "use letters, digits, `_` and `-`, as in `{id}`";
-            return Err(format!(
-                "`{segment}` has an invalid parameter name: {remedy}"
-            ));
-        }
-
-        Ok(Some(Self {
-            prefix,
-            name,
-            suffix,
-            is_rest,
-        }))
-    }
 }
 
 #[cfg(test)]

@@ -19,8 +19,10 @@
 //! | Several, and one might protect or reject the request. | It is rejected. |
 //! | Several, and all would only forward it. | It is forwarded unprotected. |
 //!
-//! In the second case, if all routes that might do so are in shadow mode, the request is forwarded
-//! and the rejection is only reported.
+//! If only shadow routes might protect or reject it, the request is forwarded, and the rejection is
+//! only reported.
+//!
+//! An `Evaluator` judges the conditions of each candidate, and `select` then applies this table.
 
 use std::{cmp::Reverse, sync::Arc};
 
@@ -35,11 +37,14 @@ use crate::idempotency::{
     policy::{Mode, condition::Condition},
 };
 
-/// The rejection of a request for which several routes are possible.
-const UNDECIDED: Rejection = Rejection::RequestInvalid(InvalidRequest::Http(
-    "its operation cannot be determined, because a field that names it is repeated, inside an \
-     array or left to a DTD, or the body is malformed, compressed, too large or in another format",
-));
+/// Why a condition did not hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FailureCause {
+    /// The condition is certainly false.
+    False,
+    /// The condition's field cannot be read, for this reason.
+    Undecided(ExtractError),
+}
 
 /// The condition that kept a route from being selected.
 #[derive(Debug)]
@@ -52,15 +57,6 @@ pub struct FailedCondition<'t> {
     pub cause: FailureCause,
 }
 
-/// Why a condition did not hold.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FailureCause {
-    /// The condition is certainly false.
-    False,
-    /// The condition's field cannot be read, for this reason.
-    Undecided(ExtractError),
-}
-
 impl FailedCondition<'_> {
     /// Returns whether the condition is undecided, so that its route is still possible.
     pub fn is_undecided(&self) -> bool {
@@ -69,139 +65,6 @@ impl FailedCondition<'_> {
             FailureCause::Undecided(_) => true,
         }
     }
-}
-
-/// Finds the possible routes among `candidates`, and decides whether the request is protected,
-/// rejected or only forwarded.
-///
-/// `body` is `None` if it has not been read yet, and every condition on the body is then undecided.
-/// If that leaves several routes possible, [`Routed::body_limit`] asks the proxy to read the body
-/// and call again. The proxy keeps the first result if the body exceeds that limit.
-pub(super) fn select<'t>(
-    candidates: &Candidates<'t>,
-    head: &RequestHead<'_>,
-    body: Option<&[u8]>,
-) -> Routed<'t> {
-    let evaluator = Evaluator::new(&candidates.conditional, head, body);
-
-    let mut possible = Vec::new();
-    let mut failed = Vec::new();
-    for route in candidates.iter() {
-        let Some(failure) = evaluator.failure(route) else {
-            possible.push(route);
-            break;
-        };
-        if failure.is_undecided() {
-            possible.push(route);
-        }
-        failed.push(failure);
-    }
-
-    // The last candidate has no conditions, so the loop always ends at a route that certainly
-    // matches. If that is the only possible route, no earlier route was undecided.
-    if let [route] = possible[..] {
-        return Routed {
-            route,
-            admission: admit_selected(route, head, body),
-            body_limit: None,
-            failed,
-        };
-    }
-
-    // Several routes are possible. `HopByHop` means that `Connection` lists a header that a
-    // condition needs (see `check_headers`). That mistake has a more specific rejection.
-    let is_hop_by_hop = failed
-        .iter()
-        .any(|failure| failure.cause == FailureCause::Undecided(ExtractError::HopByHop));
-    let rejection = if is_hop_by_hop {
-        Rejection::RequestInvalid(InvalidRequest::HopByHopAbuse)
-    } else {
-        UNDECIDED
-    };
-    let mut routed = admit_undecided(&possible, head, rejection);
-
-    routed.failed = failed;
-    if body.is_none() {
-        routed.body_limit = largest_body_limit(&possible);
-    }
-    routed
-}
-
-/// Returns the largest `max_request_body` of those `routes` whose conditions read the body.
-fn largest_body_limit(routes: &[&Arc<Route>]) -> Option<u64> {
-    let reads_body = |condition: &Condition| condition.field.reads_body();
-    routes
-        .iter()
-        .filter(|route| route.matcher.when.iter().any(reads_body))
-        .map(|route| route.policy.max_request_body)
-        .max()
-}
-
-/// Admits a request whose route is certain.
-fn admit_selected(route: &Route, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
-    let admission = route.admit(head, body);
-
-    // The body may have been read within the larger limit of another route.
-    let limit = route.policy.max_request_body;
-    let is_too_large = body.is_some_and(|body| body.len() as u64 > limit);
-    if is_too_large && matches!(admission, Admission::Protect(_)) {
-        return Admission::Reject(Rejection::RequestTooLarge { limit });
-    }
-    admission
-}
-
-/// Admits a request that could belong to any of the `possible` routes, of which there are several.
-/// The request is never protected. It gets `rejection` if one of them might protect or reject it,
-/// and is otherwise forwarded.
-///
-/// The result must still name one route, under which the request appears in logs and metrics.
-fn admit_undecided<'t>(
-    possible: &[&'t Arc<Route>],
-    head: &RequestHead<'_>,
-    rejection: Rejection,
-) -> Routed<'t> {
-    // Each route is asked what it would do, judging by the head alone. `NeedsBody` means that the
-    // key may be in the body, so such a route might protect the request.
-    let mut might_protect_or_reject = Vec::new();
-    let mut first_finding_no_key = None;
-    for &route in possible {
-        match route.admit(head, None) {
-            Admission::Passthrough(PassthroughReason::NoKey) => {
-                first_finding_no_key.get_or_insert(route);
-            }
-            Admission::Passthrough(_) => {}
-            Admission::Protect(_)
-            | Admission::Reject(_)
-            | Admission::Shadow(_)
-            | Admission::NeedsBody => might_protect_or_reject.push(route),
-        }
-    }
-
-    // An enforcing route is preferred to a shadow route, and then one that requires a key. The
-    // earliest route wins a tie, whereas `max_by_key` would return the last.
-    let strictest = might_protect_or_reject.into_iter().min_by_key(|route| {
-        let strictness = (route.is_enforcing(), route.policy.key.required);
-        Reverse(strictness)
-    });
-    if let Some(route) = strictest {
-        let admission = if route.is_enforcing() {
-            Admission::Reject(rejection)
-        } else {
-            Admission::Shadow(Err(rejection))
-        };
-        return Routed::new(route, admission);
-    }
-
-    // Every possible route would forward the request. One that does so only for lack of a key is
-    // preferred, because its metrics count the requests that have the reason `Undecided`.
-    if let Some(route) = first_finding_no_key {
-        return Routed::new(route, Admission::Passthrough(PassthroughReason::Undecided));
-    }
-
-    // Every possible route would forward the request even with a key, for example because the route
-    // is off. Any of them will do.
-    let route = possible[0];
-    Routed::new(route, route.admit(head, None))
 }
 
 /// Evaluates the conditions of one path's routes for one request.
@@ -228,6 +91,8 @@ impl<'t, 'r> Evaluator<'t, 'r> {
         let sources = conditions.clone().map(|condition| &condition.field);
         let fields = Fields::read(&message, sources);
 
+        // One path may have both `json:` and `xml:` conditions. If the body parses in one format,
+        // the conditions in the other are false and not undecided, so this is determined first.
         // `Ok` shows that the body was parsed. So do `Ambiguous` (the field is repeated) and
         // `DependsOnDtd` (an XML DTD could change it), which concern one field and not the body.
         let was_parsed = |condition: &Condition| {
@@ -276,8 +141,8 @@ impl<'t, 'r> Evaluator<'t, 'r> {
         let field = &condition.field;
         check_headers(field, self.head)?;
 
-        // A result without the body is provisional, unless the body proves too large to be read.
-        // The cause is therefore given as `TooLarge`.
+        // Routing first runs without the body. The proxy then reads the body and routes again,
+        // unless the body is too large. Only then does this result stand, so that is its cause.
         if field.reads_body() && !self.is_body_read {
             return Err(ExtractError::TooLarge);
         }
@@ -302,8 +167,8 @@ impl<'t, 'r> Evaluator<'t, 'r> {
 /// Checks that the upstream will see the same headers as the proxy uses to read `field`.
 ///
 /// # Errors
-/// Fails if the request also has the field's header in another spelling, or if `Connection` lists a
-/// needed header, which is then not forwarded.
+/// Fails with `Ambiguous` if the request has the field's header in another spelling. Fails with
+/// `HopByHop` if `Connection` lists a needed header, which is then not forwarded.
 fn check_headers(field: &FieldSource, head: &RequestHead<'_>) -> Result<(), ExtractError> {
     let needed: &[&str] = if let FieldSource::Header(name) = field {
         // Many servers read `X_Op` as `X-Op`, but others do not.
@@ -336,4 +201,143 @@ fn batch_could_bypass(route: &Route) -> bool {
     let key = &route.policy.key;
     let needs_own_route = key.required || key.has_body_field() || key.has_request_hash();
     route.policy.mode != Mode::Off && needs_own_route
+}
+
+/// The rejection of a request for which several routes are possible.
+const UNDECIDED: Rejection = Rejection::RequestInvalid(InvalidRequest::Http(
+    "its operation cannot be determined, because a field that names it is repeated, inside an \
+     array or left to a DTD, or the body is malformed, compressed, too large or in another format",
+));
+
+/// Finds the possible routes among `candidates`, and decides whether the request is protected,
+/// rejected or only forwarded.
+///
+/// `body` is `None` if it has not been read yet, and every condition on the body is then undecided.
+/// If that leaves several routes possible, [`Routed::body_limit`] asks the proxy to read the body
+/// and call again. The proxy keeps the first result if the body exceeds that limit.
+pub(super) fn select<'t>(
+    candidates: &Candidates<'t>,
+    head: &RequestHead<'_>,
+    body: Option<&[u8]>,
+) -> Routed<'t> {
+    let evaluator = Evaluator::new(&candidates.conditional, head, body);
+
+    let mut possible = Vec::new();
+    let mut failed = Vec::new();
+    for route in candidates.iter() {
+        let Some(failure) = evaluator.failure(route) else {
+            possible.push(route);
+            break;
+        };
+        if failure.is_undecided() {
+            possible.push(route);
+        }
+        failed.push(failure);
+    }
+
+    // The last candidate has no conditions, so the loop always ends at a route that certainly
+    // matches. If that is the only possible route, no earlier route was undecided.
+    if let [route] = possible[..] {
+        return Routed {
+            route,
+            admission: admit_selected(route, head, body),
+            body_limit: None,
+            failed,
+        };
+    }
+
+    // Several routes are possible, so the request may have to be rejected. If `Connection` lists a
+    // header that a condition needs, the rejection names that mistake.
+    let is_hop_by_hop = failed
+        .iter()
+        .any(|failure| failure.cause == FailureCause::Undecided(ExtractError::HopByHop));
+    let rejection = if is_hop_by_hop {
+        Rejection::RequestInvalid(InvalidRequest::HopByHopAbuse)
+    } else {
+        UNDECIDED
+    };
+    let mut routed = admit_undecided(&possible, head, rejection);
+
+    routed.failed = failed;
+    if body.is_none() {
+        routed.body_limit = largest_body_limit(&possible);
+    }
+    routed
+}
+
+/// Admits a request whose route is certain.
+fn admit_selected(route: &Route, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
+    let admission = route.admit(head, body);
+
+    // The body may have been read within the larger limit of another route.
+    let limit = route.policy.max_request_body;
+    let is_too_large = body.is_some_and(|body| body.len() as u64 > limit);
+    if is_too_large && matches!(admission, Admission::Protect(_)) {
+        return Admission::Reject(Rejection::RequestTooLarge { limit });
+    }
+    admission
+}
+
+/// Admits a request that could belong to any of the `possible` routes, of which there are several.
+/// The request is never protected. It gets `rejection` if one of them might protect or reject it,
+/// and is otherwise forwarded.
+///
+/// The result must still name one route, under which the request appears in logs and metrics.
+fn admit_undecided<'t>(
+    possible: &[&'t Arc<Route>],
+    head: &RequestHead<'_>,
+    rejection: Rejection,
+) -> Routed<'t> {
+    // Each route is asked what it would do, judging by the head alone. `NeedsBody` means that the
+    // key may be in the body, so such a route might protect the request.
+    let mut might_protect_or_reject = Vec::new();
+    let mut first_finding_no_key = None;
+    for &route in possible {
+        match route.admit(head, None) {
+            Admission::Passthrough(PassthroughReason::NoKey) => {
+                first_finding_no_key.get_or_insert(route);
+            }
+            Admission::Passthrough(_) => {}
+            Admission::Protect(_)
+            | Admission::Reject(_)
+            | Admission::Shadow(_)
+            | Admission::NeedsBody => might_protect_or_reject.push(route),
+        }
+    }
+
+    // The strictest route is an enforcing one if possible, and then one that requires a key. The
+    // order is reversed because `min_by_key` returns the earliest of equals, unlike `max_by_key`.
+    let strictest = might_protect_or_reject.into_iter().min_by_key(|route| {
+        let strictness = (route.is_enforcing(), route.policy.key.required);
+        Reverse(strictness)
+    });
+    if let Some(route) = strictest {
+        let admission = if route.is_enforcing() {
+            Admission::Reject(rejection)
+        } else {
+            Admission::Shadow(Err(rejection))
+        };
+        return Routed::new(route, admission);
+    }
+
+    // Every possible route would forward the request, so only the route to name remains to be
+    // chosen. One that merely found no key counts the request as `Undecided` in its metrics.
+    if let Some(route) = first_finding_no_key {
+        return Routed::new(route, Admission::Passthrough(PassthroughReason::Undecided));
+    }
+
+    // Every possible route would forward the request even with a key, for example because the route
+    // is off. Any of them will do.
+    let route = possible[0];
+    Routed::new(route, route.admit(head, None))
+}
+
+/// Returns the largest `max_request_body` of those `routes` whose conditions read the body.
+fn largest_body_limit(routes: &[&Arc<Route>]) -> Option<u64> {
+    let reads_body = |condition: &Condition| condition.field.reads_body();
+    routes
+        .iter()
+        .filter(|route| route.matcher.when.iter().any(reads_body))
+        .map(|route| route.policy.max_request_body)
+        .max()
 }

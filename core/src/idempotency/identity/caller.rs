@@ -54,6 +54,136 @@ use crate::idempotency::{
 const CALLER_ID_DOMAIN: &str = "oncegate/caller-id/v1";
 const TAG_DOMAIN: &str = "oncegate/caller-tag/v1";
 
+/// A hash that identifies a caller. Unlike the tag, it survives a new JWT or request signature.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, derive_more::Debug)]
+#[debug("CallerId(…)")]
+pub struct CallerId(pub(crate) [u8; 32]);
+
+/// A hash of the caller's full credentials. Two unverified JWTs for the same subject produce the
+/// same record ID but different tags.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, derive_more::Debug)]
+#[debug("CallerTag(…)")]
+pub struct CallerTag(pub [u8; 32]);
+
+impl CallerTag {
+    /// Returns the HMAC of this tag, or the tag unchanged if `store.hash_key` is not set.
+    #[must_use]
+    pub fn keyed(self, hmac_key: &HashKey) -> Self {
+        Self(hmac_key.apply("oncegate/caller-tag/keyed/v1", self.0))
+    }
+
+    /// Returns a tag that also covers the `forward-auth` endpoint, and the field of its response
+    /// that holds the user ID (`auth.identity`).
+    #[must_use]
+    fn with_endpoint(self, auth: &ForwardAuth) -> Self {
+        let mut digest = Digest::new(TAG_DOMAIN);
+        digest.part(b"from endpoint").part(&self.0);
+        digest.part(auth.request.target.as_str().as_bytes());
+        digest.part(auth.identity.to_string().as_bytes());
+        Self(digest.finish())
+    }
+
+    /// Returns a tag that also covers every value of the headers in `names`.
+    #[must_use]
+    fn with_headers(self, names: &[&HeaderName], headers: &HeaderMap) -> Self {
+        let mut digest = Digest::new(TAG_DOMAIN);
+        digest.part(b"with headers").part(&self.0);
+
+        for &name in names {
+            for value in headers.get_all(name) {
+                digest.part(name.as_str().as_bytes());
+                digest.part(trim_ows(value.as_bytes()));
+            }
+        }
+        Self(digest.finish())
+    }
+
+    /// Returns a tag that also covers all cookies in `headers`.
+    #[must_use]
+    fn with_cookies(self, headers: &HeaderMap) -> Self {
+        let cookies = all_cookies(headers);
+
+        let mut digest = Digest::new(TAG_DOMAIN);
+        digest.part(b"with cookies").part(&self.0);
+        digest.optional(cookies.as_deref());
+        Self(digest.finish())
+    }
+}
+
+/// The unfinished hashes of a caller's ID and tag.
+struct CallerDigests {
+    id: Digest,
+    tag: Digest,
+}
+
+impl CallerDigests {
+    fn new() -> Self {
+        Self {
+            id: Digest::new(CALLER_ID_DOMAIN),
+            tag: Digest::new(TAG_DOMAIN),
+        }
+    }
+
+    fn add_to_both(&mut self, part: &[u8]) {
+        self.id.part(part);
+        self.tag.part(part);
+    }
+
+    /// Adds one credential. The ID gets only what stays the same when the credential is renewed.
+    ///
+    /// The tag gets the whole of an unverified credential. Anyone can write a user's name into a
+    /// token, so only the identical credential shows that a retry has the same sender. A verified
+    /// identity cannot be forged, so the ID and the tag get the same values.
+    fn add_credential(&mut self, credential: &Credential<'_>) {
+        // Each arm starts with a label, which keeps different kinds of credential distinct. `text`
+        // is the whole credential as it was sent.
+        match credential {
+            Credential::Opaque(text) => {
+                self.add_to_both(b"as sent");
+                self.add_to_both(text);
+            }
+            Credential::UnverifiedJwt { claims, text } => {
+                match &claims.issuer {
+                    Issuer::Text(issuer) => {
+                        self.id.part(b"jwt");
+                        self.id.part(issuer.as_bytes());
+                    }
+                    // The `iss` claim is not a string, so its JSON text is hashed.
+                    Issuer::Other(json) => {
+                        self.id.part(b"jwt of an issuer in JSON");
+                        self.id.part(json.as_bytes());
+                    }
+                }
+                self.id.part(claims.subject.as_bytes());
+
+                // The case of `Bearer` and the spaces after it must not change the tag.
+                let token = jwt::strip_bearer(text).unwrap_or(text);
+                self.tag.part(b"jwt").part(token);
+            }
+            // A request signature changes with each request, and is not verified.
+            Credential::Signed { signer, text } => {
+                let signer_values = signer.iter().map(Vec::as_slice);
+                self.id.part(b"signer").list(signer_values);
+                self.tag.part(b"as sent").part(text);
+            }
+            Credential::Upstream(user) => {
+                self.add_to_both(b"upstream");
+                self.add_to_both(&user.0);
+            }
+            Credential::Certificate(name) => {
+                self.add_to_both(b"certificate");
+                self.add_to_both(&name.0);
+            }
+            Credential::VerifiedClaim { issuer, value } => {
+                self.add_to_both(b"verified jwt");
+                self.add_to_both(issuer.as_bytes());
+                self.add_to_both(value.kind().as_bytes());
+                self.add_to_both(value.text().as_bytes());
+            }
+        }
+    }
+}
+
 /// The client that an idempotency key is scoped to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller {
@@ -64,11 +194,11 @@ pub struct Caller {
     /// The hash of the full credentials and of the [`compared_headers`]. A response is replayed
     /// only if this equals the hash in its record.
     tag: CallerTag,
-    /// See [`Self::uses_unverified_jwt`].
+    /// Whether one of the credentials is an unverified JWT.
     by_unverified_jwt: bool,
-    /// See [`Self::is_verified`].
+    /// Whether one of them is a verified JWT, a client certificate or a `forward-auth` user.
     is_verified: bool,
-    /// See [`Self::has_trusted_header`].
+    /// Whether one of them is a `trusted-header:` of `scope`, which a trusted proxy has set.
     has_trusted_header: bool,
     /// `key.uniqueness`: whether the record ID contains `identity`, or is the same for all callers.
     uniqueness: Uniqueness,
@@ -238,136 +368,6 @@ impl Caller {
         self.by_unverified_jwt
     }
 }
-
-/// The unfinished hashes of a caller's ID and tag.
-struct CallerDigests {
-    id: Digest,
-    tag: Digest,
-}
-
-impl CallerDigests {
-    fn new() -> Self {
-        Self {
-            id: Digest::new(CALLER_ID_DOMAIN),
-            tag: Digest::new(TAG_DOMAIN),
-        }
-    }
-
-    fn add_to_both(&mut self, part: &[u8]) {
-        self.id.part(part);
-        self.tag.part(part);
-    }
-
-    /// Adds one credential. The ID gets only what stays the same when the credential is renewed.
-    ///
-    /// The tag gets the whole of an unverified credential. Anyone can write a user's name into a
-    /// token, so only the identical credential shows that a retry has the same sender. A verified
-    /// identity cannot be forged, so the ID and the tag get the same values.
-    fn add_credential(&mut self, credential: &Credential<'_>) {
-        // Each arm starts with a label, which keeps different kinds of credential distinct. `text`
-        // is the whole credential as it was sent.
-        match credential {
-            Credential::Opaque(text) => {
-                self.add_to_both(b"as sent");
-                self.add_to_both(text);
-            }
-            Credential::UnverifiedJwt { claims, text } => {
-                match &claims.issuer {
-                    Issuer::Text(issuer) => {
-                        self.id.part(b"jwt");
-                        self.id.part(issuer.as_bytes());
-                    }
-                    // The `iss` claim is not a string, so its JSON text is hashed.
-                    Issuer::Other(json) => {
-                        self.id.part(b"jwt of an issuer in JSON");
-                        self.id.part(json.as_bytes());
-                    }
-                }
-                self.id.part(claims.subject.as_bytes());
-
-                // The case of `Bearer` and the spaces after it must not change the tag.
-                let token = jwt::strip_bearer(text).unwrap_or(text);
-                self.tag.part(b"jwt").part(token);
-            }
-            // A request signature changes with each request, and is not verified.
-            Credential::Signed { signer, text } => {
-                let signer_values = signer.iter().map(Vec::as_slice);
-                self.id.part(b"signer").list(signer_values);
-                self.tag.part(b"as sent").part(text);
-            }
-            Credential::Upstream(user) => {
-                self.add_to_both(b"upstream");
-                self.add_to_both(&user.0);
-            }
-            Credential::Certificate(name) => {
-                self.add_to_both(b"certificate");
-                self.add_to_both(&name.0);
-            }
-            Credential::VerifiedClaim { issuer, value } => {
-                self.add_to_both(b"verified jwt");
-                self.add_to_both(issuer.as_bytes());
-                self.add_to_both(value.kind().as_bytes());
-                self.add_to_both(value.text().as_bytes());
-            }
-        }
-    }
-}
-
-/// A hash of the caller's full credentials. Two unverified JWTs for the same subject produce the
-/// same record ID but different tags.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, derive_more::Debug)]
-#[debug("CallerTag(…)")]
-pub struct CallerTag(pub [u8; 32]);
-
-impl CallerTag {
-    /// Returns the HMAC of this tag, or the tag unchanged if `store.hash_key` is not set.
-    #[must_use]
-    pub fn keyed(self, hmac_key: &HashKey) -> Self {
-        Self(hmac_key.apply("oncegate/caller-tag/keyed/v1", self.0))
-    }
-
-    /// Returns a tag that also covers the `forward-auth` endpoint, and the field of its response
-    /// that holds the user ID (`auth.identity`).
-    #[must_use]
-    fn with_endpoint(self, auth: &ForwardAuth) -> Self {
-        let mut digest = Digest::new(TAG_DOMAIN);
-        digest.part(b"from endpoint").part(&self.0);
-        digest.part(auth.request.target.as_str().as_bytes());
-        digest.part(auth.identity.to_string().as_bytes());
-        Self(digest.finish())
-    }
-
-    /// Returns a tag that also covers every value of the headers in `names`.
-    #[must_use]
-    fn with_headers(self, names: &[&HeaderName], headers: &HeaderMap) -> Self {
-        let mut digest = Digest::new(TAG_DOMAIN);
-        digest.part(b"with headers").part(&self.0);
-
-        for &name in names {
-            for value in headers.get_all(name) {
-                digest.part(name.as_str().as_bytes());
-                digest.part(trim_ows(value.as_bytes()));
-            }
-        }
-        Self(digest.finish())
-    }
-
-    /// Returns a tag that also covers all cookies in `headers`.
-    #[must_use]
-    fn with_cookies(self, headers: &HeaderMap) -> Self {
-        let cookies = all_cookies(headers);
-
-        let mut digest = Digest::new(TAG_DOMAIN);
-        digest.part(b"with cookies").part(&self.0);
-        digest.optional(cookies.as_deref());
-        Self(digest.finish())
-    }
-}
-
-/// A hash that identifies a caller. Unlike the tag, it survives a new JWT or request signature.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, derive_more::Debug)]
-#[debug("CallerId(…)")]
-pub struct CallerId(pub(crate) [u8; 32]);
 
 #[cfg(test)]
 mod tests;

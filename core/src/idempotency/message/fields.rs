@@ -4,7 +4,8 @@
 //! *condition* is an entry of a setting such as `when` or `outcome.release_if`. It tests whether a
 //! field is present (`json:/op`), or what value it has (`json:/op=pay`).
 //!
-//! [`Fields::read`] returns a [`Reading`] for each field, which answers both questions.
+//! [`Fields::read`] returns a [`Reading`] for each field, which answers both questions. It sorts
+//! the fields into one [`Group`] per format, and searches once for all fields of a group.
 
 use std::collections::{HashMap, HashSet};
 
@@ -19,8 +20,16 @@ use super::{
 
 /// What a condition can learn about one field of a message.
 ///
-/// An error means "cannot tell", and may affect only one answer. For example, a repeated header or
-/// XML element is certainly present, but has no single value.
+/// An error means "cannot tell", and may affect only one answer:
+///
+/// | The message has | `is_present` | `scalar` |
+/// |---|---|---|
+/// | The value `pay` | `Ok(true)` | `Ok(Some("pay"))` |
+/// | No such field | `Ok(false)` | `Ok(None)` |
+/// | A JSON `false` | `Ok(false)` | `Ok(Some("false"))` |
+/// | A JSON object | `Ok(true)` | `Ok(None)` |
+/// | A repeated header or XML element | `Ok(true)` | `Err` |
+/// | A malformed body | `Err` | `Err` |
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Reading {
     /// Whether the message has the field, with any value except a JSON `null`, `false` or `[]`.
@@ -31,6 +40,25 @@ pub(crate) struct Reading {
     /// Whether the field is absent because its JSON Pointer names a member where the body has an
     /// array, as with `json:/op` and `[{"op": "pay"}]`. Such an array may be a batch of operations.
     pub(crate) is_member_of_array: bool,
+}
+
+/// Returns whether `value` is anything but `null`, `false` and `[]`.
+fn is_set(value: &RawValue) -> bool {
+    match value.get().strip_prefix('[') {
+        Some(elements) => elements.trim_ascii_start() != "]",
+        None => !matches!(value.get(), "null" | "false"),
+    }
+}
+
+/// Converts a JSON value for [`Reading::scalar`]. Fails if it is too long to be copied.
+fn limited_scalar(value: &RawValue) -> Result<Option<String>, ExtractError> {
+    // An object or array is not copied, so it may have any length.
+    if value.get().starts_with(['{', '[']) {
+        return Ok(None);
+    }
+
+    check_length(value.get().as_bytes())?;
+    Ok(scalar(value))
 }
 
 impl Reading {
@@ -57,6 +85,7 @@ impl Reading {
         }
     }
 
+    /// Converts what a JSON Pointer leads to.
     fn from_json(target: Result<Target<'_>, ExtractError>) -> Self {
         match target {
             Ok(Target::Value(value)) => Self {
@@ -73,18 +102,20 @@ impl Reading {
         }
     }
 
+    /// Converts what an XML path selects. `selection.node` is the element or attribute, if found.
     fn from_xml(selection: Result<Selection, ExtractError>) -> Self {
         let selection = match selection {
             Ok(selection) => selection,
             Err(error) => return Self::unreadable(error),
         };
 
-        // A DTD can supply a default for a missing attribute. oncegate does not load DTDs, but the
-        // recipient may. Suppose that the path is `/order/@id`, and `<order>` has no plain `id`.
+        // Suppose that the path is `/order/@id`, and `<order>` has no attribute named exactly `id`.
+        // The document's DTD may define a default for it. oncegate does not load DTDs, but the
+        // recipient may, and would then see that value.
         if selection.dtd_may_add_it {
             return match selection.node {
-                // The element has `p:id`, which matches because paths ignore prefixes. The field is
-                // present, but a default `id` would give it a second value.
+                // Paths ignore namespace prefixes, so an attribute such as `p:id` was found. The
+                // field is present, but a default `id` would give it a second value.
                 Some(_) => Self::present(Err(ExtractError::DependsOnDtd)),
                 // The field is present only if the DTD has a default.
                 None => Self::unreadable(ExtractError::DependsOnDtd),
@@ -121,23 +152,89 @@ impl Reading {
     }
 }
 
-/// Returns whether `value` is anything but `null`, `false` and `[]`.
-fn is_set(value: &RawValue) -> bool {
-    match value.get().strip_prefix('[') {
-        Some(elements) => elements.trim_ascii_start() != "]",
-        None => !matches!(value.get(), "null" | "false"),
+/// The fields of one format, with their locations in the same order. A location (`L`) is what that
+/// format's search takes: a name, the segments of a JSON Pointer, or an XML path.
+struct Group<'f, L> {
+    fields: Vec<&'f FieldSource>,
+    locations: Vec<L>,
+}
+
+impl<'f, L> Group<'f, L> {
+    fn new() -> Self {
+        Self {
+            fields: Vec::new(),
+            locations: Vec::new(),
+        }
+    }
+
+    fn add(&mut self, field: &'f FieldSource, location: L) {
+        self.fields.push(field);
+        self.locations.push(location);
+    }
+
+    /// Returns each field with its reading. `search` returns one reading for each location, and is
+    /// not called if there are none.
+    fn read(self, search: impl FnOnce(&[L]) -> Vec<Reading>) -> Vec<(&'f FieldSource, Reading)> {
+        if self.fields.is_empty() {
+            return Vec::new();
+        }
+
+        let readings = search(&self.locations);
+        self.fields.into_iter().zip(readings).collect()
     }
 }
 
-/// Converts a JSON value for [`Reading::scalar`]. Fails if it is too long to be copied.
-fn limited_scalar(value: &RawValue) -> Result<Option<String>, ExtractError> {
-    // An object or array is not copied, so it may have any length.
-    if value.get().starts_with(['{', '[']) {
-        return Ok(None);
+fn read_query(query: &str, names: &[&str]) -> Vec<Reading> {
+    let values = form::url_encoded(query.as_bytes(), names);
+    values.into_iter().map(Reading::from_text).collect()
+}
+
+fn read_form(body: &Body<'_>, names: &[&str]) -> Result<Vec<Reading>, ExtractError> {
+    let values = form::find_all(body, names)?;
+    Ok(values.into_iter().map(Reading::from_text).collect())
+}
+
+fn read_json(body: &Body<'_>, pointers: &[&[String]]) -> Result<Vec<Reading>, ExtractError> {
+    let document = body.json()?;
+    let targets = json::select_all(document, pointers);
+    Ok(targets.into_iter().map(Reading::from_json).collect())
+}
+
+fn read_xml(body: &Body<'_>, paths: &[&XmlPath]) -> Result<Vec<Reading>, ExtractError> {
+    let document = xml::decode(body)?;
+    let selections = xml::select_all(&document, paths)?;
+    Ok(selections.into_iter().map(Reading::from_xml).collect())
+}
+
+/// Returns one reading for each of `locations`, which `search` looks for in the body. If the body
+/// cannot be searched, each reading is that error.
+fn read_body<L>(
+    message: &Message<'_>,
+    locations: &[L],
+    search: impl FnOnce(&Body<'_>, &[L]) -> Result<Vec<Reading>, ExtractError>,
+) -> Vec<Reading> {
+    let all = |reading: Reading| vec![reading; locations.len()];
+    if message.body.is_empty() {
+        return all(Reading::ABSENT);
     }
 
-    check_length(value.get().as_bytes())?;
-    Ok(scalar(value))
+    let body = match message.typed_body() {
+        Ok(body) => body,
+        Err(error) => return all(Reading::unreadable(error)),
+    };
+    let mut readings = match search(&body, locations) {
+        Ok(readings) => readings,
+        Err(error) => return all(Reading::unreadable(error)),
+    };
+
+    // In a charset such as UTF-16, a field's name has other bytes than those that were searched
+    // for, so the field may be present although it was not found.
+    if let Err(error) = body.check_charset() {
+        for reading in &mut readings {
+            reading.doubt_absence(error);
+        }
+    }
+    readings
 }
 
 /// The readings of several fields of one message. Each is the same as if it had been read alone.
@@ -192,91 +289,6 @@ impl<'f> Fields<'f> {
     pub(crate) fn get(&self, field: &FieldSource) -> &Reading {
         static NOT_READ: Reading = Reading::unreadable(ExtractError::Malformed);
         self.readings.get(field).unwrap_or(&NOT_READ)
-    }
-}
-
-fn read_query(query: &str, names: &[&str]) -> Vec<Reading> {
-    let values = form::url_encoded(query.as_bytes(), names);
-    values.into_iter().map(Reading::from_text).collect()
-}
-
-/// Returns one reading for each of `locations`, which `search` looks for in the body. If the body
-/// cannot be searched, each reading is that error.
-fn read_body<L>(
-    message: &Message<'_>,
-    locations: &[L],
-    search: impl FnOnce(&Body<'_>, &[L]) -> Result<Vec<Reading>, ExtractError>,
-) -> Vec<Reading> {
-    let all = |reading: Reading| vec![reading; locations.len()];
-    if message.body.is_empty() {
-        return all(Reading::ABSENT);
-    }
-
-    let body = match message.typed_body() {
-        Ok(body) => body,
-        Err(error) => return all(Reading::unreadable(error)),
-    };
-    let mut readings = match search(&body, locations) {
-        Ok(readings) => readings,
-        Err(error) => return all(Reading::unreadable(error)),
-    };
-
-    // In a charset such as UTF-16, a field's name has other bytes than those that were searched
-    // for, so the field may be present although it was not found.
-    if let Err(error) = body.check_charset() {
-        for reading in &mut readings {
-            reading.doubt_absence(error);
-        }
-    }
-    readings
-}
-
-fn read_form(body: &Body<'_>, names: &[&str]) -> Result<Vec<Reading>, ExtractError> {
-    let values = form::find_all(body, names)?;
-    Ok(values.into_iter().map(Reading::from_text).collect())
-}
-
-fn read_json(body: &Body<'_>, pointers: &[&[String]]) -> Result<Vec<Reading>, ExtractError> {
-    let document = body.json()?;
-    let targets = json::select_all(document, pointers);
-    Ok(targets.into_iter().map(Reading::from_json).collect())
-}
-
-fn read_xml(body: &Body<'_>, paths: &[&XmlPath]) -> Result<Vec<Reading>, ExtractError> {
-    let document = xml::decode(body)?;
-    let selections = xml::select_all(&document, paths)?;
-    Ok(selections.into_iter().map(Reading::from_xml).collect())
-}
-
-/// The fields of one format, with their locations in the same order. A location (`L`) is what that
-/// format's search takes: a name, the segments of a JSON Pointer, or an XML path.
-struct Group<'f, L> {
-    fields: Vec<&'f FieldSource>,
-    locations: Vec<L>,
-}
-
-impl<'f, L> Group<'f, L> {
-    fn new() -> Self {
-        Self {
-            fields: Vec::new(),
-            locations: Vec::new(),
-        }
-    }
-
-    fn add(&mut self, field: &'f FieldSource, location: L) {
-        self.fields.push(field);
-        self.locations.push(location);
-    }
-
-    /// Returns each field with its reading. `search` returns one reading for each location, and is
-    /// not called if there are none.
-    fn read(self, search: impl FnOnce(&[L]) -> Vec<Reading>) -> Vec<(&'f FieldSource, Reading)> {
-        if self.fields.is_empty() {
-            return Vec::new();
-        }
-
-        let readings = search(&self.locations);
-        self.fields.into_iter().zip(readings).collect()
     }
 }
 

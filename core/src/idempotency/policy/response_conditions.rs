@@ -5,8 +5,9 @@
 //!
 //! A condition is `FIELD`, such as `json:/errors`, which holds if the field is present, or
 //! `FIELD=VALUE`, such as `json:/code=Busy`. It has three results: true (it *holds*), false, and
-//! unreadable, for example if the body is truncated. It is *certainly false* if it is false and no
-//! JSON array can hide its field (see `array_may_hide_field`).
+//! unreadable, for example if the body is truncated. `json:/code=Busy` is also false for
+//! `[{"code": "Busy"}]`, where an array hides the field. A condition is *certainly false* if it is
+//! false and no array can hide its field.
 //!
 //! A response's status selects its [`StatusClass`]: the response is stored, releases the key, or
 //! makes the outcome unknown. The conditions can change only the class `Store`, which 200 has by
@@ -18,6 +19,10 @@
 //! | One holds. | Some `FIELD=VALUE` is not certainly false. | Unknown |
 //! | None holds. | One holds. | Unknown |
 //! | None holds. | None holds. | Store |
+//!
+//! In the first two rows, a bare `FIELD` in `unknown_if` is ignored. It is a general rule, to which
+//! `release_if` makes exceptions. For example, `unknown_if` may list `json:/errors`, and
+//! `release_if` the one error that is known to have no effect.
 //!
 //! The API can report the same failures in a response to a probe. Such a response is therefore
 //! proof only if every condition on the body is false ([`Policy::rule_out_probe_failure`]).
@@ -75,6 +80,124 @@ impl Truth {
     }
 }
 
+/// Returns whether the body is a well-formed JSON or XML document, other than an HTML page.
+fn is_json_or_xml(message: &Message<'_>) -> bool {
+    // An HTML page may be the error page of a server in front of the API, and then says nothing
+    // about the operation. It is excluded first, because it is often well-formed XML too.
+    if HTML_ROOT.holds(message) == Ok(true) {
+        return false;
+    }
+
+    if serde_json::from_slice::<IgnoredAny>(message.body).is_ok() {
+        return true;
+    }
+
+    // Extracting any XML field parses the whole document, and succeeds only if that is well-formed.
+    // The value is not needed, so the path is one that selects nothing.
+    let no_field = FieldSource::Xml(XmlPath::default());
+    no_field.extract(message).is_ok()
+}
+
+impl ResponseFields<'_> {
+    /// Evaluates `condition` on this response.
+    fn test(self, condition: &Condition) -> Truth {
+        if !condition.field.reads_body() {
+            let head = Message {
+                headers: self.headers,
+                query: "",
+                body: &[],
+            };
+            return Truth::of(condition, &head);
+        }
+
+        let Some(content) = self.content else {
+            return Truth::Unreadable;
+        };
+
+        // Only `Content-Type` is passed on, for the format and charset. `Content-Encoding` must be
+        // left out, because the content is already decoded.
+        let mut headers = HeaderMap::new();
+        if let Some(content_type) = self.headers.get(header::CONTENT_TYPE) {
+            headers.insert(header::CONTENT_TYPE, content_type.clone());
+        }
+        let message = Message {
+            headers: &headers,
+            query: "",
+            body: content,
+        };
+        Truth::of(condition, &message)
+    }
+
+    /// Returns the first of `conditions` that holds.
+    fn first_match(self, conditions: &[Condition]) -> Option<&Condition> {
+        conditions
+            .iter()
+            .find(|condition| self.test(condition) == Truth::True)
+    }
+
+    /// Returns whether `condition` is false, and no array can hide its field.
+    fn is_certainly_false(self, condition: &Condition) -> bool {
+        self.test(condition) == Truth::False && !self.array_may_hide_field(condition)
+    }
+
+    /// Returns whether a JSON array is where the pointer of `condition` needs an object. The field
+    /// then counts as absent, but may be inside the array. For example, an API may send one error
+    /// as `{"error": {"code": 1}}` and several as `{"error": [{"code": 1}, …]}`, where
+    /// `json:/error/code` finds nothing.
+    fn array_may_hide_field(self, condition: &Condition) -> bool {
+        let headers = HeaderMap::new();
+        let message = Message {
+            headers: &headers,
+            query: "",
+            body: self.content.unwrap_or_default(),
+        };
+
+        let fields = Fields::read(&message, [&condition.field]);
+        fields.get(&condition.field).is_member_of_array
+    }
+
+    /// Returns whether the body is HTML that need not be a whole page, like PHP's error output. It
+    /// must start with a tag, because many applications label every response as `text/html`.
+    fn is_html_fragment(self) -> bool {
+        let content = self.content.unwrap_or_default();
+        let content = content.strip_prefix(BYTE_ORDER_MARK).unwrap_or(content);
+        let starts_with_tag = content.trim_ascii_start().starts_with(b"<");
+
+        let is_labelled_html = self.headers.get(header::CONTENT_TYPE).is_some_and(|value| {
+            value
+                .as_bytes()
+                .to_ascii_lowercase()
+                .starts_with(b"text/html")
+        });
+
+        starts_with_tag && is_labelled_html
+    }
+}
+
+/// Returns whether `content` is empty, is only whitespace, or is a whole HTML page.
+fn is_blank_or_html(content: &[u8]) -> bool {
+    let content = content.strip_prefix(BYTE_ORDER_MARK).unwrap_or(content);
+    let content = content.trim_ascii_start();
+    if content.is_empty() {
+        return true;
+    }
+
+    for opening in HTML_OPENINGS {
+        let start = content.get(..opening.len());
+        if start.is_some_and(|start| start.eq_ignore_ascii_case(opening)) {
+            return true;
+        }
+    }
+
+    // An XHTML page can start with an XML declaration or a comment.
+    let message = Message {
+        headers: &HeaderMap::new(),
+        query: "",
+        body: content,
+    };
+    HTML_ROOT.holds(&message) == Ok(true)
+}
+
 /// Why a response released its key.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum ReleaseCause {
@@ -123,9 +246,7 @@ impl Policy {
 
     /// Returns whether a condition in `unknown_if` may hold and take precedence over `release_if`.
     fn may_override_release(&self, response: ResponseFields<'_>) -> bool {
-        // Only a condition with a value counts. One that merely tests for presence is a general
-        // rule, to which `release_if` makes exceptions. For example, `unknown_if` may list
-        // `json:/errors`, and `release_if` the one error that is known to have no effect.
+        // A bare `FIELD` is a general rule, to which `release_if` makes exceptions.
         self.unknown_if
             .iter()
             .filter(|condition| condition.value.is_some())
@@ -186,130 +307,13 @@ impl Policy {
             return Ok(());
         }
 
-        // Every condition may be false for such a body, although it does not show a success.
+        // An empty body or an HTML error page can make every condition false, although it does not
+        // show a success.
         if response.content.is_some_and(is_blank_or_html) || response.is_html_fragment() {
             return Err(PossibleFailure::NoDocument);
         }
         Ok(())
     }
-}
-
-impl ResponseFields<'_> {
-    /// Returns whether the body starts with a tag and is labelled as HTML, like PHP's error output.
-    /// The label alone is not enough, because many applications give it to every response.
-    fn is_html_fragment(self) -> bool {
-        let content = self.content.unwrap_or_default();
-        let content = content.strip_prefix(BYTE_ORDER_MARK).unwrap_or(content);
-        let starts_with_tag = content.trim_ascii_start().starts_with(b"<");
-
-        let is_labelled_html = self.headers.get(header::CONTENT_TYPE).is_some_and(|value| {
-            value
-                .as_bytes()
-                .to_ascii_lowercase()
-                .starts_with(b"text/html")
-        });
-
-        starts_with_tag && is_labelled_html
-    }
-
-    /// Returns the first of `conditions` that holds.
-    fn first_match(self, conditions: &[Condition]) -> Option<&Condition> {
-        conditions
-            .iter()
-            .find(|condition| self.test(condition) == Truth::True)
-    }
-
-    /// Returns whether `condition` is false, and no array can hide its field.
-    fn is_certainly_false(self, condition: &Condition) -> bool {
-        self.test(condition) == Truth::False && !self.array_may_hide_field(condition)
-    }
-
-    /// Evaluates `condition` on this response.
-    fn test(self, condition: &Condition) -> Truth {
-        if !condition.field.reads_body() {
-            let head = Message {
-                headers: self.headers,
-                query: "",
-                body: &[],
-            };
-            return Truth::of(condition, &head);
-        }
-
-        let Some(content) = self.content else {
-            return Truth::Unreadable;
-        };
-
-        // Only `Content-Type` is passed on, for the format and charset. `Content-Encoding` must be
-        // left out, because the content is already decoded.
-        let mut headers = HeaderMap::new();
-        if let Some(content_type) = self.headers.get(header::CONTENT_TYPE) {
-            headers.insert(header::CONTENT_TYPE, content_type.clone());
-        }
-        let message = Message {
-            headers: &headers,
-            query: "",
-            body: content,
-        };
-        Truth::of(condition, &message)
-    }
-
-    /// Returns whether a JSON array is where the pointer of `condition` needs an object. The field
-    /// then counts as absent, but may be inside the array. For example, an API may send one error
-    /// as `{"error": {"code": 1}}` and several as `{"error": [{"code": 1}, …]}`, where
-    /// `json:/error/code` finds nothing.
-    fn array_may_hide_field(self, condition: &Condition) -> bool {
-        let headers = HeaderMap::new();
-        let message = Message {
-            headers: &headers,
-            query: "",
-            body: self.content.unwrap_or_default(),
-        };
-
-        let fields = Fields::read(&message, [&condition.field]);
-        fields.get(&condition.field).is_member_of_array
-    }
-}
-
-/// Returns whether the body is a well-formed JSON or XML document, other than an HTML page.
-fn is_json_or_xml(message: &Message<'_>) -> bool {
-    // An HTML page may be the error page of a server in front of the API, and then says nothing
-    // about the operation. It is excluded first, because it is often well-formed XML too.
-    if HTML_ROOT.holds(message) == Ok(true) {
-        return false;
-    }
-
-    if serde_json::from_slice::<IgnoredAny>(message.body).is_ok() {
-        return true;
-    }
-
-    // Extracting any XML field parses the whole document, and succeeds only if that is well-formed.
-    // The value is not needed, so the path is one that selects nothing.
-    let no_field = FieldSource::Xml(XmlPath::default());
-    no_field.extract(message).is_ok()
-}
-
-/// Returns whether `content` is empty, is only whitespace, or is a whole HTML page.
-fn is_blank_or_html(content: &[u8]) -> bool {
-    let content = content.strip_prefix(BYTE_ORDER_MARK).unwrap_or(content);
-    let content = content.trim_ascii_start();
-    if content.is_empty() {
-        return true;
-    }
-
-    for opening in HTML_OPENINGS {
-        let start = content.get(..opening.len());
-        if start.is_some_and(|start| start.eq_ignore_ascii_case(opening)) {
-            return true;
-        }
-    }
-
-    // An XHTML page can start with an XML declaration or a comment.
-    let message = Message {
-        headers: &HeaderMap::new(),
-        query: "",
-        body: content,
-    };
-    HTML_ROOT.holds(&message) == Ok(true)
 }
 
 #[cfg(test)]

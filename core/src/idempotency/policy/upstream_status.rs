@@ -24,6 +24,31 @@ pub enum StatusClass {
     Unknown,
 }
 
+/// The default table. It releases the key for statuses that are sent before processing, treats
+/// gateway errors as unknown, and stores the rest.
+fn default_class(status: StatusCode, headers: &HeaderMap) -> StatusClass {
+    match status.as_u16() {
+        // These redirects ask the client to send the same request elsewhere.
+        307 | 308 => StatusClass::Release,
+        // The server refused the request before it processed it.
+        401 | 403..=405 | 407..=409 | 411..=415 | 417 => StatusClass::Release,
+        421 | 423 | 425 | 426 | 428 | 429 | 431 => StatusClass::Release,
+        // Laravel refused an expired CSRF token.
+        419 => StatusClass::Release,
+        // Cloudflare could not connect to the origin.
+        521 | 523 | 525 | 526 => StatusClass::Release,
+        // `Retry-After` shows that the server refused the request on purpose.
+        503 if headers.contains_key(header::RETRY_AFTER) => StatusClass::Release,
+
+        // A gateway may have failed after the API received the request.
+        502 | 503 | 504 | 520 | 522 | 524 | 530 => StatusClass::Unknown,
+        // HTTP defines no final response with such a status.
+        ..=199 | 600.. => StatusClass::Unknown,
+
+        _ => StatusClass::Store,
+    }
+}
+
 /// A predefined classification, as in `outcome = "stripe"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
 #[strum(serialize_all = "kebab-case")]
@@ -50,16 +75,6 @@ impl Preset {
             (Self::Webhook, _) => StatusClass::Release,
         }
     }
-}
-
-/// A route's mapping from every status to its [`StatusClass`].
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StatusClasses {
-    /// A preset classifies every status, so `lists` is empty if there is one.
-    preset: Option<Preset>,
-    /// The entries of the route's `outcome.store`, `outcome.release` and `outcome.unknown`. They
-    /// are free of conflicts and take precedence over the defaults.
-    lists: Vec<(StatusPattern, StatusClass)>,
 }
 
 /// A set of statuses in the configuration. If patterns overlap, the most specific one wins.
@@ -96,6 +111,15 @@ impl StatusPattern {
     }
 }
 
+/// Why a text is not a [`StatusPattern`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ParseStatusError {
+    /// What is wrong with the text.
+    pub message: String,
+    /// How to correct it.
+    pub hint: String,
+}
+
 impl FromStr for StatusPattern {
     type Err = ParseStatusError;
 
@@ -119,15 +143,6 @@ impl FromStr for StatusPattern {
             _ => parse_status(text, text).map(Self::Exact),
         }
     }
-}
-
-/// Why a text is not a [`StatusPattern`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ParseStatusError {
-    /// What is wrong with the text.
-    pub message: String,
-    /// How to correct it.
-    pub hint: String,
 }
 
 const OUT_OF_BOUNDS_HINT: &str = "use a status from 200 to 999";
@@ -169,6 +184,46 @@ pub struct StatusConflict {
     pub first: StatusClass,
     /// The class of the later pattern.
     pub second: StatusClass,
+}
+
+/// Returns the class of the most specific pattern that matches `status`, if any.
+fn configured_class(
+    lists: &[(StatusPattern, StatusClass)],
+    status: u16,
+) -> Result<Option<StatusClass>, StatusConflict> {
+    let covering = lists.iter().filter(|(pattern, _)| pattern.covers(status));
+    let specificities = covering.clone().map(|(pattern, _)| pattern.specificity());
+    let Some(highest_specificity) = specificities.max() else {
+        return Ok(None);
+    };
+
+    let mut chosen = None;
+    for &(pattern, class) in covering {
+        if pattern.specificity() != highest_specificity {
+            continue;
+        }
+        if let Some(earlier) = chosen
+            && earlier != class
+        {
+            return Err(StatusConflict {
+                status,
+                first: earlier,
+                second: class,
+            });
+        }
+        chosen = Some(class);
+    }
+    Ok(chosen)
+}
+
+/// A route's mapping from every status to its [`StatusClass`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StatusClasses {
+    /// A preset classifies every status, so `lists` is empty if there is one.
+    preset: Option<Preset>,
+    /// The entries of the route's `outcome.store`, `outcome.release` and `outcome.unknown`. They
+    /// are free of conflicts and take precedence over the defaults.
+    lists: Vec<(StatusPattern, StatusClass)>,
 }
 
 impl StatusClasses {
@@ -227,61 +282,6 @@ impl From<Preset> for StatusClasses {
             preset: Some(preset),
             lists: Vec::new(),
         }
-    }
-}
-
-/// Returns the class of the most specific pattern that matches `status`, if any.
-fn configured_class(
-    lists: &[(StatusPattern, StatusClass)],
-    status: u16,
-) -> Result<Option<StatusClass>, StatusConflict> {
-    let covering = lists.iter().filter(|(pattern, _)| pattern.covers(status));
-    let specificities = covering.clone().map(|(pattern, _)| pattern.specificity());
-    let Some(highest_specificity) = specificities.max() else {
-        return Ok(None);
-    };
-
-    let mut chosen = None;
-    for &(pattern, class) in covering {
-        if pattern.specificity() != highest_specificity {
-            continue;
-        }
-        if let Some(earlier) = chosen
-            && earlier != class
-        {
-            return Err(StatusConflict {
-                status,
-                first: earlier,
-                second: class,
-            });
-        }
-        chosen = Some(class);
-    }
-    Ok(chosen)
-}
-
-/// Releases the key for statuses that are sent before processing, treats gateway errors as unknown,
-/// and stores the rest.
-fn default_class(status: StatusCode, headers: &HeaderMap) -> StatusClass {
-    match status.as_u16() {
-        // These redirects ask the client to send the same request elsewhere.
-        307 | 308 => StatusClass::Release,
-        // The server refused the request before it processed it.
-        401 | 403..=405 | 407..=409 | 411..=415 | 417 => StatusClass::Release,
-        421 | 423 | 425 | 426 | 428 | 429 | 431 => StatusClass::Release,
-        // Laravel refused an expired CSRF token.
-        419 => StatusClass::Release,
-        // Cloudflare could not connect to the origin.
-        521 | 523 | 525 | 526 => StatusClass::Release,
-        // `Retry-After` shows that the server refused the request on purpose.
-        503 if headers.contains_key(header::RETRY_AFTER) => StatusClass::Release,
-
-        // A gateway may have failed after the API received the request.
-        502 | 503 | 504 | 520 | 522 | 524 | 530 => StatusClass::Unknown,
-        // HTTP defines no final response with such a status.
-        ..=199 | 600.. => StatusClass::Unknown,
-
-        _ => StatusClass::Store,
     }
 }
 

@@ -8,12 +8,13 @@
 //!   for the operation among the *elements* of a JSON body: those of the array at `probe.results`,
 //!   or else the body itself. Error messages call the elements "results".
 //!
-//! An element *matches* if it has every value that `probe.match` lists. It *nearly matches* if it
-//! has no certainly different value, for example `10.50` where `10.5` is expected.
+//! An element *matches* if it has every value that `probe.match` lists. It *nearly matches* if each
+//! value that it lacks is unreadable, or is the same number in another format (`10.50` for `10.5`).
 //!
 //! `probe.timestamp` names the member with an element's time. An element is *recent* if the
 //! operation's first attempt may have created or changed it, and *old* if it certainly predates
-//! that attempt. Without `probe.timestamp`, every element is recent.
+//! that attempt. It is neither if its time does not show which. Without `probe.timestamp`, every
+//! element is recent.
 //!
 //! A probe *depends on time* if it has `probe.timestamp` or uses the placeholder `{since}`.
 //!
@@ -48,7 +49,7 @@ const MAX_SKEW: i64 = 2;
 /// How much older than the first attempt the operation's own element can appear, in seconds.
 ///
 /// The upstream's clock gave the element its time, and another instance's clock may have timed the
-/// attempt. Each can differ from ours by [`MAX_SKEW`], and rounding adds one second.
+/// attempt. Each can differ from ours by [`MAX_SKEW`], and rounding adds one second: 2 + 2 + 1.
 const MAX_BACKDATING: i64 = 5;
 
 /// The response to `probe.path`.
@@ -74,17 +75,36 @@ pub enum Verdict<'b> {
     NotExecuted,
 }
 
+/// Why the `Date` of a response does not show that the upstream's clock agrees with ours.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DateError {
+    /// The header is missing or malformed.
+    #[error("the response has no valid Date header")]
+    Missing,
+    /// The clocks differ by this many seconds, which exceeds [`MAX_SKEW`].
+    #[error("the response's Date is {0} s from this host's clock")]
+    Skewed(u64),
+}
+
+/// How many elements a search has returned, and how many of them could be the operation's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{recent_matches} of {elements} results are recent and satisfy probe.match")]
+pub struct MatchCounts {
+    recent_matches: usize,
+    elements: usize,
+}
+
 /// Why a response proves nothing. The messages quote no data from a request or response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InconclusiveReason {
     /// The status is in neither `probe.executed` nor `probe.not_executed`.
     #[error("probe.path: status {} is not in probe.executed", .0.as_u16())]
     UnlistedStatus(StatusCode),
-    /// Like [`Self::Date`], for a probe by status whose status says "executed". A control needs
-    /// this distinction: it passes on other inconclusive responses, but must not pass on this one.
+    /// The status of a probe by status says "executed", but the probe depends on time and the
+    /// response's `Date` is unusable. Unlike other reasons, this one keeps a control from passing.
     #[error(transparent)]
     ExecutedWithoutDate(DateError),
-    /// The probe depends on time, and the response's `Date` is unusable.
+    /// In any other response to a probe that depends on time, the `Date` is unusable.
     #[error(transparent)]
     Date(#[from] DateError),
     /// The body of a search was too large to be read.
@@ -127,23 +147,133 @@ pub enum InconclusiveReason {
     TotalUnreadable(MatchCounts),
 }
 
-/// Why the `Date` of a response does not show that the upstream's clock agrees with ours.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum DateError {
-    /// The header is missing or malformed.
-    #[error("the response has no valid Date header")]
-    Missing,
-    /// The clocks differ by this many seconds, which exceeds [`MAX_SKEW`].
-    #[error("the response's Date is {0} s from this host's clock")]
-    Skewed(u64),
+/// The time of an element, compared with that of the operation's first attempt.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Age {
+    /// The attempt may have created or changed the element.
+    Recent,
+    /// The element was last changed before the attempt.
+    Old,
+    /// The time is unreadable, in the future, or so shortly before the attempt that clock skew
+    /// could explain it.
+    Unclear,
 }
 
-/// How many elements a search has returned, and how many of them could be the operation's.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
-#[display("{recent_matches} of {elements} results are recent and satisfy probe.match")]
-pub struct MatchCounts {
-    recent_matches: usize,
-    elements: usize,
+/// The times with which an element is compared to determine its [`Age`].
+struct AgeRule<'s> {
+    /// `probe.timestamp`: the member with an element's time.
+    timestamp: Option<&'s JsonPointer>,
+    /// When the first attempt arrived, in Unix seconds.
+    attempt: i64,
+    /// The response's `Date` in Unix seconds, if the probe depends on time. It always does if
+    /// it has a `timestamp`.
+    date: Option<i64>,
+}
+
+impl AgeRule<'_> {
+    fn age(&self, element: &RawValue) -> Age {
+        // Without `probe.timestamp`, any element can be the operation's.
+        let (Some(timestamp), Some(date)) = (self.timestamp, self.date) else {
+            return Age::Recent;
+        };
+        let text = timestamp.scalar(element);
+        let Some(time) = text.as_deref().and_then(parse_time) else {
+            return Age::Unclear;
+        };
+
+        // An element cannot have changed after the response was sent, except by clock skew. With an
+        // attempt at 1000 and a `Date` of 1100, the times 1000 to 1102 are recent, those before 995
+        // are old, and all others are unclear.
+        let latest_possible = date + MAX_SKEW;
+        let recent_times = self.attempt..=latest_possible;
+        if recent_times.contains(&time) {
+            Age::Recent
+        } else if time < self.attempt - MAX_BACKDATING {
+            Age::Old
+        } else {
+            Age::Unclear
+        }
+    }
+}
+
+/// Returns the value of the placeholder `{since}`, with which a probe asks only for new elements.
+/// It is the earliest time that the element of an attempt made at `started_at` can have.
+pub fn since(started_at: WallMillis) -> WallMillis {
+    let backdating_millis = MAX_BACKDATING.unsigned_abs() * 1000;
+    WallMillis(started_at.0.saturating_sub(backdating_millis))
+}
+
+/// Converts a time to whole Unix seconds. `text` is either in RFC 3339 format, which has an offset,
+/// or in Unix seconds with an optional fraction.
+pub fn parse_time(text: &str) -> Option<i64> {
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
+    let mut bytes = whole.bytes().chain(fraction.bytes());
+    let is_number = bytes.all(|byte| byte.is_ascii_digit());
+    if is_number {
+        return whole.parse().ok();
+    }
+
+    let time = OffsetDateTime::parse(text, &Rfc3339).ok()?;
+    Some(time.unix_timestamp())
+}
+
+/// One entry of `probe.match`: a JSON member that the operation's element has, and its value.
+struct ExpectedMember<'s> {
+    pointer: &'s JsonPointer,
+    value: String,
+}
+
+impl ExpectedMember<'_> {
+    fn is_in(&self, element: &RawValue) -> bool {
+        // `scalar` returns a string's content, or a number or boolean as it is written.
+        self.pointer.scalar(element).as_ref() == Some(&self.value)
+    }
+
+    /// Returns whether the member is repeated or unreadable in `element`, or is the expected number
+    /// in another format, such as `10.50` for `10.5`.
+    fn may_be_in(&self, element: &RawValue) -> bool {
+        if self.pointer.select(element).is_err() {
+            return true;
+        }
+
+        let found = self.pointer.scalar(element);
+        found.is_some_and(|found| is_same_number(&found, &self.value))
+    }
+}
+
+fn is_same_number(one: &str, other: &str) -> bool {
+    // Integers are compared exactly, because `f64` rounds large ones.
+    if let (Ok(one), Ok(other)) = (one.parse::<i128>(), other.parse::<i128>()) {
+        return one == other;
+    }
+
+    let (Ok(one), Ok(other)) = (one.parse::<f64>(), other.parse::<f64>()) else {
+        return false;
+    };
+    one == other
+}
+
+/// `probe.match`, with the values of one operation in place of its placeholders.
+struct Expected<'s> {
+    members: Vec<ExpectedMember<'s>>,
+}
+
+impl<'s> Expected<'s> {
+    /// Returns whether `element` has every member, written exactly as expected.
+    fn matches(&self, element: &RawValue) -> bool {
+        self.members.iter().all(|member| member.is_in(element))
+    }
+
+    /// Returns whether each member that `element` does not have exactly may still be in it.
+    fn nearly_matches(&self, element: &RawValue) -> bool {
+        self.differences(element)
+            .all(|member| member.may_be_in(element))
+    }
+
+    /// Returns the members that `element` does not have exactly as expected.
+    fn differences(&self, element: &RawValue) -> impl Iterator<Item = &ExpectedMember<'s>> {
+        self.members.iter().filter(|member| !member.is_in(element))
+    }
 }
 
 impl ProbePlan {
@@ -164,7 +294,7 @@ impl ProbePlan {
             return Err(InconclusiveReason::UnlistedStatus(status));
         }
 
-        // In a search, a status in `probe.executed` only means that the body can be examined.
+        // In a search, a listed status only means that the body can be examined.
         let status_says_executed = self.search.is_none() && is_executed_status;
         let date = match self.date_if_needed(response) {
             Ok(date) => date,
@@ -202,6 +332,17 @@ impl ProbePlan {
         }
         Ok(Some(date))
     }
+}
+
+/// Returns the `Date` header (RFC 9110 §6.6.1) in Unix seconds, unless it is missing or malformed.
+fn parse_date(headers: &HeaderMap) -> Option<i64> {
+    let text = headers.get(header::DATE)?.to_str().ok()?;
+    let date = httpdate::parse_http_date(text).ok()?;
+    Some(OffsetDateTime::from(date).unix_timestamp())
+}
+
+fn unix_seconds(time: WallMillis) -> i64 {
+    (time.0 / 1000).cast_signed()
 }
 
 impl Search {
@@ -243,6 +384,39 @@ impl Search {
         Ok(Verdict::NotExecuted)
     }
 
+    /// Fills in the placeholders of `probe.match`.
+    fn expected(&self, values: Values<'_>) -> Result<Expected<'_>, InconclusiveReason> {
+        let mut members = Vec::new();
+
+        for condition in &self.conditions {
+            let value = condition.value.text(values);
+            members.push(ExpectedMember {
+                pointer: &condition.pointer,
+                value: value.map_err(InconclusiveReason::UnusablePlaceholder)?,
+            });
+        }
+        Ok(Expected { members })
+    }
+
+    /// Returns the elements of the array at `probe.results`, or else the single object that is the
+    /// body.
+    fn elements<'b>(&self, body: &'b [u8]) -> Result<Vec<&'b RawValue>, InconclusiveReason> {
+        let document: &RawValue =
+            serde_json::from_slice(body).map_err(|_| InconclusiveReason::NotJson)?;
+
+        let Some(results) = &self.results else {
+            if !document.get().starts_with('{') {
+                return Err(InconclusiveReason::NotAnObject);
+            }
+            return Ok(vec![document]);
+        };
+
+        let Ok(Some(array)) = results.select(document) else {
+            return Err(InconclusiveReason::NoArray);
+        };
+        serde_json::from_str(array.get()).map_err(|_| InconclusiveReason::NoArray)
+    }
+
     /// Checks that the operation has no element at all, given that none of `elements` is its own.
     fn prove_absence(
         &self,
@@ -261,7 +435,8 @@ impl Search {
             return Err(InconclusiveReason::AbsenceUnproven(counts));
         }
 
-        // `probe.total` names the field of the response that counts the elements on all pages.
+        // A list proves absence only if it is complete. `probe.total` names the field of the
+        // response that counts the elements on all pages.
         if let Some(total_field) = &self.total {
             return check_total(total_field, response, counts);
         }
@@ -297,39 +472,6 @@ impl Search {
             lines.push(describe_member(timestamp, element));
         }
         lines
-    }
-
-    /// Fills in the placeholders of `probe.match`.
-    fn expected(&self, values: Values<'_>) -> Result<Expected<'_>, InconclusiveReason> {
-        let mut members = Vec::new();
-
-        for condition in &self.conditions {
-            let value = condition.value.text(values);
-            members.push(ExpectedMember {
-                pointer: &condition.pointer,
-                value: value.map_err(InconclusiveReason::UnusablePlaceholder)?,
-            });
-        }
-        Ok(Expected { members })
-    }
-
-    /// Returns the elements of the array at `probe.results`, or else the single object that is the
-    /// body.
-    fn elements<'b>(&self, body: &'b [u8]) -> Result<Vec<&'b RawValue>, InconclusiveReason> {
-        let document: &RawValue =
-            serde_json::from_slice(body).map_err(|_| InconclusiveReason::NotJson)?;
-
-        let Some(results) = &self.results else {
-            if !document.get().starts_with('{') {
-                return Err(InconclusiveReason::NotAnObject);
-            }
-            return Ok(vec![document]);
-        };
-
-        let Ok(Some(array)) = results.select(document) else {
-            return Err(InconclusiveReason::NoArray);
-        };
-        serde_json::from_str(array.get()).map_err(|_| InconclusiveReason::NoArray)
     }
 }
 
@@ -383,144 +525,6 @@ fn describe_member(pointer: &JsonPointer, element: &RawValue) -> String {
         Ok(None) | Err(_) => "missing",
     };
     format!("{} is {found}", pointer.as_str())
-}
-
-/// `probe.match`, with the values of one operation in place of its placeholders.
-struct Expected<'s> {
-    members: Vec<ExpectedMember<'s>>,
-}
-
-/// A member that the operation's element has.
-struct ExpectedMember<'s> {
-    pointer: &'s JsonPointer,
-    value: String,
-}
-
-impl<'s> Expected<'s> {
-    /// Returns whether `element` has every member, written exactly as expected.
-    fn matches(&self, element: &RawValue) -> bool {
-        self.members.iter().all(|member| member.is_in(element))
-    }
-
-    /// Returns whether each member that `element` does not have exactly may still be in it.
-    fn nearly_matches(&self, element: &RawValue) -> bool {
-        self.differences(element)
-            .all(|member| member.may_be_in(element))
-    }
-
-    /// Returns the members that `element` does not have exactly as expected.
-    fn differences(&self, element: &RawValue) -> impl Iterator<Item = &ExpectedMember<'s>> {
-        self.members.iter().filter(|member| !member.is_in(element))
-    }
-}
-
-impl ExpectedMember<'_> {
-    fn is_in(&self, element: &RawValue) -> bool {
-        // `scalar` returns a string's content, or a number or boolean as it is written.
-        self.pointer.scalar(element).as_ref() == Some(&self.value)
-    }
-
-    /// Returns whether the member is repeated or unreadable in `element`, or is the expected number
-    /// in another format, such as `10.50` for `10.5`.
-    fn may_be_in(&self, element: &RawValue) -> bool {
-        if self.pointer.select(element).is_err() {
-            return true;
-        }
-
-        let found = self.pointer.scalar(element);
-        found.is_some_and(|found| is_same_number(&found, &self.value))
-    }
-}
-
-fn is_same_number(one: &str, other: &str) -> bool {
-    // Integers are compared exactly, because `f64` rounds large ones.
-    if let (Ok(one), Ok(other)) = (one.parse::<i128>(), other.parse::<i128>()) {
-        return one == other;
-    }
-
-    let (Ok(one), Ok(other)) = (one.parse::<f64>(), other.parse::<f64>()) else {
-        return false;
-    };
-    one == other
-}
-
-/// Determines the [`Age`] of elements.
-struct AgeRule<'s> {
-    /// `probe.timestamp`: the member with an element's time.
-    timestamp: Option<&'s JsonPointer>,
-    /// When the first attempt arrived, in Unix seconds.
-    attempt: i64,
-    /// The response's `Date` in Unix seconds, if the probe depends on time. It always does if
-    /// it has a `timestamp`.
-    date: Option<i64>,
-}
-
-/// The time of an element, compared with that of the operation's first attempt.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Age {
-    /// The attempt may have created or changed the element.
-    Recent,
-    /// The element was last changed before the attempt.
-    Old,
-    /// The time is unreadable, in the future, or so shortly before the attempt that clock skew
-    /// could explain it.
-    Unclear,
-}
-
-impl AgeRule<'_> {
-    fn age(&self, element: &RawValue) -> Age {
-        // Without `probe.timestamp`, any element can be the operation's.
-        let (Some(timestamp), Some(date)) = (self.timestamp, self.date) else {
-            return Age::Recent;
-        };
-        let text = timestamp.scalar(element);
-        let Some(time) = text.as_deref().and_then(parse_time) else {
-            return Age::Unclear;
-        };
-
-        // An element cannot have changed after the response was sent, except by clock skew.
-        let latest_possible = date + MAX_SKEW;
-        let recent_times = self.attempt..=latest_possible;
-        if recent_times.contains(&time) {
-            Age::Recent
-        } else if time < self.attempt - MAX_BACKDATING {
-            Age::Old
-        } else {
-            Age::Unclear
-        }
-    }
-}
-
-/// Returns the value of the placeholder `{since}`, with which a probe asks only for new elements.
-/// It is the earliest time that the element of an attempt made at `started_at` can have.
-pub fn since(started_at: WallMillis) -> WallMillis {
-    let backdating_millis = MAX_BACKDATING.unsigned_abs() * 1000;
-    WallMillis(started_at.0.saturating_sub(backdating_millis))
-}
-
-/// Converts a time to whole Unix seconds. `text` is either in RFC 3339 format, which has an offset,
-/// or in Unix seconds with an optional fraction.
-pub fn parse_time(text: &str) -> Option<i64> {
-    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
-    let mut bytes = whole.bytes().chain(fraction.bytes());
-    let is_number = bytes.all(|byte| byte.is_ascii_digit());
-    if is_number {
-        return whole.parse().ok();
-    }
-
-    let time = OffsetDateTime::parse(text, &Rfc3339).ok()?;
-    Some(time.unix_timestamp())
-}
-
-/// Returns the `Date` header (RFC 9110 §6.6.1) in Unix seconds, unless it is missing or malformed.
-fn parse_date(headers: &HeaderMap) -> Option<i64> {
-    let text = headers.get(header::DATE)?.to_str().ok()?;
-    let date = httpdate::parse_http_date(text).ok()?;
-    Some(OffsetDateTime::from(date).unix_timestamp())
-}
-
-fn unix_seconds(time: WallMillis) -> i64 {
-    (time.0 / 1000).cast_signed()
 }
 
 #[cfg(test)]

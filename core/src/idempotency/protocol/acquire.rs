@@ -18,23 +18,11 @@
 //! | `"probe"`, and the operation ran | `Claim`, `Probe`, `Resolve`, `Read`, `Replay` |
 //! | `"probe"`, and it did not run | `Claim`, `Probe`, `Claim` as a takeover, `Execute` |
 //!
-//! A refused `Claim` returns the existing record, so it also serves as a read. A request uses
-//! `Read` instead if it must not create a record, which is so in three cases ([`IfAbsent`]):
-//!
-//! 1. This process is already executing the key.
-//! 2. A new execution would exceed a limit.
-//! 3. The request knows that the key must have a record, because it has read one that cannot have
-//!    expired yet, or because its probe found the operation.
+//! A refused `Claim` returns the existing record, so it also serves as a read. A request that must
+//! not create a record uses `Read` instead. [`Acquire::claim_or_read`] makes that choice.
 //!
 //! A [cancellation](super::cancel) takes the same steps as any other request, but takes over an
 //! unknown outcome only if a probe shows that the operation did not run.
-//!
-//! Two settings matter below:
-//!
-//! - `probe.settle` is the time after which the upstream is assumed to have finished a request
-//!   whose outcome is unknown. Before that, a probe's "not executed" is not trusted.
-//! - `key.window` applies to a `request-hash` key, which is derived from the request itself. It is
-//!   the short retention of the completed record, after which an identical request executes again.
 
 use std::{mem, time::Duration};
 
@@ -54,8 +42,9 @@ use crate::idempotency::{
 /// is ready to be sent, too little of its lease is left.
 const MAX_STARTS: u8 = 4;
 
-/// The number of conflicts after which a request is rejected. Each [`Acquire::try_again`] and each
-/// takeover counts as one. The limit prevents an endless loop if the store misbehaves.
+/// The number of conflicts after which a request is rejected. Each takeover and each call of
+/// [`Acquire::try_again`] counts as one, whatever its cause. The limit prevents an endless loop if
+/// the store misbehaves.
 const MAX_CONFLICTS: u8 = 32;
 
 /// How many times one request may probe an unknown outcome. A second probe is needed if the record
@@ -65,12 +54,11 @@ const MAX_PROBES: u8 = 2;
 /// How many times one request may use [`Step::Renew`] to recreate a claim that the store has lost.
 const MAX_RENEWALS: u8 = 3;
 
-/// How many times per `key.window` a waiting request reads the record of a `request-hash` key.
+/// How many times per `key.window` a waiting request reads the record of a `request-hash` key. Once
+/// completed, such a record lasts only for `key.window`, so a longer wait could miss it.
 const READS_PER_WINDOW: u32 = 4;
 
 /// How much the local clock may gain on the store's clock during a probe, by drift and rounding.
-/// [`Acquire::on_not_executed`] subtracts it, so that an unchanged record is not refused as too
-/// young for a takeover. A rewritten record is still refused if `probe.settle` is longer than this.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(50);
 
 /// An action that the driver must perform. Any step that uses the store can also result in
@@ -117,42 +105,6 @@ pub enum Step {
     Bypass,
 }
 
-/// The result of a [`Step`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Event {
-    /// The first event. Reported again if the request released its claim unused and starts over.
-    Start,
-    /// The step succeeded.
-    Done,
-    /// The store returned the current record, or `None` if there is none.
-    Found(Option<Box<StoredRecord>>),
-    /// A concurrent change made the step obsolete.
-    Conflict,
-    /// The store operation failed.
-    StoreFailed(StoreFailure),
-    /// A new execution would exceed this limit.
-    LimitReached(Overload),
-    /// Too many requests are waiting already.
-    WaitRefused,
-    /// The probe finished.
-    Probed(ProbeOutcome),
-}
-
-impl Event {
-    /// Converts the store's reply to a claim. A conflict with the claim's own token is a success:
-    /// an earlier copy of the write was applied, and its reply was lost.
-    #[must_use]
-    pub fn from_claim(claim: &Claim, result: SwapResult) -> Self {
-        match result {
-            SwapResult::Applied | SwapResult::Recreated => Self::Done,
-            SwapResult::Conflict {
-                current: Some(current),
-            } if current.record.token == claim.token => Self::Done,
-            SwapResult::Conflict { current } => Self::Found(current.map(Box::new)),
-        }
-    }
-}
-
 /// The result of probing the upstream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProbeOutcome {
@@ -166,6 +118,43 @@ pub enum ProbeOutcome {
     Overloaded(Overload),
 }
 
+/// The result of a [`Step`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Event {
+    /// The first event. Reported again if the request released its claim unused and starts over.
+    Start,
+    /// The step succeeded.
+    Done,
+    /// The store returned the current record, or `None` if there is none.
+    Found(Option<Box<StoredRecord>>),
+    /// A concurrent change made the step obsolete. A refused claim reports `Found` instead.
+    Conflict,
+    /// The store operation failed.
+    StoreFailed(StoreFailure),
+    /// A new execution would exceed this limit.
+    LimitReached(Overload),
+    /// Too many requests are waiting already.
+    WaitRefused,
+    /// The probe finished.
+    Probed(ProbeOutcome),
+}
+
+impl Event {
+    /// Converts the store's reply to a claim. If the store refuses the write because the record
+    /// already has the claim's own token, that is a success: an earlier copy of the write was
+    /// applied, and its reply was lost.
+    #[must_use]
+    pub fn from_claim(claim: &Claim, result: SwapResult) -> Self {
+        match result {
+            SwapResult::Applied | SwapResult::Recreated => Self::Done,
+            SwapResult::Conflict {
+                current: Some(current),
+            } if current.record.token == claim.token => Self::Done,
+            SwapResult::Conflict { current } => Self::Found(current.map(Box::new)),
+        }
+    }
+}
+
 /// The inputs to a transition other than the event. The driver samples them for each call to
 /// [`Acquire::next`].
 #[derive(Clone, Copy, Debug)]
@@ -176,35 +165,37 @@ pub struct Situation<'a> {
     pub request: &'a ClaimRequest,
     /// Time since the previous call to `next`.
     pub elapsed: Duration,
-    /// The state of another request that is executing the same key in this process, if any.
+    /// The state of another request that is executing the same key in this process, if any. It is
+    /// waiting for the upstream (`Executing`), is storing its outcome (`Persisting`), or is still
+    /// running although its claim was replaced or deleted (`ClaimLost`).
     pub local: Option<LocalExecution>,
     /// The resource limit that a new execution would exceed, if any.
     pub exceeded_limit: Option<Overload>,
 }
 
-/// The state of one request that tries to claim its key. A repeated [`Event::Start`] resets neither
-/// the wait timeout nor the counts.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Acquire {
-    intent: Intent,
-    pending: Pending,
-    /// The unused part of `wait_timeout`.
-    wait_remaining: Duration,
-    /// Whether this request has ever seen a record for its key. If so, it must not bypass the
-    /// store.
-    has_seen_record: bool,
-    /// For how much longer the record that this request last read cannot expire. If it is missing
-    /// before then, it was deleted or lost. This is zero if that record was only a claim.
-    outcome_ttl: Duration,
-    /// Whether a probe has confirmed that the operation was executed. If so, this request never
-    /// executes it.
-    is_execution_confirmed: bool,
+/// Why a request uses [`Step::Read`] instead of claiming, and so how it continues if there is no
+/// record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum IfAbsent {
+    /// This process is executing the key: have that request recreate its record, or else reject
+    /// this one.
+    InProgress,
+    /// Reject the request, because a new execution would exceed this limit.
+    Overloaded(Overload),
+    /// The key had to have a record when the read began. Reject the request if that still holds.
+    /// If the record may have expired in the meantime, claim the key.
+    Claim,
+}
 
-    // Each of these counts is limited by the `MAX_` constant of the same name.
-    starts: u8,
-    conflicts: u8,
-    probes: u8,
-    renewals: u8,
+/// How to continue once an unused claim has been released.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum AfterRelease {
+    /// Claim or read the key again.
+    Retry,
+    /// Reject the request because of this limit.
+    Overloaded(Overload),
+    /// Reject the request because the store cannot be trusted.
+    Unavailable,
 }
 
 /// The step that the driver is performing, with the data needed to handle its result.
@@ -228,7 +219,8 @@ enum Pending {
     },
     Probe {
         record: Box<Record>,
-        /// Whether `probe.settle` had passed before the probe was sent.
+        /// Whether the outcome had been unknown for `probe.settle` before the probe was sent. After
+        /// that time, the upstream is assumed to have finished the request.
         settlement: Settlement,
     },
     Resolve,
@@ -236,28 +228,35 @@ enum Pending {
     Release(AfterRelease),
 }
 
-/// How to continue once an unused claim has been released.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum AfterRelease {
-    /// Claim or read the key again.
-    Retry,
-    /// Reject the request because of this limit.
-    Overloaded(Overload),
-    /// Reject the request because the store cannot be trusted.
-    Unavailable,
+/// The state of one request that tries to claim its key. A repeated [`Event::Start`] resets neither
+/// the wait timeout nor the counts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Acquire {
+    intent: Intent,
+    pending: Pending,
+    /// The unused part of `wait_timeout`.
+    wait_remaining: Duration,
+    /// Whether this request has ever seen a record for its key. If so, it must not bypass the
+    /// store.
+    has_seen_record: bool,
+    /// For how much longer the record that this request last read must exist. If it is missing
+    /// before then, it was deleted or lost. This is zero if that record had no outcome yet.
+    outcome_ttl: Duration,
+    /// Whether a probe has confirmed that the operation was executed. If so, this request never
+    /// executes it.
+    is_execution_confirmed: bool,
+
+    // Each of these counts is limited by the `MAX_` constant of the same name.
+    starts: u8,
+    conflicts: u8,
+    probes: u8,
+    renewals: u8,
 }
 
-/// How to continue if a [`Step::Read`] finds no record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum IfAbsent {
-    /// This process is executing the key: have that request recreate its record, or else reject
-    /// this one.
-    InProgress,
-    /// Reject the request, because a new execution would exceed this limit.
-    Overloaded(Overload),
-    /// Claim the key if the record that this request read earlier may have expired by now.
-    /// Otherwise reject the request.
-    Claim,
+fn outcome_unknown(started_at: WallMillis) -> Step {
+    Step::Reject(Rejection::OutcomeUnknown {
+        since: Some(started_at),
+    })
 }
 
 impl Acquire {
@@ -268,6 +267,51 @@ impl Acquire {
             wait_remaining: policy.in_flight.wait_timeout(),
             ..Self::default()
         }
+    }
+
+    /// Returns `step`, and remembers that the next event is its result.
+    fn issue(&mut self, pending: Pending, step: Step) -> Step {
+        self.pending = pending;
+        step
+    }
+
+    fn read(&mut self, if_absent: IfAbsent) -> Step {
+        self.issue(Pending::Read(if_absent), Step::Read)
+    }
+
+    fn release(&mut self, after_release: AfterRelease) -> Step {
+        self.issue(Pending::Release(after_release), Step::Release)
+    }
+
+    fn advance_time(&mut self, elapsed: Duration) {
+        self.wait_remaining = self.wait_remaining.saturating_sub(elapsed);
+        self.outcome_ttl = self.outcome_ttl.saturating_sub(elapsed);
+    }
+
+    /// Notes that the key has a record, and how long that must still exist. The time is zero for a
+    /// claim, even one whose lease has expired, because its holder may release it at any moment.
+    fn remember_record(&mut self, current: &StoredRecord, situation: &Situation<'_>) {
+        self.has_seen_record = true;
+
+        let ttl_when_read = if current.record.has_recorded_outcome() {
+            current.min_time_to_live()
+        } else {
+            Duration::ZERO
+        };
+        // The store may have read the record at the very start of the last step, so the whole
+        // duration of that step is subtracted.
+        self.outcome_ttl = ttl_when_read.saturating_sub(situation.elapsed);
+    }
+
+    /// Returns whether the key must have a record, because a probe has found the operation or the
+    /// record that this request last read cannot have expired yet.
+    fn record_must_exist(&self) -> bool {
+        self.is_execution_confirmed || !self.outcome_ttl.is_zero()
+    }
+
+    /// Returns whether the request has had too many conflicts, and so is rejected.
+    pub fn is_exhausted(&self) -> bool {
+        self.conflicts >= MAX_CONFLICTS
     }
 
     /// Returns the next step, given the result of the previous one.
@@ -292,7 +336,8 @@ impl Acquire {
             {
                 Step::Bypass
             }
-            // The claim was written, but the store may have lost an earlier record of the key.
+            // With this failure, the claim was written. But the store may have lost an earlier
+            // record of the key, so the claim must not be used.
             (Pending::Claim | Pending::Takeover, Event::StoreFailed(StoreFailure::UnsafeClaim)) => {
                 self.release(AfterRelease::Unavailable)
             }
@@ -345,11 +390,6 @@ impl Acquire {
         }
     }
 
-    /// Returns whether the request has had too many conflicts, and so is rejected.
-    pub fn is_exhausted(&self) -> bool {
-        self.conflicts >= MAX_CONFLICTS
-    }
-
     /// Begins, or starts over after the driver has released a claim with too little lease left.
     fn start(&mut self, situation: &Situation<'_>) -> Step {
         if self.starts >= MAX_STARTS {
@@ -375,7 +415,7 @@ impl Acquire {
             Some(LocalExecution::ClaimLost) => self.intent == Intent::Cancel,
             None => false,
         };
-        // A key that this process is executing is not claimed, even if the store lost its record.
+        // If the store has lost the other request's record, a claim would succeed.
         if is_blocked_by_local_execution {
             return self.read(IfAbsent::InProgress);
         }
@@ -384,8 +424,7 @@ impl Acquire {
             return self.read(IfAbsent::Overloaded(limit));
         }
 
-        // If the store has lost the record, a claim would succeed and execute again, whereas a read
-        // reveals the loss.
+        // A claim would hide the loss of a record that must exist, and execute again.
         if self.record_must_exist() {
             return self.read(IfAbsent::Claim);
         }
@@ -473,17 +512,16 @@ impl Acquire {
         }
 
         let timeout = match request.window {
-            // A completed `request-hash` record lasts only for `window`, so it must be read within
-            // that period.
             Some(window) => self.wait_remaining.min(window / READS_PER_WINDOW),
             None => self.wait_remaining,
         };
         self.issue(Pending::Wait { started_at }, Step::Wait(timeout))
     }
 
+    /// Looks at the key again after a wait, whose duration is `situation.elapsed`.
     fn after_wait(&mut self, started_at: WallMillis, situation: &Situation<'_>) -> Step {
-        // After a wait as long as `window`, the first request may have completed and its record
-        // expired unnoticed, so claiming could execute it again.
+        // A wait can overrun its timeout. If it took as long as `key.window`, the first request may
+        // have completed and its record expired unnoticed, so a claim could execute it again.
         if let Some(window) = situation.request.window
             && situation.elapsed >= window
         {
@@ -501,10 +539,9 @@ impl Acquire {
         record: Record,
         request: &ClaimRequest,
     ) -> Step {
-        // The fingerprints can differ only on a webhook route, where a forged delivery must not
-        // block the real one with the same key. That exception is limited to the route's own
-        // records. A record ID does not include the route, so this record may belong to another
-        // route, which may forbid executing again.
+        // A record with another fingerprint gets here only on a webhook route. There it may come
+        // from a forged delivery, which must not block the real one with the same key. But routes
+        // can share a record ID, and another route may forbid executing its request again.
         let is_from_other_route = record.route != request.route;
         let is_other_request = record.fingerprint != request.fingerprint;
         if is_from_other_route && is_other_request {
@@ -598,61 +635,16 @@ impl Acquire {
             return outcome_unknown(record.started_at);
         }
 
-        // The verdict applies only to the record as it was before the probe. If that is unchanged,
-        // its outcome has by now been unknown for `unknown_for` plus the duration of the probe. Any
-        // write in between has reset that age to zero. Requiring the full age therefore makes the
-        // takeover fail if the record was rewritten. The last step was the probe, so `elapsed` is
-        // its duration.
+        // The verdict applies only to the record as it was before the probe, so the takeover must
+        // fail if the record has been rewritten since. The store can tell from the age of the
+        // unknown outcome, which each write resets to zero. Suppose that the age was 60 s before a
+        // probe that took 2 s (`elapsed`). An unchanged record is now 62 s old, and a rewritten one
+        // at most 2 s. The takeover requires 62 s, less the tolerance. That tells them apart as
+        // long as `probe.settle` is longer than the tolerance.
         let probe_duration = situation.elapsed.saturating_sub(CLOCK_TOLERANCE);
         let min_age = unknown_for + probe_duration;
         self.take_over(Expect::UnknownFor(record.token, min_age), record)
     }
-
-    fn read(&mut self, if_absent: IfAbsent) -> Step {
-        self.issue(Pending::Read(if_absent), Step::Read)
-    }
-
-    fn release(&mut self, after_release: AfterRelease) -> Step {
-        self.issue(Pending::Release(after_release), Step::Release)
-    }
-
-    /// Returns `step`, and remembers that the next event is its result.
-    fn issue(&mut self, pending: Pending, step: Step) -> Step {
-        self.pending = pending;
-        step
-    }
-
-    /// Returns whether the key must have a record, because a probe has found the operation or the
-    /// record that this request last read cannot have expired yet.
-    fn record_must_exist(&self) -> bool {
-        self.is_execution_confirmed || !self.outcome_ttl.is_zero()
-    }
-
-    /// Notes that the key has a record, and how long that must still exist. The time is zero for a
-    /// claim, even one whose lease has expired, because its holder may release it at any moment.
-    fn remember_record(&mut self, current: &StoredRecord, situation: &Situation<'_>) {
-        self.has_seen_record = true;
-
-        let ttl_when_read = if current.record.has_recorded_outcome() {
-            current.min_time_to_live()
-        } else {
-            Duration::ZERO
-        };
-        // The store may have read the record at the very start of the last step, so the whole
-        // duration of that step is subtracted.
-        self.outcome_ttl = ttl_when_read.saturating_sub(situation.elapsed);
-    }
-
-    fn advance_time(&mut self, elapsed: Duration) {
-        self.wait_remaining = self.wait_remaining.saturating_sub(elapsed);
-        self.outcome_ttl = self.outcome_ttl.saturating_sub(elapsed);
-    }
-}
-
-fn outcome_unknown(started_at: WallMillis) -> Step {
-    Step::Reject(Rejection::OutcomeUnknown {
-        since: Some(started_at),
-    })
 }
 
 #[cfg(test)]

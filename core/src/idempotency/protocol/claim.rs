@@ -34,56 +34,17 @@ pub struct ClaimRequest {
     pub route: RouteName,
     /// When the request arrived.
     pub started_at: WallMillis,
-    /// See [`Record::lease`].
+    /// How long the claim stays valid without renewal.
     pub lease: Duration,
-    /// See [`Record::retention`].
+    /// How long the record exists after its last write.
     pub retention: Duration,
     /// `key.window`, if the key is computed from the request (`request-hash`). It replaces
     /// `retention` in the completed record, and so limits how long an identical request is a retry.
     /// Other states keep `retention`, so that neither a long execution nor an unknown outcome
     /// expires early.
     pub window: Option<Duration>,
-    /// See [`Record::details`].
+    /// What operators and probes use to find the operation, such as its references and stamp.
     pub details: Option<Arc<RequestDetails>>,
-}
-
-impl ClaimRequest {
-    /// Creates a claim. `token` must never have been used before. `previous` is the record
-    /// that the claim takes over, if any.
-    #[must_use]
-    pub fn to_claim(&self, token: ClaimToken, previous: Option<Box<Record>>) -> Claim {
-        let mut request = self.clone();
-
-        // A retry may omit headers, so details that it lacks, such as the request ID, come from the
-        // record that it takes over. The details also keep the arrival time of the request that
-        // created the record, because a probe looks for that request.
-        if let Some(previous) = &previous
-            && let Some(own_details) = &self.details
-        {
-            let earlier_details = previous.details.clone().unwrap_or_default();
-            let first_started_at = previous.first_attempt().started_at;
-            let details = own_details.inheriting(&earlier_details, first_started_at.0);
-            request.details = Some(Arc::new(details));
-        }
-
-        Claim {
-            request,
-            token,
-            previous,
-        }
-    }
-
-    /// Replaces the record ID, fingerprint and caller tag with their HMACs. Apply this only once,
-    /// because a second call would hash them again and address another record.
-    #[must_use]
-    pub fn keyed(self, hmac_key: &HashKey) -> Self {
-        Self {
-            id: self.id.keyed(hmac_key),
-            fingerprint: self.fingerprint.keyed(hmac_key),
-            caller: self.caller.keyed(hmac_key),
-            ..self
-        }
-    }
 }
 
 /// A claim on a key, which the store may not have accepted yet. It builds each of its own writes,
@@ -106,6 +67,73 @@ impl Deref for Claim {
 
     fn deref(&self) -> &ClaimRequest {
         &self.request
+    }
+}
+
+impl ClaimRequest {
+    /// Creates a claim. `token` must never have been used before. `previous` is the record
+    /// that the claim takes over, if any.
+    #[must_use]
+    pub fn to_claim(&self, token: ClaimToken, previous: Option<Box<Record>>) -> Claim {
+        let mut request = self.clone();
+
+        // A takeover overwrites the previous record, so its details are carried over. The retry
+        // inherits those that it lacks, such as a request ID from a header that it omitted. It also
+        // keeps the arrival time of the first attempt, because a probe looks for that attempt.
+        if let Some(previous) = &previous
+            && let Some(own_details) = &self.details
+        {
+            let earlier_details = previous.details.clone().unwrap_or_default();
+            let first_started_at = previous.first_attempt().started_at;
+            let details = own_details.inheriting(&earlier_details, first_started_at.0);
+            request.details = Some(Arc::new(details));
+        }
+
+        Claim {
+            request,
+            token,
+            previous,
+        }
+    }
+
+    /// Replaces the record ID, fingerprint and caller tag with their HMACs, if `store.hash_key` is
+    /// set. Apply this only once, because a second call would hash them again and address another
+    /// record.
+    #[must_use]
+    pub fn keyed(self, hmac_key: &HashKey) -> Self {
+        Self {
+            id: self.id.keyed(hmac_key),
+            fingerprint: self.fingerprint.keyed(hmac_key),
+            caller: self.caller.keyed(hmac_key),
+            ..self
+        }
+    }
+}
+
+/// The change to make to the record when an execution ends.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use]
+pub enum Disposition {
+    /// The request was executed or cancelled. Store this response.
+    Complete(StoredResponse),
+    /// The request was not executed. Release the claim.
+    Release,
+    /// The request may have been executed. Mark the outcome as unknown.
+    Unknown {
+        /// Why the outcome is unknown.
+        reason: UnknownReason,
+        /// The upstream's response, if any, stored for the operator to inspect.
+        response: Option<StoredResponse>,
+    },
+}
+
+impl Disposition {
+    /// Returns whether this completes the record with a 2xx or 3xx.
+    pub fn stores_success(&self) -> bool {
+        match self {
+            Self::Complete(stored) => stored.status.is_some_and(is_success),
+            Self::Release | Self::Unknown { .. } => false,
+        }
     }
 }
 
@@ -170,33 +198,6 @@ impl Claim {
             // If the previous record is an expired claim, `to_unknown` marks it unknown. Written
             // back unchanged, it would have a new lease and look like a running claim.
             Some(previous) => Write::Restore(previous.to_unknown()),
-        }
-    }
-}
-
-/// The change to make to the record when an execution ends.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[must_use]
-pub enum Disposition {
-    /// The request was executed or cancelled. Store this response.
-    Complete(StoredResponse),
-    /// The request was not executed. Release the claim.
-    Release,
-    /// The request may have been executed. Mark the outcome as unknown.
-    Unknown {
-        /// Why the outcome is unknown.
-        reason: UnknownReason,
-        /// The upstream's response, if any, stored for the operator to inspect.
-        response: Option<StoredResponse>,
-    },
-}
-
-impl Disposition {
-    /// Returns whether this completes the record with a 2xx or 3xx.
-    pub fn stores_success(&self) -> bool {
-        match self {
-            Self::Complete(stored) => stored.status.is_some_and(is_success),
-            Self::Release | Self::Unknown { .. } => false,
         }
     }
 }

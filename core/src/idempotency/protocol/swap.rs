@@ -1,8 +1,9 @@
-//! The compare-and-swap operation, which is the only way to change a record.
+//! The compare-and-swap operation, which is the only way for a request to change a record.
 //!
-//! A swap is a precondition ([`Expect`]) and a change ([`Write`]). [`Transition::new`] is the state
-//! transition table. It reduces each swap to a [`Predicate`], which is all that a backend
-//! evaluates. [`RecordSlot`] is the reference implementation of a backend.
+//! A swap is a precondition ([`Expect`]) and a change ([`Write`]). The state transition table,
+//! [`Transition::new`], turns that pair into a purpose ([`WriteKind`]) and a [`Predicate`]. For
+//! example, `HeldBy(token)` with `Delete` is a `Release`. Its predicate is that the record has
+//! `token` and is not completed. [`RecordSlot`] is the reference implementation of a backend.
 //!
 //! A backend performs a swap in three steps:
 //!
@@ -26,6 +27,45 @@ use crate::idempotency::record::{
     ClaimToken, Record, State, StoreTime, StoredRecord, response::StoredResponse,
 };
 
+/// What a swap finds under a record ID, at one time on the store's clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum RecordPhase {
+    /// There is no record, or its retention has ended.
+    Absent,
+    /// There is no record, and the token that the swap expects has a tombstone: someone other than
+    /// its holder has ended that claim. A holder's own release leads to `Absent` instead.
+    Released,
+    /// A claim whose last write is at most one lease old.
+    Running,
+    /// A claim whose last write is more than one lease old.
+    LeaseExpired,
+    /// A record in the state `Unknown`.
+    Unknown,
+    /// A record in the state `Completed`.
+    Completed,
+}
+
+impl From<&RecordPhase> for &'static str {
+    /// Returns the name that the embedded store writes, and that the Lua scripts and the SQL
+    /// function compare. It must never change.
+    fn from(phase: &RecordPhase) -> Self {
+        match phase {
+            RecordPhase::Absent => "absent",
+            RecordPhase::Released => "released",
+            RecordPhase::Running => "running",
+            RecordPhase::LeaseExpired => "lease_expired",
+            RecordPhase::Unknown => "unknown",
+            RecordPhase::Completed => "completed",
+        }
+    }
+}
+
+impl From<RecordPhase> for &'static str {
+    fn from(phase: RecordPhase) -> Self {
+        Self::from(&phase)
+    }
+}
+
 /// The precondition of a swap. If it does not hold, the result is [`SwapResult::Conflict`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Expect {
@@ -41,7 +81,7 @@ pub enum Expect {
     /// Like `OutcomeUnknown`, and the outcome has been unknown for at least this long.
     ///
     /// Used to claim the key again after a probe reports "not executed". Any write restarts this
-    /// time, so the minimum excludes a record that was rewritten after the probe was sent.
+    /// time, so a record that was rewritten after the probe was sent does not satisfy it.
     UnknownFor(ClaimToken, Duration),
     /// The record has this token, in any state including completed. Used only for an operator's
     /// release.
@@ -123,24 +163,21 @@ impl Write {
         response.map_or(0, StoredResponse::size)
     }
 
-    /// Returns whether the writer needs the response in `current` if this write conflicts with that
-    /// record.
-    ///
-    /// A retry needs the response to replay it. A request that finishes after another writer
-    /// completed its record needs it to compare the two responses. Other writers need only the
-    /// metadata, so a store may omit the response ([`StoredBody::NotLoaded`]).
+    /// A store that refuses this write returns the `current` record. Returns whether that must
+    /// include its response. If not, the store may put [`StoredBody::NotLoaded`] in its place.
     ///
     /// [`StoredBody::NotLoaded`]: crate::idempotency::StoredBody::NotLoaded
     pub fn needs_response(&self, current: &Record) -> bool {
         match self {
-            // `current` may also be an `Unknown` record with a response. The retry may go on to
-            // take it over, and needs that response in case it must restore the record.
+            // A retry replays the response of a completed record. It may take over an `Unknown`
+            // record, and then needs its response in case it must restore that record.
             Self::Claim(claim) => {
                 let is_retry = claim.token != current.token
                     && claim.caller == current.caller
                     && claim.fingerprint == current.fingerprint;
                 is_retry && current.state.response().is_some()
             }
+            // Another writer has completed the record first, and the two responses are compared.
             Self::Complete(own) => current.state.is_completed() && own.token != current.token,
             Self::Renew(_) | Self::MarkUnknown(_) | Self::Delete | Self::Restore(_) => false,
         }
@@ -155,8 +192,8 @@ impl Write {
         }
     }
 
-    /// Returns whether this `Delete` or `Restore` is no longer needed, because `current` shows that
-    /// the record is gone or already restored. Returns `false` for other writes.
+    /// Returns whether this is a release that the store has refused only because nothing is left to
+    /// do: there is no `current` record, or it is the one that a `Restore` would put back.
     pub fn is_already_released(&self, current: Option<&StoredRecord>) -> bool {
         let Some(current) = current else {
             return self.is_release();
@@ -173,183 +210,8 @@ impl Write {
     }
 }
 
-/// The result of a swap.
-#[expect(
-    clippy::large_enum_variant,
-    reason = "returned once per store round trip; boxing would cost more than the move"
-)]
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SwapResult {
-    /// The write was applied, or it repeats a `Complete` write that was applied earlier.
-    Applied,
-    /// A `HeldBy` write found no record, because the store lost it or its retention ended. The
-    /// record was written again.
-    Recreated,
-    /// The precondition or the record's state does not allow the write. Nothing changed.
-    Conflict {
-        /// The current record. The store may omit its response unless [`Write::needs_response`] is
-        /// true.
-        current: Option<StoredRecord>,
-    },
-}
-
-impl SwapResult {
-    /// Returns the result of a swap whose predicate held although there was no record.
-    #[must_use]
-    pub fn created(expect: Expect) -> Self {
-        if expect == Expect::Absent {
-            Self::Applied
-        } else {
-            Self::Recreated
-        }
-    }
-
-    /// Returns the result of a swap whose predicate did not hold for `current`.
-    ///
-    /// That is a conflict, unless the holder is repeating a completion that was already applied.
-    /// Such a write is reported as applied, and changes neither the stored response nor its expiry.
-    #[must_use]
-    pub fn refused(expect: Expect, write: &Write, current: Option<StoredRecord>) -> Self {
-        if let Write::Complete(_) = write
-            && let Some(StoredRecord { record, .. }) = &current
-            && record.state.is_completed()
-            && expect == Expect::HeldBy(record.token)
-        {
-            return Self::Applied;
-        }
-
-        Self::Conflict { current }
-    }
-}
-
-/// What a record ID holds at one time on the store's clock.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum RecordPhase {
-    /// There is no record, or its retention has ended.
-    Absent,
-    /// There is no record, and the predicate's token has a
-    /// [tombstone](WriteKind::leaves_tombstone). Someone else has ended that claim, so its record
-    /// was not lost. A holder's own release leaves no tombstone, and so leads to `Absent`.
-    Released,
-    /// A claim whose last write is at most one lease old.
-    Running,
-    /// A claim whose last write is more than one lease old.
-    LeaseExpired,
-    /// A record in the state `Unknown`.
-    Unknown,
-    /// A record in the state `Completed`.
-    Completed,
-}
-
-impl From<&RecordPhase> for &'static str {
-    /// Returns the name that the embedded store writes, and that the Lua scripts and the SQL
-    /// function compare. It must never change.
-    fn from(phase: &RecordPhase) -> Self {
-        match phase {
-            RecordPhase::Absent => "absent",
-            RecordPhase::Released => "released",
-            RecordPhase::Running => "running",
-            RecordPhase::LeaseExpired => "lease_expired",
-            RecordPhase::Unknown => "unknown",
-            RecordPhase::Completed => "completed",
-        }
-    }
-}
-
-impl From<RecordPhase> for &'static str {
-    fn from(phase: RecordPhase) -> Self {
-        Self::from(&phase)
-    }
-}
-
-/// The predicate under which a backend applies a write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Predicate {
-    /// The phases in which the write is allowed.
-    pub phases: &'static [RecordPhase],
-    /// The token that an existing record must have, or `None` for any.
-    pub token: Option<ClaimToken>,
-    /// How long an existing record must have been in the phase `LeaseExpired` or `Unknown`. Zero
-    /// for most writes.
-    pub min_unknown_for: Duration,
-}
-
-impl Predicate {
-    /// Returns whether the write is allowed on a record that was last written `idle` ago, and whose
-    /// retention has not ended.
-    #[must_use]
-    pub fn matches_record(&self, header: &Header, idle: Duration) -> bool {
-        let phase = header.phase_after(idle);
-        let unknown_for = match phase {
-            RecordPhase::LeaseExpired => idle.saturating_sub(header.lease),
-            RecordPhase::Unknown => idle,
-            RecordPhase::Absent
-            | RecordPhase::Released
-            | RecordPhase::Running
-            | RecordPhase::Completed => Duration::ZERO,
-        };
-
-        self.phases.contains(&phase)
-            && self.token.is_none_or(|token| token == header.token)
-            && unknown_for >= self.min_unknown_for
-    }
-
-    /// Returns whether the write is allowed if there is no record. `has_tombstone` tells whether
-    /// someone other than its holder has ended the claim with a given token.
-    #[must_use]
-    pub fn matches_absent(&self, has_tombstone: impl FnOnce(ClaimToken) -> bool) -> bool {
-        let phase = if self.token.is_some_and(has_tombstone) {
-            RecordPhase::Released
-        } else {
-            RecordPhase::Absent
-        };
-        self.phases.contains(&phase)
-    }
-}
-
-/// The fields of a record that a backend needs to evaluate a [`Predicate`] and to apply the
-/// retention. They are unrelated to HTTP headers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Header {
-    /// The phase at the time of the write: `Running`, `Unknown` or `Completed`.
-    pub phase: RecordPhase,
-    /// The token of the claim that the record belongs to.
-    pub token: ClaimToken,
-    /// How long after the write a claim stays `Running`.
-    pub(crate) lease: Duration,
-    /// How long after the write the record exists.
-    pub retention: Duration,
-}
-
-impl Header {
-    /// Returns the phase of the record once `idle` has passed since its last write.
-    fn phase_after(&self, idle: Duration) -> RecordPhase {
-        if self.phase == RecordPhase::Running && idle > self.lease {
-            RecordPhase::LeaseExpired
-        } else {
-            self.phase
-        }
-    }
-}
-
-impl From<&Record> for Header {
-    fn from(record: &Record) -> Self {
-        let phase = match record.state {
-            State::Claimed => RecordPhase::Running,
-            State::Unknown { .. } => RecordPhase::Unknown,
-            State::Completed(_) => RecordPhase::Completed,
-        };
-
-        Self {
-            phase,
-            token: record.token,
-            lease: record.lease,
-            retention: record.retention,
-        }
-    }
-}
-
-/// The purpose of a write.
+/// The purpose of a swap. One [`Write`] can serve several purposes, depending on its [`Expect`].
+/// `Write::Claim`, for example, is a `Claim` with `Absent` and a `Takeover` with `OutcomeUnknown`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteKind {
     /// Claims a key that has no record.
@@ -413,9 +275,8 @@ impl WriteKind {
         }
     }
 
-    /// Returns whether the write ends someone else's claim. If so, the backend keeps a *tombstone*
-    /// for the predicate's token for as long as the old record would have existed, so that its
-    /// holder does not mistake a missing record for a lost one.
+    /// Returns whether the write ends someone else's claim. If so, the backend keeps a tombstone
+    /// for that claim's token for as long as the old record would have existed.
     pub fn leaves_tombstone(self) -> bool {
         match self {
             Self::Takeover | Self::Resolution | Self::OperatorRelease => true,
@@ -428,6 +289,93 @@ impl WriteKind {
             | Self::MarkExpired
             | Self::Purge => false,
         }
+    }
+}
+
+/// The fields of a record that a backend needs to evaluate a [`Predicate`] and to apply the
+/// retention. They are unrelated to HTTP headers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Header {
+    /// The phase at the time of the write: `Running`, `Unknown` or `Completed`.
+    pub phase: RecordPhase,
+    /// The token of the claim that the record belongs to.
+    pub token: ClaimToken,
+    /// How long after the write a claim stays `Running`.
+    pub(crate) lease: Duration,
+    /// How long after the write the record exists.
+    pub retention: Duration,
+}
+
+impl Header {
+    /// Returns the phase of the record once `idle` has passed since its last write.
+    fn phase_after(&self, idle: Duration) -> RecordPhase {
+        if self.phase == RecordPhase::Running && idle > self.lease {
+            RecordPhase::LeaseExpired
+        } else {
+            self.phase
+        }
+    }
+}
+
+impl From<&Record> for Header {
+    fn from(record: &Record) -> Self {
+        let phase = match record.state {
+            State::Claimed => RecordPhase::Running,
+            State::Unknown { .. } => RecordPhase::Unknown,
+            State::Completed(_) => RecordPhase::Completed,
+        };
+
+        Self {
+            phase,
+            token: record.token,
+            lease: record.lease,
+            retention: record.retention,
+        }
+    }
+}
+
+/// The predicate under which a backend applies a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Predicate {
+    /// The phases in which the write is allowed.
+    pub phases: &'static [RecordPhase],
+    /// The token that an existing record must have, or `None` for any.
+    pub token: Option<ClaimToken>,
+    /// How long an existing record must have been in the phase `LeaseExpired` or `Unknown`. Zero
+    /// for most writes.
+    pub min_unknown_for: Duration,
+}
+
+impl Predicate {
+    /// Returns whether the write is allowed on a record that was last written `idle` ago, and whose
+    /// retention has not ended.
+    #[must_use]
+    pub fn matches_record(&self, header: &Header, idle: Duration) -> bool {
+        let phase = header.phase_after(idle);
+        let unknown_for = match phase {
+            RecordPhase::LeaseExpired => idle.saturating_sub(header.lease),
+            RecordPhase::Unknown => idle,
+            RecordPhase::Absent
+            | RecordPhase::Released
+            | RecordPhase::Running
+            | RecordPhase::Completed => Duration::ZERO,
+        };
+
+        self.phases.contains(&phase)
+            && self.token.is_none_or(|token| token == header.token)
+            && unknown_for >= self.min_unknown_for
+    }
+
+    /// Returns whether the write is allowed if there is no record. `has_tombstone` tells whether
+    /// someone other than its holder has ended the claim with a given token.
+    #[must_use]
+    pub fn matches_absent(&self, has_tombstone: impl FnOnce(ClaimToken) -> bool) -> bool {
+        let phase = if self.token.is_some_and(has_tombstone) {
+            RecordPhase::Released
+        } else {
+            RecordPhase::Absent
+        };
+        self.phases.contains(&phase)
     }
 }
 
@@ -466,7 +414,8 @@ impl Transition {
                 Renew(_) | Complete(_) | MarkUnknown(_) | Delete | Restore(_) => forbid(),
             },
 
-            // Listing the phase `Absent` lets a holder recreate a record that the store has lost.
+            // In the lists below, `Absent` is the phase and not the precondition. It lets a holder
+            // recreate a record that the store has lost.
             Expect::HeldBy(_) => match write {
                 Renew(_) => allow(Kind::Renewal, &[Running, Absent]),
                 // A cancellation never recreates its record. While the record was missing, another
@@ -515,6 +464,56 @@ impl Transition {
             // An unreadable record has no phase, so `Store::swap` deletes it without this table.
             Expect::Unreadable => forbid(),
         }
+    }
+}
+
+/// The result of a swap.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "returned once per store round trip; boxing would cost more than the move"
+)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SwapResult {
+    /// The write was applied, or it repeats a `Complete` write that was applied earlier.
+    Applied,
+    /// A `HeldBy` write found no record, because the store lost it or its retention ended. The
+    /// record was written again.
+    Recreated,
+    /// The precondition or the record's state does not allow the write. Nothing changed.
+    Conflict {
+        /// The current record. The store may omit its response unless [`Write::needs_response`] is
+        /// true.
+        current: Option<StoredRecord>,
+    },
+}
+
+impl SwapResult {
+    /// Returns the result of a swap that has written a record where there was none. That is normal
+    /// for a new claim. Any other such swap is a holder's, which expected to find its record.
+    #[must_use]
+    pub fn created(expect: Expect) -> Self {
+        if expect == Expect::Absent {
+            Self::Applied
+        } else {
+            Self::Recreated
+        }
+    }
+
+    /// Returns the result of a swap whose predicate did not hold for `current`.
+    ///
+    /// That is a conflict, unless the holder is repeating a completion that was already applied.
+    /// Such a write is reported as applied, and changes neither the stored response nor its expiry.
+    #[must_use]
+    pub fn refused(expect: Expect, write: &Write, current: Option<StoredRecord>) -> Self {
+        if let Write::Complete(_) = write
+            && let Some(StoredRecord { record, .. }) = &current
+            && record.state.is_completed()
+            && expect == Expect::HeldBy(record.token)
+        {
+            return Self::Applied;
+        }
+
+        Self::Conflict { current }
     }
 }
 

@@ -4,7 +4,7 @@
 //! without decoding the rest. The headers of the stored response are called *HTTP headers* here.
 //!
 //! ```text
-//! 0..1      the oldest format version that can read the record
+//! 0..1      format version: the oldest one that can read the record
 //! 1..2      state: I (claimed, "in progress"), C (completed) or U (unknown)
 //! 2..18     claim token
 //! 18..26    lease in ms
@@ -17,10 +17,12 @@
 //! 123..     route name (length, UTF-8)
 //!           request details (length, fields), described at `encode_details`
 //! if C      response
-//! if U      unknown reason, a flag (1 if a response follows, otherwise 0), and that response
+//! if U      why the outcome is unknown (one byte, followed by a status for `UpstreamStatus`)
+//!           a flag: 1 if a response follows, otherwise 0
+//!           that response
 //! ```
 //!
-//! Everything up to and including the unknown reason is the record's *metadata*.
+//! Everything before the response and its flag is the record's *metadata*.
 //!
 //! This module reads and writes only [plain](Encoding::Plain) responses. Such a response consists
 //! of the status (`u16`, 0 for none), the HTTP headers, the body kind and, for a full body, its
@@ -29,6 +31,8 @@
 //! Fixed-size integers are big-endian; lengths and counts are LEB128. Each plain record has exactly
 //! one representation. The time of the last write is not encoded: each backend tracks it
 //! separately.
+//!
+//! [`encode`] and its helpers come first in this file, and the decoders follow.
 //!
 //! A store reads no more of a record than it needs, so there are four decoders:
 //!
@@ -123,7 +127,7 @@ const REASON_INTERNAL_ERROR: u8 = 6;
 const REFERENCES_PLAIN: u8 = 0;
 const REFERENCES_ENCRYPTED: u8 = 1;
 
-/// The status of a response that has none.
+/// The status of a response that has none, because its record was resolved without a response.
 const NO_STATUS: u16 = 0;
 
 // Each byte of a LEB128 number holds seven of its bits, starting with the lowest. The highest bit
@@ -137,7 +141,8 @@ const TRAILING_BYTES: DecodeError = DecodeError::Corrupt("trailing bytes");
 const INVALID_ENCODING: DecodeError = DecodeError::Corrupt("invalid encoding");
 const INVALID_DETAILS: DecodeError = DecodeError::Corrupt("invalid request details");
 
-/// An error from decoding a record.
+/// An error from decoding a record. The last three variants arise only in the store, which decrypts
+/// responses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The record needs a reader of this later format version.
@@ -331,97 +336,68 @@ fn put_length(out: &mut Vec<u8>, mut length: usize) {
     out.push(length as u8);
 }
 
-/// Decodes the record stored under `id`. The body and HTTP header values share memory with
-/// `bytes`.
+/// Encodes the request details: what a record keeps about its request for operators and probes.
+/// Each of the first five parts starts with its length, and is empty if its value is absent.
 ///
-/// Safe for untrusted input: it never panics, and allocates at most a small multiple of the input
-/// length.
-///
-/// # Errors
-/// Fails if `bytes` is not a valid [plain](Encoding::Plain) record for `id`.
-pub fn decode(id: &RecordId, bytes: &Bytes) -> Result<Record, DecodeError> {
-    let (metadata, mut reader) = decode_metadata(id, bytes)?;
-    if Encoding::of(bytes) != Some(Encoding::Plain) {
-        return Err(INVALID_ENCODING);
+/// ```text
+/// method
+/// request ID
+/// trace ID
+/// stamp (UUID, then the hash of its field)
+/// time of the first attempt, if this record took over an earlier one
+/// flag that says whether the references are encrypted
+/// references (length, bytes)
+/// fields of later releases, up to the end
+/// ```
+fn encode_details(details: &RequestDetails) -> Vec<u8> {
+    const USUAL_LEN: usize = 128;
+
+    let method = details.method.as_ref().map(Method::as_str);
+    let stamp = details.stamp.map(encode_stamp);
+    let first_started_at = details.first_started_at.map(u64::to_be_bytes);
+
+    let mut out = Vec::with_capacity(USUAL_LEN);
+    put_optional(&mut out, method);
+    put_optional(&mut out, details.request_id.as_deref());
+    put_optional(&mut out, details.trace_id);
+    put_optional(&mut out, stamp);
+    put_optional(&mut out, first_started_at);
+
+    match &details.references {
+        References::Plain(references) => {
+            out.push(REFERENCES_PLAIN);
+            put_bytes(&mut out, &encode_references(references));
+        }
+        References::Encrypted(bytes) => {
+            out.push(REFERENCES_ENCRYPTED);
+            put_bytes(&mut out, bytes);
+        }
     }
 
-    let has_response = reader.response_follows(metadata.state)?;
-    let response = if has_response {
-        Some(reader.response()?)
-    } else {
-        None
-    };
-    if reader.rest.has_remaining() {
-        return Err(TRAILING_BYTES);
-    }
-
-    metadata.into_record(response)
+    out.extend_from_slice(&details.later_fields);
+    out
 }
 
-/// Decodes a record that has a response, of any encoding, without reading that response. The result
-/// has [`StoredBody::NotLoaded`] in its place. `prefix` may be only the start of the stored value.
-///
-/// # Errors
-/// Fails if the bytes before the response are invalid, or if the record has no response.
-pub fn decode_without_response(id: &RecordId, prefix: &Bytes) -> Result<Record, DecodeError> {
-    let (metadata, mut reader) = decode_metadata(id, prefix)?;
-
-    let has_response = reader.response_follows(metadata.state)?;
-    if !has_response {
-        // A store reads only a prefix if the value is long. Without a response, nothing accounts
-        // for the rest of that value.
-        return Err(TRAILING_BYTES);
+/// Like [`put_bytes`], where an empty value stands for `None`.
+fn put_optional(out: &mut Vec<u8>, value: Option<impl AsRef<[u8]>>) {
+    match value {
+        Some(bytes) => put_bytes(out, bytes.as_ref()),
+        None => put_length(out, 0),
     }
-
-    let response = StoredResponse {
-        status: None,
-        headers: Vec::new(),
-        body: StoredBody::NotLoaded,
-    };
-    metadata.into_record(Some(response))
 }
 
-/// Returns the offset of the response in a record of any encoding, or `None` if the record has no
-/// response.
-///
-/// # Errors
-/// Fails if the bytes before the response are invalid.
-pub fn response_offset(id: &RecordId, bytes: &Bytes) -> Result<Option<usize>, DecodeError> {
-    let (metadata, mut reader) = decode_metadata(id, bytes)?;
-
-    let has_response = reader.response_follows(metadata.state)?;
-    if !has_response {
-        return Ok(None);
+/// Encodes the source and the value of each reference, each with a length prefix.
+pub fn encode_references(references: &[Reference]) -> Vec<u8> {
+    let mut out = Vec::new();
+    for Reference { source, value } in references {
+        put_bytes(&mut out, source.as_bytes());
+        put_bytes(&mut out, value.as_bytes());
     }
-
-    Ok(Some(bytes.len() - reader.rest.len()))
+    out
 }
 
-/// Decodes a summary from a whole record or its first [`SUMMARY_LEN`] bytes. Does not decrypt
-/// references.
-///
-/// `idle` is the time since the record's last write.
-///
-/// # Errors
-/// Fails if the metadata is invalid. The response is not validated.
-pub fn decode_summary(
-    id: &RecordId,
-    bytes: &Bytes,
-    idle: Duration,
-) -> Result<RecordSummary, DecodeError> {
-    let (metadata, _) = decode_metadata(id, bytes)?;
-
-    Ok(RecordSummary {
-        state: metadata.state,
-        lease: metadata.header.lease,
-        retention: metadata.header.retention,
-        started_at: metadata.started_at,
-        route: metadata.route,
-        token: metadata.header.token,
-        caller: metadata.caller,
-        details: metadata.details,
-        idle,
-    })
+fn encode_stamp(stamp: Stamp) -> Vec<u8> {
+    [stamp.uuid.as_slice(), &stamp.field_hash].concat()
 }
 
 /// Decodes the fields that a backend needs from the first [`HEADER_LEN`] bytes of a record.
@@ -470,80 +446,6 @@ fn decode_duration(millis: u64) -> Result<Duration, DecodeError> {
         1..=MAX_MILLIS => Ok(Duration::from_millis(millis)),
         _ => Err(DecodeError::Corrupt("duration out of range")),
     }
-}
-
-/// The fields of a record that come before its response.
-struct Metadata {
-    header: Header,
-    fingerprint: Fingerprint,
-    caller: CallerTag,
-    started_at: WallMillis,
-    route: RouteName,
-    details: Option<Arc<RequestDetails>>,
-    state: StateKind,
-}
-
-impl Metadata {
-    fn into_record(self, response: Option<StoredResponse>) -> Result<Record, DecodeError> {
-        let state = match self.state {
-            StateKind::Claimed => State::Claimed,
-            StateKind::Completed => State::Completed(response.ok_or(TRUNCATED)?),
-            StateKind::Unknown(reason) => State::Unknown { reason, response },
-        };
-
-        Ok(Record {
-            token: self.header.token,
-            fingerprint: self.fingerprint,
-            caller: self.caller,
-            lease: self.header.lease,
-            retention: self.header.retention,
-            started_at: self.started_at,
-            route: self.route,
-            details: self.details,
-            state,
-        })
-    }
-}
-
-/// Decodes the fields before the response, and returns a reader for the remaining bytes.
-fn decode_metadata(id: &RecordId, bytes: &Bytes) -> Result<(Metadata, Reader), DecodeError> {
-    let header = decode_header(id, bytes)?;
-
-    // `decode_header` has checked the header's length, and has read the fields before this offset.
-    let mut reader = Reader {
-        rest: bytes.slice(FINGERPRINT_OFFSET..),
-    };
-    let fingerprint = Fingerprint(reader.array()?);
-    let caller = CallerTag(reader.array()?);
-    let started_at = WallMillis(u64::from_be_bytes(reader.array()?));
-    let encoding = reader.byte()?;
-    if Encoding::from_repr(encoding).is_none() {
-        return Err(INVALID_ENCODING);
-    }
-
-    let route = reader.route_name()?;
-    let details = reader.optional(decode_details)?.map(Arc::new);
-
-    let state = match header.phase {
-        RecordPhase::Completed => StateKind::Completed,
-        RecordPhase::Unknown => StateKind::Unknown(reader.unknown_reason()?),
-        // `decode_header` returns `Running` for a claim, and never the other three phases.
-        RecordPhase::Absent
-        | RecordPhase::Released
-        | RecordPhase::Running
-        | RecordPhase::LeaseExpired => StateKind::Claimed,
-    };
-
-    let metadata = Metadata {
-        header,
-        fingerprint,
-        caller,
-        started_at,
-        route,
-        details,
-        state,
-    };
-    Ok((metadata, reader))
 }
 
 /// A bounds-checked cursor over the remaining bytes.
@@ -618,6 +520,7 @@ impl Reader {
         }
     }
 
+    /// Reads a final HTTP status, or `None` for [`NO_STATUS`].
     fn status(&mut self) -> Result<Option<StatusCode>, DecodeError> {
         let code = u16::from_be_bytes(self.array()?);
         if code == NO_STATUS {
@@ -727,56 +630,176 @@ impl Reader {
     }
 }
 
-/// Encodes the request details: what a record keeps about its request for operators and probes.
-/// Each of the first five parts starts with its length, and is empty if its value is absent.
+/// The fields of a record that come before its response and the response's flag.
+struct Metadata {
+    header: Header,
+    fingerprint: Fingerprint,
+    caller: CallerTag,
+    started_at: WallMillis,
+    route: RouteName,
+    details: Option<Arc<RequestDetails>>,
+    state: StateKind,
+}
+
+impl Metadata {
+    /// Builds the record. Fails if it is completed but has no `response`.
+    fn into_record(self, response: Option<StoredResponse>) -> Result<Record, DecodeError> {
+        let state = match self.state {
+            StateKind::Claimed => State::Claimed,
+            StateKind::Completed => State::Completed(response.ok_or(TRUNCATED)?),
+            StateKind::Unknown(reason) => State::Unknown { reason, response },
+        };
+
+        Ok(Record {
+            token: self.header.token,
+            fingerprint: self.fingerprint,
+            caller: self.caller,
+            lease: self.header.lease,
+            retention: self.header.retention,
+            started_at: self.started_at,
+            route: self.route,
+            details: self.details,
+            state,
+        })
+    }
+}
+
+/// Decodes the metadata, and returns a reader for the bytes after it.
+fn decode_metadata(id: &RecordId, bytes: &Bytes) -> Result<(Metadata, Reader), DecodeError> {
+    let header = decode_header(id, bytes)?;
+
+    // `Header` holds only the fields that a backend needs, which precede the fingerprint. The rest
+    // of the 123 bytes is read here. `decode_header` has checked the length, so `slice` is safe.
+    let mut reader = Reader {
+        rest: bytes.slice(FINGERPRINT_OFFSET..),
+    };
+    let fingerprint = Fingerprint(reader.array()?);
+    let caller = CallerTag(reader.array()?);
+    let started_at = WallMillis(u64::from_be_bytes(reader.array()?));
+    let encoding = reader.byte()?;
+    if Encoding::from_repr(encoding).is_none() {
+        return Err(INVALID_ENCODING);
+    }
+
+    let route = reader.route_name()?;
+    let details = reader.optional(decode_details)?.map(Arc::new);
+
+    let state = match header.phase {
+        RecordPhase::Completed => StateKind::Completed,
+        RecordPhase::Unknown => StateKind::Unknown(reader.unknown_reason()?),
+        // `decode_header` returns `Running` for a claim, and never the other three phases.
+        RecordPhase::Absent
+        | RecordPhase::Released
+        | RecordPhase::Running
+        | RecordPhase::LeaseExpired => StateKind::Claimed,
+    };
+
+    let metadata = Metadata {
+        header,
+        fingerprint,
+        caller,
+        started_at,
+        route,
+        details,
+        state,
+    };
+    Ok((metadata, reader))
+}
+
+/// Decodes the record stored under `id`. The body and HTTP header values share memory with
+/// `bytes`.
 ///
-/// ```text
-/// method
-/// request ID
-/// trace ID
-/// stamp (UUID, then the hash of its field)
-/// time of the first attempt, if this record took over an earlier one
-/// flag that says whether the references are encrypted
-/// references (length, bytes)
-/// fields of later releases, up to the end
-/// ```
-fn encode_details(details: &RequestDetails) -> Vec<u8> {
-    const USUAL_LEN: usize = 128;
-
-    let method = details.method.as_ref().map(Method::as_str);
-    let stamp = details.stamp.map(encode_stamp);
-    let first_started_at = details.first_started_at.map(u64::to_be_bytes);
-
-    let mut out = Vec::with_capacity(USUAL_LEN);
-    put_optional(&mut out, method);
-    put_optional(&mut out, details.request_id.as_deref());
-    put_optional(&mut out, details.trace_id);
-    put_optional(&mut out, stamp);
-    put_optional(&mut out, first_started_at);
-
-    match &details.references {
-        References::Plain(references) => {
-            out.push(REFERENCES_PLAIN);
-            put_bytes(&mut out, &encode_references(references));
-        }
-        References::Encrypted(bytes) => {
-            out.push(REFERENCES_ENCRYPTED);
-            put_bytes(&mut out, bytes);
-        }
+/// Safe for untrusted input: it never panics, and allocates at most a small multiple of the input
+/// length.
+///
+/// # Errors
+/// Fails if `bytes` is not a valid [plain](Encoding::Plain) record for `id`.
+pub fn decode(id: &RecordId, bytes: &Bytes) -> Result<Record, DecodeError> {
+    let (metadata, mut reader) = decode_metadata(id, bytes)?;
+    if Encoding::of(bytes) != Some(Encoding::Plain) {
+        return Err(INVALID_ENCODING);
     }
 
-    out.extend_from_slice(&details.later_fields);
-    out
-}
-
-/// Like [`put_bytes`], where an empty value stands for `None`.
-fn put_optional(out: &mut Vec<u8>, value: Option<impl AsRef<[u8]>>) {
-    match value {
-        Some(bytes) => put_bytes(out, bytes.as_ref()),
-        None => put_length(out, 0),
+    let has_response = reader.response_follows(metadata.state)?;
+    let response = if has_response {
+        Some(reader.response()?)
+    } else {
+        None
+    };
+    if reader.rest.has_remaining() {
+        return Err(TRAILING_BYTES);
     }
+
+    metadata.into_record(response)
 }
 
+/// Decodes a record that has a response, of any encoding, without reading that response. The result
+/// has [`StoredBody::NotLoaded`] in its place. `prefix` may be only the start of the stored value.
+///
+/// # Errors
+/// Fails if the bytes before the response are invalid, or if the record has no response.
+pub fn decode_without_response(id: &RecordId, prefix: &Bytes) -> Result<Record, DecodeError> {
+    let (metadata, mut reader) = decode_metadata(id, prefix)?;
+
+    let has_response = reader.response_follows(metadata.state)?;
+    if !has_response {
+        // This function is for values that go on after `prefix`. A record without a response ends
+        // here, so the rest of such a value would be trailing bytes.
+        return Err(TRAILING_BYTES);
+    }
+
+    let response = StoredResponse {
+        status: None,
+        headers: Vec::new(),
+        body: StoredBody::NotLoaded,
+    };
+    metadata.into_record(Some(response))
+}
+
+/// Returns the offset of the response in a record of any encoding, or `None` if the record has no
+/// response.
+///
+/// # Errors
+/// Fails if the bytes before the response are invalid.
+pub fn response_offset(id: &RecordId, bytes: &Bytes) -> Result<Option<usize>, DecodeError> {
+    let (metadata, mut reader) = decode_metadata(id, bytes)?;
+
+    let has_response = reader.response_follows(metadata.state)?;
+    if !has_response {
+        return Ok(None);
+    }
+
+    Ok(Some(bytes.len() - reader.rest.len()))
+}
+
+/// Decodes a summary from a whole record or its first [`SUMMARY_LEN`] bytes. Does not decrypt
+/// references.
+///
+/// `idle` is the time since the record's last write.
+///
+/// # Errors
+/// Fails if the metadata is invalid. The response is not validated.
+pub fn decode_summary(
+    id: &RecordId,
+    bytes: &Bytes,
+    idle: Duration,
+) -> Result<RecordSummary, DecodeError> {
+    let (metadata, _) = decode_metadata(id, bytes)?;
+
+    Ok(RecordSummary {
+        state: metadata.state,
+        lease: metadata.header.lease,
+        retention: metadata.header.retention,
+        started_at: metadata.started_at,
+        route: metadata.route,
+        token: metadata.header.token,
+        caller: metadata.caller,
+        details: metadata.details,
+        idle,
+    })
+}
+
+/// Decodes the result of [`encode_details`].
 fn decode_details(bytes: Bytes) -> Result<RequestDetails, DecodeError> {
     let mut reader = Reader { rest: bytes };
     let method = reader.optional(decode_method)?;
@@ -807,16 +830,6 @@ fn decode_details(bytes: Bytes) -> Result<RequestDetails, DecodeError> {
     })
 }
 
-/// Encodes the source and the value of each reference, each with a length prefix.
-pub fn encode_references(references: &[Reference]) -> Vec<u8> {
-    let mut out = Vec::new();
-    for Reference { source, value } in references {
-        put_bytes(&mut out, source.as_bytes());
-        put_bytes(&mut out, value.as_bytes());
-    }
-    out
-}
-
 /// Decodes the result of [`encode_references`].
 ///
 /// # Errors
@@ -835,10 +848,6 @@ pub fn decode_references(bytes: Bytes) -> Result<Vec<Reference>, DecodeError> {
         references.push(Reference { source, value });
     }
     Ok(references)
-}
-
-fn encode_stamp(stamp: Stamp) -> Vec<u8> {
-    [stamp.uuid.as_slice(), &stamp.field_hash].concat()
 }
 
 fn decode_stamp(bytes: Bytes) -> Result<Stamp, DecodeError> {

@@ -20,34 +20,8 @@ use serde::{Deserialize, Serialize};
 use super::NOT_OBSERVED;
 use crate::idempotency::{protocol::rejection::Rejection, record::response::is_success};
 
-/// Shadow mode counters for one route.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ShadowStats {
-    /// Requests that would have been executed.
-    pub would_execute: u64,
-    /// Requests that would have received the stored response.
-    pub would_replay: u64,
-    /// Duplicates that arrived while the first request was executing.
-    pub would_block: u64,
-    /// Requests that would have been rejected, by reason.
-    pub would_reject: BTreeMap<String, u64>,
-    /// Requests without a key on a route that does not require one.
-    pub without_key: u64,
-    /// Requests that were forwarded without a decision, for example because the store was slow or
-    /// unavailable, or too many requests were being observed.
-    pub not_observed: u64,
-    /// Counts of duplicates that reached the upstream. Each map key is the first request's outcome
-    /// followed by the duplicate's status, such as `201 -> 201`.
-    pub duplicates: BTreeMap<String, u64>,
-    /// Repeats that reached the upstream, except for [harmless](LoggedRequest::is_harmless) ones.
-    /// The report lists a problem if there are any. It has no JSON member for this count.
-    #[serde(skip)]
-    pub accepted_repeats: u64,
-}
-
-/// Bounds the size of `duplicates`, since the upstream chooses the statuses. Further pairs are
-/// counted as `other`.
+/// How many different pairs of statuses, such as `201 -> 409`, are counted for duplicates. The
+/// upstream chooses the statuses, so their number needs a limit. Further pairs count as `other`.
 const MAX_STATUS_PAIRS: usize = 64;
 
 /// One request on a shadow route, as its log line describes it. The fields are text, so that
@@ -86,6 +60,32 @@ impl LoggedRequest<'_> {
 
         is_refused && !first_has_succeeded
     }
+}
+
+/// Shadow mode counters for one route.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ShadowStats {
+    /// Requests that would have been executed.
+    pub would_execute: u64,
+    /// Requests that would have received the stored response.
+    pub would_replay: u64,
+    /// Duplicates that arrived while the first request was executing.
+    pub would_block: u64,
+    /// Requests that would have been rejected, by reason.
+    pub would_reject: BTreeMap<String, u64>,
+    /// Requests without a key on a route that does not require one.
+    pub without_key: u64,
+    /// Requests that were forwarded without a decision, for example because the store was slow or
+    /// unavailable, or too many requests were being observed.
+    pub not_observed: u64,
+    /// Counts of duplicates that reached the upstream. Each map key is the first request's outcome
+    /// followed by the duplicate's status, such as `201 -> 201`.
+    pub duplicates: BTreeMap<String, u64>,
+    /// Repeats that reached the upstream, except for [harmless](LoggedRequest::is_harmless) ones.
+    /// The report lists a problem if there are any. It has no JSON member for this count.
+    #[serde(skip)]
+    pub accepted_repeats: u64,
 }
 
 impl ShadowStats {

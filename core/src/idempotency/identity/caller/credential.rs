@@ -16,12 +16,6 @@ use crate::idempotency::{
     policy::{ScopeRules, ScopeSource},
 };
 
-/// An entry of the `scope` setting, and the request's credential for it.
-pub(super) struct ScopeValue<'a> {
-    pub(super) source: &'a ScopeSource,
-    pub(super) credential: Credential<'a>,
-}
-
 /// One credential of a request. `text` is the whole credential, as it was sent.
 pub(super) enum Credential<'a> {
     /// A header, cookie or query value without a known structure, such as an API key.
@@ -80,8 +74,18 @@ impl<'a> Credential<'a> {
     }
 }
 
+/// An entry of the `scope` setting, and the request's credential for it.
+pub(super) struct ScopeValue<'a> {
+    pub(super) source: &'a ScopeSource,
+    pub(super) credential: Credential<'a>,
+}
+
 /// Returns the entries of `scope` for which the request has a credential. They are sorted, so that
-/// the order of the setting does not affect record IDs.
+/// the order of the setting does not affect record IDs. `verified` holds what has been checked
+/// already: the client certificate, the JWT and the answer of the `forward-auth` endpoint.
+///
+/// # Errors
+/// Fails if a credential is repeated or unreadable, or if a `jwt:` entry has no verified claim.
 pub(super) fn scope_values<'a>(
     rules: &'a ScopeRules,
     headers: &'a HeaderMap,
@@ -99,7 +103,8 @@ pub(super) fn scope_values<'a>(
         }
     }
 
-    // HTTP message signatures take the place of `Authorization`, but have their own headers.
+    // A client that signs its messages (RFC 9421) sends `Signature` and `Signature-Input` instead
+    // of `Authorization`. If it has no other credential, its signature counts for that entry.
     if values.is_empty()
         && let Some(source) = rules
             .sources

@@ -1,5 +1,6 @@
 //! Selects the nodes of several paths in one pass over a document. A *node* is an element or an
-//! attribute, with its position and its text.
+//! attribute, with its position and its text. A path matches *local names*, which are names without
+//! their namespace prefix.
 //!
 //! 1. [`Search::add_path`] merges the paths into a tree of [`Step`]s. For example, `/a/b` and
 //!    `/a/c/@id` share the step `a`. Its children are `b` and `c`, and `c` wants the attribute
@@ -39,31 +40,20 @@ pub(in crate::idempotency::message) struct Selection {
     pub(in crate::idempotency::message) dtd_may_add_it: bool,
 }
 
-/// Returns what each of `paths` selects in `document`, which comes from
-/// [`decode`](super::decode). The result for one path does not depend on the others. It is an error
-/// if an element that would contain the node is repeated, such as `a` for `/r/a/b`.
-///
-/// # Errors
-/// Fails if the document is malformed or exceeds a limit.
-pub(in crate::idempotency::message) fn select_all(
-    document: &str,
-    paths: &[&XmlPath],
-) -> Result<Vec<Result<Selection, ExtractError>>, ExtractError> {
-    let mut search = Search::new(document);
-    for path in paths {
-        search.add_path(path);
-    }
-
-    for_each_event(document, |event, range| search.visit(event, range))?;
-
-    Ok(paths.iter().map(|path| search.selection(path)).collect())
-}
-
 /// An index in [`Search::steps`].
 type StepId = usize;
 
 /// The step that stands for the document itself. Its children are the first steps of the paths.
 const DOCUMENT: StepId = 0;
+
+/// What an element has under one local attribute name.
+#[derive(Default)]
+struct FoundAttribute {
+    node: Option<Node>,
+    /// Whether the name occurs without a prefix. An element that has only `a:id` can still get a
+    /// default for `id` from the DTD, but one that has `id` cannot.
+    is_unprefixed: bool,
+}
 
 /// An element that some path leads to or through.
 #[derive(Default)]
@@ -71,20 +61,13 @@ struct Step<'p> {
     parent: StepId,
     /// The next steps, by local name.
     children: HashMap<&'p str, StepId>,
-    /// The attributes that some path selects, by local name.
+    /// The attributes that some path selects, by local name. Each starts as an empty entry, which
+    /// is filled in when the element is found.
     attributes: HashMap<&'p str, FoundAttribute>,
     /// The element, once it has been found. Its text is not trimmed.
     element: Option<Node>,
     /// Whether the parent has several elements with this name.
     is_repeated: bool,
-}
-
-/// What an element has under one local attribute name.
-#[derive(Default)]
-struct FoundAttribute {
-    node: Option<Node>,
-    /// Whether the name occurs without a prefix. If it does, a default in the DTD cannot add it.
-    is_unprefixed: bool,
 }
 
 /// The state of one pass over a document.
@@ -97,6 +80,30 @@ struct Search<'d, 'p> {
     /// path or repeat an earlier element. While this is not zero, events are only counted.
     skipped_depth: usize,
     has_doctype: bool,
+}
+
+/// Returns what each of `paths` selects in `document`, which comes from
+/// [`decode`](super::decode). The result for one path does not depend on the others.
+///
+/// # Errors
+/// There are three levels of error:
+///
+/// - The whole call fails if the document is malformed or exceeds a limit.
+/// - One path fails if it is not known whether its node exists. That is so if an element that would
+///   contain the node is repeated, such as `a` for `/r/a/b`.
+/// - [`Node::value`] is an error if the node exists but has no single text value.
+pub(in crate::idempotency::message) fn select_all(
+    document: &str,
+    paths: &[&XmlPath],
+) -> Result<Vec<Result<Selection, ExtractError>>, ExtractError> {
+    let mut search = Search::new(document);
+    for path in paths {
+        search.add_path(path);
+    }
+
+    for_each_event(document, |event, range| search.visit(event, range))?;
+
+    Ok(paths.iter().map(|path| search.selection(path)).collect())
 }
 
 impl<'d, 'p> Search<'d, 'p> {
@@ -174,7 +181,7 @@ impl<'d, 'p> Search<'d, 'p> {
 
     /// Handles the start of a child of the current element.
     fn enter(&mut self, tag: &BytesStart<'_>, range: Range<usize>) -> Result<(), ExtractError> {
-        // An element that has a child has no text value.
+        // `current` is still the parent here. Now that it has a child, it has no text value.
         self.invalidate_text(NotText);
 
         let name = tag.local_name().into_inner();
@@ -249,7 +256,8 @@ impl<'d, 'p> Search<'d, 'p> {
         self.current = step.parent;
     }
 
-    /// Adds `text` to the value of the current element, unless that is an error already.
+    /// Adds `text` to the value of the current element, unless that is an error already. Text
+    /// outside the root element is ignored, because the step `DOCUMENT` has no element.
     fn append_text(&mut self, text: &str) {
         let Some(element) = &mut self.steps[self.current].element else {
             return;
@@ -283,6 +291,7 @@ impl<'d, 'p> Search<'d, 'p> {
     fn selection(&self, path: &XmlPath) -> Result<Selection, ExtractError> {
         let mut step = &self.steps[DOCUMENT];
         for name in &path.elements {
+            // `step` is the parent of `name`. `add_path` has added every name that is looked up.
             if step.is_repeated {
                 return Err(Ambiguous);
             }
@@ -294,6 +303,7 @@ impl<'d, 'p> Search<'d, 'p> {
         };
 
         match &path.attribute {
+            // An attribute is contained in its element, so a repeated element fails the path.
             Some(_) if step.is_repeated => Err(Ambiguous),
             Some(name) => {
                 let found = &step.attributes[name.as_str()];

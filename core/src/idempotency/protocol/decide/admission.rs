@@ -111,6 +111,7 @@ fn admit_enforcing(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>)
         return reject_as_invalid(InvalidRequest::HopByHopAbuse);
     }
 
+    // The result is acted on at the end, because the next two rules take precedence over it.
     let lookup = find_key(&policy.key, &policy.fingerprint, head, body);
 
     // With two `Content-Type` headers the upstream could use either, so the meaning of the body is
