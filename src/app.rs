@@ -1,7 +1,8 @@
 //! The process lifecycle: startup, configuration reload and graceful shutdown.
 //!
 //! [`App`] connects the store, the proxy and the admin API. [`run`] drives it in response to
-//! signals and admin requests. This file starts and stops an `App`, and [`reload`] reconfigures it.
+//! signals and admin requests, and [`reload`] reconfigures it. This file has, in this order, the
+//! start of an `App`, the log lines that announce it, and its shutdown.
 
 mod certificates;
 mod changes;
@@ -49,19 +50,6 @@ pub(crate) use crate::{
 };
 pub use crate::{runtime::workers::Workers, telemetry::log};
 
-/// How long to wait for the proxy task once `server.shutdown_grace` has expired.
-///
-/// The value must lie between two limits:
-///
-/// - The task itself may need 400 ms to store the last outcomes and send the last responses
-///   (`FINAL_WRITES_TIMEOUT` plus `FINAL_RESPONSES_TIMEOUT` in `server.rs`).
-/// - The process must exit within one second (`control_loop::EXIT_MARGIN`). In that time it also
-///   has to stop the admin API, close the store and flush the log.
-const PROXY_STOP_TIMEOUT: Duration = Duration::from_millis(450);
-
-/// How often an instance that is not ready yet checks its store and its JWT signing keys.
-const READY_POLL_INTERVAL: Duration = Duration::from_millis(500);
-
 /// A running oncegate instance. Dropping it does not stop it: call [`App::stop`].
 pub struct App {
     settings: Settings,
@@ -85,6 +73,120 @@ pub struct App {
     admin_address: Option<SocketAddr>,
 }
 
+/// What an [`App`] needs from its environment. Acquiring these is the last step of a start that can
+/// fail, so an instance that fails to start has served nothing.
+struct Resources {
+    /// The budget of `limits.body_memory`, which the store and the proxy share.
+    memory: MemoryBudget,
+    store: Arc<Store>,
+    proxy_listener: Listener,
+    admin_listener: Option<TcpListener>,
+    admin_address: Option<SocketAddr>,
+    /// Compares the ID settings with the store's.
+    id_check: IdCheck,
+}
+
+impl Resources {
+    /// `permission` states whether the ID settings may differ from the store's.
+    async fn acquire(
+        settings: &Settings,
+        permission: ChangePermission,
+        workers: &Workers,
+        metrics: &Arc<Metrics>,
+    ) -> Result<Self, AppError> {
+        let memory = MemoryBudget::new(settings.proxy.body_memory);
+        let store = open_store(settings, &memory, workers).await?;
+
+        let proxy_listener = bind_proxy(&settings.proxy.listen).await?;
+        let admin_listener = bind_admin(settings.admin.listen.as_deref()).await?;
+        let admin_address = admin_listener
+            .as_ref()
+            .and_then(|listener| listener.local_addr().ok());
+
+        let id_check = start_store_checks(&store, settings, permission, metrics).await?;
+
+        Ok(Self {
+            memory,
+            store,
+            proxy_listener,
+            admin_listener,
+            admin_address,
+            id_check,
+        })
+    }
+}
+
+/// Opens the store. An unusable one is fatal only if a route enforces idempotency. Otherwise
+/// opening is retried in the background, because shadow mode must not stop traffic.
+async fn open_store(
+    settings: &Settings,
+    memory: &MemoryBudget,
+    workers: &Workers,
+) -> Result<Arc<Store>, OpenError> {
+    let runtimes = workers.runtimes();
+    if has_enforcing_route(settings) {
+        store::open_with_budget(&settings.store, memory, &runtimes).await
+    } else {
+        Ok(store::open_or_retry(&settings.store, memory, &runtimes).await)
+    }
+}
+
+fn has_enforcing_route(settings: &Settings) -> bool {
+    settings.routes.enforcing().next().is_some()
+}
+
+async fn bind_proxy(listen: &ListenAddress) -> Result<Listener, AppError> {
+    let address = match listen {
+        ListenAddress::Tcp(address) => address.clone(),
+        ListenAddress::Unix(path) => format!("unix:{}", path.display()),
+    };
+
+    Listener::bind(listen)
+        .await
+        .map_err(|source| AppError::Bind {
+            key: "server.listen",
+            address,
+            source,
+        })
+}
+
+/// Returns `None` if `listen` is `None`, which disables the admin API.
+async fn bind_admin(listen: Option<&str>) -> Result<Option<TcpListener>, AppError> {
+    let Some(address) = listen else {
+        return Ok(None);
+    };
+
+    match TcpListener::bind(address).await {
+        Ok(listener) => Ok(Some(listener)),
+        Err(source) => Err(AppError::Bind {
+            key: "admin.listen",
+            address: address.to_owned(),
+            source,
+        }),
+    }
+}
+
+/// Starts the health checks of `store`, compares its ID settings with `settings`, and registers its
+/// metrics.
+async fn start_store_checks(
+    store: &Arc<Store>,
+    settings: &Settings,
+    permission: ChangePermission,
+    metrics: &Arc<Metrics>,
+) -> Result<IdCheck, AppError> {
+    let backend = settings.store.location.kind();
+    let store_metrics = metrics.register_store(backend);
+    store.start_health_checks(store_metrics).await;
+
+    let id_check = IdCheck::start(Arc::clone(store), settings.id_settings(), permission)
+        .await
+        .map_err(AppError::ConfigChanged)?;
+
+    scrape_metrics::register_store(metrics, store);
+    scrape_metrics::register_store_id(metrics, store, backend);
+    Ok(id_check)
+}
+
 impl App {
     /// Opens the store, binds the listeners and starts serving with one worker.
     ///
@@ -100,13 +202,12 @@ impl App {
             .map_err(|error| AppError::Internal(format!("cannot start worker threads: {error}")))?;
         let workers = Arc::new(workers);
 
-        // This instance never reloads. Without a receiver, the admin API refuses every reload, so
-        // nothing is ever compared with the revision.
+        // This instance never reloads: the receiver of reload requests is dropped at once, so the
+        // admin API refuses them. Only a reload reads the revision, so an empty one is enough.
         let (reloads, _) = mpsc::channel(1);
         let revision = Revision::default();
 
         // The ID settings must equal the store's current ones, or its previous ones (a rollback).
-        // `oncegate run` has the same rule unless it is given `--accept-config-change`.
         let permission = ChangePermission::RollbackOnly;
         let (app, _id_check) =
             Self::start_on(settings, revision, permission, reloads, &workers).await?;
@@ -115,8 +216,8 @@ impl App {
 
     /// Opens the store, binds the listeners, then spawns the server tasks on `workers`.
     ///
-    /// `permission` states whether the ID settings may differ from the store's. If the store is
-    /// unreachable, the caller must use the returned [`IdCheck`] to compare them later.
+    /// `reloads` gets each `POST /reload`. If the store is unreachable, the caller must use the
+    /// returned [`IdCheck`] to compare the ID settings later.
     async fn start_on(
         settings: Settings,
         revision: Revision,
@@ -127,18 +228,14 @@ impl App {
         let metrics = Metrics::new();
         certificates::publish_expiry(&settings, &metrics);
 
-        // Acquire the store and the listeners.
-        let memory = MemoryBudget::new(settings.proxy.body_memory);
-        let store = open_store(&settings, &memory, workers).await?;
-        let proxy_listener = bind_proxy(&settings.proxy.listen).await?;
-        let admin_listener = bind_admin(settings.admin.listen.as_deref()).await?;
-        let admin_address = admin_listener
-            .as_ref()
-            .and_then(|listener| listener.local_addr().ok());
-
-        // This is the last step that can fail, so nothing is served by an instance that then fails
-        // to start.
-        let id_check = start_store_checks(&store, &settings, permission, &metrics).await?;
+        let Resources {
+            memory,
+            store,
+            proxy_listener,
+            admin_listener,
+            admin_address,
+            id_check,
+        } = Resources::acquire(&settings, permission, workers, &metrics).await?;
 
         // Build the proxy.
         let shutdown = Shutdown::default();
@@ -213,6 +310,16 @@ impl App {
         Ok((app, id_check))
     }
 
+    /// Returns the proxy's bound address, such as `127.0.0.1:8080` or `unix:/path`.
+    pub fn address(&self) -> &str {
+        &self.address
+    }
+
+    /// Returns the admin API's bound address, or `None` if it is disabled.
+    pub fn admin_address(&self) -> Option<SocketAddr> {
+        self.admin_address
+    }
+
     /// Logs the store and listener addresses, and logs "ready" once the store and JWT keys are
     /// available.
     fn log_startup(&self) {
@@ -259,17 +366,76 @@ impl App {
             );
         }
     }
+}
 
-    /// Returns the proxy's bound address, such as `127.0.0.1:8080` or `unix:/path`.
-    pub fn address(&self) -> &str {
-        &self.address
+/// How often an instance that is not ready yet checks its store and its JWT signing keys.
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Logs "ready" once the store and the JWT signing keys are available, unless shutdown starts
+/// first. `routes` is the number of routes.
+async fn log_when_ready(
+    store: Arc<Store>,
+    verifier: Option<Arc<Verifier>>,
+    shutdown: Shutdown,
+    routes: usize,
+) {
+    let mut has_warned = false;
+    while shutdown.phase() == Phase::Running {
+        match store.ping().await {
+            Ok(()) => {
+                // Missing signing keys need no warning, because their download logs its own error.
+                let has_signing_keys = verifier
+                    .as_ref()
+                    .is_none_or(|verifier| verifier.readiness().is_ok());
+                if has_signing_keys {
+                    tracing::info!(routes, "ready");
+                    return;
+                }
+            }
+            Err(_) if has_warned => {}
+            Err(error) => {
+                has_warned = true;
+                tracing::warn!(
+                    error = with_sources(&error),
+                    "not ready: requests with a key get 503 until this store error is resolved"
+                );
+            }
+        }
+
+        // This sleeps until the next poll, and wakes early if shutdown starts.
+        let shutdown_started = shutdown.reached(Phase::NotReady);
+        let _ = tokio::time::timeout(READY_POLL_INTERVAL, shutdown_started).await;
     }
+}
 
-    /// Returns the admin API's bound address, or `None` if it is disabled.
-    pub fn admin_address(&self) -> Option<SocketAddr> {
-        self.admin_address
+fn log_diagnostics(diagnostics: &[Diagnostic]) {
+    for diagnostic in diagnostics {
+        let Diagnostic {
+            file,
+            line,
+            column,
+            hint,
+            message,
+            ..
+        } = diagnostic;
+        let hint = hint.as_deref();
+
+        match diagnostic.severity {
+            Severity::Warning => tracing::warn!(file, line, column, hint, "{message}"),
+            Severity::Error => tracing::error!(file, line, column, hint, "{message}"),
+        }
     }
+}
 
+/// How long to wait for the proxy task once `server.shutdown_grace` has expired.
+///
+/// The task may need 400 ms to store the last outcomes and send the last responses
+/// (`FINAL_WRITES_TIMEOUT` plus `FINAL_RESPONSES_TIMEOUT` in `server.rs`). The rest of the one
+/// second in which the process must exit (`control_loop::EXIT_MARGIN`) is left for stopping the
+/// admin API, closing the store and flushing the log.
+const PROXY_STOP_TIMEOUT: Duration = Duration::from_millis(450);
+
+impl App {
     /// Shuts down, skipping `server.shutdown_delay`. Executions still running after `grace` are
     /// recorded as unknown.
     ///
@@ -287,7 +453,8 @@ impl App {
         result
     }
 
-    /// Starts the shutdown sequence in the background.
+    /// Spawns the task that advances `self.shutdown` through its phases: readiness fails at once,
+    /// the listener closes after `delay`, and `Phase::GraceExpired` follows `grace` later.
     fn begin_shutdown(&self, delay: Duration, grace: Duration) {
         let shutdown = self.shutdown.clone();
         tokio::spawn(async move { shutdown.run(delay, grace).await });
@@ -347,133 +514,6 @@ impl App {
         if let Some(task) = self.admin_task.take() {
             // The result only says whether the task panicked, which does not affect the shutdown.
             let _ = task.await;
-        }
-    }
-}
-
-/// Opens the store. An unusable one is fatal only if a route enforces idempotency. Otherwise
-/// opening is retried in the background, because shadow mode must not stop traffic.
-async fn open_store(
-    settings: &Settings,
-    memory: &MemoryBudget,
-    workers: &Workers,
-) -> Result<Arc<Store>, OpenError> {
-    let runtimes = workers.runtimes();
-    if has_enforcing_route(settings) {
-        store::open_with_budget(&settings.store, memory, &runtimes).await
-    } else {
-        Ok(store::open_or_retry(&settings.store, memory, &runtimes).await)
-    }
-}
-
-/// Starts the health checks of `store`, compares its ID settings with `settings`, and registers its
-/// metrics.
-async fn start_store_checks(
-    store: &Arc<Store>,
-    settings: &Settings,
-    permission: ChangePermission,
-    metrics: &Arc<Metrics>,
-) -> Result<IdCheck, AppError> {
-    let backend = settings.store.location.kind();
-    let store_metrics = metrics.register_store(backend);
-    store.start_health_checks(store_metrics).await;
-
-    let id_check = IdCheck::start(Arc::clone(store), settings.id_settings(), permission)
-        .await
-        .map_err(AppError::ConfigChanged)?;
-
-    scrape_metrics::register_store(metrics, store);
-    scrape_metrics::register_store_id(metrics, store, backend);
-    Ok(id_check)
-}
-
-fn has_enforcing_route(settings: &Settings) -> bool {
-    settings.routes.enforcing().next().is_some()
-}
-
-async fn bind_proxy(listen: &ListenAddress) -> Result<Listener, AppError> {
-    let address = match listen {
-        ListenAddress::Tcp(address) => address.clone(),
-        ListenAddress::Unix(path) => format!("unix:{}", path.display()),
-    };
-
-    Listener::bind(listen)
-        .await
-        .map_err(|source| AppError::Bind {
-            key: "server.listen",
-            address,
-            source,
-        })
-}
-
-/// Returns `None` if `listen` is `None`, which disables the admin API.
-async fn bind_admin(listen: Option<&str>) -> Result<Option<TcpListener>, AppError> {
-    let Some(address) = listen else {
-        return Ok(None);
-    };
-
-    match TcpListener::bind(address).await {
-        Ok(listener) => Ok(Some(listener)),
-        Err(source) => Err(AppError::Bind {
-            key: "admin.listen",
-            address: address.to_owned(),
-            source,
-        }),
-    }
-}
-
-/// Logs "ready" once the store and the JWT signing keys are available, unless shutdown starts
-/// first. `routes` is the number of routes.
-async fn log_when_ready(
-    store: Arc<Store>,
-    verifier: Option<Arc<Verifier>>,
-    shutdown: Shutdown,
-    routes: usize,
-) {
-    let mut has_warned = false;
-    while shutdown.phase() == Phase::Running {
-        match store.ping().await {
-            Ok(()) => {
-                // Missing signing keys need no warning, because their download logs its own error.
-                let has_signing_keys = verifier
-                    .as_ref()
-                    .is_none_or(|verifier| verifier.readiness().is_ok());
-                if has_signing_keys {
-                    tracing::info!(routes, "ready");
-                    return;
-                }
-            }
-            Err(_) if has_warned => {}
-            Err(error) => {
-                has_warned = true;
-                tracing::warn!(
-                    error = with_sources(&error),
-                    "not ready: requests with a key get 503 until this store error is resolved"
-                );
-            }
-        }
-
-        // This sleeps until the next poll, and wakes early if shutdown starts.
-        let shutdown_started = shutdown.reached(Phase::NotReady);
-        let _ = tokio::time::timeout(READY_POLL_INTERVAL, shutdown_started).await;
-    }
-}
-
-fn log_diagnostics(diagnostics: &[Diagnostic]) {
-    for diagnostic in diagnostics {
-        let Diagnostic {
-            file,
-            line,
-            column,
-            hint,
-            message,
-            ..
-        } = diagnostic;
-        let hint = hint.as_deref();
-
-        match diagnostic.severity {
-            Severity::Warning => tracing::warn!(file, line, column, hint, "{message}"),
-            Severity::Error => tracing::error!(file, line, column, hint, "{message}"),
         }
     }
 }

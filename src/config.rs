@@ -29,6 +29,7 @@ mod file;
 mod interpolate;
 mod jwt_section;
 mod layers;
+mod lone_store_url;
 mod report;
 mod required;
 mod revision;
@@ -59,6 +60,7 @@ pub(crate) use self::{
     diagnostic::{Diagnostic, Diagnostics, Severity},
     interpolate::Env,
     layers::{FILE_VARIABLE, Flags},
+    lone_store_url::parse_store_url,
     revision::{Key, Revision},
     types::units::{format_duration, format_size},
     validate::{reference::is_credential_name, route_rules::min_lease},
@@ -77,211 +79,17 @@ use crate::{
 /// Some editors start a UTF-8 file with this character, which is not part of the TOML.
 const BYTE_ORDER_MARK: char = '\u{FEFF}';
 
-impl ConfigSource {
-    /// Loads and validates the configuration, without binding ports or opening the store.
-    ///
-    /// # Errors
-    /// Returns all errors and warnings if the file is unreadable or the configuration is invalid.
-    pub fn load(&self) -> Result<LoadedConfig, Diagnostics> {
-        let bytes = self.read()?;
-        match std::str::from_utf8(&bytes) {
-            Ok(text) => self.load_text(text),
-            Err(error) => Err(self.encoding_error(&bytes, error.valid_up_to())),
-        }
-    }
-
-    /// Loads the configuration with `text` as the content of the file.
-    fn load_text(&self, text: &str) -> Result<LoadedConfig, Diagnostics> {
-        let env = |name: &str| self.variables.get(name).cloned();
-        let context = Context {
-            env: &env,
-            base_dir: self.base_dir(),
-        };
-        parse_with_layers(text, &self.name(), &context, self)
-    }
-
-    /// Returns the content of the file, which is empty if there is none.
-    fn read(&self) -> Result<Vec<u8>, Diagnostics> {
-        let Some(path) = &self.file else {
-            return Ok(Vec::new());
-        };
-
-        if path.is_dir() {
-            let message = "expected a configuration file, found a directory";
-            let likely_file = path.join("oncegate.toml");
-            let hint = if likely_file.is_file() {
-                Some(format!("did you mean {}?", likely_file.display()))
-            } else {
-                None
-            };
-            return Err(self.file_error(message, hint));
-        }
-
-        std::fs::read(path).map_err(|error| {
-            let message = format!("cannot read the file: {error}");
-            let hint = "check the path and permissions".to_owned();
-            self.file_error(&message, Some(hint))
-        })
-    }
-
-    /// Returns an error that applies to the whole file.
-    fn file_error(&self, message: &str, hint: Option<String>) -> Diagnostics {
-        let source = Arc::new(redact::source(self.name(), ""));
-        let error = Diagnostic::new(&source, Severity::Error, None, message, hint);
-        Diagnostics(vec![error])
-    }
-
-    /// Returns the error for a file whose `bytes` stop being UTF-8 at `offset`.
-    fn encoding_error(&self, bytes: &[u8], offset: usize) -> Diagnostics {
-        // The quoted text has a replacement character in place of the invalid bytes.
-        let text = String::from_utf8_lossy(bytes);
-        let source = Arc::new(redact::source(self.name(), &text));
-        let span = offset..offset + char::REPLACEMENT_CHARACTER.len_utf8();
-
-        let message = "the file is not UTF-8";
-        let hint = "save the file as UTF-8".to_owned();
-        let error = Diagnostic::new(&source, Severity::Error, Some(span), message, Some(hint));
-        Diagnostics(vec![error])
-    }
-}
-
-/// Parses configuration `text` by itself, without flags or `ONCEGATE_*` variables. `name` is the
-/// file name used in diagnostics, and relative paths are resolved against `base_dir`.
-///
-/// # Errors
-/// Returns all errors and warnings if the configuration is invalid.
-pub fn parse(
-    text: &str,
-    name: &str,
-    base_dir: &Path,
-    env: Env<'_>,
-) -> Result<LoadedConfig, Diagnostics> {
-    let only_file = ConfigSource {
-        file: Some(base_dir.join(name)),
-        ..ConfigSource::default()
-    };
-    parse_with_layers(text, name, &Context { env, base_dir }, &only_file)
-}
-
-/// Returns the settings of a store that has only a `store.url`, so that no other credentials can
-/// reach it.
-///
-/// # Errors
-/// Returns a message of one line, which does not quote the URL.
-pub(crate) fn parse_store_url(url: &str) -> Result<store::Settings, String> {
-    // A JSON string is also a TOML string.
-    let quoted_url = serde_json::json!(url);
-    // The URL is parsed as part of a minimal file. That file must have an upstream, and for
-    // Sentinel and Cluster also `wait_replicas`, so both get a value that passes validation.
-    let text = format!(
-        "upstream.url = 'http://unused'\nstore.wait_replicas = 0\nstore.url = {quoted_url}"
-    );
-    let env = |name: &str| std::env::var(name).ok();
-
-    match parse(&text, "", Path::new(""), &env) {
-        Ok(loaded) => Ok(loaded.settings.store),
-        Err(diagnostics) => Err(describe_store_url_errors(diagnostics)),
-    }
-}
-
-/// Joins the errors of [`parse_store_url`] and their hints into one line.
-fn describe_store_url_errors(Diagnostics(diagnostics): Diagnostics) -> String {
-    let mut parts = Vec::new();
-    for diagnostic in diagnostics {
-        if diagnostic.severity != Severity::Error {
-            continue;
-        }
-
-        parts.push(diagnostic.message);
-        // The user can set only the URL, so a hint about another key would not help.
-        if let Some(hint) = diagnostic.hint
-            && !hint.contains("`store.")
-        {
-            parts.push(hint);
-        }
-    }
-    parts.join("; ")
-}
-
-/// Takes all the steps that the module's documentation lists. `text` is the content of the file
-/// called `name`.
-fn parse_with_layers(
-    text: &str,
-    name: &str,
-    context: &Context<'_>,
-    layers: &ConfigSource,
-) -> Result<LoadedConfig, Diagnostics> {
-    let ParsedTree {
-        mut root,
-        syntax_errors,
-        mut report,
-    } = parse_tree(text, name, layers);
-    let credentials = CredentialTemplates::find(root.get_ref(), context);
-    let file = deserialize(&mut root, context, &mut report);
-
-    // After a syntax error, validation would report the keys that were not parsed as missing.
-    if !syntax_errors.is_empty() {
-        report_syntax_errors(&syntax_errors, text, name, &mut report);
-        return Err(Diagnostics(report.finish()));
-    }
-    let Some(mut file) = file else {
-        return Err(Diagnostics(report.finish()));
-    };
-
-    required::check(root.get_ref(), &mut report);
-    layers.add_required_routes(&mut file, &mut report);
-    let rotation = credentials.into_rotation(&file.store);
-    let (settings, warnings) =
-        validate::validate(&file, rotation, context.base_dir, context.env, report)?;
-
-    Ok(LoadedConfig {
-        settings,
-        warnings,
-        revision: Revision::new(text, root.get_ref()),
-        has_store_url: file.store.url.span.is_some(),
-    })
-}
-
-/// The TOML of a file, with the flags and variables merged into it.
-struct ParsedTree<'i> {
-    root: Spanned<DeValue<'i>>,
-    /// The errors of the TOML parser, which are not in `report`.
-    syntax_errors: Vec<toml::de::Error>,
-    /// The diagnostics about the flags and variables.
-    report: Report,
-}
-
-/// Parses `text` and merges the other `layers` into it (steps 1 and 2).
-fn parse_tree<'i>(text: &'i str, name: &str, layers: &ConfigSource) -> ParsedTree<'i> {
-    let text = without_byte_order_mark(text);
-    let mut report = Report::new(redact::source(name, text));
-    let (mut table, syntax_errors) = DeTable::parse_recoverable(text);
-
-    layers.check_variable_names(table.get_ref(), &mut report);
-    layers.merge(table.get_mut(), &mut report);
-
-    ParsedTree {
-        root: Spanned::new(table.span(), DeValue::Table(table.into_inner())),
-        syntax_errors,
-        report,
-    }
-}
-
-fn without_byte_order_mark(text: &str) -> &str {
-    text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text)
-}
-
-/// Expands, checks and deserializes the tree (steps 4 to 7). Returns `None` after reporting an
-/// error that leaves no usable configuration.
-fn deserialize(
-    root: &mut Spanned<DeValue<'_>>,
-    context: &Context<'_>,
-    report: &mut Report,
-) -> Option<ConfigFile> {
-    interpolate::interpolate(root, context, report);
-    structure::check(root, report);
-    comma_list::expand(root.get_mut());
-    de::deserialize_file(root.get_ref(), report)
+/// A valid configuration and its warnings.
+#[derive(Clone, Debug)]
+pub struct LoadedConfig {
+    /// The validated settings.
+    pub settings: Settings,
+    /// The warnings, in file order.
+    pub warnings: Vec<Diagnostic>,
+    /// Identifies the content, for comparison at a reload.
+    pub revision: Revision,
+    /// Whether the file, a variable or a flag sets `store.url`.
+    pub has_store_url: bool,
 }
 
 /// The validated settings of every component.
@@ -327,17 +135,175 @@ impl Settings {
     }
 }
 
-/// A valid configuration and its warnings.
-#[derive(Clone, Debug)]
-pub struct LoadedConfig {
-    /// The validated settings.
-    pub settings: Settings,
-    /// The warnings, in file order.
-    pub warnings: Vec<Diagnostic>,
-    /// Identifies the content, for comparison at a reload.
-    pub revision: Revision,
-    /// Whether the file, a variable or a flag sets `store.url`.
-    pub has_store_url: bool,
+impl ConfigSource {
+    /// Loads and validates the configuration, without binding ports or opening the store.
+    ///
+    /// # Errors
+    /// Returns all errors and warnings if the file is unreadable or the configuration is invalid.
+    pub fn load(&self) -> Result<LoadedConfig, Diagnostics> {
+        let bytes = self.read()?;
+        match std::str::from_utf8(&bytes) {
+            Ok(text) => self.load_text(text),
+            Err(error) => Err(self.encoding_error(&bytes, error.valid_up_to())),
+        }
+    }
+
+    /// Returns the content of the file, which is empty if there is none.
+    fn read(&self) -> Result<Vec<u8>, Diagnostics> {
+        let Some(path) = &self.file else {
+            return Ok(Vec::new());
+        };
+
+        if path.is_dir() {
+            let message = "expected a configuration file, found a directory";
+            let likely_file = path.join("oncegate.toml");
+            let hint = if likely_file.is_file() {
+                Some(format!("did you mean {}?", likely_file.display()))
+            } else {
+                None
+            };
+            return Err(self.file_error(message, hint));
+        }
+
+        std::fs::read(path).map_err(|error| {
+            let message = format!("cannot read the file: {error}");
+            let hint = "check the path and permissions".to_owned();
+            self.file_error(&message, Some(hint))
+        })
+    }
+
+    /// Returns an error that applies to the whole file.
+    fn file_error(&self, message: &str, hint: Option<String>) -> Diagnostics {
+        let source = Arc::new(redact::source(self.name(), ""));
+        let error = Diagnostic::new(&source, Severity::Error, None, message, hint);
+        Diagnostics(vec![error])
+    }
+
+    /// Returns the error for a file whose `bytes` stop being UTF-8 at `offset`.
+    fn encoding_error(&self, bytes: &[u8], offset: usize) -> Diagnostics {
+        // The quoted text has a replacement character in place of the invalid bytes.
+        let text = String::from_utf8_lossy(bytes);
+        let source = Arc::new(redact::source(self.name(), &text));
+        let span = offset..offset + char::REPLACEMENT_CHARACTER.len_utf8();
+
+        let message = "the file is not UTF-8";
+        let hint = "save the file as UTF-8".to_owned();
+        let error = Diagnostic::new(&source, Severity::Error, Some(span), message, Some(hint));
+        Diagnostics(vec![error])
+    }
+
+    /// Loads the configuration with `text` as the content of the file.
+    fn load_text(&self, text: &str) -> Result<LoadedConfig, Diagnostics> {
+        let env = |name: &str| self.variables.get(name).cloned();
+        let context = Context {
+            env: &env,
+            base_dir: self.base_dir(),
+        };
+        parse_with_layers(text, &self.name(), &context, self)
+    }
+}
+
+/// Parses configuration `text` by itself, without flags or `ONCEGATE_*` variables. `name` is the
+/// file name used in diagnostics, and relative paths are resolved against `base_dir`.
+///
+/// # Errors
+/// Returns all errors and warnings if the configuration is invalid.
+pub fn parse(
+    text: &str,
+    name: &str,
+    base_dir: &Path,
+    env: Env<'_>,
+) -> Result<LoadedConfig, Diagnostics> {
+    let only_file = ConfigSource {
+        file: Some(base_dir.join(name)),
+        ..ConfigSource::default()
+    };
+    parse_with_layers(text, name, &Context { env, base_dir }, &only_file)
+}
+
+/// The TOML of a file, with the flags and variables merged into it.
+struct ParsedTree<'i> {
+    root: Spanned<DeValue<'i>>,
+    /// The errors of the TOML parser, which are not in `report`.
+    syntax_errors: Vec<toml::de::Error>,
+    /// The diagnostics about the flags and variables.
+    report: Report,
+}
+
+/// Takes steps 1 to 9. `text` is the content of the file called `name`, `layers` has the flags and
+/// variables to merge into it, and `context` is where `${…}` references are looked up.
+fn parse_with_layers(
+    text: &str,
+    name: &str,
+    context: &Context<'_>,
+    layers: &ConfigSource,
+) -> Result<LoadedConfig, Diagnostics> {
+    // Steps 1 and 2 build the tree.
+    let ParsedTree {
+        mut root,
+        syntax_errors,
+        mut report,
+    } = parse_tree(text, name, layers);
+
+    // Step 3 must come before steps 4 to 7, which expand the references in place.
+    let credentials = CredentialTemplates::find(root.get_ref(), context);
+    let file = deserialize(&mut root, context, &mut report);
+
+    // After a syntax error, validation would report the keys that were not parsed as missing.
+    if !syntax_errors.is_empty() {
+        report_syntax_errors(&syntax_errors, text, name, &mut report);
+        return Err(Diagnostics(report.finish()));
+    }
+    let Some(mut file) = file else {
+        return Err(Diagnostics(report.finish()));
+    };
+
+    // Steps 8 and 9 check the deserialized file.
+    required::check(root.get_ref(), &mut report);
+    layers.add_required_routes(&mut file, &mut report);
+    let rotation = credentials.into_rotation(&file.store);
+    let (settings, warnings) =
+        validate::validate(&file, rotation, context.base_dir, context.env, report)?;
+
+    Ok(LoadedConfig {
+        settings,
+        warnings,
+        revision: Revision::new(text, root.get_ref()),
+        has_store_url: file.store.url.span.is_some(),
+    })
+}
+
+/// Parses `text` and merges the other `layers` into it (steps 1 and 2).
+fn parse_tree<'i>(text: &'i str, name: &str, layers: &ConfigSource) -> ParsedTree<'i> {
+    let text = without_byte_order_mark(text);
+    let mut report = Report::new(redact::source(name, text));
+    let (mut table, syntax_errors) = DeTable::parse_recoverable(text);
+
+    layers.check_variable_names(table.get_ref(), &mut report);
+    layers.merge(table.get_mut(), &mut report);
+
+    ParsedTree {
+        root: Spanned::new(table.span(), DeValue::Table(table.into_inner())),
+        syntax_errors,
+        report,
+    }
+}
+
+fn without_byte_order_mark(text: &str) -> &str {
+    text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text)
+}
+
+/// Expands, checks and deserializes the tree (steps 4 to 7). Returns `None` after reporting an
+/// error that leaves no usable configuration.
+fn deserialize(
+    root: &mut Spanned<DeValue<'_>>,
+    context: &Context<'_>,
+    report: &mut Report,
+) -> Option<ConfigFile> {
+    interpolate::interpolate(root, context, report);
+    structure::check(root, report);
+    comma_list::expand(root.get_mut());
+    de::deserialize_file(root.get_ref(), report)
 }
 
 #[cfg(test)]

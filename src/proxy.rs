@@ -59,8 +59,14 @@ use crate::{
     upstream::{self, Upstream, headers::Pseudonym},
 };
 
-/// The size of `Proxy::routing_memory` is `limits.body_memory` divided by this.
-const ROUTING_MEMORY_DIVISOR: u64 = 4;
+/// The address of a listener.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ListenAddress {
+    /// `HOST:PORT`. Port 0 selects a free port.
+    Tcp(String),
+    /// `unix:PATH`
+    Unix(PathBuf),
+}
 
 /// Settings for serving clients, mostly from `[server]` and `[limits]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -114,15 +120,6 @@ pub struct Settings {
     pub new_keys_per_caller: u32,
     /// Timeout for one store command. A claim attempt is retried for four times this long.
     pub store_timeout: Duration,
-}
-
-/// The address of a listener.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ListenAddress {
-    /// `HOST:PORT`. Port 0 selects a free port.
-    Tcp(String),
-    /// `unix:PATH`
-    Unix(PathBuf),
 }
 
 /// The reloadable configuration. A reload replaces it atomically, and each request keeps the
@@ -232,6 +229,10 @@ impl ConfigSnapshot {
         }
     }
 }
+
+/// The budget for bodies that are read only to choose a route is `limits.body_memory` divided by
+/// this.
+const ROUTING_MEMORY_DIVISOR: u64 = 4;
 
 /// The state shared by all requests of one oncegate instance.
 pub struct Proxy {

@@ -5,12 +5,7 @@
 //!
 //! This file has the reads and the health checks of a `Store`. Its writes are in `swap`.
 //!
-//! A *suspension* rejects new claims while the store is full, has lost data, or has not yet been
-//! checked for data loss and for its ID settings. So does the mark with which `oncegate migrate`
-//! declares the store *moved*.
-//!
-//! A *row* is an encoded record, and its *head* is its first 16 KiB. A longer row is *large*, and
-//! takes a second read to get its response.
+//! A *suspension* rejects new claims, for example while the store is full or has lost data.
 
 pub(crate) mod backend;
 pub(crate) mod checks;
@@ -67,7 +62,7 @@ use crate::{
     telemetry::metrics::{StoreMetrics, StoreOp},
 };
 
-/// How many times a read tries to get a large row that is replaced between its two reads.
+/// How many times a read starts on a record that keeps changing while it is being read.
 const MAX_READ_ATTEMPTS: usize = 4;
 
 /// Linearizable record storage with expiry, timed by the backend's clock.
@@ -114,6 +109,24 @@ impl Store {
         }
     }
 
+    /// Returns the backend, or fails if it has not been opened yet.
+    fn backend(&self) -> Result<&dyn Backend, StoreError> {
+        match self.backend.get() {
+            Some(backend) => Ok(backend.as_ref()),
+            None => Err(StoreError::Unreachable(
+                "it could not be opened; see the earlier error".into(),
+            )),
+        }
+    }
+
+    /// Adds an operation that began at `started` to the metrics.
+    fn record_metrics<T>(&self, op: StoreOp, started: Instant, result: &Result<T, StoreError>) {
+        if let Some(metrics) = self.metrics.get() {
+            let error_kind = result.as_ref().err().map(StoreError::kind);
+            metrics.record_operation(op, started.elapsed(), error_kind);
+        }
+    }
+
     /// Returns the record, if it exists and has not expired.
     pub async fn read(&self, id: &RecordId) -> Result<Option<StoredRecord>, StoreError> {
         let started = Instant::now();
@@ -122,6 +135,8 @@ impl Store {
         result
     }
 
+    /// Reads the head of the row, and then the rest if there is more. Starts again if the row
+    /// changes between those two reads.
     async fn read_unmetered(&self, id: &RecordId) -> Result<Option<StoredRecord>, StoreError> {
         let backend = self.backend()?;
         let mut head = backend.read(id, Part::Head).await?;
@@ -134,9 +149,9 @@ impl Store {
                 return Ok(Some(stored));
             }
 
-            // The row is large, and changed or expired before its second read. An error from here
-            // on must not be `Unreachable`: with `store_down = "bypass"`, that would forward a
-            // request whose record was just seen. `for_existing_record` makes it `Indeterminate`.
+            // The row changed or expired before its rest was read. An error must no longer be
+            // `Unreachable`: with `store_down = "bypass"`, that would forward a request whose
+            // record was just seen. `for_existing_record` makes it `Indeterminate`.
             head = backend
                 .read(id, Part::Head)
                 .await
@@ -233,8 +248,8 @@ impl Store {
     /// for example because the store is full.
     ///
     /// Runs one check before returning, then checks in the background until the store is dropped.
-    /// Claims are suspended until a check has succeeded.
     pub async fn start_health_checks(self: &Arc<Self>, metrics: StoreMetrics) {
+        // Claims wait until a successful check lifts this suspension, in `HealthTracker::apply`.
         self.suspensions
             .suspend_silently(SuspendReason::DataUnverified);
         self.metrics.get_or_init(|| metrics);
@@ -303,23 +318,6 @@ impl Store {
     /// Returns [`Health::data_losses`] as of the last check.
     pub fn data_loss_count(&self) -> u64 {
         self.data_losses.load(Relaxed)
-    }
-
-    fn backend(&self) -> Result<&dyn Backend, StoreError> {
-        match self.backend.get() {
-            Some(backend) => Ok(backend.as_ref()),
-            None => Err(StoreError::Unreachable(
-                "it could not be opened; see the earlier error".into(),
-            )),
-        }
-    }
-
-    /// Adds an operation that began at `started` to the metrics.
-    fn record_metrics<T>(&self, op: StoreOp, started: Instant, result: &Result<T, StoreError>) {
-        if let Some(metrics) = self.metrics.get() {
-            let error_kind = result.as_ref().err().map(StoreError::kind);
-            metrics.record_operation(op, started.elapsed(), error_kind);
-        }
     }
 }
 

@@ -56,19 +56,12 @@ use self::{
 };
 use crate::BoxError;
 
+/// A connection that has been idle for longer is never reused, with either HTTP version.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// The body of an upstream request. Its `size_hint` and `is_end_stream` determine the framing
 /// headers.
 pub(crate) type RequestBody = UnsyncBoxBody<Bytes, BoxError>;
-
-/// The upstream client, with its connection pools and concurrency limits.
-#[derive(Debug)]
-pub struct Upstream {
-    settings: Settings,
-    endpoints: Endpoints,
-    /// The request bodies that are still being sent after their response has arrived.
-    uploads: Arc<Uploads>,
-    permits: Permits,
-}
 
 /// Which idle connections a checkout may reuse before it opens a new one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,15 +87,6 @@ pub enum Purpose {
     Upgrade,
 }
 
-/// What one checkout requires of its connection.
-#[derive(Clone, Copy, Debug)]
-struct Requirements {
-    purpose: Purpose,
-    /// When the checkout began.
-    started: Instant,
-    reuse: Reuse,
-}
-
 /// Whether a checkout may use a connection that existed before it began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reuse {
@@ -114,13 +98,13 @@ enum Reuse {
     Forbidden,
 }
 
-/// An HTTP/1.1 connection or an HTTP/2 stream, reserved for one request.
-#[derive(Debug)]
-#[must_use]
-pub struct Connection {
-    inner: ConnectionKind,
-    is_reused: bool,
-    endpoint: Arc<Endpoint>,
+/// What one checkout requires of its connection.
+#[derive(Clone, Copy, Debug)]
+struct Requirements {
+    purpose: Purpose,
+    /// When the checkout began.
+    started: Instant,
+    reuse: Reuse,
 }
 
 #[derive(Debug)]
@@ -129,236 +113,13 @@ enum ConnectionKind {
     Http2(Http2Stream),
 }
 
-impl Upstream {
-    /// Creates a client. Connections are opened on demand. Host names are looked up in tasks on the
-    /// current runtime.
-    pub fn new(settings: Settings) -> Self {
-        Self {
-            endpoints: Endpoints::new(&settings),
-            permits: Permits::new(settings.max_connections),
-            uploads: Arc::default(),
-            settings,
-        }
-    }
-
-    /// Returns the settings.
-    pub fn settings(&self) -> &Settings {
-        &self.settings
-    }
-
-    /// Acquires a permit for a protected request, or returns `None` after `connect_timeout`.
-    ///
-    /// A `route` can take only its share of the permits, so that some remain for other routes.
-    /// Without a route, any free permit will do.
-    pub async fn acquire_permit(&self, route: Option<&RouteName>) -> Option<UpstreamPermit> {
-        timeout(self.settings.connect_timeout, self.permits.acquire(route))
-            .await
-            .ok()?
-    }
-
-    /// Waits for unfinished uploads, which occur when the upstream responds before it has read the
-    /// whole request body.
-    pub async fn wait_for_uploads(&self) {
-        // `TaskTracker::wait` returns only once the tracker is closed. Closing stops no upload.
-        self.uploads.pending.close();
-        self.uploads.pending.wait().await;
-    }
-
-    /// Returns a pooled or new connection, within `connect_timeout`.
-    ///
-    /// The addresses are chosen round-robin. One that is down is skipped, unless it is due for a
-    /// recovery test. If the chosen address is unreachable, or none is chosen, the rest are tried.
-    ///
-    /// # Errors
-    /// Fails if no address provides a connection in time.
-    pub async fn checkout(
-        &self,
-        freshness: Freshness,
-        purpose: Purpose,
-    ) -> Result<Connection, ConnectError> {
-        // Most requests reuse a connection, so this future is kept small: the block ends its locals
-        // before the await, and the large future that connects is boxed.
-        let connecting = {
-            let requirements = Requirements {
-                purpose,
-                started: Instant::now(),
-                reuse: self.reuse_for(freshness),
-            };
-
-            let chosen = self.endpoints.take_turn(requirements.started);
-            if let Some(endpoint) = &chosen
-                && !endpoint.health.is_down()
-                && let Some(idle) = endpoint.take_idle(requirements, requirements.started)
-            {
-                return Ok(Connection::reused(idle, endpoint));
-            }
-            Box::pin(self.connect_to_any(chosen, requirements))
-        };
-        connecting.await
-    }
-
-    fn reuse_for(&self, freshness: Freshness) -> Reuse {
-        let max_http2_idle = match freshness {
-            // Despite its module, this is the idle timeout of both pools.
-            Freshness::Any => http1::IDLE_TIMEOUT,
-            Freshness::Recent => self.settings.idle_reuse,
-            Freshness::New => return Reuse::Forbidden,
-        };
-        Reuse::Allowed { max_http2_idle }
-    }
-
-    /// Records the `result` of [`Connection::send`] in the health of `endpoint`.
-    ///
-    /// A gateway can accept connections while the application behind it is dead. Only the results
-    /// of requests reveal that, so an address whose requests keep failing is skipped. Do not pass a
-    /// failure of the client's upload, which says nothing about the address.
-    pub fn record_result(
-        &self,
-        endpoint: &Endpoint,
-        result: Result<&Response<UpstreamBody>, &SendError>,
-    ) {
-        let has_failed = match result {
-            Ok(response) => is_gateway_error(response),
-            Err(error) => match error.state {
-                SendState::HeadIncomplete | SendState::ResponseLost => true,
-                // The upstream did not process the request, which can safely be resent. That counts
-                // as neither a failure nor a success.
-                SendState::NeverWritten | SendState::Refused => return,
-            },
-        };
-
-        if has_failed {
-            self.endpoints.record_failure(endpoint, Instant::now());
-        } else {
-            endpoint.health.record_success();
-        }
-    }
-
-    /// Opens a new connection to `endpoint` only, for a request that may already have reached it.
-    ///
-    /// # Errors
-    /// Fails if `endpoint` provides no connection within `connect_timeout`.
-    pub async fn reconnect(
-        &self,
-        endpoint: &Arc<Endpoint>,
-        purpose: Purpose,
-    ) -> Result<Connection, ConnectError> {
-        let requirements = Requirements {
-            purpose,
-            started: Instant::now(),
-            reuse: Reuse::Forbidden,
-        };
-        self.connect_to(endpoint, requirements, self.settings.connect_timeout)
-            .await
-    }
-
-    /// Tries each address until one provides a connection. It starts with the address that the
-    /// round-robin has `chosen`, if any, and continues with the healthiest. For each address, it
-    ///
-    /// 1. takes a pooled connection, if there is one and reuse is allowed;
-    /// 2. otherwise connects, which sends no request bytes;
-    /// 3. records in the address's health whether that succeeded.
-    async fn connect_to_any(
-        &self,
-        chosen: Option<Arc<Endpoint>>,
-        requirements: Requirements,
-    ) -> Result<Connection, ConnectError> {
-        let started = tokio::time::Instant::from_std(requirements.started);
-        let deadline = started + self.settings.connect_timeout;
-        // This may have to wait for the first DNS lookup.
-        let candidates = timeout_at(deadline, self.endpoints.candidates(chosen.as_ref()))
-            .await
-            .map_err(|_elapsed| ConnectError::ConnectTimeout)??;
-
-        let mut failure = None;
-        for (index, endpoint) in candidates.iter().enumerate() {
-            let time_left = deadline.saturating_duration_since(tokio::time::Instant::now());
-            if time_left.is_zero() {
-                break;
-            }
-
-            // An address that is down is chosen in order to test it. Only a new connection shows
-            // whether it is reachable again.
-            let mut requirements = requirements;
-            let is_chosen = index == 0 && chosen.is_some();
-            let is_recovery_test = is_chosen && endpoint.health.is_down();
-            if is_recovery_test {
-                requirements.reuse = Reuse::Forbidden;
-            }
-            if let Some(idle) = endpoint.take_idle(requirements, Instant::now()) {
-                return Ok(Connection::reused(idle, endpoint));
-            }
-
-            let time_limit = time_for_attempt(endpoint, candidates.get(index + 1), time_left);
-            let result = self.connect_to(endpoint, requirements, time_limit).await;
-
-            // If there is only one address, it is never marked as down, because no other could take
-            // its requests. It can still be down from a time when there were several, and its
-            // recovery is then recorded.
-            if candidates.len() > 1 || endpoint.health.is_down() {
-                match &result {
-                    Ok(_) => endpoint.health.record_reachable(),
-                    Err(error) => endpoint.health.record_unreachable(error, Instant::now()),
-                }
-            }
-
-            match result {
-                Ok(connection) => return Ok(connection),
-                // A host name may also have an address on which the upstream does not listen, often
-                // an IPv6 one. Its refusal must not replace an earlier, more informative error.
-                Err(ConnectError::Connect(_)) if failure.is_some() => {}
-                Err(error) => failure = Some(error),
-            }
-        }
-
-        Err(failure.unwrap_or(ConnectError::ConnectTimeout))
-    }
-
-    /// Connects to `endpoint` within `time_limit`. Does not record the result in its health.
-    async fn connect_to(
-        &self,
-        endpoint: &Arc<Endpoint>,
-        requirements: Requirements,
-        time_limit: Duration,
-    ) -> Result<Connection, ConnectError> {
-        let connecting = endpoint.connect(&self.settings, &self.uploads, requirements);
-        let inner = timeout(time_limit, connecting)
-            .await
-            .map_err(|_elapsed| ConnectError::ConnectTimeout)??;
-
-        Ok(Connection {
-            inner,
-            is_reused: false,
-            endpoint: Arc::clone(endpoint),
-        })
-    }
-}
-
-/// Returns whether `response` probably comes from a gateway whose application is not running. A 503
-/// with `Retry-After` is taken to come from the application itself.
-fn is_gateway_error(response: &Response<UpstreamBody>) -> bool {
-    match response.status() {
-        StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT => true,
-        StatusCode::SERVICE_UNAVAILABLE => !response.headers().contains_key(header::RETRY_AFTER),
-        _ => false,
-    }
-}
-
-/// Returns how long connecting to `endpoint` may take.
-///
-/// Half of `time_left` is kept for the `next` address, unless that one is less likely to work: it
-/// is down while `endpoint` is up.
-fn time_for_attempt(
-    endpoint: &Endpoint,
-    next: Option<&Arc<Endpoint>>,
-    time_left: Duration,
-) -> Duration {
-    let has_fallback = next.is_some_and(|next| !next.health.is_down() || endpoint.health.is_down());
-    if has_fallback {
-        time_left / 2
-    } else {
-        time_left
-    }
+/// An HTTP/1.1 connection or an HTTP/2 stream, reserved for one request.
+#[derive(Debug)]
+#[must_use]
+pub struct Connection {
+    inner: ConnectionKind,
+    is_reused: bool,
+    endpoint: Arc<Endpoint>,
 }
 
 impl Connection {
@@ -381,7 +142,9 @@ impl Connection {
         &self.endpoint
     }
 
-    /// Attaches `permit`, which is held until the connection is available for reuse or closed.
+    /// Attaches a clone of `permit`, so that its place stays taken while the request occupies the
+    /// connection. The clone is dropped once the response has ended and the connection is given up,
+    /// when the connection closes, or by [`UpstreamBody::release_permit`].
     pub fn with_permit(mut self, permit: &UpstreamPermit) -> Self {
         match &mut self.inner {
             ConnectionKind::Http1(checkout) => checkout.tracker().hold_permit(permit.clone()),
@@ -431,6 +194,256 @@ impl Connection {
                 ConnectionKind::Http2(stream) => stream.send(request).await,
             }
         }
+    }
+}
+
+/// The upstream client, with its connection pools and concurrency limits.
+#[derive(Debug)]
+pub struct Upstream {
+    settings: Settings,
+    endpoints: Endpoints,
+    /// The request bodies that are still being sent after their response has arrived.
+    uploads: Arc<Uploads>,
+    permits: Permits,
+}
+
+impl Upstream {
+    /// Creates a client. Connections are opened on demand. Host names are looked up in tasks on the
+    /// current runtime.
+    pub fn new(settings: Settings) -> Self {
+        Self {
+            endpoints: Endpoints::new(&settings),
+            permits: Permits::new(settings.max_connections),
+            uploads: Arc::default(),
+            settings,
+        }
+    }
+
+    /// Returns the settings.
+    pub fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    /// Acquires a permit for a protected request, or returns `None` after `connect_timeout`.
+    ///
+    /// A `route` can take only its share of the permits, so that some remain for other routes.
+    /// Without a route, any free permit will do.
+    pub async fn acquire_permit(&self, route: Option<&RouteName>) -> Option<UpstreamPermit> {
+        timeout(self.settings.connect_timeout, self.permits.acquire(route))
+            .await
+            .ok()?
+    }
+
+    /// Waits for unfinished uploads, which occur when the upstream responds before it has read the
+    /// whole request body.
+    pub async fn wait_for_uploads(&self) {
+        self.uploads.wait_for_pending().await;
+    }
+
+    /// Returns a pooled or new connection, within `connect_timeout`.
+    ///
+    /// The addresses are chosen round-robin. One that is down is skipped, unless it is due for a
+    /// recovery test. If the chosen address is unreachable, or none is chosen, the rest are tried.
+    ///
+    /// # Errors
+    /// Fails if no address provides a connection in time.
+    pub async fn checkout(
+        &self,
+        freshness: Freshness,
+        purpose: Purpose,
+    ) -> Result<Connection, ConnectError> {
+        // Most requests reuse a connection, so this future is kept small: the block ends its locals
+        // before the await, and the large future that connects is boxed.
+        let connecting = {
+            let requirements = Requirements {
+                purpose,
+                started: Instant::now(),
+                reuse: self.reuse_for(freshness),
+            };
+
+            // If the chosen address is down, this is a recovery test, which reuses nothing.
+            let chosen = self.endpoints.take_turn(requirements.started);
+            if let Some(endpoint) = &chosen
+                && !endpoint.health.is_down()
+                && let Some(idle) = endpoint.take_idle(requirements, requirements.started)
+            {
+                return Ok(Connection::reused(idle, endpoint));
+            }
+            Box::pin(self.connect_to_any(chosen, requirements))
+        };
+        connecting.await
+    }
+
+    fn reuse_for(&self, freshness: Freshness) -> Reuse {
+        let max_http2_idle = match freshness {
+            Freshness::Any => IDLE_TIMEOUT,
+            Freshness::Recent => self.settings.idle_reuse,
+            Freshness::New => return Reuse::Forbidden,
+        };
+        Reuse::Allowed { max_http2_idle }
+    }
+
+    /// Tries each address until one provides a connection. It starts with the address that the
+    /// round-robin has `chosen`, if any, and continues with the healthiest. For each address, it
+    ///
+    /// 1. takes a pooled connection, if there is one and reuse is allowed;
+    /// 2. otherwise connects, which sends no request bytes;
+    /// 3. records in the address's health whether that succeeded.
+    async fn connect_to_any(
+        &self,
+        chosen: Option<Arc<Endpoint>>,
+        requirements: Requirements,
+    ) -> Result<Connection, ConnectError> {
+        let started = tokio::time::Instant::from_std(requirements.started);
+        let deadline = started + self.settings.connect_timeout;
+        // This may have to wait for the first DNS lookup.
+        let candidates = timeout_at(deadline, self.endpoints.candidates(chosen.as_ref()))
+            .await
+            .map_err(|_elapsed| ConnectError::ConnectTimeout)??;
+
+        let mut failure = None;
+        for (index, endpoint) in candidates.iter().enumerate() {
+            let time_left = deadline.saturating_duration_since(tokio::time::Instant::now());
+            if time_left.is_zero() {
+                break;
+            }
+
+            // Only a new connection shows whether an address that is down is reachable again.
+            let mut requirements = requirements;
+            let is_chosen = index == 0 && chosen.is_some();
+            let is_recovery_test = is_chosen && endpoint.health.is_down();
+            if is_recovery_test {
+                requirements.reuse = Reuse::Forbidden;
+            }
+            if let Some(idle) = endpoint.take_idle(requirements, Instant::now()) {
+                return Ok(Connection::reused(idle, endpoint));
+            }
+
+            let time_limit = time_for_attempt(endpoint, candidates.get(index + 1), time_left);
+            let result = self.connect_to(endpoint, requirements, time_limit).await;
+            record_reachability(endpoint, &result, candidates.len());
+
+            match result {
+                Ok(connection) => return Ok(connection),
+                // A host name may also have an address on which the upstream does not listen, often
+                // an IPv6 one. Its refusal must not replace an earlier, more informative error.
+                Err(ConnectError::Connect(_)) if failure.is_some() => {}
+                Err(error) => failure = Some(error),
+            }
+        }
+
+        Err(failure.unwrap_or(ConnectError::ConnectTimeout))
+    }
+
+    /// Connects to `endpoint` within `time_limit`. Does not record the result in its health.
+    async fn connect_to(
+        &self,
+        endpoint: &Arc<Endpoint>,
+        requirements: Requirements,
+        time_limit: Duration,
+    ) -> Result<Connection, ConnectError> {
+        let connecting = endpoint.connect(&self.settings, &self.uploads, requirements);
+        let inner = timeout(time_limit, connecting)
+            .await
+            .map_err(|_elapsed| ConnectError::ConnectTimeout)??;
+
+        Ok(Connection {
+            inner,
+            is_reused: false,
+            endpoint: Arc::clone(endpoint),
+        })
+    }
+
+    /// Opens a new connection to `endpoint` only, for a request that may already have reached it.
+    ///
+    /// # Errors
+    /// Fails if `endpoint` provides no connection within `connect_timeout`.
+    pub async fn reconnect(
+        &self,
+        endpoint: &Arc<Endpoint>,
+        purpose: Purpose,
+    ) -> Result<Connection, ConnectError> {
+        let requirements = Requirements {
+            purpose,
+            started: Instant::now(),
+            reuse: Reuse::Forbidden,
+        };
+        self.connect_to(endpoint, requirements, self.settings.connect_timeout)
+            .await
+    }
+
+    /// Records the `result` of [`Connection::send`] in the health of `endpoint`.
+    ///
+    /// A gateway can accept connections while the application behind it is dead. Only the results
+    /// of requests reveal that, so an address whose requests keep failing is skipped. Do not pass a
+    /// failure of the client's upload, which says nothing about the address.
+    pub fn record_result(
+        &self,
+        endpoint: &Endpoint,
+        result: Result<&Response<UpstreamBody>, &SendError>,
+    ) {
+        let has_failed = match result {
+            Ok(response) => is_gateway_error(response),
+            Err(error) => match error.state {
+                SendState::HeadIncomplete | SendState::ResponseLost => true,
+                // The upstream did not process the request, which can safely be resent. That counts
+                // as neither a failure nor a success.
+                SendState::NeverWritten | SendState::Refused => return,
+            },
+        };
+
+        if has_failed {
+            self.endpoints.record_failure(endpoint, Instant::now());
+        } else {
+            endpoint.health.record_success();
+        }
+    }
+}
+
+/// Returns how long connecting to `endpoint` may take.
+///
+/// Half of `time_left` is kept for the `next` address, unless that one is less likely to work: it
+/// is down while `endpoint` is up.
+fn time_for_attempt(
+    endpoint: &Endpoint,
+    next: Option<&Arc<Endpoint>>,
+    time_left: Duration,
+) -> Duration {
+    let has_fallback = next.is_some_and(|next| !next.health.is_down() || endpoint.health.is_down());
+    if has_fallback {
+        time_left / 2
+    } else {
+        time_left
+    }
+}
+
+/// Records in the health of `endpoint` whether connecting to it succeeded.
+///
+/// An only address is never marked as down, because no other could take its requests. It can still
+/// be down from a time when there were several, and its results are then recorded until it is up.
+fn record_reachability(
+    endpoint: &Endpoint,
+    result: &Result<Connection, ConnectError>,
+    address_count: usize,
+) {
+    let is_only_address = address_count == 1;
+    if is_only_address && !endpoint.health.is_down() {
+        return;
+    }
+
+    match result {
+        Ok(_) => endpoint.health.record_reachable(),
+        Err(error) => endpoint.health.record_unreachable(error, Instant::now()),
+    }
+}
+
+/// Returns whether `response` probably comes from a gateway whose application is not running. A 503
+/// with `Retry-After` is taken to come from the application itself.
+fn is_gateway_error(response: &Response<UpstreamBody>) -> bool {
+    match response.status() {
+        StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT => true,
+        StatusCode::SERVICE_UNAVAILABLE => !response.headers().contains_key(header::RETRY_AFTER),
+        _ => false,
     }
 }
 

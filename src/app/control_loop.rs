@@ -31,6 +31,54 @@ use crate::{
 /// The process exits within `server.shutdown_delay` + `server.shutdown_grace` + this margin.
 const EXIT_MARGIN: Duration = Duration::from_secs(1);
 
+/// Something that the control loop reacts to.
+enum Event {
+    Signal(SignalEvent),
+    /// The admin API has received `POST /drain`.
+    DrainRequested,
+    /// The admin API has received `POST /reload`.
+    ReloadRequested(ReloadRequest),
+    /// The files named in `server.tls` hold a new, valid certificate.
+    CertificateChanged(tls::server::Server),
+    /// A store that was unreachable at startup has other ID settings than this instance.
+    IdSettingsDiffer(Mismatch),
+    /// The proxy has stopped, or has failed to stop in time.
+    ProxyEnded(Result<(), AppError>),
+}
+
+/// A drain that has started.
+#[derive(Clone, Copy)]
+struct Drain {
+    started: Instant,
+    /// How long the drain may take: `server.shutdown_delay` plus `server.shutdown_grace`.
+    budget: Duration,
+}
+
+/// A started [`App`] and the sources of the events that control it.
+///
+/// The order of the fields is their drop order: the event sources, from `certificates` on, are
+/// dropped in the reverse order of their creation.
+struct ControlLoop {
+    app: App,
+    /// The drain, once it has started.
+    drain: Option<Drain>,
+    /// Whether SIGTERM or SIGINT has been received.
+    has_stop_signal: bool,
+    /// How the store's ID settings turned out to differ. If this is set, the process drains and
+    /// then exits with this error.
+    mismatch: Option<Mismatch>,
+    certificates: CertificateWatcher,
+    admin: Arc<Admin>,
+    /// The task that pings systemd's watchdog. Dropping the handle stops it.
+    _watchdog: Option<AbortOnDropHandle<()>>,
+    systemd: SystemdNotifier,
+    id_check: IdCheck,
+    reload_requests: mpsc::Receiver<ReloadRequest>,
+    signals: Signals,
+    log: Log,
+    source: ConfigSource,
+}
+
 /// Runs oncegate until a signal or `POST /drain` shuts it down. The caller must stop `workers`
 /// afterwards. `permission` says whether the ID settings may differ from those in the store.
 ///
@@ -70,7 +118,6 @@ pub(crate) async fn run(
         app,
         drain: None,
         has_stop_signal: false,
-        pending_signal: None,
         mismatch: None,
         certificates: CertificateWatcher::new(),
         admin,
@@ -104,54 +151,6 @@ fn log_starting(source: &ConfigSource, loaded: &LoadedConfig) {
     }
 }
 
-/// A started [`App`] and the sources of the events that control it.
-///
-/// Rust drops fields in the order of their declaration. The event sources, from `certificates` on,
-/// are declared in the reverse order of their creation, so the newest is dropped first.
-struct ControlLoop {
-    app: App,
-    /// The drain, once it has started.
-    drain: Option<Drain>,
-    /// Whether SIGTERM or SIGINT has been received.
-    has_stop_signal: bool,
-    /// A signal that interrupted a reload. It is the next event.
-    pending_signal: Option<SignalEvent>,
-    /// How the store's ID settings turned out to differ. The process exits with this error.
-    mismatch: Option<Mismatch>,
-    certificates: CertificateWatcher,
-    admin: Arc<Admin>,
-    _watchdog: Option<AbortOnDropHandle<()>>,
-    systemd: SystemdNotifier,
-    id_check: IdCheck,
-    reload_requests: mpsc::Receiver<ReloadRequest>,
-    signals: Signals,
-    log: Log,
-    source: ConfigSource,
-}
-
-/// Something that the control loop reacts to.
-enum Event {
-    Signal(SignalEvent),
-    /// The admin API has received `POST /drain`.
-    DrainRequested,
-    /// The admin API has received `POST /reload`.
-    ReloadRequested(ReloadRequest),
-    /// The files named in `server.tls` hold a new, valid certificate.
-    CertificateChanged(tls::server::Server),
-    /// A store that was unreachable at startup has other ID settings than this instance.
-    IdSettingsDiffer(Mismatch),
-    /// The proxy has stopped, or has failed to stop in time.
-    ProxyEnded(Result<(), AppError>),
-}
-
-/// A drain that has started.
-#[derive(Clone, Copy)]
-struct Drain {
-    started: Instant,
-    /// How long the drain may take: `server.shutdown_delay` plus `server.shutdown_grace`.
-    budget: Duration,
-}
-
 impl ControlLoop {
     /// Handles one event at a time until the proxy ends, and returns the proxy's result.
     async fn handle_events(&mut self) -> Result<(), AppError> {
@@ -172,42 +171,17 @@ impl ControlLoop {
     }
 
     async fn next_event(&mut self) -> Event {
-        if let Some(signal) = self.pending_signal.take() {
-            return Event::Signal(signal);
-        }
-
         let current_tls = self.app.settings.proxy.tls.clone();
         tokio::select! {
             signal = self.signals.next() => Event::Signal(signal),
             new = self.certificates.changed(current_tls) => Event::CertificateChanged(new),
-            // If the store was unreachable at startup, `watch` compares the ID settings later. It
-            // completes only if they differ.
+            // `watch` completes only if the ID settings differ.
             mismatch = self.id_check.watch(), if self.mismatch.is_none() => {
                 Event::IdSettingsDiffer(mismatch)
             }
             () = self.admin.drain.notified() => Event::DrainRequested,
             Some(request) = self.reload_requests.recv() => Event::ReloadRequested(request),
             result = self.app.wait_for_proxy() => Event::ProxyEnded(result),
-        }
-    }
-
-    /// Reloads the configuration, unless the process is draining or a signal interrupts the reload.
-    /// `request` is the `POST /reload` that waits for the result, or `None` for SIGHUP. If the
-    /// reload is skipped or interrupted, it is dropped unanswered, and the admin API replies 409.
-    async fn reload(&mut self, request: Option<ReloadRequest>) {
-        if self.drain.is_some() {
-            tracing::warn!("not reloaded: shutdown is in progress");
-            return;
-        }
-
-        self.systemd.reloading();
-        tokio::select! {
-            () = self.app.reload(&self.source, &self.log, &mut self.id_check, request) => {
-                self.systemd.ready(&self.app.address);
-            }
-            // A reload can be slow, so a signal cancels it. That is safe, because `App::try_reload`
-            // changes the settings only after its last await.
-            signal = self.signals.next() => self.pending_signal = Some(signal),
         }
     }
 
@@ -249,6 +223,41 @@ impl ControlLoop {
         );
         self.systemd.stopping(budget.saturating_add(EXIT_MARGIN));
         self.app.begin_shutdown(delay, grace);
+    }
+
+    /// Reloads the configuration, unless the process is draining.
+    ///
+    /// `request` is the `POST /reload` that waits for the result, or `None` for SIGHUP. If its
+    /// reload is skipped or interrupted, it is dropped unanswered, and the admin API replies 409.
+    async fn reload(&mut self, mut request: Option<ReloadRequest>) {
+        if self.drain.is_some() {
+            tracing::warn!("not reloaded: shutdown is in progress");
+            return;
+        }
+
+        loop {
+            self.systemd.reloading();
+            let waiting = request.take();
+
+            // A reload can be slow, so a signal cancels it. That is safe, because `App::reload`
+            // changes the settings only after its last await.
+            let interruption = tokio::select! {
+                () = self.app.reload(&self.source, &self.log, &mut self.id_check, waiting) => {
+                    self.systemd.ready(&self.app.address);
+                    return;
+                }
+                signal = self.signals.next() => signal,
+            };
+
+            match interruption {
+                SignalEvent::Stop => {
+                    self.on_stop_signal();
+                    return;
+                }
+                // The loop starts the reload again.
+                SignalEvent::Reload => {}
+            }
+        }
     }
 
     /// Stops what remains after the proxy has ended, and returns the result of the process.

@@ -27,7 +27,7 @@ use crate::{
     config::{ConfigSource, Diagnostics, LoadedConfig, Settings, Severity, min_lease},
     jwt::Verifier,
     proxy::ConfigSnapshot,
-    store::{self, Location, checks::id_settings::IdCheck, open::check_credentials},
+    store::{Location, checks::id_settings::IdCheck, open::check_credentials},
     telemetry::{log::Log, otlp::Tracer},
     tls,
     upstream::Upstream,
@@ -64,22 +64,7 @@ impl App {
         }
     }
 
-    fn log_reloaded(&self, source: &ConfigSource, reloaded: &Reloaded) {
-        let file = source.name();
-        let file_changed = reloaded.file_changed;
-        if !file_changed && source.file.is_some() {
-            tracing::info!(
-                file,
-                "the file is unchanged; secrets and certificates were read again"
-            );
-        }
-
-        let routes = self.settings.routes.routes.len();
-        let changes = reloaded.changes.join("; ");
-        tracing::info!(file, routes, file_changed, changes, "reloaded");
-    }
-
-    /// Takes the six steps of a reload.
+    /// Takes the steps that the top of this file lists.
     async fn try_reload(
         &mut self,
         source: &ConfigSource,
@@ -87,7 +72,7 @@ impl App {
         id_check: &mut IdCheck,
     ) -> Result<Reloaded, ReloadError> {
         let loaded = load_config(source.clone()).await?;
-        // In a container, the default store is refused, so `store.url` must be set.
+        // This fails in a container if `store.url` is not set.
         source
             .check_store_is_set(loaded.has_store_url)
             .map_err(ReloadError::NoStore)?;
@@ -170,18 +155,31 @@ impl App {
 
     /// Makes `id_check` use the ID settings of `new`. Fails if they would change record IDs, or if
     /// that cannot be ruled out.
-    ///
-    /// Two of the ID settings, `store.namespace` and `store.hash_key`, take effect only after a
-    /// restart. The settings after the next restart are therefore checked too, so that a reload
-    /// does not accept a file with which oncegate then refuses to start.
     async fn adopt_id_settings(
         &self,
         new: &Settings,
         id_check: &mut IdCheck,
     ) -> Result<(), ReloadError> {
-        let store_in_use = &self.settings.store;
-        let after_restart = id_settings_after_restart(store_in_use, new);
-        let after_reload = id_settings_after_reload(store_in_use, new);
+        let in_use = &self.settings.store;
+
+        // The next restart also applies the `namespace` and `hash_key` of `new`. They are checked
+        // now, so that a reload does not accept a file with which oncegate then refuses to start.
+        // Where a change would not stop that start, the value in use is checked instead.
+        let (namespace, hash_key) = match in_use.location {
+            // A memory store starts empty, so both may change.
+            Location::Memory => (&in_use.namespace, &in_use.hash_key),
+            // The embedded store has one set of ID settings for its file, so neither may change.
+            Location::File(_) => (&new.store.namespace, &new.store.hash_key),
+            // On a server, each namespace has its own ID settings, so the namespace may change.
+            Location::Postgres(_)
+            | Location::Redis(_)
+            | Location::Sentinel(_)
+            | Location::Cluster(_) => (&in_use.namespace, &new.store.hash_key),
+        };
+        let after_restart = IdSettings::new(&new.routes, namespace, hash_key);
+
+        // Until that restart, the new routes run with the namespace and hash key in use.
+        let after_reload = IdSettings::new(&new.routes, &in_use.namespace, &in_use.hash_key);
 
         id_check
             .reload(after_reload, &after_restart)
@@ -233,8 +231,8 @@ impl App {
     ) -> Vec<&'static str> {
         self.verifier = verifier;
 
-        // The store's credentials are applied first, so that the next line does not count them
-        // among the changes that need a restart.
+        // This changes the credentials in `self.settings.store`, so that they no longer differ from
+        // those in `new`. Any difference that remains in `[store]` needs a restart.
         self.settings.store.reload_credentials(&new.store);
         let needs_restart = revert_restart_only_changes(&self.settings, &mut new);
 
@@ -259,15 +257,6 @@ impl App {
         needs_restart
     }
 
-    /// Uses the certificate in `tls_server` for new connections.
-    pub(super) fn replace_certificate(&mut self, tls_server: tls::server::Server) {
-        let not_after = tls_server.validity().map(|validity| validity.not_after);
-
-        self.settings.proxy.tls = Some(tls_server);
-        self.publish_settings();
-        tracing::info!(not_after, "listener certificate reloaded");
-    }
-
     /// Makes the proxy use the current settings for new connections and requests.
     fn publish_settings(&self) {
         let snapshot = ConfigSnapshot::new(
@@ -281,6 +270,30 @@ impl App {
         self.server.reload(snapshot);
 
         certificates::publish_expiry(&self.settings, &self.metrics);
+    }
+
+    fn log_reloaded(&self, source: &ConfigSource, reloaded: &Reloaded) {
+        let file = source.name();
+        let file_changed = reloaded.file_changed;
+        if !file_changed && source.file.is_some() {
+            tracing::info!(
+                file,
+                "the file is unchanged; secrets and certificates were read again"
+            );
+        }
+
+        let routes = self.settings.routes.routes.len();
+        let changes = reloaded.changes.join("; ");
+        tracing::info!(file, routes, file_changed, changes, "reloaded");
+    }
+
+    /// Uses the certificate in `tls_server` for new connections.
+    pub(super) fn replace_certificate(&mut self, tls_server: tls::server::Server) {
+        let not_after = tls_server.validity().map(|validity| validity.not_after);
+
+        self.settings.proxy.tls = Some(tls_server);
+        self.publish_settings();
+        tracing::info!(not_after, "listener certificate reloaded");
     }
 }
 
@@ -320,31 +333,4 @@ fn revert_restart_only_changes(in_use: &Settings, new: &mut Settings) -> Vec<&'s
     new.proxy.store_timeout = in_use.proxy.store_timeout;
 
     changed_names
-}
-
-/// Returns the ID settings that apply once `new` has been reloaded: its routes, with the namespace
-/// and the hash key that are `in_use`.
-fn id_settings_after_reload(in_use: &store::Settings, new: &Settings) -> IdSettings {
-    IdSettings::new(&new.routes, &in_use.namespace, &in_use.hash_key)
-}
-
-/// Like [`id_settings_after_reload`], but takes the namespace and the hash key from `new` if a
-/// change to them would make the next start fail. That depends on the kind of store.
-fn id_settings_after_restart(in_use: &store::Settings, new: &Settings) -> IdSettings {
-    match in_use.location {
-        // A memory store starts empty, so both may change.
-        Location::Memory => IdSettings::new(&new.routes, &in_use.namespace, &in_use.hash_key),
-        // The embedded store has one set of ID settings for its whole file, so neither may change.
-        Location::File(_) => {
-            IdSettings::new(&new.routes, &new.store.namespace, &new.store.hash_key)
-        }
-        // On a server, each namespace has its own records and stored ID settings, so a start never
-        // compares one namespace with another. Only a new hash key counts as a change.
-        Location::Postgres(_)
-        | Location::Redis(_)
-        | Location::Sentinel(_)
-        | Location::Cluster(_) => {
-            IdSettings::new(&new.routes, &in_use.namespace, &new.store.hash_key)
-        }
-    }
 }

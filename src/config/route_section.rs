@@ -1,15 +1,24 @@
-//! The keys of `[defaults]` and `[[route]]`, and the types of value that only they use.
+//! The keys of `[defaults]` and `[[route]]`. A route inherits each of the [`Rules`] that it does
+//! not set from `[defaults]`.
 //!
-//! The declarations follow the conventions that [`file`](super::file) describes. In particular, the
-//! doc comment of a field is its user documentation.
+//! Each field declares one key, and its doc comment is the key's user documentation:
+//!
+//! - `Located<T>` is one value with its place in the file, and `List<T>` is a list of such values.
+//! - `extend("default" = …)` is the default. Without it, an `Option` defaults to `""`, which means
+//!   `None`, and a `List` to `[]`.
+//! - `BoundedDuration<MIN>` has a minimum in milliseconds. `BoundedInt<MIN, MAX>` and
+//!   `BoundedSize<MIN, MAX>` have a range, the latter in bytes.
+//! - A field whose type is a struct of this file is a nested table, such as `key`.
+
+mod values;
 
 use std::collections::BTreeMap;
 
 use http::{HeaderName, Method};
 use oncegate_core::{
     idempotency::{
-        FieldSource, RouteName,
-        message::{JsonPointer, ParseSourceError},
+        RouteName,
+        message::JsonPointer,
         policy::{
             Anonymous, AuthorizeRequest, BodyFormat, KeyPattern, KeySource, Mode, OnStoreDown,
             ReferenceSource, ScopeSource, StatusPattern, Uniqueness,
@@ -22,14 +31,14 @@ use oncegate_core::{
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+use self::values::{EchoField, LookupService, MemberPointer, ResponseField, StampField};
 use super::{
     types::{
         BoundedDuration, BoundedInt, BoundedSize, MismatchStatus, OrAuto, WhenInFlight,
         WhenUnknown, outcome::OutcomeSetting,
     },
-    value::{FromText, List, Located, ParseError},
+    value::{List, Located},
 };
-use crate::upstream::Target;
 
 /// Upper bound for the body size limits. Bodies are buffered in memory, and a record must fit in
 /// every store.
@@ -219,6 +228,34 @@ pub(super) struct Fingerprint {
     pub(super) headers: List<HeaderName>,
 }
 
+/// A route's `forward_auth` table: how to ask the upstream who the caller is.
+#[derive(Clone, Deserialize, JsonSchema)]
+pub(super) struct ForwardAuth {
+    /// oncegate sends this request upstream with the caller's credentials, such as `GET /me`.
+    pub(super) request: Located<Option<AuthorizeRequest>>,
+    /// This field of a 2xx response holds the caller's ID: `json:/POINTER`, `xml:/PATH` or
+    /// `header:NAME`.
+    pub(super) identity: Located<Option<ResponseField>>,
+    /// The request verifies these credential headers, besides `Authorization` and `Cookie`. They
+    /// are sent with it. They may change between attempts.
+    pub(super) headers: List<HeaderName>,
+    /// oncegate reuses an ID for identical credentials for this long. `0s` disables the cache.
+    #[schemars(extend("default" = "5s"))]
+    pub(super) cache_ttl: Located<BoundedDuration<0>>,
+}
+
+/// A route's `caller_headers` table: exceptions to the rule that recognizes tenant and credential
+/// headers by name.
+#[derive(Clone, Deserialize, JsonSchema)]
+pub(super) struct CallerHeaders {
+    /// These additional headers must not differ in a retry. A retry in which one differs gets 409
+    /// `caller-changed`.
+    pub(super) include: List<HeaderName>,
+    /// These headers may differ in a retry, although they are named like a tenant or credential
+    /// header.
+    pub(super) exclude: List<HeaderName>,
+}
+
 /// A route's `probe` table: how to query the upstream when it is unknown whether a request was
 /// executed.
 #[derive(Clone, Deserialize, JsonSchema)]
@@ -296,151 +333,4 @@ pub(super) struct Replay {
     /// This JSON field may differ in a retry, such as `json:/id` for JSON-RPC. oncegate copies it
     /// from the retry into the replay. An empty value disables this.
     pub(super) echo: Located<Option<EchoField>>,
-}
-
-/// A route's `forward_auth` table: how to ask the upstream who the caller is.
-#[derive(Clone, Deserialize, JsonSchema)]
-pub(super) struct ForwardAuth {
-    /// oncegate sends this request upstream with the caller's credentials, such as `GET /me`.
-    pub(super) request: Located<Option<AuthorizeRequest>>,
-    /// This field of a 2xx response holds the caller's ID: `json:/POINTER`, `xml:/PATH` or
-    /// `header:NAME`.
-    pub(super) identity: Located<Option<ResponseField>>,
-    /// The request verifies these credential headers, besides `Authorization` and `Cookie`. They
-    /// are sent with it. They may change between attempts.
-    pub(super) headers: List<HeaderName>,
-    /// oncegate reuses an ID for identical credentials for this long. `0s` disables the cache.
-    #[schemars(extend("default" = "5s"))]
-    pub(super) cache_ttl: Located<BoundedDuration<0>>,
-}
-
-/// A route's `caller_headers` table: exceptions to the rule that recognizes tenant and credential
-/// headers by name.
-#[derive(Clone, Deserialize, JsonSchema)]
-pub(super) struct CallerHeaders {
-    /// These additional headers must not differ in a retry. A retry in which one differs gets 409
-    /// `caller-changed`.
-    pub(super) include: List<HeaderName>,
-    /// These headers may differ in a retry, although they are named like a tenant or credential
-    /// header.
-    pub(super) exclude: List<HeaderName>,
-}
-
-impl FromText for Condition {
-    const EXPECTED: &'static str =
-        "a condition like \"json:/errors\" or \"json:/error/code=THROTTLED\"";
-
-    fn parse(text: &str) -> Result<Self, ParseError> {
-        text.parse()
-            .map_err(|hint: String| ParseError::new("invalid condition").hint(hint))
-    }
-}
-
-/// The location of a value in a response.
-#[derive(Clone)]
-pub(super) struct ResponseField(pub(super) FieldSource);
-
-impl FromText for ResponseField {
-    const EXPECTED: &'static str = "a source like \"json:/id\" or \"header:X-User-Id\"";
-    const PATTERN: &'static str = "^((json|xml):/.*|header:.+)?$";
-
-    fn parse(text: &str) -> Result<Self, ParseError> {
-        match text.parse::<FieldSource>() {
-            Ok(source @ (FieldSource::Header(_) | FieldSource::Json(_) | FieldSource::Xml(_))) => {
-                Ok(Self(source))
-            }
-            Err(
-                // The kind of field is allowed, so the parser's own message says what is wrong.
-                error @ (ParseSourceError::HeaderName
-                | ParseSourceError::Pointer
-                | ParseSourceError::XmlPath),
-            ) => Err(ParseError::new(error.to_string())),
-            Ok(_) | Err(_) => {
-                let message = "expected `json:/POINTER`, `xml:/PATH` or `header:NAME`";
-                Err(ParseError::new(message).hint("for example `json:/id`"))
-            }
-        }
-    }
-}
-
-/// The value of `replay.echo`.
-#[derive(Clone)]
-pub(super) struct EchoField(pub(super) JsonPointer);
-
-impl FromText for EchoField {
-    const EXPECTED: &'static str = "a field like \"json:/id\"";
-    const PATTERN: &'static str = "^json:/";
-
-    fn parse(text: &str) -> Result<Self, ParseError> {
-        let Ok(FieldSource::Json(pointer)) = text.parse() else {
-            let hint = "name a field of the JSON request and response, for example `json:/id`";
-            return Err(ParseError::new("expected `json:/POINTER`").hint(hint));
-        };
-
-        Ok(Self(pointer))
-    }
-}
-
-/// The value of `stamp`.
-#[derive(Clone)]
-pub(super) struct StampField(pub(super) FieldSource);
-
-impl FromText for StampField {
-    const EXPECTED: &'static str = "a field like \"json:/reference\"";
-    const PATTERN: &'static str = "^(json:/.*|form:.+)$";
-
-    fn parse(text: &str) -> Result<Self, ParseError> {
-        match text.parse() {
-            Ok(source @ (FieldSource::Json(_) | FieldSource::Form(_))) => Ok(Self(source)),
-            Ok(FieldSource::Query(_)) => {
-                let message =
-                    "a stamp cannot be in the query: a redirect would hand it to the client";
-                Err(ParseError::new(message).hint("use `json:/POINTER` or `form:NAME`"))
-            }
-            Ok(FieldSource::Header(_) | FieldSource::Xml(_) | FieldSource::Body)
-            | Err(ParseSourceError::UnknownKind | ParseSourceError::HeaderName) => {
-                let hint = "name a field that the upstream stores, for example `json:/reference`";
-                Err(ParseError::new("expected `json:/POINTER` or `form:NAME`").hint(hint))
-            }
-            Err(error) => Err(ParseError::new(error.to_string())),
-        }
-    }
-}
-
-/// The value of `probe.upstream`.
-#[derive(Clone)]
-pub(super) struct LookupService(pub(super) Target);
-
-impl FromText for LookupService {
-    const EXPECTED: &'static str =
-        "one URL like \"http://127.0.0.1:9500\" or \"unix:/run/lookup.sock\"";
-
-    fn parse(text: &str) -> Result<Self, ParseError> {
-        match Target::parse(text)? {
-            Target::Tls { .. } => {
-                let hint = "run the lookup service next to oncegate, and use `http://HOST:PORT` \
-                            or `unix:PATH`";
-                Err(ParseError::new("`probe.upstream` does not support TLS").hint(hint))
-            }
-            target @ (Target::Tcp { .. } | Target::Unix(_)) => Ok(Self(target)),
-        }
-    }
-}
-
-/// The value of `probe.timestamp`.
-#[derive(Clone)]
-pub(super) struct MemberPointer(pub(super) JsonPointer);
-
-impl FromText for MemberPointer {
-    const EXPECTED: &'static str = "a JSON Pointer like \"/created_at\"";
-    const PATTERN: &'static str = "^/";
-
-    fn parse(text: &str) -> Result<Self, ParseError> {
-        let Ok(pointer) = JsonPointer::parse(text) else {
-            let hint = "start with `/`, as in \"/created_at\"";
-            return Err(ParseError::new("invalid JSON Pointer").hint(hint));
-        };
-
-        Ok(Self(pointer))
-    }
 }

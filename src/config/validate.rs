@@ -21,6 +21,7 @@ mod proxy_settings;
 pub(super) mod reference;
 pub(super) mod route_rules;
 mod routes;
+mod scope;
 mod store_section;
 mod warnings;
 

@@ -14,8 +14,9 @@
 //! [`MAX_KEY_AGE`]. A well-formed JWKS without usable keys is the exception: the issuer has revoked
 //! its keys, so the cache is cleared.
 
+mod document;
+
 use std::{
-    path::Path,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -24,45 +25,26 @@ use std::{
 };
 
 use arc_swap::ArcSwapOption;
-use bytes::Bytes;
-use http::{HeaderMap, Request, StatusCode, header};
 use tokio::{
-    io::AsyncReadExt,
     sync::{Mutex, Notify, watch},
     task::JoinHandle,
     time::{Instant, sleep},
 };
 use tokio_util::task::AbortOnDropHandle;
 
+pub(crate) use self::document::FETCH_TIMEOUT;
+use self::document::{Document, LoadError};
 use super::{
-    JwksSource, JwksUrl,
+    JwksSource,
     key_set::{KeySet, KeySetError},
 };
-use crate::{
-    http_client::{HttpClient, Limits, RequestError},
-    telemetry::{LogLimiter, log::with_sources},
-};
+use crate::telemetry::{LogLimiter, log::with_sources};
 
 /// The readiness failure reported while no keys are available.
 pub(crate) const NO_KEYS: &str = "jwt: no signing keys available";
 
-/// Timeout for one JWKS download.
-pub(crate) const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-
-const MAX_JWKS_BYTES: usize = 256 << 10;
-
-/// Cache lifetime of a response without a usable `Cache-Control` header.
-const DEFAULT_TTL: Duration = Duration::from_secs(5 * 60);
-
-/// Bounds for the cache lifetime. The maximum limits how long a revoked key stays in use.
-const MIN_TTL_SECS: u64 = 60;
-const MAX_TTL_SECS: u64 = 10 * 60;
-
 /// How long cached keys stay in use without a successful load.
 const MAX_KEY_AGE: Duration = Duration::from_secs(24 * 3600);
-
-/// How often a JWKS file is read again.
-const FILE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Minimum interval between loads on demand.
 const ON_DEMAND_INTERVAL: Duration = Duration::from_secs(30);
@@ -78,28 +60,7 @@ pub(super) struct CachedKeys {
     loaded_at: Instant,
 }
 
-/// The cached JWKS and its periodic task. Dropping the cache stops the task.
-#[derive(Debug)]
-pub(super) struct KeyCache {
-    shared: Arc<Shared>,
-    _task: AbortOnDropHandle<()>,
-}
-
-/// The state that the cache shares with the tasks that load the JWKS.
-#[derive(Debug)]
-struct Shared {
-    source: JwksSource,
-    cached: ArcSwapOption<CachedKeys>,
-    /// Whether the last load failed. Unlike `state`, it can be read during a load.
-    failing: AtomicBool,
-    state: Mutex<RefreshState>,
-    /// Wakes the periodic task. See [`KeyCache::refresh_now`].
-    refresh_requested: Notify,
-    /// Number of finished loads, including failures.
-    loads: watch::Sender<u64>,
-}
-
-/// State carried from one JWKS load to the next. Its mutex is held for the whole load.
+/// State carried from one JWKS load to the next.
 #[derive(Debug, Default)]
 struct RefreshState {
     /// When the last load on demand started.
@@ -112,33 +73,26 @@ struct RefreshState {
     last_json: Vec<u8>,
 }
 
-/// A JWKS that has been read or downloaded, but not parsed.
-struct Document {
-    json: Vec<u8>,
-    /// The time until it should be loaded again.
-    ttl: Duration,
+/// The state that the cache shares with the tasks that load the JWKS.
+#[derive(Debug)]
+struct Shared {
+    source: JwksSource,
+    cached: ArcSwapOption<CachedKeys>,
+    /// Each load holds this lock from start to end, so only one runs at a time.
+    state: Mutex<RefreshState>,
+    /// Whether the last load failed. It is outside `state`, so that it can be read during a load.
+    failing: AtomicBool,
+    /// Wakes the periodic task. See [`KeyCache::refresh_now`].
+    refresh_requested: Notify,
+    /// Number of finished loads, including failures.
+    loads: watch::Sender<u64>,
 }
 
-#[derive(Debug, thiserror::Error)]
-enum LoadError {
-    #[error("cannot read the file: {0}")]
-    File(#[from] std::io::Error),
-    #[error(transparent)]
-    Request(#[from] RequestError),
-    #[error(
-        "{0}; the server's certificate must be signed by a system CA or by a CA in SSL_CERT_FILE"
-    )]
-    Tls(RequestError),
-    #[error(
-        "the server returned {0} and redirects are not followed; set jwt.jwks to the final URL"
-    )]
-    Redirect(StatusCode),
-    #[error("the server returned {0}")]
-    Status(StatusCode),
-    #[error("the file is larger than 256 KiB")]
-    TooLarge,
-    #[error(transparent)]
-    Parse(#[from] KeySetError),
+/// The cached JWKS and its periodic task. Dropping the cache stops the task.
+#[derive(Debug)]
+pub(super) struct KeyCache {
+    shared: Arc<Shared>,
+    _task: AbortOnDropHandle<()>,
 }
 
 impl KeyCache {
@@ -253,16 +207,12 @@ impl Shared {
 
     /// Replaces the cached keys with those of the source, and returns their cache lifetime.
     async fn update_keys(&self, state: &mut RefreshState) -> Result<Duration, LoadError> {
-        let document = match &self.source {
-            JwksSource::File(path) => Document {
-                json: read_file(path).await?,
-                ttl: FILE_POLL_INTERVAL,
-            },
-            JwksSource::Url(url) => download(url).await?,
-        };
+        let document = Document::fetch(&self.source).await?;
         let keys = KeySet::parse(&document.json)?;
 
-        if state.last_json != document.json || state.failures > 0 {
+        let has_changed = state.last_json != document.json;
+        let has_recovered = state.failures > 0;
+        if has_changed || has_recovered {
             tracing::info!(
                 source = self.source.location(),
                 count = keys.count(),
@@ -312,85 +262,16 @@ fn backoff(failures: u32) -> Duration {
     INITIAL_BACKOFF.saturating_mul(factor).min(MAX_BACKOFF)
 }
 
-async fn download(url: &JwksUrl) -> Result<Document, LoadError> {
-    let limits = Limits {
-        timeout: FETCH_TIMEOUT,
-        max_body_bytes: MAX_JWKS_BYTES,
-    };
-    let client = HttpClient::new(url.tls.as_ref(), limits);
-    let request = Request::get(&url.text)
-        .header(header::ACCEPT, "application/jwk-set+json, application/json")
-        .body(Bytes::new())
-        .map_err(RequestError::from)?;
-
-    let response = match client.send(request).await {
-        Ok(response) => response,
-        Err(error @ RequestError::Tls(_)) => return Err(LoadError::Tls(error)),
-        Err(error) => return Err(LoadError::Request(error)),
-    };
-
-    let (head, body) = response.into_parts();
-    match head.status {
-        StatusCode::OK => Ok(Document {
-            json: body.into(),
-            ttl: cache_ttl(&head.headers),
-        }),
-        status if status.is_redirection() => Err(LoadError::Redirect(status)),
-        status => Err(LoadError::Status(status)),
-    }
-}
-
-/// Returns the response's lowest `max-age` (RFC 9111 §5.2.2.1), clamped to the allowed range.
-fn cache_ttl(headers: &HeaderMap) -> Duration {
-    let lines = headers
-        .get_all(header::CACHE_CONTROL)
-        .iter()
-        .filter_map(|line| line.to_str().ok());
-    let directives = lines.flat_map(|line| line.split(','));
-
-    match directives.filter_map(max_age).min() {
-        Some(seconds) => Duration::from_secs(seconds.clamp(MIN_TTL_SECS, MAX_TTL_SECS)),
-        None => DEFAULT_TTL,
-    }
-}
-
-/// Returns the seconds to which a `Cache-Control` directive limits caching, if it does. `no-cache`
-/// and `no-store` count as zero.
-fn max_age(directive: &str) -> Option<u64> {
-    let directive = directive.trim().to_ascii_lowercase();
-    let (name, argument) = directive.split_once('=').unwrap_or((&directive, ""));
-    match name {
-        "no-store" | "no-cache" if argument.is_empty() => Some(0),
-        "max-age" => argument.trim_matches('"').parse().ok(),
-        _ => None,
-    }
-}
-
-async fn read_file(path: &Path) -> Result<Vec<u8>, LoadError> {
-    let file = tokio::fs::File::open(path).await?;
-
-    // One extra byte shows whether the file exceeds the limit.
-    let mut limited = file.take(MAX_JWKS_BYTES as u64 + 1);
-    let mut json = Vec::new();
-    limited.read_to_end(&mut json).await?;
-
-    if json.len() > MAX_JWKS_BYTES {
-        return Err(LoadError::TooLarge);
-    }
-    Ok(json)
-}
-
 #[cfg(test)]
 mod tests {
     //! Tests for JWKS caching and refresh, using files and paused time.
 
-    use http::HeaderValue;
     use serde_json::json;
     use tempfile::TempDir;
 
     use super::*;
 
-    const JWKS: &str = r#"{"keys": [{
+    pub(super) const JWKS: &str = r#"{"keys": [{
         "kty": "OKP",
         "crv": "Ed25519",
         "kid": "a",
@@ -405,7 +286,7 @@ mod tests {
         cache
     }
 
-    fn write(dir: &TempDir, text: &str) {
+    pub(super) fn write(dir: &TempDir, text: &str) {
         std::fs::write(dir.path().join("jwks.json"), text).unwrap();
     }
 
@@ -467,19 +348,6 @@ mod tests {
         assert!(!Arc::ptr_eq(&cache.cached().unwrap(), &second));
     }
 
-    #[tokio::test]
-    async fn rejects_oversized_file() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("jwks.json");
-        let padded = |length: usize| format!("{JWKS}{}", " ".repeat(length - JWKS.len()));
-
-        write(&dir, &padded(MAX_JWKS_BYTES));
-        assert_eq!(read_file(&path).await.unwrap().len(), MAX_JWKS_BYTES);
-
-        write(&dir, &padded(MAX_JWKS_BYTES + 1));
-        assert!(matches!(read_file(&path).await, Err(LoadError::TooLarge)));
-    }
-
     #[tokio::test(start_paused = true)]
     async fn empty_jwks_clears_cache_but_malformed_jwks_does_not() {
         let dir = tempfile::tempdir().unwrap();
@@ -492,25 +360,5 @@ mod tests {
         write(&dir, &json!({"keys": []}).to_string());
         refresh(&cache).await;
         assert!(cache.cached().is_none() && cache.is_failing());
-    }
-
-    fn ttl_seconds(lines: &[&'static str]) -> u64 {
-        let line = |value: &&'static str| (header::CACHE_CONTROL, HeaderValue::from_static(value));
-        cache_ttl(&lines.iter().map(line).collect()).as_secs()
-    }
-
-    /// The lifetime is between 60 and 600 seconds. Without a valid `max-age`, it is 300 seconds.
-    #[test]
-    fn ttl_follows_max_age_within_bounds() {
-        assert_eq!(ttl_seconds(&[]), 300);
-        assert_eq!(ttl_seconds(&["public, max-age=120, must-revalidate"]), 120);
-        assert_eq!(ttl_seconds(&["Max-Age=\"120\""]), 120);
-        assert_eq!(ttl_seconds(&["max-age=1"]), 60);
-        assert_eq!(ttl_seconds(&["max-age=86400"]), 600);
-        assert_eq!(ttl_seconds(&["max-age=86400", "no-cache"]), 60);
-        assert_eq!(ttl_seconds(&["no-store"]), 60);
-        assert_eq!(ttl_seconds(&["max-age=-1"]), 300);
-        assert_eq!(ttl_seconds(&["max-age=99999999999999999999"]), 300);
-        assert_eq!(ttl_seconds(&["s-maxage=70, max-age=500, max-age=90"]), 90);
     }
 }

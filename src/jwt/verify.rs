@@ -135,6 +135,71 @@ impl From<jsonwebtoken::errors::Error> for TokenError {
     }
 }
 
+/// A token's payload. Duplicate names are rejected, because oncegate and the upstream might pick
+/// different values.
+#[derive(Default)]
+struct Claims(BTreeMap<String, Value>);
+
+impl<'de> Deserialize<'de> for Claims {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Self::default())
+    }
+}
+
+/// An empty `Claims` is its own visitor, and fills itself with the entries of the payload.
+impl<'de> Visitor<'de> for Claims {
+    type Value = Self;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some((name, value)) = map.next_entry()? {
+            let previous = self.0.insert(name, value);
+            if previous.is_some() {
+                return Err(A::Error::custom("duplicate claim"));
+            }
+        }
+        Ok(self)
+    }
+}
+
+impl Claims {
+    /// Returns the issuer and the claims that can identify a caller.
+    fn into_identity(self) -> Result<VerifiedToken, TokenError> {
+        let issuer = match self.0.get("iss") {
+            None => String::new(),
+            Some(Value::String(issuer)) => issuer.clone(),
+            // jsonwebtoken accepts an array of issuers too, but a caller must have only one.
+            Some(_) => return Err(TokenError::Malformed),
+        };
+
+        let mut claims = Vec::new();
+        for (name, value) in self.0 {
+            if let Some(value) = identifying_value(value) {
+                claims.push((name, value));
+            }
+        }
+        Ok(VerifiedToken { issuer, claims })
+    }
+}
+
+/// Returns `value` if it is a non-empty string or an integer. Other values have no canonical form
+/// or are not unique to a caller.
+fn identifying_value(value: Value) -> Option<ClaimValue> {
+    match value {
+        Value::String(text) if !text.is_empty() => Some(ClaimValue::Text(text)),
+        Value::Number(number) if !number.is_f64() => Some(ClaimValue::Integer(number.to_string())),
+        Value::String(_)
+        | Value::Number(_)
+        | Value::Null
+        | Value::Bool(_)
+        | Value::Array(_)
+        | Value::Object(_) => None,
+    }
+}
+
 /// Verifies `token` at the current system time and returns its claims.
 ///
 /// # Errors
@@ -178,18 +243,6 @@ pub(crate) fn verify(
     }
 }
 
-/// Returns the claims of `token` without verifying it. Use them only to compute a record ID, never
-/// to grant access. The result is a [`VerifiedToken`] only because the CLI derives record IDs with
-/// the same code as the proxy.
-///
-/// # Errors
-/// Fails if the token cannot be parsed.
-pub(crate) fn unverified_claims(token: &[u8]) -> Result<VerifiedToken, TokenError> {
-    parse_header(token)?;
-    let claims: Claims = jsonwebtoken::dangerous::insecure_decode_claims(token)?;
-    claims.into_identity()
-}
-
 /// Returns the token's header, unless the token is too long or needs something unsupported.
 fn parse_header(token: &[u8]) -> Result<Header, TokenError> {
     if token.len() > MAX_TOKEN_BYTES {
@@ -207,68 +260,16 @@ fn parse_header(token: &[u8]) -> Result<Header, TokenError> {
     Ok(header)
 }
 
-/// A token's payload. Duplicate names are rejected, because oncegate and the upstream might pick
-/// different values.
-#[derive(Default)]
-struct Claims(BTreeMap<String, Value>);
-
-impl Claims {
-    /// Returns the issuer and the claims that can identify a caller.
-    fn into_identity(self) -> Result<VerifiedToken, TokenError> {
-        let issuer = match self.0.get("iss") {
-            None => String::new(),
-            Some(Value::String(issuer)) => issuer.clone(),
-            // jsonwebtoken accepts an array of issuers too, but a caller must have only one.
-            Some(_) => return Err(TokenError::Malformed),
-        };
-
-        let mut claims = Vec::new();
-        for (name, value) in self.0 {
-            if let Some(value) = identifying_value(value) {
-                claims.push((name, value));
-            }
-        }
-        Ok(VerifiedToken { issuer, claims })
-    }
-}
-
-/// Returns `value` if it is a non-empty string or an integer. Other values have no canonical form
-/// or are not unique to a caller.
-fn identifying_value(value: Value) -> Option<ClaimValue> {
-    match value {
-        Value::String(text) if !text.is_empty() => Some(ClaimValue::Text(text)),
-        Value::Number(number) if !number.is_f64() => Some(ClaimValue::Integer(number.to_string())),
-        Value::String(_)
-        | Value::Number(_)
-        | Value::Null
-        | Value::Bool(_)
-        | Value::Array(_)
-        | Value::Object(_) => None,
-    }
-}
-
-impl<'de> Deserialize<'de> for Claims {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(Self::default())
-    }
-}
-
-impl<'de> Visitor<'de> for Claims {
-    type Value = Self;
-
-    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("an object")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
-        while let Some((name, value)) = map.next_entry()? {
-            let previous = self.0.insert(name, value);
-            if previous.is_some() {
-                return Err(A::Error::custom("duplicate claim"));
-            }
-        }
-        Ok(self)
-    }
+/// Returns the claims of `token` without verifying it. Use them only to compute a record ID, never
+/// to grant access. The result is a [`VerifiedToken`] only because the CLI derives record IDs with
+/// the same code as the proxy.
+///
+/// # Errors
+/// Fails if the token cannot be parsed.
+pub(crate) fn unverified_claims(token: &[u8]) -> Result<VerifiedToken, TokenError> {
+    parse_header(token)?;
+    let claims: Claims = jsonwebtoken::dangerous::insecure_decode_claims(token)?;
+    claims.into_identity()
 }
 
 #[cfg(test)]

@@ -5,16 +5,18 @@
 //! `/orders/{id}`. Some clients use their idempotency key as a request ID or trace ID too, so those
 //! IDs are logged only if they do not reveal the key.
 
+mod client_ids;
+
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use http::{HeaderMap, HeaderName, Method, Request, StatusCode, request::Parts};
-use memchr::memmem;
+use http::{Method, Request, StatusCode};
 use oncegate_core::{
-    idempotency::{Admission, FieldSource, RecordId, Rejection, policy::KeyRules},
+    idempotency::{Admission, RecordId},
     routes::Route,
 };
 use tokio::time::Instant;
 
+use self::client_ids::ClientIds;
 use super::{
     ConfigSnapshot, Proxy,
     reply::{IdempotencyStatus, problem::ProblemType},
@@ -23,55 +25,11 @@ use super::{
 use crate::telemetry::{
     metrics::{RequestOutcome, RouteMetrics},
     otlp::{RequestInfo, RequestSpan, ResponseInfo},
-    trace_context::{TraceContext, TraceId},
+    trace_context::TraceId,
 };
-
-const REQUEST_ID: &str = "x-request-id";
-const TRACEPARENT: &str = "traceparent";
 
 /// A longer path is cut to this many characters.
 const MAX_PATH_LENGTH: usize = 1024;
-/// A longer `X-Request-Id` is not logged.
-const MAX_REQUEST_ID_LENGTH: usize = 128;
-
-/// The access log entry, request metrics and server span of one request. Each stage of the request
-/// adds what it knows. All three are completed on drop: after the last response byte, or when the
-/// client disconnects.
-#[derive(Debug)]
-pub(crate) struct AccessLog {
-    started: Instant,
-    method: Method,
-    /// The start of the request's path, if `log.path` is set.
-    path: Option<String>,
-    /// The client's address. It is `None` if the request came over a Unix socket, and no header
-    /// gives the address.
-    client: Option<IpAddr>,
-    /// The client's `traceparent`, if it is valid and safe to log.
-    trace: Option<TraceContext>,
-    /// The server span, which is inactive if the request is not traced.
-    pub(super) span: RequestSpan,
-    /// The client's `X-Request-Id`, if it is valid and safe to log.
-    request_id: Option<String>,
-    route: Option<Arc<Route>>,
-    route_metrics: Arc<RouteMetrics>,
-    pub(super) record_id: Option<RecordId>,
-    /// Whether the request has an `Idempotency-Cancel` header.
-    pub(super) is_cancellation: bool,
-    /// The `outcome` label of the request metrics. The log line's field of the same name has other
-    /// values; see [`Self::logged_outcome`].
-    pub(super) outcome: RequestOutcome,
-    /// The value for the response's `Idempotency-Status` header, such as `replayed`.
-    idempotency_status: Option<IdempotencyStatus>,
-    /// The problem type, if the response is a problem document.
-    problem: Option<&'static str>,
-    /// Time since the request's existing record was last written.
-    pub(super) age: Option<Duration>,
-    pub(super) timings: Timings,
-    /// The response status, once the response head is ready.
-    status: Option<StatusCode>,
-    /// Response body bytes sent so far.
-    bytes: u64,
-}
 
 /// Time a request spent waiting, by cause.
 #[derive(Clone, Copy, Debug, Default)]
@@ -98,6 +56,43 @@ impl Timings {
     }
 }
 
+/// The access log entry, request metrics and server span of one request. Each stage of the request
+/// adds what it knows. All three are completed on drop: after the last response byte, or when the
+/// client disconnects.
+#[derive(Debug)]
+pub(crate) struct AccessLog {
+    started: Instant,
+    method: Method,
+    /// The start of the request's path, if `log.path` is set.
+    path: Option<String>,
+    /// The client's address. It is `None` if the request came over a Unix socket, and no header
+    /// gives the address.
+    client: Option<IpAddr>,
+    /// The client's request ID and trace context, as far as they are safe to log.
+    client_ids: ClientIds,
+    /// The server span, which is inactive if the request is not traced.
+    pub(super) span: RequestSpan,
+    route: Option<Arc<Route>>,
+    route_metrics: Arc<RouteMetrics>,
+    pub(super) record_id: Option<RecordId>,
+    /// Whether the request has an `Idempotency-Cancel` header.
+    pub(super) is_cancellation: bool,
+    /// The `outcome` label of the request metrics. It starts as `Abandoned`, which means that the
+    /// client has disconnected, and every other ending overwrites it.
+    pub(super) outcome: RequestOutcome,
+    /// The value for the response's `Idempotency-Status` header, such as `replayed`.
+    idempotency_status: Option<IdempotencyStatus>,
+    /// The problem type, if the response is a problem document.
+    problem: Option<&'static str>,
+    /// Time since the request's existing record was last written.
+    pub(super) age: Option<Duration>,
+    pub(super) timings: Timings,
+    /// The response status, once the response head is ready.
+    status: Option<StatusCode>,
+    /// Response body bytes sent so far.
+    bytes: u64,
+}
+
 impl AccessLog {
     /// Starts an entry. The request counts as unrouted in metrics until a route is set.
     pub(crate) fn new<B>(request: &Request<B>, proxy: &Proxy, peer: Option<IpAddr>) -> Self {
@@ -117,14 +112,12 @@ impl AccessLog {
             method: request.method().clone(),
             path,
             client,
-            trace: None,
+            client_ids: ClientIds::default(),
             span: RequestSpan::default(),
-            request_id: None,
             route: None,
             route_metrics: Arc::clone(&proxy.unrouted_metrics),
             record_id: None,
             is_cancellation: false,
-            // This means that the client has disconnected. Every other ending overwrites it.
             outcome: RequestOutcome::Abandoned,
             idempotency_status: None,
             problem: None,
@@ -151,22 +144,8 @@ impl AccessLog {
         self.route = Some(Arc::clone(route));
         self.route_metrics = Arc::clone(config.route_metrics(route));
 
-        // One pass over the names that are present is cheaper than two lookups.
-        let headers = &inbound.parts.headers;
-        let has_id = headers
-            .keys()
-            .any(|name| matches!(name.as_str(), REQUEST_ID | TRACEPARENT));
-        if !has_id {
-            return;
-        }
-
-        if let Some(keys) = sent_keys(&route.policy.key, &inbound.parts, admission) {
-            self.request_id = loggable_request_id(headers, &keys);
-            self.trace = loggable_trace(headers, &keys);
-        } else {
-            // Either ID could reveal a key that is not known. An earlier call may have set them.
-            self.request_id = None;
-            self.trace = None;
+        if client_ids::has_any(&inbound.parts.headers) {
+            self.client_ids = ClientIds::loggable(&route.policy.key, &inbound.parts, admission);
         }
     }
 
@@ -175,7 +154,7 @@ impl AccessLog {
         let request = &context.inbound.parts;
         self.span = context.config.tracer.start_request(|| RequestInfo {
             method: &request.method,
-            parent: self.trace,
+            parent: self.client_ids.trace,
             route: &route.name.0,
             template: route.template(),
             is_tls: context.client.is_encrypted(),
@@ -185,7 +164,7 @@ impl AccessLog {
     }
 
     pub(super) fn request_id(&self) -> Option<&str> {
-        self.request_id.as_deref()
+        self.client_ids.request_id.as_deref()
     }
 
     /// Returns the trace ID of the server span or, if the request is not traced, the client's.
@@ -193,7 +172,7 @@ impl AccessLog {
         if let Some(id) = self.span.trace_id() {
             return Some(id);
         }
-        self.trace.map(|context| context.trace)
+        self.client_ids.trace.map(|context| context.trace)
     }
 
     pub(super) fn set_problem(&mut self, problem: ProblemType, outcome: RequestOutcome) {
@@ -238,8 +217,8 @@ impl AccessLog {
         self.bytes = self.bytes.saturating_add(bytes as u64);
     }
 
-    /// Returns the `outcome` field of the log line and the span. It is the `Idempotency-Status`,
-    /// unless the client has disconnected or the response has none.
+    /// Returns the `outcome` field of the log line and the span. Unlike the metric label of that
+    /// name, it is the `Idempotency-Status`, unless the client has disconnected or there is none.
     fn logged_outcome(&self) -> Option<&'static str> {
         if self.outcome == RequestOutcome::Abandoned {
             return Some("abandoned");
@@ -282,7 +261,7 @@ impl AccessLog {
             waited_ms = millis_unless_zero(self.timings.waited),
             bytes = self.bytes,
             trace_id = self.trace_id().map(tracing::field::display),
-            request_id = self.request_id,
+            request_id = self.client_ids.request_id,
             "request"
         );
     }
@@ -335,107 +314,4 @@ fn millis_unless_zero(duration: Duration) -> Option<f64> {
     } else {
         Some(millis(duration))
     }
-}
-
-/// Returns every value that the client sent in the route's key sources, whether or not it is a
-/// valid key. Returns `None` if the body may contain a key that has not been extracted.
-fn sent_keys(rules: &KeyRules, request: &Parts, admission: &Admission) -> Option<Vec<Vec<u8>>> {
-    let mut keys = Vec::new();
-    for field in rules.fields() {
-        match field {
-            FieldSource::Header(name) => {
-                for line in request.headers.get_all(name) {
-                    keys.push(line.as_bytes().to_vec());
-                }
-            }
-            FieldSource::Query(name) => {
-                let query = request.uri.query().unwrap_or_default();
-                for (parameter, value) in form_urlencoded::parse(query.as_bytes()) {
-                    if parameter == *name {
-                        keys.push(value.as_bytes().to_vec());
-                    }
-                }
-            }
-            FieldSource::Json(_)
-            | FieldSource::Xml(_)
-            | FieldSource::Form(_)
-            | FieldSource::Body => keys.extend(keys_in_body(admission)?),
-        }
-    }
-    Some(keys)
-}
-
-/// Returns the key values that may have come from the body, or `None` if they are not known. The
-/// body is not parsed again, so only a key that `admission` holds is known.
-fn keys_in_body(admission: &Admission) -> Option<Vec<Vec<u8>>> {
-    match admission {
-        // A `request-hash` key is computed by the proxy, so the client has not sent it.
-        Admission::Protect(key) | Admission::Shadow(Ok(key)) if key.is_request_hash() => {
-            Some(Vec::new())
-        }
-        // A key that combines several fields has one part for each of them.
-        Admission::Protect(key) | Admission::Shadow(Ok(key)) => {
-            Some(key.parts().map(|part| part.as_bytes().to_vec()).collect())
-        }
-        // The request has no key, or the route does not look for one.
-        Admission::Passthrough(_) | Admission::Reject(Rejection::KeyMissing) => Some(Vec::new()),
-        // The body has not been read, or it may have a key that was rejected.
-        Admission::Reject(_) | Admission::Shadow(Err(_)) | Admission::NeedsBody => None,
-    }
-}
-
-/// Returns `X-Request-Id`, unless it is invalid or logging it would reveal one of `keys`.
-fn loggable_request_id(headers: &HeaderMap, keys: &[Vec<u8>]) -> Option<String> {
-    /// An ID that contains a key is omitted however short the key is.
-    const MIN_KEY_LENGTH: usize = 0;
-
-    let name = const { HeaderName::from_static(REQUEST_ID) };
-    let id = headers.get(name)?.to_str().ok()?;
-    let is_valid = (1..=MAX_REQUEST_ID_LENGTH).contains(&id.len())
-        && id.bytes().all(|byte| byte.is_ascii_graphic());
-    if !is_valid || reveals_key(id, MIN_KEY_LENGTH, keys) {
-        return None;
-    }
-    Some(id.to_owned())
-}
-
-/// Returns the client's trace context, unless logging it would reveal one of `keys`.
-fn loggable_trace(headers: &HeaderMap, keys: &[Vec<u8>]) -> Option<TraceContext> {
-    /// Shorter keys often occur in a random trace ID by chance.
-    const MIN_KEY_LENGTH: usize = 8;
-
-    let context = TraceContext::from_headers(headers)?;
-
-    // The format is `version-traceid-parentid-flags`. Only the two IDs can hold a key.
-    let text = context.to_string();
-    let mut ids = text.split('-').skip(1).take(2);
-    if ids.any(|id| reveals_key(id, MIN_KEY_LENGTH, keys)) {
-        return None;
-    }
-    Some(context)
-}
-
-/// Returns whether `id` is part of one of `keys`, or contains a key of at least `min_key_length`
-/// characters.
-fn reveals_key(id: &str, min_key_length: usize, keys: &[Vec<u8>]) -> bool {
-    for key in keys {
-        let id = normalize(id.as_bytes());
-        let key = normalize(key);
-
-        let is_part_of_key = memmem::find(&key, &id).is_some();
-        let contains_key = key.len() >= min_key_length && memmem::find(&id, &key).is_some();
-        if is_part_of_key || contains_key {
-            return true;
-        }
-    }
-    false
-}
-
-/// Removes case and punctuation from `text`, because UUIDs are written both with and without
-/// dashes.
-fn normalize(text: &[u8]) -> Vec<u8> {
-    text.iter()
-        .filter(|byte| byte.is_ascii_alphanumeric())
-        .map(u8::to_ascii_lowercase)
-        .collect()
 }

@@ -78,17 +78,7 @@ pub(crate) fn prepare<U: Upload>(
     let upgrade = passthrough::take_upgrade(&mut request);
     let (mut parts, upload) = request.into_parts();
 
-    // A `trusted-header:NAME` in a scope identifies the caller, so only a trusted proxy may set it.
-    // Spoofed values are removed on every route, because the upstream may trust them too.
-    let trusted_headers = &config.settings.trusted_headers;
-    if !trusted_headers.is_empty() {
-        let peer = if is_trusted(&config, client.peer()) {
-            PeerTrust::Trusted
-        } else {
-            PeerTrust::Untrusted
-        };
-        strip_untrusted_headers(&mut parts.headers, trusted_headers, peer);
-    }
+    remove_spoofed_headers(&config, &*client, &mut parts);
     identify::warn_if_ntlm(&parts.headers);
 
     let prepared = match validate::validate_head(&parts, proxy.pseudonym.as_str()) {
@@ -107,6 +97,27 @@ pub(crate) fn prepare<U: Upload>(
     (prepared, cors)
 }
 
+/// Removes spoofed values of the headers that a scope lists as `trusted-header:NAME`. They identify
+/// the caller, so only a trusted proxy may set them. This applies on every route, because the
+/// upstream may trust them too.
+fn remove_spoofed_headers(
+    config: &ConfigSnapshot,
+    client: &dyn ClientConnection,
+    request: &mut Parts,
+) {
+    let trusted_headers = &config.settings.trusted_headers;
+    if trusted_headers.is_empty() {
+        return;
+    }
+
+    let peer = if is_trusted(config, client.peer()) {
+        PeerTrust::Trusted
+    } else {
+        PeerTrust::Untrusted
+    };
+    strip_untrusted_headers(&mut request.headers, trusted_headers, peer);
+}
+
 /// Routes the request and returns its response. Every error becomes a problem response.
 ///
 /// The futures of all paths except passthrough are boxed, so that a request reserves memory only
@@ -123,6 +134,8 @@ pub(crate) async fn respond(
         Prepared::Valid(request) => *request,
         Prepared::Malformed(request) => return Box::pin(reject_malformed(request, access)).await,
     };
+
+    // `OPTIONS` with `Max-Forwards: 0` must not be forwarded (RFC 9110 §7.6.2).
     if context.inbound.validated.is_final_recipient {
         let reply = final_recipient_reply();
         return finish_unrouted(reply, &context.config, &context.inbound.parts, access);
@@ -131,34 +144,30 @@ pub(crate) async fn respond(
     let is_draining = context.proxy.shutdown.phase() >= Phase::Draining;
     let Admitted {
         route,
-        admission,
+        mut admission,
         buffered,
     } = admit(&context, &mut upload, is_draining, access).await;
     context.set_route(&route);
 
+    // Both calls count the request for `oncegate report`. The second returns a header that seems to
+    // hold a key, if the request is passed through because its route does not read that header.
     count_unmatched_path(&context, &route);
-
-    // `count_request` counts the request for `oncegate report`. If the request is passed through
-    // for lack of a key, it returns any header that seems to hold a key that the route ignores.
     let unread_key_header = report::count_request(&context, &route, &admission);
 
     // A rejection gets an `Idempotency-Status` even if it is not enforced. A route in any mode can
     // reject a request, for example a cancellation, which must never be forwarded.
-    let needs_idempotency_status =
-        is_enforced(&route, &admission) || matches!(admission, Admission::Reject(_));
+    let is_rejected = matches!(admission, Admission::Reject(_));
+    let needs_idempotency_status = is_rejected || is_enforced(&route, &admission);
+
+    // During shutdown, every other request gets a 503. That changes neither how it was counted nor
+    // whether it needs an `Idempotency-Status`.
+    if is_draining && !is_rejected {
+        admission = Admission::Reject(Rejection::Draining);
+    }
 
     // The paths that forward the request unprotected return directly from this `match`.
     let result = match admission {
         Admission::Reject(rejection) => Err(rejection.into()),
-        // During shutdown, every request that has no other rejection gets a 503.
-        Admission::Protect(_)
-        | Admission::Shadow(_)
-        | Admission::NeedsBody
-        | Admission::Passthrough(_)
-            if is_draining =>
-        {
-            Err(Rejection::Draining.into())
-        }
         Admission::Protect(key) => {
             let protecting = protect(&context, &route, &key, &mut upload, buffered, access);
             Box::pin(protecting).await
@@ -225,6 +234,18 @@ async fn reject_malformed(
     finish_unrouted(reply, config, parts, access)
 }
 
+/// Returns the proxy's own, empty response to an `OPTIONS` request.
+fn final_recipient_reply() -> Reply {
+    let mut response = Response::new(body::full(Bytes::new()));
+    *response.status_mut() = StatusCode::NO_CONTENT;
+
+    Reply {
+        response,
+        status: IdempotencyStatus::NotExecuted,
+        outcome: RequestOutcome::Passthrough,
+    }
+}
+
 /// Notes `reply` in the access log and returns its response, for a request that was never routed.
 fn finish_unrouted(
     mut reply: Reply,
@@ -237,12 +258,6 @@ fn finish_unrouted(
         add_idempotency_status(&mut reply, request, access);
     }
     reply.response
-}
-
-/// Adds the `Idempotency-Status` of `reply` to its response and to the access log.
-fn add_idempotency_status(reply: &mut Reply, request: &Parts, access: &mut AccessLog) {
-    add_idempotency_headers(reply.response.headers_mut(), reply.status, &request.headers);
-    access.set_idempotency_status(reply.status);
 }
 
 /// Returns whether a request that was never routed would have been enforced. This is only an
@@ -265,6 +280,12 @@ fn seems_enforced(config: &ConfigSnapshot, request: &Parts) -> bool {
     let no_body = None;
     let routed = config.routes.admit(&head, no_body);
     is_enforced(routed.route, &routed.admission)
+}
+
+/// Adds the `Idempotency-Status` of `reply` to its response and to the access log.
+fn add_idempotency_status(reply: &mut Reply, request: &Parts, access: &mut AccessLog) {
+    add_idempotency_headers(reply.response.headers_mut(), reply.status, &request.headers);
+    access.set_idempotency_status(reply.status);
 }
 
 /// Counts the request's path if it matches no route, so that `oncegate report` can list the busiest
@@ -293,17 +314,4 @@ fn observe_unread_key(
         header,
     };
     unread_key.observe(response)
-}
-
-/// Returns the response to `OPTIONS` with `Max-Forwards: 0`, which must not be forwarded
-/// (RFC 9110 §7.6.2).
-fn final_recipient_reply() -> Reply {
-    let mut response = Response::new(body::full(Bytes::new()));
-    *response.status_mut() = StatusCode::NO_CONTENT;
-
-    Reply {
-        response,
-        status: IdempotencyStatus::NotExecuted,
-        outcome: RequestOutcome::Passthrough,
-    }
 }

@@ -87,6 +87,28 @@ impl From<Result<IdempotencyKey, Rejection>> for AdmittedKey {
     }
 }
 
+/// The result of forwarding a request, which [`forward`] sends to the [`Observer`].
+struct Forwarded {
+    /// The upstream's status, or `None` if it did not respond.
+    status: Option<StatusCode>,
+    /// What enforcement would have recorded.
+    disposition: Disposition,
+    /// Whether the upstream's response goes to a client that is still connected.
+    is_delivered: bool,
+}
+
+impl Forwarded {
+    /// The result that is assumed if [`forward`] is dropped before it has one.
+    const ABANDONED: Self = Self {
+        status: None,
+        disposition: Disposition::Unknown {
+            reason: UnknownReason::ResponseLost,
+            response: None,
+        },
+        is_delivered: false,
+    };
+}
+
 /// Forwards a request unprotected and observes it in the background.
 pub(super) async fn forward(
     context: &mut RequestContext,
@@ -120,52 +142,6 @@ pub(super) async fn forward(
 
     key_forwarding::warn_about_resending_proxy(&route, response.headers());
     response
-}
-
-/// Returns how enforcement would have recorded the result of a forwarded request.
-fn predict_disposition(
-    route: &Route,
-    inbound: &InboundHead,
-    response: &Response<Body>,
-    forward_outcome: ForwardOutcome,
-) -> Disposition {
-    let outcome = match forward_outcome {
-        ForwardOutcome::Responded => Outcome::Responded {
-            status: response.status(),
-            headers: response.headers(),
-            // The response body is not observed. It counts as empty, so that the route's conditions
-            // on it are ignored.
-            content: Some(&[]),
-            response: shadow::status_only(response.status()),
-        },
-        ForwardOutcome::NotSent => Outcome::NotSent,
-        ForwardOutcome::Lost => Outcome::Lost(UnknownReason::ResponseLost),
-    };
-
-    let head = request::request_head(inbound);
-    decide::on_outcome(&route.policy, &head, outcome)
-}
-
-/// The result of forwarding a request, which [`forward`] sends to the [`Observer`].
-struct Forwarded {
-    /// The upstream's status, or `None` if it did not respond.
-    status: Option<StatusCode>,
-    /// What enforcement would have recorded.
-    disposition: Disposition,
-    /// Whether the upstream's response goes to a client that is still connected.
-    is_delivered: bool,
-}
-
-impl Forwarded {
-    /// The result that is assumed if [`forward`] is dropped before it has one.
-    const ABANDONED: Self = Self {
-        status: None,
-        disposition: Disposition::Unknown {
-            reason: UnknownReason::ResponseLost,
-            response: None,
-        },
-        is_delivered: false,
-    };
 }
 
 /// Spawns the observer task and returns the body to forward in place of `upload`.
@@ -213,4 +189,28 @@ fn start_observer(
     });
 
     upload
+}
+
+/// Returns how enforcement would have recorded the result of a forwarded request.
+fn predict_disposition(
+    route: &Route,
+    inbound: &InboundHead,
+    response: &Response<Body>,
+    forward_outcome: ForwardOutcome,
+) -> Disposition {
+    let outcome = match forward_outcome {
+        ForwardOutcome::Responded => Outcome::Responded {
+            status: response.status(),
+            headers: response.headers(),
+            // The response body is not observed. It counts as empty, so that the route's conditions
+            // on it are ignored.
+            content: Some(&[]),
+            response: shadow::status_only(response.status()),
+        },
+        ForwardOutcome::NotSent => Outcome::NotSent,
+        ForwardOutcome::Lost => Outcome::Lost(UnknownReason::ResponseLost),
+    };
+
+    let head = request::request_head(inbound);
+    decide::on_outcome(&route.policy, &head, outcome)
 }

@@ -5,16 +5,15 @@
 //! this again and again, so it is enough that each instance compares its own recent executions, in
 //! memory.
 //!
-//! 1. [`RecentExecutions::hash`] identifies a request without its caller.
-//! 2. [`Ending::of`] keeps the executions that may have had an effect.
-//! 3. [`Execution::repeats`] compares such an execution with earlier ones of the same request.
-//! 4. A matching pair is counted and logged as a *suspected duplicate*.
+//! Two executions form a *pair* if they have the same key and request but different record IDs, and
+//! the second looks like a retry of the first. A pair is counted and logged as a *suspected
+//! duplicate*. Nothing here affects how a request is handled.
 //!
-//! A response without an error status may still be a refusal. It can be a redirect to a login page,
-//! or a 200 whose body reports an error. A route recognizes such a body with `outcome.release_if`
-//! or `outcome.unknown_if`, and [`OutcomeCheck`] says whether a body that they need was left
-//! unread. An execution that may have been refused is [`Acceptance::Doubtful`], and so is its pair.
-//! The route's report shows a doubtful pair only as a note, because anyone can cause a refusal.
+//! A pair is *doubtful* if either response may have been a refusal without an error status, such as
+//! a redirect to a login page. The route's report shows a doubtful pair only as a note, because
+//! anyone can cause a refusal.
+
+mod ending;
 
 use std::{
     array,
@@ -23,18 +22,16 @@ use std::{
     time::Duration,
 };
 
-use http::{HeaderMap, StatusCode};
 use oncegate_core::{
     idempotency::{
-        Caller, Claim, Disposition, Fingerprint, IdempotencyKey, Policy, WallMillis,
+        Caller, Claim, Disposition, Fingerprint, IdempotencyKey, WallMillis,
         new_key_retries::{Acceptance, OutcomeCheck},
-        policy::{Mode, StatusClass},
-        record::response::is_success,
     },
     routes::Route,
 };
 use parking_lot::Mutex;
 
+use self::ending::Ending;
 use super::ConfigSnapshot;
 use crate::{
     report::{SUSPECTED_LOG_TARGET, SUSPECTED_REMEDY},
@@ -58,9 +55,8 @@ struct Execution {
     /// The first bytes of the record ID, which differs for each caller.
     record_id_prefix: [u8; 4],
     ended_at: WallMillis,
-    /// Decides whether two executions form a pair.
     ending: Ending,
-    /// Decides whether such a pair is doubtful.
+    /// `Doubtful` if the response may have been a refusal, and otherwise `Presumed`.
     acceptance: Acceptance,
 }
 
@@ -68,8 +64,6 @@ impl Execution {
     /// Returns whether this execution, which began at `started_at`, seems to repeat `old` under
     /// another record ID.
     fn repeats(&self, old: &Self, started_at: WallMillis, retention: Duration) -> bool {
-        use Ending::{Succeeded, Unconfirmed, Unknown};
-
         if old.request != self.request || old.record_id_prefix == self.record_id_prefix {
             return false;
         }
@@ -80,80 +74,28 @@ impl Execution {
             return false;
         }
 
-        // A pair is suspected if the first attempt succeeded or has an unknown outcome, and the
-        // retry got a successful status. `old` ended first, so it is usually the first attempt.
-        match (old.ending, self.ending) {
-            (Succeeded | Unknown, Succeeded | Unconfirmed) => true,
-            // An attempt that hangs often ends after its retry has succeeded. `old` is then the
-            // retry, which is possible only if this execution started before `old` ended.
-            (Succeeded | Unconfirmed, Unknown) => old.ended_at.0 > started_at.0,
-            // An unconfirmed first attempt may have been a refusal. Of two unknown outcomes,
-            // neither is known to have executed.
-            (Unconfirmed, Succeeded | Unconfirmed) | (Unknown, Unknown) => false,
+        // `old` ended first, so it is usually the first attempt. But an attempt that hangs often
+        // ends after its retry. That is possible only if it started before the retry ended.
+        let may_be_first_attempt = started_at.0 < old.ended_at.0;
+        let may_have_hung = self.ending == Ending::Unknown && may_be_first_attempt;
+        if may_have_hung {
+            is_suspected(self.ending, old.ending)
+        } else {
+            is_suspected(old.ending, self.ending)
         }
     }
 }
 
-/// How an execution that may have had an effect has ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Ending {
-    /// The record was completed with a 2xx or 3xx. On an enforcing route, this applies even if the
-    /// body could not be checked for an error. The execution is then doubtful.
-    Succeeded,
-    /// Shadow mode saw a 2xx or 3xx, but the route recognizes errors by the body, which shadow mode
-    /// never reads.
-    Unconfirmed,
-    /// There was no response, or its status is in `outcome.unknown`.
-    Unknown,
-}
+/// Returns whether a `first` attempt and its `retry` may both have had an effect.
+fn is_suspected(first: Ending, retry: Ending) -> bool {
+    use Ending::{Succeeded, Unconfirmed, Unknown};
 
-impl Ending {
-    /// Returns `None` if the claim is released, or the upstream reported an error. The error is
-    /// often an expired credential, after which a retry with a new one is no sign of a duplicate.
-    fn of(policy: &Policy, disposition: &Disposition, check: OutcomeCheck) -> Option<Self> {
-        match disposition {
-            Disposition::Release => None,
-            Disposition::Complete(response) => {
-                if !response.status.is_some_and(is_success) {
-                    return None;
-                }
-
-                if policy.mode == Mode::Shadow && check == OutcomeCheck::BodyNotRead {
-                    Some(Self::Unconfirmed)
-                } else {
-                    Some(Self::Succeeded)
-                }
-            }
-            Disposition::Unknown { .. } => {
-                let Some(status) = response_status(disposition) else {
-                    return Some(Self::Unknown);
-                };
-
-                // The headers are left out, because they never decide whether the class is `Store`.
-                match policy.outcome.class(status, &HeaderMap::new()) {
-                    // This status would have been stored, so the outcome is unknown because of
-                    // `outcome.unknown_if`. Its conditions describe the upstream's errors.
-                    StatusClass::Store => None,
-                    StatusClass::Release | StatusClass::Unknown => Some(Self::Unknown),
-                }
-            }
-        }
-    }
-
-    /// Returns `Doubtful` if the response may be a refusal, and otherwise `Presumed`. `status` is
-    /// `None` if there was no response.
-    fn acceptance(self, status: Option<StatusCode>, check: OutcomeCheck) -> Acceptance {
-        let Some(status) = status else {
-            return Acceptance::Presumed;
-        };
-
-        match self {
-            // A redirect or an unread body makes a success doubtful.
-            Self::Succeeded => Acceptance::of(status, check),
-            // `Execution::repeats` already treats these endings as uncertain, so an unread body
-            // adds no doubt. With `Complete` in place of `check`, only a redirect does.
-            Self::Unconfirmed | Self::Unknown => Acceptance::of(status, OutcomeCheck::Complete),
-        }
+    match (first, retry) {
+        (Succeeded | Unknown, Succeeded | Unconfirmed) => true,
+        // The first attempt may have been an error, after which a retry is expected.
+        (Unconfirmed, Succeeded | Unconfirmed) => false,
+        // Nothing shows that the retry has executed.
+        (Succeeded | Unconfirmed | Unknown, Unknown) => false,
     }
 }
 
@@ -201,7 +143,8 @@ impl RecentExecutions {
     }
 
     /// Remembers how the execution under `claim` has ended. Counts and logs it if it is a suspected
-    /// duplicate.
+    /// duplicate. `check` says whether the response was tested against all of the route's
+    /// `outcome` conditions.
     pub(super) fn record(
         &self,
         config: &ConfigSnapshot,
@@ -220,13 +163,38 @@ impl RecentExecutions {
             record_id_prefix: array::from_fn(|index| claim.id.0[index]),
             ended_at: timestamp::now(),
             ending,
-            acceptance: ending.acceptance(response_status(disposition), check),
+            acceptance: ending.acceptance(disposition, check),
         };
 
         let pair_acceptance = self.insert(execution, claim.started_at, claim.retention);
         if let Some(acceptance) = pair_acceptance {
             self.count_and_log(config, route, claim, acceptance);
         }
+    }
+
+    /// Adds `new`. Returns `None` if it forms no pair with an earlier execution, `Doubtful` if all
+    /// of its pairs are doubtful, and otherwise `Presumed`.
+    fn insert(
+        &self,
+        new: Execution,
+        started_at: WallMillis,
+        retention: Duration,
+    ) -> Option<Acceptance> {
+        let index = new.request.0 as usize % BUCKETS;
+        let mut bucket = self.buckets[index].lock();
+
+        // `Doubtful` is less than `Presumed`, so a pair is doubtful if either execution is.
+        let pair_acceptance = bucket
+            .iter()
+            .filter(|old| new.repeats(old, started_at, retention))
+            .map(|old| old.acceptance.min(new.acceptance))
+            .max();
+
+        if bucket.len() == BUCKET_SIZE {
+            bucket.pop_front();
+        }
+        bucket.push_back(new);
+        pair_acceptance
     }
 
     /// Counts and logs the execution under `claim` as a suspected duplicate.
@@ -258,41 +226,6 @@ impl RecentExecutions {
             );
         }
     }
-
-    /// Adds `new`. Returns `None` if it forms no pair with an earlier execution, `Doubtful` if all
-    /// of its pairs are doubtful, and otherwise `Presumed`.
-    fn insert(
-        &self,
-        new: Execution,
-        started_at: WallMillis,
-        retention: Duration,
-    ) -> Option<Acceptance> {
-        let index = new.request.0 as usize % BUCKETS;
-        let mut bucket = self.buckets[index].lock();
-
-        // `Doubtful` is less than `Presumed`, so a pair is doubtful if either execution is.
-        let pair_acceptance = bucket
-            .iter()
-            .filter(|old| new.repeats(old, started_at, retention))
-            .map(|old| old.acceptance.min(new.acceptance))
-            .max();
-
-        if bucket.len() == BUCKET_SIZE {
-            bucket.pop_front();
-        }
-        bucket.push_back(new);
-        pair_acceptance
-    }
-}
-
-fn response_status(disposition: &Disposition) -> Option<StatusCode> {
-    let response = match disposition {
-        Disposition::Complete(response) => Some(response),
-        Disposition::Unknown { response, .. } => response.as_ref(),
-        Disposition::Release => None,
-    };
-
-    response?.status
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@
 //! A *share* is the part of the limit that one kind of use may take. For example, waiting responses
 //! may together hold 3/4 of it. [`shares`] calculates them all.
 
+mod guarded_bytes;
 mod reservation;
 mod responses;
 mod shares;
@@ -23,10 +24,10 @@ use std::sync::{
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-use bytes::Bytes;
 use tokio::{sync::Notify, time::Instant};
 
 pub(crate) use self::{
+    guarded_bytes::with_guard,
     reservation::Reservation,
     responses::UnreadResponse,
     shares::{LARGE_REQUEST_BYTES, Need, SMALL_RESPONSE_BYTES},
@@ -36,24 +37,20 @@ use self::{responses::WaitingResponses, shares::Shares, uploads::WaitingUploads}
 /// The memory for the task and store command of a write that continues in the background.
 const BACKGROUND_WRITE_OVERHEAD: usize = 16 << 10;
 
-/// A limit on the total size of buffered bodies. Clones refer to the same budget.
-#[derive(Clone, Debug)]
-pub struct MemoryBudget {
-    counters: Arc<Counters>,
-}
-
 /// The state of a budget, with sizes in bytes. `Debug` omits the uploads, which contain request
 /// bodies.
 #[derive(Default, derive_more::Debug)]
 #[debug("Counters {{ limit: {limit:?}, used: {used:?}, .. }}")]
 struct Counters {
     limit: AtomicU64,
+    /// The sum of all reservations.
     used: AtomicU64,
-    /// The part of `used` that consists of request bodies over [`LARGE_REQUEST_BYTES`].
+    /// The total length of the request bodies over [`LARGE_REQUEST_BYTES`], which have a share of
+    /// their own. Their reservations count in `used` too.
     large: AtomicU64,
     uploads: WaitingUploads,
     responses: WaitingResponses,
-    /// Notified when a reservation grows under [pressure](MemoryBudget::pressure).
+    /// Notified when a reservation tries to grow while more than half of the limit is in use.
     pressure: Notify,
 }
 
@@ -82,43 +79,18 @@ impl Counters {
         let used = self.used();
         let share = self.shares().waiting_responses(used);
 
-        // `shed_above` compares the share with the sum of the responses' sizes. That sum is too
-        // high if several replays send the same buffer, which `used` counts only once. The
-        // responses cannot really exceed their share unless `used` does too.
+        // The responses' own total is too high if several replays send the same buffer, which
+        // `used` counts only once. They cannot really exceed their share unless `used` does too.
         if used > share {
             self.responses.shed_above(share);
         }
     }
 }
 
-/// An unfinished request body.
-pub(crate) struct PartialUpload {
-    /// The data that has been received.
-    pub(crate) blocks: Vec<Vec<u8>>,
-    /// The reservation for the data and for the request's overhead.
-    pub(crate) reservation: Reservation,
-}
-
-/// The memory that a response holds while it waits for its client, in bytes.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ResponseMemory {
-    /// The memory that has a reservation already, such as a buffered body.
-    pub(crate) reserved: usize,
-    /// The memory that has no reservation yet, such as the connection's buffers.
-    pub(crate) overhead: usize,
-}
-
-/// Keeps a response eligible for shedding, and its overhead reserved, until dropped.
-#[must_use]
-pub(crate) struct WaitingResponse {
-    id: u64,
-    overhead: Reservation,
-}
-
-impl Drop for WaitingResponse {
-    fn drop(&mut self) {
-        self.overhead.counters.responses.remove(self.id);
-    }
+/// A limit on the total size of buffered bodies. Clones refer to the same budget.
+#[derive(Clone, Debug)]
+pub struct MemoryBudget {
+    counters: Arc<Counters>,
 }
 
 impl MemoryBudget {
@@ -150,11 +122,32 @@ impl MemoryBudget {
         self.counters.limit()
     }
 
+    /// Returns an empty reservation.
+    pub fn reserve(&self) -> Reservation {
+        Reservation::empty(Arc::clone(&self.counters))
+    }
+
+    /// Returns how many bytes to reserve for one transfer's `overhead`. The result is at most 1/32
+    /// of the limit, so that overhead alone does not exhaust a very small budget.
+    pub(crate) fn cap_overhead(&self, overhead: usize) -> usize {
+        let max_overhead = self.counters.shares().one_overhead();
+        overhead.min(usize::try_from(max_overhead).unwrap_or(usize::MAX))
+    }
+
+    /// Reserves the overhead of a store write that continues in the background, plus the
+    /// `unreserved_bytes` of its response. The write cannot be refused, so this may exceed the
+    /// limit.
+    pub(crate) fn reserve_for_background_write(&self, unreserved_bytes: usize) -> Reservation {
+        let mut reservation = self.reserve();
+        let overhead = self.cap_overhead(BACKGROUND_WRITE_OVERHEAD);
+        reservation.grow_beyond_limit(unreserved_bytes + overhead);
+        reservation
+    }
+
     /// Completes once more than half of the budget is in use, which is called *pressure*.
     ///
-    /// A request that waits for another one with the same key keeps its body in memory. It awaits
-    /// this future too, and then gives up and frees that body. That happens only when its task next
-    /// runs, so the signal comes while half of the budget is still free.
+    /// A request that waits for another one with the same key awaits this too. It then gives up,
+    /// which frees its body. That happens only when its task next runs, so the signal comes early.
     pub(crate) async fn pressure(&self) {
         loop {
             // This is created before the check, so that a notification just after the check is not
@@ -166,7 +159,18 @@ impl MemoryBudget {
             notified.await;
         }
     }
+}
 
+/// An unfinished request body.
+pub(crate) struct PartialUpload {
+    /// The data that has been received.
+    pub(crate) blocks: Vec<Vec<u8>>,
+    /// The reservation for the data and for the request's overhead.
+    pub(crate) reservation: Reservation,
+}
+
+/// Uploads that wait for their clients.
+impl MemoryBudget {
     /// Awaits `input`, the client's next data, for an `upload` that has received `body_length`
     /// bytes. Meanwhile the budget owns the upload, so that any thread can shed it and free its
     /// data at once. The upload with the oldest `last_progress` is shed first.
@@ -204,7 +208,33 @@ impl MemoryBudget {
     pub(crate) fn shed_stalled_uploads(&self) {
         self.counters.uploads.shed_stalled();
     }
+}
 
+/// The memory that a response holds while it waits for its client, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ResponseMemory {
+    /// The memory that has a reservation already, such as a buffered body.
+    pub(crate) reserved: usize,
+    /// The memory that has no reservation yet, such as the connection's buffers.
+    pub(crate) overhead: usize,
+}
+
+/// Keeps a response eligible for shedding, and its overhead reserved, until dropped.
+#[must_use]
+pub(crate) struct WaitingResponse {
+    /// Identifies the response among the waiting ones.
+    id: u64,
+    overhead: Reservation,
+}
+
+impl Drop for WaitingResponse {
+    fn drop(&mut self) {
+        self.overhead.counters.responses.remove(self.id);
+    }
+}
+
+/// Responses that wait for their clients.
+impl MemoryBudget {
     /// Registers a response that waits for its client, and reserves its overhead. Sheds responses,
     /// possibly including this one, if together they hold more than their share.
     pub(crate) fn add_waiting_response(
@@ -226,48 +256,6 @@ impl MemoryBudget {
         self.counters.shed_excess_responses();
 
         WaitingResponse { id, overhead }
-    }
-
-    /// Reserves the overhead of a store write that continues in the background, plus the
-    /// `unreserved_bytes` of its response. The write cannot be refused, so this may exceed the
-    /// limit.
-    pub(crate) fn reserve_for_background_write(&self, unreserved_bytes: usize) -> Reservation {
-        let mut reservation = self.reserve();
-        let overhead = self.cap_overhead(BACKGROUND_WRITE_OVERHEAD);
-        reservation.grow_beyond_limit(unreserved_bytes + overhead);
-        reservation
-    }
-
-    /// Returns how many bytes to reserve for one transfer's `overhead`. The result is at most 1/32
-    /// of the limit, so that overhead alone does not exhaust a very small budget.
-    pub(crate) fn cap_overhead(&self, overhead: usize) -> usize {
-        let max_overhead = self.counters.shares().one_overhead();
-        overhead.min(usize::try_from(max_overhead).unwrap_or(usize::MAX))
-    }
-
-    /// Returns an empty reservation.
-    pub fn reserve(&self) -> Reservation {
-        Reservation::empty(Arc::clone(&self.counters))
-    }
-}
-
-/// Returns `bytes` with a `guard` attached, such as their [`Reservation`]. The guard is dropped
-/// with the last clone or slice of the result.
-pub(crate) fn with_guard(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
-    Bytes::from_owner(GuardedBytes {
-        bytes,
-        _guard: guard,
-    })
-}
-
-struct GuardedBytes<G> {
-    bytes: Bytes,
-    _guard: G,
-}
-
-impl<G> AsRef<[u8]> for GuardedBytes<G> {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
     }
 }
 

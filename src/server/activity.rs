@@ -34,12 +34,26 @@ const STALL_TIMEOUT_FACTOR: u32 = 4;
 /// are freed. Resuming takes microseconds.
 const PARK_AFTER: Duration = Duration::from_secs(1);
 
-/// What a connection is doing. Other modules also use it to decide how to close the connection.
-#[derive(Debug)]
-pub(super) struct Activity {
-    state: Mutex<State>,
-    header_timeout: Duration,
-    idle_timeout: Duration,
+/// How much of the latest request head has arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Head {
+    /// The connection has not carried a request.
+    None,
+    /// The head is incomplete, or hyper has rejected it.
+    Partial,
+    /// hyper has parsed the head and passed the request on.
+    Complete,
+}
+
+/// How much of the latest request body has been read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Upload {
+    /// There is no body, or it was read to its end.
+    Done,
+    /// The body still has a reader, which may outlive the response.
+    Receiving,
+    /// The reader was dropped before the end of the body.
+    Abandoned,
 }
 
 /// The fields are in three groups: the whole connection, its input, and its output.
@@ -72,32 +86,18 @@ struct State {
     is_close_delimited: bool,
 }
 
-/// How much of the latest request head has arrived.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Head {
-    /// The connection has not carried a request.
-    None,
-    /// The head is incomplete, or hyper has rejected it.
-    Partial,
-    /// hyper has parsed the head and passed the request on.
-    Complete,
-}
-
-/// How much of the latest request body has been read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Upload {
-    /// There is no body, or it was read to its end.
-    Done,
-    /// The body still has a reader, which may outlive the response.
-    Receiving,
-    /// The reader was dropped before the end of the body.
-    Abandoned,
-}
-
 impl State {
     fn has_partial_request(&self) -> bool {
         self.upload != Upload::Done || self.head == Head::Partial
     }
+}
+
+/// What a connection is doing, and its timeouts.
+#[derive(Debug)]
+pub(super) struct Activity {
+    state: Mutex<State>,
+    header_timeout: Duration,
+    idle_timeout: Duration,
 }
 
 impl Activity {
@@ -126,132 +126,13 @@ impl Activity {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }
+}
 
-    /// Returns the time within which a new connection must start a request.
-    pub(super) fn shortest_timeout(&self) -> Duration {
-        self.header_timeout.min(self.idle_timeout)
-    }
-
-    /// Returns how long a client may go without reading any of its response.
-    pub(super) fn stall_timeout(&self) -> Duration {
-        self.idle_timeout.saturating_mul(STALL_TIMEOUT_FACTOR)
-    }
-
-    /// Returns when the connection times out in its current state, or `None` while
-    /// [`Self::is_serving`] is true.
-    ///
-    /// A slow download has no deadline. A fully stalled one does, because it would hold the
-    /// response's memory forever.
-    pub(super) fn deadline(&self) -> Option<Instant> {
-        let state = self.state();
-        if state.is_blocked {
-            return Some(state.blocked_since + self.stall_timeout());
-        }
-        if state.active_requests > 0 {
-            return None;
-        }
-
-        let timeout = match state.head {
-            Head::None => self.shortest_timeout(),
-            Head::Partial => self.header_timeout,
-            Head::Complete => self.idle_timeout,
-        };
-        Some(state.last_progress + timeout)
-    }
-
-    /// Returns whether a request is active and not blocked on the client, in which case no
-    /// connection timeout applies.
-    pub(super) fn is_serving(&self) -> bool {
-        let state = self.state();
-        state.active_requests > 0 && !state.is_blocked
-    }
-
-    /// Returns when to free the buffers of an idle HTTP/1.1 keep-alive connection, or `None` for
-    /// any other connection.
-    pub(super) fn park_deadline(&self) -> Option<Instant> {
-        let state = self.state();
-        let is_between_requests = state.head == Head::Complete
-            && state.active_requests == 0
-            && !state.has_partial_request();
-        // hyper sometimes yields to other tasks while unread input remains, so only a pending read
-        // shows that there is none.
-        let has_no_io = state.is_read_pending && !state.is_blocked;
-        let can_be_resumed = !state.is_h2 && !state.has_http_ended;
-
-        if is_between_requests && has_no_io && can_be_resumed {
-            Some(state.last_progress + PARK_AFTER)
-        } else {
-            None
-        }
-    }
-
+/// The events of the connection.
+impl Activity {
     /// Marks the connection as HTTP/2. The caller must do this before the first read.
     pub(super) fn set_h2(&self) {
         self.state().is_h2 = true;
-    }
-
-    /// Records a complete request head. The request is active until the returned guard is dropped.
-    pub(super) fn begin_request(self: &Arc<Self>) -> ActiveRequest {
-        let mut state = self.state();
-        state.active_requests += 1;
-        state.head = Head::Complete;
-        state.upload = Upload::Done;
-        ActiveRequest(Arc::clone(self))
-    }
-
-    /// Returns whether the client has closed its write side or the connection was upgraded to
-    /// another protocol.
-    pub(super) fn has_http_ended(&self) -> bool {
-        self.state().has_http_ended
-    }
-
-    /// Returns whether closing the connection marks the end of the response.
-    pub(super) fn is_close_delimited(&self) -> bool {
-        self.state().is_close_delimited
-    }
-
-    /// Returns whether a request was only partly read: its body is unfinished, or its head is
-    /// incomplete or was rejected.
-    pub(super) fn has_partial_request(&self) -> bool {
-        self.state().has_partial_request()
-    }
-
-    /// Returns whether a write is waiting for the client to read.
-    pub(super) fn is_blocked(&self) -> bool {
-        self.state().is_blocked
-    }
-
-    /// Returns the current time while a write is blocked, and otherwise [`Self::blocked_since`].
-    ///
-    /// A blocked write delays all HTTP/2 streams of the connection. A stream is therefore reset as
-    /// stalled only if its timeout has also passed since this time.
-    pub(super) fn last_blocked(&self) -> Instant {
-        let state = self.state();
-        if state.is_blocked {
-            Instant::now()
-        } else {
-            state.blocked_since
-        }
-    }
-
-    /// Returns when the latest blocked write started waiting. If it is still blocked, the socket
-    /// has accepted no data since then.
-    pub(super) fn blocked_since(&self) -> Instant {
-        self.state().blocked_since
-    }
-
-    /// Records whether a write or flush had to wait for the client.
-    pub(super) fn record_write<T>(&self, written: &Poll<T>) {
-        let mut state = self.state();
-        let was_blocked = state.is_blocked;
-        let is_blocked = written.is_pending();
-
-        if was_blocked && !is_blocked {
-            state.last_progress = Instant::now();
-        } else if !was_blocked && is_blocked {
-            state.blocked_since = Instant::now();
-        }
-        state.is_blocked = is_blocked;
     }
 
     /// Records received bytes, which are progress if they belong to a request body or start a head.
@@ -281,13 +162,27 @@ impl Activity {
         self.state().has_http_ended = true;
     }
 
-    /// Sleeps until [`Self::deadline`]. The deadline is read only once, so this suits only a parked
-    /// connection, on which nothing happens that could move it.
-    pub(super) async fn timed_out(&self) {
-        match self.deadline() {
-            Some(deadline) => tokio::time::sleep_until(deadline).await,
-            None => std::future::pending().await,
+    /// Records whether a write or flush had to wait for the client.
+    pub(super) fn record_write<T>(&self, written: &Poll<T>) {
+        let mut state = self.state();
+        let was_blocked = state.is_blocked;
+        let is_blocked = written.is_pending();
+
+        if was_blocked && !is_blocked {
+            state.last_progress = Instant::now();
+        } else if !was_blocked && is_blocked {
+            state.blocked_since = Instant::now();
         }
+        state.is_blocked = is_blocked;
+    }
+
+    /// Records a complete request head. The request is active until the returned guard is dropped.
+    pub(super) fn begin_request(self: &Arc<Self>) -> ActiveRequest {
+        let mut state = self.state();
+        state.active_requests += 1;
+        state.head = Head::Complete;
+        state.upload = Upload::Done;
+        ActiveRequest(Arc::clone(self))
     }
 }
 
@@ -349,6 +244,120 @@ impl UploadGuard {
 impl Drop for UploadGuard {
     fn drop(&mut self) {
         self.activity.state().upload = self.state_on_drop;
+    }
+}
+
+/// The deadlines that follow from the events.
+impl Activity {
+    /// Returns the time within which a new connection must start a request.
+    pub(super) fn shortest_timeout(&self) -> Duration {
+        self.header_timeout.min(self.idle_timeout)
+    }
+
+    /// Returns how long a client may go without reading any of its response.
+    pub(super) fn stall_timeout(&self) -> Duration {
+        self.idle_timeout.saturating_mul(STALL_TIMEOUT_FACTOR)
+    }
+
+    /// Returns whether a request is active and not blocked on the client, in which case no
+    /// connection timeout applies.
+    pub(super) fn is_serving(&self) -> bool {
+        let state = self.state();
+        state.active_requests > 0 && !state.is_blocked
+    }
+
+    /// Returns when the connection times out in its current state, or `None` while
+    /// [`Self::is_serving`] is true.
+    ///
+    /// A slow download has no deadline. A fully stalled one does, because it would hold the
+    /// response's memory forever.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        let state = self.state();
+        if state.is_blocked {
+            return Some(state.blocked_since + self.stall_timeout());
+        }
+        if state.active_requests > 0 {
+            return None;
+        }
+
+        let timeout = match state.head {
+            Head::None => self.shortest_timeout(),
+            Head::Partial => self.header_timeout,
+            Head::Complete => self.idle_timeout,
+        };
+        Some(state.last_progress + timeout)
+    }
+
+    /// Sleeps until [`Self::deadline`]. The deadline is read only once, so this suits only a parked
+    /// connection, on which nothing happens that could move it.
+    pub(super) async fn timed_out(&self) {
+        match self.deadline() {
+            Some(deadline) => tokio::time::sleep_until(deadline).await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Returns when to free the buffers of an idle HTTP/1.1 keep-alive connection, or `None` for
+    /// any other connection.
+    pub(super) fn park_deadline(&self) -> Option<Instant> {
+        let state = self.state();
+        let is_between_requests = state.head == Head::Complete
+            && state.active_requests == 0
+            && !state.has_partial_request();
+        // hyper sometimes yields to other tasks while unread input remains, so only a pending read
+        // shows that there is none.
+        let has_no_io = state.is_read_pending && !state.is_blocked;
+        let can_be_resumed = !state.is_h2 && !state.has_http_ended;
+
+        if is_between_requests && has_no_io && can_be_resumed {
+            Some(state.last_progress + PARK_AFTER)
+        } else {
+            None
+        }
+    }
+}
+
+/// The state, for modules that decide when and how to close a connection or stream.
+impl Activity {
+    /// Returns whether the client has closed its write side or the connection was upgraded to
+    /// another protocol.
+    pub(super) fn has_http_ended(&self) -> bool {
+        self.state().has_http_ended
+    }
+
+    /// Returns whether closing the connection marks the end of the response.
+    pub(super) fn is_close_delimited(&self) -> bool {
+        self.state().is_close_delimited
+    }
+
+    /// Returns whether a request was only partly read: its body is unfinished, or its head is
+    /// incomplete or was rejected.
+    pub(super) fn has_partial_request(&self) -> bool {
+        self.state().has_partial_request()
+    }
+
+    /// Returns whether a write is waiting for the client to read.
+    pub(super) fn is_blocked(&self) -> bool {
+        self.state().is_blocked
+    }
+
+    /// Returns when the latest blocked write started waiting. If it is still blocked, the socket
+    /// has accepted no data since then.
+    pub(super) fn blocked_since(&self) -> Instant {
+        self.state().blocked_since
+    }
+
+    /// Returns the current time while a write is blocked, and otherwise [`Self::blocked_since`].
+    ///
+    /// A blocked write delays all HTTP/2 streams of the connection. A stream is therefore reset as
+    /// stalled only if its timeout has also passed since this time.
+    pub(super) fn last_blocked(&self) -> Instant {
+        let state = self.state();
+        if state.is_blocked {
+            Instant::now()
+        } else {
+            state.blocked_since
+        }
     }
 }
 

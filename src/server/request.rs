@@ -40,6 +40,14 @@ use crate::{
     runtime::shutdown::{Phase, Shutdown},
 };
 
+/// Keeps a request active for the access log, connection timeouts and shutdown until its response
+/// has been sent.
+struct RequestGuard {
+    access: AccessLog,
+    active: ActiveRequest,
+    _running: TaskTrackerToken,
+}
+
 /// Handles one request. Every error becomes a response. The future is boxed so that idle
 /// connections do not reserve space for it.
 pub(super) fn handle(
@@ -189,14 +197,6 @@ fn is_close_delimited(version: Version, response: &Response<Body>) -> bool {
     version == Version::HTTP_10
         && response.body().size_hint().exact().is_none()
         && !response.headers().contains_key(header::CONTENT_LENGTH)
-}
-
-/// Keeps a request active for the access log, connection timeouts and shutdown until its response
-/// has been sent.
-struct RequestGuard {
-    access: AccessLog,
-    active: ActiveRequest,
-    _running: TaskTrackerToken,
 }
 
 /// A response body that owns the [`RequestGuard`].

@@ -1,7 +1,7 @@
 //! The TCP or Unix socket of a client connection.
 //!
-//! One [`Socket`] has two users. hyper reads and writes it through [`Transport`]. Requests only
-//! peek at it, in the module `client`, to notice a disconnect while hyper is not reading.
+//! One [`Socket`] has two users. hyper reads and writes it through [`SocketIo`]. Requests only peek
+//! at it, to notice a disconnect while hyper is not reading.
 
 use std::{
     io,
@@ -39,6 +39,12 @@ macro_rules! with_stream {
     };
 }
 
+/// Copies available input to `buffer` without consuming it or waiting, and returns its length.
+fn try_peek(socket: impl std::os::fd::AsFd, buffer: &mut [u8]) -> io::Result<usize> {
+    let (_, length) = rustix::net::recv(socket, buffer, RecvFlags::PEEK | RecvFlags::DONTWAIT)?;
+    Ok(length)
+}
+
 impl Socket {
     /// Registers the socket with the calling thread's runtime.
     pub(super) fn move_to_current_runtime(self) -> io::Result<Self> {
@@ -71,8 +77,8 @@ impl Socket {
     /// Waits for input and copies it to `buffer` without consuming it.
     pub(super) async fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
         with_stream!(self, |stream| {
-            let try_peek = || peek(stream, buffer);
-            stream.async_io(Interest::READABLE, try_peek).await
+            let attempt = || try_peek(stream, buffer);
+            stream.async_io(Interest::READABLE, attempt).await
         })
     }
 
@@ -87,7 +93,7 @@ impl Socket {
     pub(super) fn has_unread_input(&self) -> bool {
         let mut buffer = [0_u8; 1];
         let peeked = with_stream!(self, |stream| {
-            stream.try_io(Interest::READABLE, || peek(stream, &mut buffer))
+            stream.try_io(Interest::READABLE, || try_peek(stream, &mut buffer))
         });
         peeked.is_ok()
     }
@@ -108,16 +114,17 @@ impl Socket {
     }
 
     /// Reads available input into `buf`. Fails with `WouldBlock` if there is none.
+    ///
+    /// A *short* read, which returns data but does not fill `buf`, has emptied the socket. It
+    /// clears tokio's "readable" flag, which saves a further system call that would find nothing.
     fn try_read(&self, buf: &mut ReadBuf<'_>) -> io::Result<()> {
         let capacity = buf.remaining();
         let mut is_short_read = false;
+
+        // `try_io` clears the flag if its closure returns `WouldBlock`.
         let result = with_stream!(self, |stream| {
             stream.try_io(Interest::READABLE, || {
                 let length = stream.try_read_buf(buf)?;
-
-                // A read that does not fill `buf` has emptied the socket. tokio does not know that,
-                // and would learn it only from another system call that finds nothing. Returning
-                // `WouldBlock` tells it now. The data is already in `buf`.
                 is_short_read = 0 < length && length < capacity;
                 if is_short_read {
                     return Err(io::ErrorKind::WouldBlock.into());
@@ -126,15 +133,12 @@ impl Socket {
             })
         });
 
-        // After a short read, the error was meant only for tokio.
-        if is_short_read { Ok(()) } else { result }
+        if is_short_read {
+            // The data is in `buf`, and the error served only to clear the flag.
+            return Ok(());
+        }
+        result
     }
-}
-
-/// Copies available input to `buffer` without consuming it or waiting, and returns its length.
-fn peek(socket: impl std::os::fd::AsFd, buffer: &mut [u8]) -> io::Result<usize> {
-    let (_, length) = rustix::net::recv(socket, buffer, RecvFlags::PEEK | RecvFlags::DONTWAIT)?;
-    Ok(length)
 }
 
 /// Implements async I/O on a shared [`Socket`]. Only the connection task reads and writes; requests

@@ -1,12 +1,12 @@
 //! Resets HTTP/2 streams whose client has stopped reading the response.
 //!
 //! A client that keeps its flow-control window closed would otherwise hold the response's memory
-//! for the life of the connection. hyper polls a body only when the previous chunk can be sent, so
-//! the time between polls measures the stall. A stall of the whole socket is handled in `timeouts`.
+//! for the life of the connection.
 //!
-//! [`StreamExecutor`] runs each stream's task under the timeout, and [`track_progress`] wraps the
-//! response body to time its polls. They share a task-local [`StreamProgress`]. The wrapper also
-//! drops trailers that the client did not ask for, because hyper does that only on HTTP/1.
+//! hyper takes a piece of the body, called a *chunk*, and asks for the next one only when that
+//! chunk can be sent. The time in between is the *stall*. [`track_progress`] wraps the body to
+//! record both events in a [`StreamProgress`], and [`StreamExecutor`] ends the stream's task if a
+//! stall lasts too long.
 
 use std::{
     future::poll_fn,
@@ -31,19 +31,6 @@ use tokio::{
 use super::activity::Activity;
 use crate::{BoxError, proxy::body::Body, runtime::atomic_instant::AtomicInstant};
 
-/// The largest *chunk*. Each data frame of a body is passed to hyper in chunks, so that a slow
-/// reader still shows regular progress. This is HTTP/2's default maximum frame size.
-const CHUNK_BYTES: usize = 16 << 10;
-
-/// A body frame of at most this size is passed on whole, because it nearly always fits the
-/// flow-control window. [`next_chunk_length`] explains why a larger one is always split.
-const MAX_UNSPLIT_BYTES: usize = 1 << 10;
-
-tokio::task_local! {
-    /// The progress of the stream that the current task serves.
-    static PROGRESS: Arc<StreamProgress>;
-}
-
 /// Tracks how long a stream has been waiting for the client to accept a chunk.
 ///
 /// The `backlog` module also uses it, to choose and reset a stream when the memory budget must free
@@ -55,6 +42,11 @@ pub(super) struct StreamProgress {
     last_chunk: AtomicInstant,
     /// The stream's task. It is set as soon as the task has been spawned.
     task: OnceLock<AbortHandle>,
+}
+
+tokio::task_local! {
+    /// The progress of the stream that the current task serves.
+    static PROGRESS: Arc<StreamProgress>;
 }
 
 impl StreamProgress {
@@ -91,12 +83,12 @@ impl StreamProgress {
         self.is_waiting.store(true, Relaxed);
     }
 
-    /// Returns when the current wait reaches `timeout`, or `None` if the stream is not waiting.
-    fn deadline(&self, timeout: Duration) -> Option<Instant> {
+    /// Returns when the current stall began, or `None` if no chunk is waiting for the client.
+    fn stalled_since(&self) -> Option<Instant> {
         if !self.is_waiting.load(Relaxed) {
             return None;
         }
-        Some(self.last_chunk() + timeout)
+        Some(self.last_chunk())
     }
 }
 
@@ -141,16 +133,11 @@ impl StreamExecutor {
 
             loop {
                 // The body updates `progress` during the poll above.
-                let Some(mut deadline) = progress.deadline(self.timeout) else {
-                    // No chunk is waiting for the client.
+                let Some(stalled_since) = progress.stalled_since() else {
                     return Poll::Pending;
                 };
-                if deadline <= Instant::now() {
-                    // The client may be reading other streams while this one is queued behind them
-                    // on a full socket. The stream is therefore reset only once a whole timeout has
-                    // also passed since the socket was last blocked.
-                    deadline = self.activity.last_blocked() + self.timeout;
-                }
+
+                let deadline = self.deadline(stalled_since);
                 if deadline <= Instant::now() {
                     tracing::debug!(
                         "reset an HTTP/2 stream because the client stopped reading the response"
@@ -169,6 +156,18 @@ impl StreamExecutor {
             }
         })
     }
+
+    /// Returns the earliest time at which a stream that is stalled since `stalled_since` is reset.
+    fn deadline(&self, stalled_since: Instant) -> Instant {
+        let stream_deadline = stalled_since + self.timeout;
+        if Instant::now() < stream_deadline {
+            return stream_deadline;
+        }
+
+        // The client may be reading other streams while this one is queued behind them on a full
+        // socket. A whole timeout must therefore also pass after the socket was last blocked.
+        self.activity.last_blocked() + self.timeout
+    }
 }
 
 /// What [`track_progress`] does with the trailers of an HTTP/2 response.
@@ -178,8 +177,8 @@ pub(super) enum Trailers {
     Drop,
 }
 
-/// Wraps an HTTP/2 response body to report progress, and to drop trailers that the client does not
-/// want. Returns an HTTP/1 body unchanged, since hyper filters those trailers itself.
+/// Wraps an HTTP/2 response body to record its progress. The wrapper also applies `trailers`,
+/// because hyper drops unwanted trailers only on HTTP/1. Returns an HTTP/1 body unchanged.
 pub(super) fn track_progress(body: Body, trailers: Trailers) -> Body {
     let Some(progress) = StreamProgress::current() else {
         return body;
@@ -192,6 +191,28 @@ pub(super) fn track_progress(body: Body, trailers: Trailers) -> Body {
         trailers,
     };
     tracked.boxed_unsync()
+}
+
+/// The largest chunk. Splitting a frame lets a slow client show regular progress. This is HTTP/2's
+/// default maximum frame size.
+const CHUNK_BYTES: usize = 16 << 10;
+
+/// A frame of at most this size is one chunk, because it nearly always fits the flow-control
+/// window.
+const MAX_UNSPLIT_BYTES: usize = 1 << 10;
+
+/// Returns the length of the next chunk of a frame that has `remaining` bytes left.
+fn next_chunk_length(remaining: usize, is_new_frame: bool) -> usize {
+    let is_small_frame = is_new_frame && remaining <= MAX_UNSPLIT_BYTES;
+    if is_small_frame || remaining == 1 {
+        return remaining;
+    }
+
+    // The last byte is left for a chunk of its own. hyper queues a chunk as soon as part of it fits
+    // the flow-control window, and after the last chunk the stream's task ends, with its timeout. A
+    // large last chunk could thus wait in memory without any timeout. A single byte is queued only
+    // when it fits, and by then everything before it has fitted too.
+    (remaining - 1).min(CHUNK_BYTES)
 }
 
 /// A response body that passes its frames to hyper in chunks, and records when hyper takes each.
@@ -227,13 +248,7 @@ impl http_body::Body for ProgressBody {
             }
         }
 
-        let is_small_frame = is_new_frame && self.rest.len() <= MAX_UNSPLIT_BYTES;
-        let length = if is_small_frame {
-            self.rest.len()
-        } else {
-            next_chunk_length(self.rest.len())
-        };
-
+        let length = next_chunk_length(self.rest.len(), is_new_frame);
         let chunk = self.rest.split_to(length);
         self.progress.record_chunk_taken();
         Poll::Ready(Some(Ok(Frame::data(chunk))))
@@ -245,21 +260,6 @@ impl http_body::Body for ProgressBody {
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint() + SizeHint::with_exact(self.rest.len() as u64)
-    }
-}
-
-/// Returns the length of the next chunk of a body frame over [`MAX_UNSPLIT_BYTES`], of which
-/// `remaining` bytes are left. `remaining` must not be zero.
-///
-/// The last byte is a chunk of its own. hyper accepts a chunk as soon as part of it fits the
-/// flow-control window, and after the last chunk the stream's task ends, with its stall timeout. A
-/// large last chunk could thus wait in memory without any timeout. A single byte is accepted only
-/// when it fits, and by then everything before it has fitted too.
-fn next_chunk_length(remaining: usize) -> usize {
-    if remaining == 1 {
-        1
-    } else {
-        (remaining - 1).min(CHUNK_BYTES)
     }
 }
 

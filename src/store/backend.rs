@@ -4,14 +4,7 @@
 //! it chooses the predicate, encodes, encrypts, charges the memory budget, retries, records metrics
 //! and suspends claims. `tests/shared/conformance` checks the contract.
 //!
-//! - A *row* is an encoded record, with the response at its end. It is *large* above [`HEAD_LEN`]
-//!   bytes.
-//! - A row's *head* is its first bytes, which a backend returns unless it is asked for more. The
-//!   head has everything except the end of a long response. It is not the *header*, which is only
-//!   the fixed-size part that a predicate reads.
-//! - A *tombstone* is the token of a claim that was ended by a takeover or an operator. If the row
-//!   is absent, it tells the claim's holder that the store has not simply lost the row.
-//! - The *index* lists the *unresolved* rows, which are those in the claimed or unknown state.
+//! The types of its arguments and results come first, and the trait follows them.
 
 pub(crate) mod embedded;
 #[cfg(any(test, feature = "failpoints"))]
@@ -42,8 +35,156 @@ use super::{
     error::StoreError,
 };
 
-/// The most bytes of a row that a backend returns, except for [`Part::Full`].
+/// The maximum length of a row's *head*: its first bytes, which a backend returns unless it is
+/// asked for more. A longer row is *large*.
 pub(crate) const HEAD_LEN: usize = 16 << 10;
+
+/// An encoded record as a backend holds it, or its head. The response is at the end of a row, and a
+/// head has everything before the response.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Row {
+    /// The whole row, or its head. A backend may cut a head off anywhere from
+    /// [`codec::SUMMARY_LEN`] to [`HEAD_LEN`] bytes, but always at the same place for the same row.
+    pub bytes: Bytes,
+    /// The length of the whole row in bytes.
+    pub length: usize,
+    /// The time since the last write, or why the backend cannot tell.
+    pub idle: Result<Duration, DecodeError>,
+}
+
+impl Row {
+    /// Returns whether `bytes` holds the whole row.
+    pub fn is_whole(&self) -> bool {
+        self.bytes.len() == self.length
+    }
+}
+
+/// How much of a row to read.
+#[derive(Clone, Copy, Debug)]
+pub enum Part<'a> {
+    /// The head, which for a small row is all of it.
+    Head,
+    /// The whole row, given its head from an earlier call. If the row has been replaced since, any
+    /// part of the new one may be returned, so the caller must check the result.
+    Full(&'a Row),
+}
+
+/// The result of [`Backend::write`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Written {
+    /// The change was applied, and there was no row before.
+    Created,
+    /// The change was applied to an existing row.
+    Changed,
+    /// Nothing was changed. Holds the head of the current row.
+    Conflict(Option<Row>),
+}
+
+/// The precondition of [`Backend::write`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum When<'a> {
+    /// The predicate holds for the row, or for its absence.
+    ///
+    /// A predicate reads only the [fixed-size fields](codec::decode_header) that start a row, and
+    /// does not hold if they are invalid. A backend may still accept the write if it can tell that
+    /// such a row has the predicate's token.
+    Matches(&'a Predicate),
+    /// The row exists, and [`Part::Head`] would return these bytes. Used only to delete an
+    /// unreadable row.
+    HasHead(&'a [u8]),
+}
+
+impl When<'_> {
+    /// Returns the result that a write to the row `current` would have, for a backend that
+    /// evaluates the precondition in this process. The backend must keep `current` from changing
+    /// until it has written.
+    ///
+    /// A *tombstone* is the token of a claim that was ended by a takeover or an operator. If the
+    /// row is absent, it shows that the store has not simply lost the row.
+    fn evaluate(self, id: &RecordId, current: Option<Row>, tombstones: &Tombstones) -> Written {
+        if !self.holds(id, current.as_ref(), tombstones) {
+            return Written::Conflict(current);
+        }
+
+        match current {
+            Some(_) => Written::Changed,
+            None => Written::Created,
+        }
+    }
+
+    fn holds(self, id: &RecordId, current: Option<&Row>, tombstones: &Tombstones) -> bool {
+        match (self, current) {
+            (Self::Matches(predicate), None) => {
+                predicate.matches_absent(|token| tombstones.contains(id, token))
+            }
+            (Self::Matches(predicate), Some(row)) => {
+                // An unreadable row matches nothing.
+                let Ok(header) = codec::decode_header(id, &row.bytes) else {
+                    return false;
+                };
+                let Ok(idle) = row.idle else {
+                    return false;
+                };
+                predicate.matches_record(&header, idle)
+            }
+            (Self::HasHead(_), None) => false,
+            (Self::HasHead(head), Some(row)) => row.bytes == head,
+        }
+    }
+
+    /// Returns the token that an existing row must have.
+    pub fn token(self) -> Option<ClaimToken> {
+        match self {
+            Self::Matches(predicate) => predicate.token,
+            Self::HasHead(_) => None,
+        }
+    }
+}
+
+/// The effect of [`Backend::write`].
+#[derive(Clone, Debug)]
+pub struct Change<'a> {
+    /// The purpose of the write. Depending on it, the backend has three duties:
+    ///
+    /// - [`WriteKind::starts_execution`]: if the backend finds after writing that it has lost rows,
+    ///   it returns [`StoreError::UnsafeClaim`], because the key may have been used before.
+    /// - [`WriteKind::needs_replication`]: the backend returns only once its replicas have the
+    ///   write. That includes a conflict with a row that has the new row's token: an earlier
+    ///   attempt wrote that row, so the conflict counts as a success.
+    /// - [`WriteKind::leaves_tombstone`]: the backend stores a tombstone for [`When::token`],
+    ///   atomically with the write.
+    pub kind: WriteKind,
+    /// The row to store, which restarts its lease and retention. `None` deletes the row.
+    pub row: Option<NewRow<'a>>,
+}
+
+/// A row to store.
+#[derive(Clone, Debug)]
+pub struct NewRow<'a> {
+    /// The record, from which a backend can fill columns such as the state and the expiry. It is
+    /// not encrypted, so its response and request details must not be stored.
+    pub record: &'a Record,
+    /// The encoded record. A backend that keeps these bytes after the write must copy them: `Store`
+    /// limits the large writes in progress, and counts one until all clones of its bytes are
+    /// dropped.
+    pub bytes: Bytes,
+}
+
+/// Which rows to scan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Selection {
+    /// Every row.
+    All,
+    /// The *unresolved* rows, which are claimed or unknown, in ID order. The cursor is a
+    /// [`Cursor::After`].
+    ///
+    /// The backend keeps an *index* of these rows, so that the work does not depend on the number
+    /// of completed ones. The index may miss rows, because no decision about a request reads it.
+    Unresolved,
+}
+
+/// The result of [`Backend::scan`].
+pub type RowPage = Page<(RecordId, Row)>;
 
 /// Linearizable storage of rows with expiry, timed by the backend's own clock. A row is absent from
 /// the moment that its retention ends.
@@ -120,143 +261,3 @@ pub trait Backend: Send + Sync + 'static {
         Ok(IndexProgress::Idle)
     }
 }
-
-/// The precondition of [`Backend::write`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum When<'a> {
-    /// The predicate holds for the row, or for its absence.
-    ///
-    /// It does not hold for a row with an invalid [header](codec::decode_header). As an exception,
-    /// a backend may accept the write if it can tell that the row has the predicate's token.
-    Matches(&'a Predicate),
-    /// The row exists, and [`Part::Head`] would return these bytes. Used only to delete an
-    /// unreadable row.
-    HasHead(&'a [u8]),
-}
-
-impl When<'_> {
-    /// Returns the result that a write to the row `current` would have, for a backend that
-    /// evaluates the precondition in this process. The backend must keep `current` from changing
-    /// until it has written.
-    fn evaluate(self, id: &RecordId, current: Option<Row>, tombstones: &Tombstones) -> Written {
-        if !self.holds(id, current.as_ref(), tombstones) {
-            return Written::Conflict(current);
-        }
-
-        match current {
-            Some(_) => Written::Changed,
-            None => Written::Created,
-        }
-    }
-
-    fn holds(self, id: &RecordId, current: Option<&Row>, tombstones: &Tombstones) -> bool {
-        match (self, current) {
-            (Self::Matches(predicate), None) => {
-                predicate.matches_absent(|token| tombstones.contains(id, token))
-            }
-            (Self::Matches(predicate), Some(row)) => {
-                // An unreadable row matches nothing.
-                let Ok(header) = codec::decode_header(id, &row.bytes) else {
-                    return false;
-                };
-                let Ok(idle) = row.idle else {
-                    return false;
-                };
-                predicate.matches_record(&header, idle)
-            }
-            (Self::HasHead(_), None) => false,
-            (Self::HasHead(head), Some(row)) => row.bytes == head,
-        }
-    }
-
-    /// Returns the token that an existing row must have.
-    pub fn token(self) -> Option<ClaimToken> {
-        match self {
-            Self::Matches(predicate) => predicate.token,
-            Self::HasHead(_) => None,
-        }
-    }
-}
-
-/// The effect of [`Backend::write`].
-#[derive(Clone, Debug)]
-pub struct Change<'a> {
-    /// The purpose of the write. Depending on it, the backend has three duties:
-    ///
-    /// - [`WriteKind::starts_execution`]: if the backend finds after writing that it has lost rows,
-    ///   it returns [`StoreError::UnsafeClaim`], because the key may have been used before.
-    /// - [`WriteKind::needs_replication`]: the backend returns only once its replicas have the
-    ///   write. That includes a conflict with a row that has the new row's token: an earlier
-    ///   attempt wrote that row, so the conflict counts as a success.
-    /// - [`WriteKind::leaves_tombstone`]: the backend stores a tombstone for [`When::token`],
-    ///   atomically with the write.
-    pub kind: WriteKind,
-    /// The row to store, which restarts its lease and retention. `None` deletes the row.
-    pub row: Option<NewRow<'a>>,
-}
-
-/// A row to store.
-#[derive(Clone, Debug)]
-pub struct NewRow<'a> {
-    /// The record, from which a backend can fill columns such as the state and the expiry. It is
-    /// not encrypted, so its response and request details must not be stored.
-    pub record: &'a Record,
-    /// The encoded record. A backend that keeps these bytes after the write must copy them: `Store`
-    /// limits the large writes in progress, and counts one until all clones of its bytes are
-    /// dropped.
-    pub bytes: Bytes,
-}
-
-/// The result of [`Backend::write`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Written {
-    /// The change was applied, and there was no row before.
-    Created,
-    /// The change was applied to an existing row.
-    Changed,
-    /// Nothing was changed. Holds the head of the current row.
-    Conflict(Option<Row>),
-}
-
-/// A stored row, or its first bytes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Row {
-    /// The whole row, or its head. A backend may cut a head off anywhere from
-    /// [`codec::SUMMARY_LEN`] to [`HEAD_LEN`] bytes, but always at the same place for the same row.
-    pub bytes: Bytes,
-    /// The length of the whole row in bytes.
-    pub length: usize,
-    /// The time since the last write, or why the backend cannot tell.
-    pub idle: Result<Duration, DecodeError>,
-}
-
-impl Row {
-    /// Returns whether `bytes` holds the whole row.
-    pub fn is_whole(&self) -> bool {
-        self.bytes.len() == self.length
-    }
-}
-
-/// How much of a row to read.
-#[derive(Clone, Copy, Debug)]
-pub enum Part<'a> {
-    /// The head, which for a small row is all of it.
-    Head,
-    /// The whole row, given its head from an earlier call. If the row has been replaced since, any
-    /// part of the new one may be returned, so the caller must check the result.
-    Full(&'a Row),
-}
-
-/// Which rows to scan.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Selection {
-    /// Every row.
-    All,
-    /// The unresolved rows in ID order. The cursor is a [`Cursor::After`], and the work does not
-    /// depend on the number of completed rows. The index may miss rows, because no decision about
-    /// a request depends on it.
-    Unresolved,
-}
-
-/// The result of [`Backend::scan`].
-pub type RowPage = Page<(RecordId, Row)>;

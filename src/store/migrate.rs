@@ -1,9 +1,9 @@
 //! Moves the records and ID settings of a namespace to another store.
 //!
-//! 1. Make every check that can refuse the move.
+//! 1. [`check`] both stores, and refuse the move if either is unfit for it.
 //! 2. [`mark`] the source as moved, and wait until all of its instances obey the mark.
 //! 3. [`copy`] the records. A claim is copied only once its lease is no longer running.
-//! 4. List the source again, to verify that nothing was lost or changed meanwhile.
+//! 4. List the source again, to [`verify`] that nothing was lost or changed meanwhile.
 //! 5. Write the destination's ID settings, and make the mark final.
 //!
 //! A store keeps its ID settings in one value with its [`Identity`]: a random store ID, and any
@@ -11,36 +11,33 @@
 //! becomes `Final` in step 5, or `RecordsLost` if the source loses records before that. A *run* is
 //! one execution of `oncegate migrate`, and one that has failed can be repeated.
 //!
-//! An [`inventory`] is the result of one listing of the source. Step 4 compares three: that of the
-//! completed records in step 1 (the *survey*), one made during the copy, and its own.
-//!
 //! A *conflict* is an ID under which the two stores have different records.
 
+mod check;
 mod copy;
 mod error;
 mod inventory;
 mod mark;
 mod side;
 mod survey;
+mod verify;
 
 use std::time::Duration;
 
-use oncegate_core::{idempotency::RecordId, routes::id_settings::IdSettings};
+use oncegate_core::routes::id_settings::IdSettings;
 
 use self::{
+    check::Checked,
     copy::Copier,
-    inventory::Inventory,
     side::{Access, Role, Side},
-    survey::Survey,
 };
 pub(crate) use self::{copy::Tally, error::MigrateError};
 use super::{
-    Location, Settings,
+    Settings,
     checks::{
-        id_settings::{check_migration, encode_first},
+        id_settings::encode_first,
         identity::{Identity, Mark, NOTICE_TIME, random_id},
     },
-    rows::encoder::RecordEncoder,
 };
 
 /// A shorter `store.timeout` is raised to this. Its default suits the single write of a request,
@@ -49,15 +46,6 @@ const MIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 const STILL_MARKED: &str = "the source stays marked as moved, so its instances answer protected \
      requests with 503. Run this again to finish, or add --abort to resume on the source";
-
-/// A move from one store to another.
-pub(crate) struct Migration<'a> {
-    from: Settings,
-    to: Settings,
-    /// The ID settings in the configuration of the instances that will use the destination.
-    id_settings: &'a IdSettings,
-    messages: Messages<'a>,
-}
 
 /// Where a migration sends the messages that precede its result.
 #[derive(Clone, Copy)]
@@ -68,11 +56,13 @@ pub(crate) struct Messages<'a> {
     pub(crate) warning: &'a dyn Fn(&str),
 }
 
-/// The two stores, once they have passed all checks.
-struct Checked {
-    source: Side,
-    survey: Survey,
-    destination: Side,
+/// A move from one store to another.
+pub(crate) struct Migration<'a> {
+    from: Settings,
+    to: Settings,
+    /// The ID settings in the configuration of the instances that will use the destination.
+    id_settings: &'a IdSettings,
+    messages: Messages<'a>,
 }
 
 impl<'a> Migration<'a> {
@@ -128,67 +118,10 @@ impl<'a> Migration<'a> {
         result
     }
 
-    /// Removes the source's mark, unless it is final. Returns whether there was one.
-    pub(crate) async fn abort(&self) -> Result<bool, MigrateError> {
-        let source = Side::open(Role::Source, &self.from, Access::Read).await?;
-        if source.settings.is_none() {
-            return Err(self.missing_source("has no ID settings"));
-        }
-
-        match source.identity().moved {
-            None => Ok(false),
-            Some(Mark::Final { destination }) => Err(MigrateError::AlreadyMoved(destination)),
-            Some(Mark::Copying { .. } | Mark::RecordsLost) => {
-                let mut source = source.reopen_for_writing(&self.from).await?;
-                mark::remove(&mut source).await?;
-                Ok(true)
-            }
-        }
-    }
-
-    /// Opens both stores, and makes the checks that only read.
-    async fn open_and_check(&self, destination_access: Access) -> Result<Checked, MigrateError> {
-        if self.from.location.has_same_address(&self.to.location)
-            || self.to.location == Location::Memory
-        {
-            return Err(MigrateError::Refused(
-                "store.url must name a durable store that differs from --from".to_owned(),
-            ));
-        }
-
-        let source = Side::open(Role::Source, &self.from, Access::Read).await?;
-        let source_settings = source.settings.as_deref();
-        // `check_migration` requires that the configuration and the stores derive the same record
-        // IDs. It is called again once the destination is open.
-        let no_destination = None;
-        check_migration(self.id_settings, source_settings, no_destination)
-            .map_err(MigrateError::Refused)?;
-
-        // The survey uses the encoder to check that the configuration has the encryption key.
-        let encoder = RecordEncoder::new(&self.to.keys);
-        let survey = Survey::take(&source, &encoder, self.messages.progress).await?;
-        if survey.count == 0 && source_settings.is_none() {
-            return Err(self.missing_source("has neither records nor ID settings"));
-        }
-
-        let destination = Side::open(Role::Destination, &self.to, destination_access).await?;
-        check_identities(&source.identity(), &destination.identity())?;
-        let destination_settings = destination.settings.as_deref();
-        check_migration(self.id_settings, source_settings, destination_settings)
-            .map_err(MigrateError::Refused)?;
-
-        // A claim with a running lease would show that an instance is using the destination.
-        destination.check_no_lease(self.messages.progress).await?;
-
-        Ok(Checked {
-            source,
-            survey,
-            destination,
-        })
-    }
-
-    /// Marks the source, and waits until no instance can use a new claim. Only warns if the source
-    /// is read-only.
+    /// Takes step 2: marks the source, and waits until no instance can use a new claim.
+    ///
+    /// The result's `has_own_mark` says whether this run has set a mark. It has not if the source
+    /// already has a final one, or is read-only, which causes a warning.
     async fn mark_source(&self, source: Side) -> Result<Side, MigrateError> {
         // An earlier run has succeeded, so this one only confirms its result.
         if source.identity().moved.is_some_and(|mark| mark.is_final()) {
@@ -210,14 +143,18 @@ impl<'a> Migration<'a> {
         let fallback_settings = encode_first(self.id_settings);
         match mark::set(&mut source, &fallback_settings).await {
             Ok(()) => {}
-            Err(error @ MigrateError::ReadOnly(..)) => self.warn_unmarked(&error),
+            // A read-only server refuses only the write itself. It is copied without a mark too.
+            Err(error @ MigrateError::ReadOnly(..)) => {
+                self.warn_unmarked(&error);
+                return Ok(source);
+            }
             Err(error) => return Err(error),
         }
 
         // Every instance obeys a new mark within `NOTICE_TIME`. This waits even if an earlier run
         // had marked the source, because that may have been only a moment ago. An embedded store
         // needs no wait: this process has locked its file, so no instance is using it.
-        if source.has_own_mark && !source.holds_file_lock {
+        if !source.holds_file_lock {
             let seconds = NOTICE_TIME.as_secs();
             (self.messages.progress)(&format!(
                 "waiting {seconds} seconds for the instances to stop using the source"
@@ -239,12 +176,7 @@ impl<'a> Migration<'a> {
         let (tally, copied) = self.copier(checked).copy().await?;
         checked.destination.check_health().await?;
 
-        // The survey's inventory is dropped before `verify` makes another, so that at most two are
-        // in memory.
-        let completed_before = std::mem::take(&mut checked.survey.completed);
-        let gone_before_copy = completed_before.gone_from(&copied);
-        drop(completed_before);
-        self.verify(checked, &copied, gone_before_copy).await?;
+        verify::source_is_unchanged(checked, &copied, self.messages.progress).await?;
 
         if tally.conflicts == 0 {
             self.complete(checked).await?;
@@ -252,61 +184,26 @@ impl<'a> Migration<'a> {
         Ok(tally)
     }
 
-    /// Takes step 4. Lists the source again, and fails if any of these has happened:
-    ///
-    /// 1. The source's ID settings, including the mark, have changed.
-    /// 2. A record has disappeared before its expiry: since it was `copied`, or between the survey
-    ///    and the copy (`gone_before_copy`).
-    /// 3. A record is new, or differs from the one that was `copied`.
-    async fn verify(
-        &self,
-        checked: &Checked,
-        copied: &Inventory,
-        gone_before_copy: Vec<RecordId>,
-    ) -> Result<(), MigrateError> {
-        let source = &checked.source;
-        (self.messages.progress)("listing the source again");
-        let current = source.inventory().await?;
-
-        // This fails if the ID settings have changed. If they are gone, it also tries to set the
-        // mark `RecordsLost`.
-        mark::confirm_or_record_loss(source).await?;
-
-        // A record that is in neither store is lost. One that was copied and then deleted from the
-        // source only shows that something still writes to the source.
-        let mut gone = gone_before_copy;
-        gone.extend(copied.gone_from(&current));
-        for id in &gone {
-            let copy = checked.destination.read_head(id).await?;
-            if copy.is_none() {
-                return Err(mark::report_lost_record(source, id).await);
-            }
-        }
-        if let Some(id) = gone.first() {
-            return Err(source.changed(&format!("the record {id} is gone before its expiry")));
-        }
-
-        match copied.first_difference_in(&current) {
-            Some(difference) => Err(source.changed(&difference.to_string())),
-            None => Ok(()),
-        }
-    }
-
     /// Takes step 5. Makes the destination ready for use, and the source's mark final.
     async fn complete(&self, checked: &mut Checked) -> Result<(), MigrateError> {
-        // A Redis that may evict records never reports that it is full. The stores are
-        // therefore compared again, without writing. There, `copied` counts the records that the
-        // destination lacks.
         if self.to.allow_eviction {
-            let second_pass = self.copier(checked).compare().await?;
-            if second_pass.copied > 0 {
-                return Err(MigrateError::Full("Redis has evicted records".to_owned()));
-            }
+            self.check_nothing_was_evicted(checked).await?;
         }
 
         let destination_id = self.write_settings(checked).await?;
         if checked.source.has_own_mark {
             mark::make_final(&mut checked.source, destination_id).await?;
+        }
+        Ok(())
+    }
+
+    /// Fails if the destination lacks a record. A Redis that may evict records never reports that
+    /// it is full, so only another comparison of the stores can show that.
+    async fn check_nothing_was_evicted(&self, checked: &Checked) -> Result<(), MigrateError> {
+        let dry_run = self.copier(checked).compare().await?;
+        let would_copy_again = dry_run.copied > 0;
+        if would_copy_again {
+            return Err(MigrateError::Full("Redis has evicted records".to_owned()));
         }
         Ok(())
     }
@@ -346,6 +243,24 @@ impl<'a> Migration<'a> {
         )
     }
 
+    /// Removes the source's mark, unless it is final. Returns whether there was one.
+    pub(crate) async fn abort(&self) -> Result<bool, MigrateError> {
+        let source = Side::open(Role::Source, &self.from, Access::Read).await?;
+        if source.settings.is_none() {
+            return Err(self.missing_source("has no ID settings"));
+        }
+
+        match source.identity().moved {
+            None => Ok(false),
+            Some(Mark::Final { destination }) => Err(MigrateError::AlreadyMoved(destination)),
+            Some(Mark::Copying { .. } | Mark::RecordsLost) => {
+                let mut source = source.reopen_for_writing(&self.from).await?;
+                mark::remove(&mut source).await?;
+                Ok(true)
+            }
+        }
+    }
+
     fn missing_source(&self, symptom: &str) -> MigrateError {
         let address = self.from.location.address();
         let namespace = &self.from.namespace;
@@ -353,36 +268,5 @@ impl<'a> Migration<'a> {
             "the source {address} does not exist, or {symptom} in `{namespace}`; check --from and \
              store.namespace"
         ))
-    }
-}
-
-/// Checks that the source and the destination are two stores, whose marks allow the move.
-fn check_identities(source: &Identity, destination: &Identity) -> Result<(), MigrateError> {
-    if let Some(id) = &source.store_id
-        && source.store_id == destination.store_id
-    {
-        return Err(MigrateError::Refused(format!(
-            "--from and store.url name the same store, or a copy of it: both have the ID {id}"
-        )));
-    }
-
-    if destination.moved.is_some() {
-        return Err(MigrateError::Refused(
-            "the destination is marked as moved, so its records are out of date; stop its \
-             instances and empty it, or choose another store"
-                .to_owned(),
-        ));
-    }
-
-    match &source.moved {
-        None | Some(Mark::Copying { .. }) => Ok(()),
-        Some(Mark::RecordsLost) => Err(mark::records_lost("it was not copied completely")),
-        // An earlier run has finished this same move.
-        Some(Mark::Final { destination: id }) if destination.store_id.as_ref() == Some(id) => {
-            Ok(())
-        }
-        // The records were moved to a third store. The source lacks whatever that has recorded
-        // since, so it must not be copied again.
-        Some(Mark::Final { destination: id }) => Err(MigrateError::AlreadyMoved(id.clone())),
     }
 }

@@ -11,19 +11,19 @@ mod label_values;
 mod process;
 mod route;
 mod series;
+mod store;
 mod tally;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     sync::{Arc, atomic::AtomicU64},
-    time::Duration,
 };
 
 use oncegate_core::idempotency::{RouteName, WallMillis, policy::Mode};
 use parking_lot::Mutex;
 use prometheus_client::{
     encoding::{prometheus_text, text},
-    metrics::{counter::Counter, family::Family, gauge::Gauge, histogram::Histogram},
+    metrics::{counter::Counter, family::Family, gauge::Gauge},
     registry::Registry,
 };
 
@@ -33,13 +33,24 @@ pub(crate) use self::{
     },
     route::{RouteEvent, RouteMetrics, RouteTotals},
     series::{GaugeGuard, Sample},
+    store::StoreMetrics,
     tally::Misses,
 };
 use self::{
     route::RouteFamilies,
-    series::{Labels, PerLabel, Sampler, overhead_histogram, register, register_histogram, series},
+    series::{Labels, PerLabel, Sampler, register, series},
 };
 use super::timestamp;
+
+/// The values of the `method` label. The last one stands for all others, because clients can invent
+/// methods.
+const METHODS: [&str; 6] = ["GET", "POST", "PUT", "PATCH", "DELETE", "other"];
+
+/// The `route` label for requests that were rejected before routing.
+pub(crate) const NO_ROUTE: &str = "_none";
+
+/// The content type of the OpenMetrics format.
+const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// A route has separate series in each mode.
 #[derive(Debug, PartialEq, Eq, Hash)]
@@ -63,7 +74,7 @@ pub struct Metrics {
     pub(crate) upstream_failures: PerLabel<UpstreamPhase, Counter>,
     /// Requests that were rejected because of a limit.
     pub(crate) limits_reached: PerLabel<Limit, Counter>,
-    /// One counter for each of [`METHODS`].
+    /// Requests with a key that were forwarded unprotected, for each of [`METHODS`].
     ignored_keys: [Counter; METHODS.len()],
     /// Requests that hyper rejected before they reached the proxy.
     pub(crate) unparsable_requests: Counter,
@@ -73,13 +84,6 @@ pub struct Metrics {
     reload_successful: Gauge,
     reloaded_at: Gauge<f64, AtomicU64>,
 }
-
-/// The values of the `method` label. The last one stands for all others, because clients can invent
-/// methods.
-const METHODS: [&str; 6] = ["GET", "POST", "PUT", "PATCH", "DELETE", "other"];
-
-/// The `route` label for requests that were rejected before routing.
-pub(crate) const NO_ROUTE: &str = "_none";
 
 impl Metrics {
     /// Creates the registry. The startup configuration counts as a successful reload.
@@ -293,62 +297,6 @@ fn register_build_info(registry: &mut Registry) {
     let version = env!("CARGO_PKG_VERSION");
     let commit = option_env!("ONCEGATE_COMMIT").unwrap_or("unknown");
     series(&family, &[("version", version), ("commit", commit)]).set(1);
-}
-
-const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-
-/// The metrics of one store backend.
-#[derive(Debug)]
-pub struct StoreMetrics {
-    operations: PerLabel<StoreOp, Histogram>,
-    errors: PerLabel<StoreOp, PerLabel<StoreErrorKind, Counter>>,
-    up: Gauge,
-}
-
-impl StoreMetrics {
-    fn register(registry: &mut Registry, backend: &str) -> Self {
-        let operations = register_histogram(
-            registry,
-            "oncegate_store_operation_seconds",
-            "Store operation latency",
-            overhead_histogram,
-        );
-        let errors = register(
-            registry,
-            "oncegate_store_errors",
-            "Failed store operations, by operation and error kind",
-        );
-        let up = register(
-            registry,
-            "oncegate_store_up",
-            "1 if the store responded to the latest once-per-second check, otherwise 0",
-        );
-
-        Self {
-            operations: PerLabel::new(|op| {
-                series(&operations, &[("op", op), ("backend", backend)])
-            }),
-            errors: PerLabel::new(|op| {
-                PerLabel::new(|kind| {
-                    series(&errors, &[("op", op), ("kind", kind), ("backend", backend)])
-                })
-            }),
-            up: series(&up, &[("backend", backend)]),
-        }
-    }
-
-    /// Records an operation's duration and its error, if any.
-    pub fn record_operation(&self, op: StoreOp, elapsed: Duration, error: Option<StoreErrorKind>) {
-        self.operations.get(op).observe(elapsed.as_secs_f64());
-        if let Some(kind) = error {
-            self.errors.get(op).get(kind).inc();
-        }
-    }
-
-    /// Records whether the store responded to the once-per-second check.
-    pub fn set_up(&self, up: bool) {
-        self.up.set(i64::from(up));
-    }
 }
 
 #[cfg(test)]

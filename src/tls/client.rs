@@ -1,27 +1,21 @@
 //! The TLS client for connections to the upstream, the store and other servers.
 
-use std::{
-    io,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+mod cert_acceptance;
+
+use std::{io, sync::Arc};
 
 use rustls::{
-    ClientConfig, ClientConnection, ConfigBuilder, IoState, ProtocolVersion, RootCertStore,
-    SignatureScheme,
-    client::{ResolvesClientCert, WantsClientCert},
+    ClientConfig, ConfigBuilder, RootCertStore,
+    client::WantsClientCert,
     pki_types::{InvalidDnsNameError, ServerName},
-    sign::CertifiedKey,
 };
 use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWrite},
-    time::Instant,
+    io::{AsyncRead, AsyncWrite},
+    time::{Instant, timeout},
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
+use self::cert_acceptance::{CertRequests, acceptance_timeout, wait_for_acceptance};
 use super::{
     Credentials, Setting, SettingsError, Validity, Verification, provider, roots,
     verifier::Verifier,
@@ -54,8 +48,8 @@ pub struct Client {
     /// The parsed [`ClientSettings::server_name`].
     name: Option<ServerName<'static>>,
     config: Arc<ClientConfig>,
-    /// Whether the server has requested a client certificate in any handshake so far.
-    cert_requested: Arc<AtomicBool>,
+    /// Remembers whether the server asks for a client certificate.
+    cert_requests: CertRequests,
 }
 
 impl PartialEq for Client {
@@ -101,18 +95,14 @@ impl Client {
             .transpose()
             .map_err(|error| SettingsError::new(Setting::ServerName, error))?;
 
-        let cert_requested = Arc::new(AtomicBool::new(false));
-        config.client_auth_cert_resolver = Arc::new(RecordingResolver {
-            resolver: Arc::clone(&config.client_auth_cert_resolver),
-            cert_requested: Arc::clone(&cert_requested),
-        });
+        let cert_requests = CertRequests::watch(&mut config);
 
         Ok(Self {
             settings,
             validity,
             name,
             config: Arc::new(config),
-            cert_requested,
+            cert_requests,
         })
     }
 
@@ -157,12 +147,9 @@ impl Client {
         let mut stream = connector.with_alpn(protocols).connect(name, stream).await?;
 
         let (_, session) = stream.get_ref();
-        let is_tls13 = session.protocol_version() == Some(ProtocolVersion::TLSv1_3);
-        if is_tls13 && self.cert_requested.load(Relaxed) {
-            // A certificate rejection arrives after one round trip, about the duration of the
-            // handshake. Allow twice that.
-            let wait = MIN_CERT_ACCEPTANCE_WAIT.max(started.elapsed().saturating_mul(2));
-            let answer = tokio::time::timeout(wait, wait_for_cert_acceptance(&mut stream)).await;
+        if self.cert_requests.may_still_reject(session) {
+            let wait = acceptance_timeout(started.elapsed());
+            let answer = timeout(wait, wait_for_acceptance(&mut stream)).await;
 
             // A timeout is not an error, because only a rejection is certain to be sent.
             if let Ok(Err(rejection)) = answer {
@@ -201,66 +188,6 @@ fn configure_verification(
     }
 }
 
-/// Minimum time to wait for a TLS 1.3 server to accept or reject the client certificate. If the
-/// server sends nothing, the certificate is assumed to be accepted.
-const MIN_CERT_ACCEPTANCE_WAIT: Duration = Duration::from_millis(100);
-
-/// Waits for a session ticket or application data, either of which implies that the server accepted
-/// the client certificate. Passes TLS records to the session directly, so that application data
-/// stays unread for the caller.
-async fn wait_for_cert_acceptance<S: AsyncRead + Unpin>(
-    stream: &mut TlsStream<S>,
-) -> io::Result<()> {
-    let (io, session) = stream.get_mut();
-    let mut buffer = [0; 4096];
-    loop {
-        let state = process_records(session)?;
-        if state.plaintext_bytes_to_read() > 0 || session.tls13_tickets_received() > 0 {
-            return Ok(());
-        }
-
-        let length = io.read(&mut buffer).await?;
-        if length == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-
-        let mut input = &buffer[..length];
-        while !input.is_empty() {
-            session.read_tls(&mut input)?;
-            process_records(session)?;
-        }
-    }
-}
-
-/// Processes the TLS records that `session` has received. Fails if one is a fatal alert or invalid.
-fn process_records(session: &mut ClientConnection) -> io::Result<IoState> {
-    session
-        .process_new_packets()
-        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
-}
-
-/// Wraps a certificate resolver to record that a server requested a client certificate.
-#[derive(Debug)]
-struct RecordingResolver {
-    resolver: Arc<dyn ResolvesClientCert>,
-    cert_requested: Arc<AtomicBool>,
-}
-
-impl ResolvesClientCert for RecordingResolver {
-    fn resolve(&self, hints: &[&[u8]], schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        self.cert_requested.store(true, Relaxed);
-        self.resolver.resolve(hints, schemes)
-    }
-
-    fn has_certs(&self) -> bool {
-        self.resolver.has_certs()
-    }
-}
-
-fn server_name(text: &str) -> Result<ServerName<'static>, InvalidDnsNameError> {
-    ServerName::try_from(text.to_owned())
-}
-
 /// Returns the system's CA certificates. Skips unparsable ones, which could not verify any server.
 fn system_roots() -> Result<RootCertStore, SettingsError> {
     let mut roots = RootCertStore::empty();
@@ -271,6 +198,10 @@ fn system_roots() -> Result<RootCertStore, SettingsError> {
         return Err(SettingsError::new(Setting::Ca, reason));
     }
     Ok(roots)
+}
+
+fn server_name(text: &str) -> Result<ServerName<'static>, InvalidDnsNameError> {
+    ServerName::try_from(text.to_owned())
 }
 
 #[cfg(test)]

@@ -32,6 +32,15 @@ pub enum ClientAuth {
     Required,
 }
 
+/// An error from [`Server::reload`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReloadError {
+    /// The file that is unreadable or invalid.
+    pub file: PathBuf,
+    /// A description of the error for the operator.
+    pub reason: String,
+}
+
 /// PEM data and its source. It may be a private key, so it must not derive `Debug`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Pem {
@@ -102,6 +111,18 @@ impl ServerSettings {
     }
 }
 
+/// A connection that has completed the TLS handshake.
+#[derive(Debug)]
+pub struct Accepted<S> {
+    /// The TLS stream.
+    pub stream: Box<TlsStream<S>>,
+    /// Whether ALPN selected HTTP/2.
+    pub is_h2: bool,
+    /// The identity in the verified client certificate. `None` if there is no certificate or it has
+    /// no name.
+    pub identity: Option<Identity>,
+}
+
 /// A validated TLS server configuration, cheap to clone. Two servers are equal if their settings
 /// are. `Debug` omits the settings, which include the private key.
 #[derive(Clone, derive_more::Debug)]
@@ -119,27 +140,6 @@ impl PartialEq for Server {
 }
 
 impl Eq for Server {}
-
-/// An error from [`Server::reload`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReloadError {
-    /// The file that is unreadable or invalid.
-    pub file: PathBuf,
-    /// A description of the error for the operator.
-    pub reason: String,
-}
-
-/// A connection that has completed the TLS handshake.
-#[derive(Debug)]
-pub struct Accepted<S> {
-    /// The TLS stream.
-    pub stream: Box<TlsStream<S>>,
-    /// Whether ALPN selected HTTP/2.
-    pub is_h2: bool,
-    /// The identity in the verified client certificate. `None` if there is no certificate or it has
-    /// no name.
-    pub identity: Option<Identity>,
-}
 
 impl Server {
     /// Creates a server.

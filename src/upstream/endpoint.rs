@@ -82,6 +82,38 @@ impl Endpoint {
         })
     }
 
+    fn http2_pool(&self, purpose: Purpose) -> &Http2Pool {
+        match purpose {
+            Purpose::Protected => &self.http2_protected,
+            Purpose::Streamed | Purpose::Upgrade => &self.http2_unprotected,
+        }
+    }
+
+    fn is_encrypted(&self) -> bool {
+        matches!(self.target, Target::Tls { .. })
+    }
+
+    fn allows_http1(&self) -> bool {
+        self.http != HttpVersion::Http2
+    }
+
+    fn allows_http2(&self, purpose: Purpose) -> bool {
+        match self.http {
+            HttpVersion::Http1 => false,
+            HttpVersion::Http2 => true,
+            HttpVersion::Auto => self.is_encrypted() && purpose != Purpose::Upgrade,
+        }
+    }
+
+    /// Returns whether a new connection will probably use HTTP/2.
+    fn expects_http2(&self, purpose: Purpose) -> bool {
+        match self.http {
+            HttpVersion::Http1 => false,
+            HttpVersion::Http2 => true,
+            HttpVersion::Auto => self.allows_http2(purpose) && !self.prefers_http1.load(Relaxed),
+        }
+    }
+
     /// Returns a pooled connection, if there is one that `requirements` allow.
     pub(super) fn take_idle(
         &self,
@@ -178,39 +210,6 @@ impl Endpoint {
             &[tls::ALPN_H2, tls::ALPN_H1]
         } else {
             &[tls::ALPN_H2]
-        }
-    }
-
-    fn http2_pool(&self, purpose: Purpose) -> &Http2Pool {
-        match purpose {
-            Purpose::Protected => &self.http2_protected,
-            // `Streamed` stands for any unprotected request that is not an upgrade.
-            Purpose::Streamed | Purpose::Upgrade => &self.http2_unprotected,
-        }
-    }
-
-    fn is_encrypted(&self) -> bool {
-        matches!(self.target, Target::Tls { .. })
-    }
-
-    fn allows_http1(&self) -> bool {
-        self.http != HttpVersion::Http2
-    }
-
-    fn allows_http2(&self, purpose: Purpose) -> bool {
-        match self.http {
-            HttpVersion::Http1 => false,
-            HttpVersion::Http2 => true,
-            HttpVersion::Auto => self.is_encrypted() && purpose != Purpose::Upgrade,
-        }
-    }
-
-    /// Returns whether a new connection will probably use HTTP/2.
-    fn expects_http2(&self, purpose: Purpose) -> bool {
-        match self.http {
-            HttpVersion::Http1 => false,
-            HttpVersion::Http2 => true,
-            HttpVersion::Auto => self.allows_http2(purpose) && !self.prefers_http1.load(Relaxed),
         }
     }
 }

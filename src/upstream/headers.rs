@@ -14,14 +14,14 @@
 
 pub(super) mod forwarded;
 pub(super) mod framing;
+mod lines;
 pub(super) mod trailers;
 
 use std::{borrow::Cow, mem, net::IpAddr, num::IntErrorKind};
 
-use bytes::Bytes;
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version,
-    header::{self, Entry, OccupiedEntry},
+    header::{self, Entry},
     request, response,
 };
 use oncegate_core::idempotency::{
@@ -29,10 +29,14 @@ use oncegate_core::idempotency::{
     message::request::{is_same_name, remove_headers, trim_ows},
 };
 
-use self::trailers::TrailerFilter;
 pub(crate) use self::{
     forwarded::{Pseudonym, is_forwarding},
+    lines::{list, list_members},
     trailers::exclude_from_trailers,
+};
+use self::{
+    lines::{entry, header_value, join_lines, only_line},
+    trailers::TrailerFilter,
 };
 use super::{HostPolicy, Settings};
 
@@ -85,13 +89,6 @@ impl From<header::MaxSizeReached> for RewriteError {
     }
 }
 
-/// The header names listed in `Connection`, in lower case. These headers are hop-by-hop and must
-/// not be forwarded.
-#[derive(Clone, Debug, Default)]
-struct NominatedHeaders {
-    names: Vec<Vec<u8>>,
-}
-
 /// Headers that are hop-by-hop even if `Connection` does not list them.
 const HOP_BY_HOP: [&str; 8] = [
     "connection",
@@ -112,82 +109,51 @@ const FRAMING: [&str; 3] = ["host", "content-length", "transfer-encoding"];
 /// sets it.
 const RECORD_ID: &str = "idempotency-record-id";
 
-/// Rewrites a client's request head into an HTTP/1.1 head for the upstream.
-///
-/// - The target becomes origin-form with the same path and query bytes, or `*` for a server-wide
-///   `OPTIONS`.
-/// - `Host` follows [`Settings::host`].
-/// - Hop-by-hop headers and `Idempotency-Record-Id` are removed, and `Via` and the forwarding
-///   headers are added.
-/// - `Max-Forwards` is decremented for `OPTIONS`.
-///
-/// `Content-Length` and `Transfer-Encoding` are left for [`super::Connection::send`] to set.
-/// Extensions are preserved because they record the original header case.
-///
-/// # Errors
-/// Returns an error if there are too many headers or the authority is invalid.
-pub(crate) fn rewrite_request(
-    mut parts: request::Parts,
-    hop: &ClientHop<'_>,
-    kind: RequestKind,
-    settings: &Settings,
-) -> Result<request::Parts, RewriteError> {
-    let headers = &mut parts.headers;
+fn is_one_of(name: &HeaderName, names: &[&str]) -> bool {
+    names.contains(&name.as_str())
+}
 
-    let mut nominated = NominatedHeaders::default();
-    let mut own = OwnHopByHop::default();
-    for name in headers.keys() {
-        match *name {
-            header::CONNECTION => nominated = NominatedHeaders::listed_in(headers),
-            header::TE => own.accepts_trailers = accepts_trailers(headers),
-            header::UPGRADE => own.upgrade = upgrade_header(headers, hop, kind),
-            _ => {}
-        }
+fn is_hop_by_hop(name: &HeaderName) -> bool {
+    is_one_of(name, &HOP_BY_HOP)
+}
+
+/// Returns whether `name` is [`RECORD_ID`]. Spellings with underscores count too, because CGI-style
+/// servers do not tell `_` from `-`.
+fn is_record_id(name: &HeaderName) -> bool {
+    is_same_name(name.as_str(), RECORD_ID)
+}
+
+/// The header names listed in `Connection`, in lower case. These headers are hop-by-hop and must
+/// not be forwarded.
+#[derive(Clone, Debug, Default)]
+struct NominatedHeaders {
+    names: Vec<Vec<u8>>,
+}
+
+impl NominatedHeaders {
+    /// Returns the names that the `Connection` header in `headers` nominates.
+    fn listed_in(headers: &HeaderMap) -> Self {
+        let names = list(headers, header::CONNECTION)
+            .filter(|member| !cannot_be_nominated(member))
+            .map(<[u8]>::to_ascii_lowercase)
+            .collect();
+        Self { names }
     }
 
-    // A header that gets a new value later is kept, so that it keeps its position.
-    let must_remove = |name: &HeaderName| match *name {
-        // `Host` is set below. `Connection::send` sets the headers that delimit the body.
-        header::HOST | header::CONTENT_LENGTH | header::TRANSFER_ENCODING => false,
-        // `Connection`, `TE` and `Upgrade` stay only if `own` will replace their values.
-        header::CONNECTION => own.connection().is_none(),
-        header::TE => !own.accepts_trailers,
-        header::UPGRADE => own.upgrade.is_none(),
-        // The body of a protected request has already been read, and its trailers are dropped.
-        header::EXPECT | header::TRAILER if kind == RequestKind::Protected => true,
-        _ => {
-            is_hop_by_hop(name)
-                || nominated.contains(name)
-                || is_record_id(name)
-                // This is a forwarding header that the peer may not set.
-                || forwarded::is_spoofed(name, hop)
-        }
-    };
-    remove_headers(headers, must_remove);
-    if hop.version == Version::HTTP_2 {
-        convert_http2_values(headers)?;
+    fn contains(&self, name: &HeaderName) -> bool {
+        self.names
+            .iter()
+            .any(|nominated| nominated == name.as_str().as_bytes())
     }
+}
 
-    set_host(headers, &host_for_upstream(hop, settings))?;
-    own.insert_into(headers)?;
-    if parts.method == Method::OPTIONS
-        && let Some(received) = headers.get(header::MAX_FORWARDS)
-    {
-        let decremented = decrement_max_forwards(received);
-        headers.try_insert(header::MAX_FORWARDS, decremented)?;
-    }
-    forwarded::add_hop(headers, hop, settings.forwarded)?;
-
-    // The nominated names must also be removed from the trailers, which arrive after the body.
-    if !nominated.names.is_empty() {
-        parts.extensions.insert(TrailerFilter::new(nominated));
-    }
-    // A target without an authority, such as `/orders?page=2`, is forwarded as it is.
-    if parts.uri.authority().is_some() {
-        parts.uri = request_target(&parts);
-    }
-    parts.version = Version::HTTP_11;
-    Ok(parts)
+/// Returns whether a `member` of `Connection` has no effect on which headers are removed. `close`
+/// names no header, and [`HOP_BY_HOP`] and [`FRAMING`] headers have their own rules.
+fn cannot_be_nominated(member: &[u8]) -> bool {
+    let is_member = |name: &str| member.eq_ignore_ascii_case(name.as_bytes());
+    is_member("close")
+        || HOP_BY_HOP.into_iter().any(is_member)
+        || FRAMING.into_iter().any(is_member)
 }
 
 /// The hop-by-hop headers that the proxy itself sends to the upstream, on the client's behalf.
@@ -223,6 +189,221 @@ impl OwnHopByHop {
         headers.try_insert(header::CONNECTION, HeaderValue::from_static(connection))?;
         Ok(())
     }
+}
+
+fn accepts_trailers(headers: &HeaderMap) -> bool {
+    list(headers, header::TE).any(|coding| coding.eq_ignore_ascii_case(b"trailers"))
+}
+
+/// Returns the `Upgrade` value to forward, without `h2c`, or `None` if the request may not upgrade.
+fn upgrade_header(
+    headers: &HeaderMap,
+    hop: &ClientHop<'_>,
+    kind: RequestKind,
+) -> Option<HeaderValue> {
+    let is_allowed = match kind {
+        RequestKind::Streamed { upgrade } => upgrade && hop.version == Version::HTTP_11,
+        RequestKind::Protected => false,
+    };
+    if !is_allowed {
+        return None;
+    }
+
+    let offered: Vec<_> = list(headers, header::UPGRADE)
+        .filter(|protocol| !protocol.eq_ignore_ascii_case(b"h2c"))
+        .collect();
+    if offered.is_empty() {
+        return None;
+    }
+    let joined = offered.join(", ".as_bytes());
+    HeaderValue::from_bytes(&joined).ok()
+}
+
+/// Rewrites a client's request head into an HTTP/1.1 head for the upstream.
+///
+/// - The target becomes origin-form with the same path and query bytes, or `*` for a server-wide
+///   `OPTIONS`.
+/// - `Host` follows [`Settings::host`].
+/// - Hop-by-hop headers and `Idempotency-Record-Id` are removed, and `Via` and the forwarding
+///   headers are added.
+/// - `Max-Forwards` is decremented for `OPTIONS`.
+///
+/// `Content-Length` and `Transfer-Encoding` are left for [`super::Connection::send`] to set.
+/// Extensions are preserved because they record the original header case.
+///
+/// # Errors
+/// Returns an error if there are too many headers or the authority is invalid.
+pub(crate) fn rewrite_request(
+    mut parts: request::Parts,
+    hop: &ClientHop<'_>,
+    kind: RequestKind,
+    settings: &Settings,
+) -> Result<request::Parts, RewriteError> {
+    let headers = &mut parts.headers;
+
+    let mut nominated = NominatedHeaders::default();
+    let mut own = OwnHopByHop::default();
+    for name in headers.keys() {
+        match *name {
+            header::CONNECTION => nominated = NominatedHeaders::listed_in(headers),
+            header::TE => own.accepts_trailers = accepts_trailers(headers),
+            header::UPGRADE => own.upgrade = upgrade_header(headers, hop, kind),
+            _ => {}
+        }
+    }
+
+    remove_headers(headers, |name| {
+        must_remove_from_request(name, &nominated, &own, hop, kind)
+    });
+    if hop.version == Version::HTTP_2 {
+        convert_http2_values(headers)?;
+    }
+
+    set_host(headers, &host_for_upstream(hop, settings))?;
+    own.insert_into(headers)?;
+    if parts.method == Method::OPTIONS
+        && let Some(received) = headers.get(header::MAX_FORWARDS)
+    {
+        let decremented = decrement_max_forwards(received);
+        headers.try_insert(header::MAX_FORWARDS, decremented)?;
+    }
+    forwarded::add_hop(headers, hop, settings.forwarded)?;
+
+    // The nominated names must also be removed from the trailers, which arrive after the body.
+    if !nominated.names.is_empty() {
+        parts.extensions.insert(TrailerFilter::new(nominated));
+    }
+    // A target without an authority, such as `/orders?page=2`, is forwarded as it is.
+    if parts.uri.authority().is_some() {
+        parts.uri = request_target(&parts);
+    }
+    parts.version = Version::HTTP_11;
+    Ok(parts)
+}
+
+/// Returns whether the client's header `name` is removed. A header that gets a new value later is
+/// kept, so that it keeps its position.
+fn must_remove_from_request(
+    name: &HeaderName,
+    nominated: &NominatedHeaders,
+    own: &OwnHopByHop,
+    hop: &ClientHop<'_>,
+    kind: RequestKind,
+) -> bool {
+    match *name {
+        // `set_host` replaces `Host`, and `Connection::send` the headers that delimit the body.
+        header::HOST | header::CONTENT_LENGTH | header::TRANSFER_ENCODING => false,
+        // `Connection`, `TE` and `Upgrade` stay only if `own` will replace their values.
+        header::CONNECTION => own.connection().is_none(),
+        header::TE => !own.accepts_trailers,
+        header::UPGRADE => own.upgrade.is_none(),
+        // The body of a protected request has already been read, and its trailers are dropped.
+        header::EXPECT | header::TRAILER if kind == RequestKind::Protected => true,
+        _ => {
+            is_hop_by_hop(name)
+                || nominated.contains(name)
+                || is_record_id(name)
+                // This is a forwarding header that the peer may not set.
+                || forwarded::is_spoofed(name, hop)
+        }
+    }
+}
+
+/// Trims the whitespace around values, and joins `Cookie` lines (RFC 9113 §8.2.3). HTTP/1.1 allows
+/// neither such whitespace nor several `Cookie` lines.
+fn convert_http2_values(headers: &mut HeaderMap) -> Result<(), RewriteError> {
+    for value in headers.values_mut() {
+        let trimmed = trim_ows(value.as_bytes());
+        if trimmed.len() != value.len() {
+            *value = header_value(trimmed.to_vec())?;
+        }
+    }
+
+    if let Entry::Occupied(cookie) = entry(headers, header::COOKIE)? {
+        join_lines(cookie, "; ", b"")?;
+    }
+    Ok(())
+}
+
+fn host_for_upstream<'a>(hop: &ClientHop<'a>, settings: &Settings) -> Cow<'a, str> {
+    match settings.host {
+        HostPolicy::Preserve if !hop.authority.is_empty() => Cow::Borrowed(hop.authority),
+        HostPolicy::Preserve | HostPolicy::Upstream => Cow::Owned(settings.authority()),
+    }
+}
+
+/// Replaces `Host`, or adds it as the first header (RFC 9110 §7.2).
+fn set_host(headers: &mut HeaderMap, authority: &str) -> Result<(), RewriteError> {
+    if only_line(headers, header::HOST) == Some(authority.as_bytes()) {
+        return Ok(());
+    }
+
+    let host = header_value(authority.into())?;
+    if headers.contains_key(header::HOST) {
+        headers.try_insert(header::HOST, host)?;
+        return Ok(());
+    }
+
+    // A `HeaderMap` adds new names at the end, so it has to be rebuilt.
+    let others = mem::take(headers);
+    headers.try_insert(header::HOST, host)?;
+    for (name, value) in &others {
+        headers.try_append(name, value.clone())?;
+    }
+    Ok(())
+}
+
+/// Returns `Max-Forwards` for the next hop, capped at `u32::MAX` (RFC 9110 §7.6.2). A non-numeric
+/// value is unchanged.
+fn decrement_max_forwards(value: &HeaderValue) -> HeaderValue {
+    let text = value.to_str().unwrap_or_default();
+    match text.trim().parse::<u32>() {
+        Ok(hops) => hops.saturating_sub(1).into(),
+        Err(error) if *error.kind() == IntErrorKind::PosOverflow => u32::MAX.into(),
+        Err(_) => value.clone(),
+    }
+}
+
+/// Returns the target in origin-form or asterisk-form (RFC 9112 §3.2), with the path and query
+/// unchanged.
+fn request_target(parts: &request::Parts) -> Uri {
+    match parts.uri.path_and_query() {
+        Some(_) if is_server_wide_options(parts) => Uri::from_static("*"),
+        Some(path) => Uri::from(path.clone()),
+        // Authority-form targets are rejected by request validation.
+        None => Uri::from_static("/"),
+    }
+}
+
+/// Returns whether this is `OPTIONS http://host` with no path, which addresses the whole server
+/// (RFC 9112 §3.2.4).
+///
+/// The `http` crate parses a missing path as `/`, so `OPTIONS http://host/` also matches. CORS
+/// preflights are excluded because they always address a resource.
+fn is_server_wide_options(parts: &request::Parts) -> bool {
+    if parts.method != Method::OPTIONS || parts.version == Version::HTTP_2 {
+        return false;
+    }
+
+    let is_absolute_form = parts.uri.scheme().is_some();
+    let is_root = parts
+        .uri
+        .path_and_query()
+        .is_some_and(|path| path.as_str() == "/");
+    is_absolute_form
+        && is_root
+        && !parts
+            .headers
+            .contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
+}
+
+/// Adds `Idempotency-Record-Id` to a rewritten request. Returns `None` if `headers` is full.
+#[must_use]
+pub(crate) fn insert_record_id(headers: &mut HeaderMap, id: &RecordId) -> Option<()> {
+    let name = const { HeaderName::from_static(RECORD_ID) };
+    let value = HeaderValue::try_from(id.to_string()).ok()?;
+    headers.try_insert(name, value).ok()?;
+    Some(())
 }
 
 /// Rewrites an upstream response head for the client. Returns the filter for its trailers.
@@ -275,231 +456,6 @@ fn keep_first_content_length(headers: &mut HeaderMap) {
     } else {
         remove_headers(headers, |name| name == header::CONTENT_LENGTH);
     }
-}
-
-impl NominatedHeaders {
-    /// Returns the names that the `Connection` header in `headers` nominates.
-    fn listed_in(headers: &HeaderMap) -> Self {
-        let names = list(headers, header::CONNECTION)
-            .filter(|member| !cannot_be_nominated(member))
-            .map(<[u8]>::to_ascii_lowercase)
-            .collect();
-        Self { names }
-    }
-
-    fn contains(&self, name: &HeaderName) -> bool {
-        self.names
-            .iter()
-            .any(|nominated| nominated == name.as_str().as_bytes())
-    }
-}
-
-/// Returns whether a `member` of `Connection` has no effect on which headers are removed. `close`
-/// names no header, and [`HOP_BY_HOP`] and [`FRAMING`] headers have their own rules.
-fn cannot_be_nominated(member: &[u8]) -> bool {
-    let is_member = |name: &str| member.eq_ignore_ascii_case(name.as_bytes());
-    is_member("close")
-        || HOP_BY_HOP.into_iter().any(is_member)
-        || FRAMING.into_iter().any(is_member)
-}
-
-/// Returns the trimmed, non-empty members of a comma-separated header value (RFC 9110 §5.6.1).
-pub(crate) fn list_members(value: &HeaderValue) -> impl Iterator<Item = &[u8]> {
-    value
-        .as_bytes()
-        .split(|byte| *byte == b',')
-        .map(trim_ows)
-        .filter(|member| !member.is_empty())
-}
-
-/// Returns the [`list_members`] of all lines of the header `name`.
-pub(crate) fn list(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &[u8]> {
-    headers.get_all(name).into_iter().flat_map(list_members)
-}
-
-/// Returns the value of the header `name` if it has exactly one line.
-fn only_line(headers: &HeaderMap, name: HeaderName) -> Option<&[u8]> {
-    let mut lines = headers.get_all(name).into_iter();
-    let first = lines.next()?;
-    match lines.next() {
-        None => Some(first.as_bytes()),
-        Some(_) => None,
-    }
-}
-
-/// Returns the entry of the header `name`, to read and change it with one lookup.
-fn entry(
-    headers: &mut HeaderMap,
-    name: HeaderName,
-) -> Result<Entry<'_, HeaderValue>, RewriteError> {
-    // The name is valid, so this fails only if the map is full.
-    headers
-        .try_entry(name)
-        .map_err(|_full| RewriteError::TooManyHeaders)
-}
-
-/// Joins the lines of `header`, followed by `last` unless that is empty, into one line.
-fn join_lines(
-    mut header: OccupiedEntry<'_, HeaderValue>,
-    separator: &str,
-    last: &[u8],
-) -> Result<(), RewriteError> {
-    let mut lines: Vec<&[u8]> = header
-        .iter()
-        .map(|line| trim_ows(line.as_bytes()))
-        .collect();
-    lines.push(last);
-    lines.retain(|line| !line.is_empty());
-
-    let joined = header_value(lines.join(separator.as_bytes()))?;
-    header.insert(joined);
-    Ok(())
-}
-
-/// Converts `bytes` to a header value. Any failure is reported as an invalid authority, because all
-/// other inputs have already been validated.
-fn header_value(bytes: Vec<u8>) -> Result<HeaderValue, RewriteError> {
-    HeaderValue::from_maybe_shared(Bytes::from(bytes))
-        .map_err(|_invalid| RewriteError::InvalidAuthority)
-}
-
-fn is_one_of(name: &HeaderName, names: &[&str]) -> bool {
-    names.contains(&name.as_str())
-}
-
-fn is_hop_by_hop(name: &HeaderName) -> bool {
-    is_one_of(name, &HOP_BY_HOP)
-}
-
-/// Trims the whitespace around values, and joins `Cookie` lines (RFC 9113 §8.2.3). HTTP/1.1 allows
-/// neither such whitespace nor several `Cookie` lines.
-fn convert_http2_values(headers: &mut HeaderMap) -> Result<(), RewriteError> {
-    for value in headers.values_mut() {
-        let trimmed = trim_ows(value.as_bytes());
-        if trimmed.len() != value.len() {
-            *value = header_value(trimmed.to_vec())?;
-        }
-    }
-
-    if let Entry::Occupied(cookie) = entry(headers, header::COOKIE)? {
-        join_lines(cookie, "; ", b"")?;
-    }
-    Ok(())
-}
-
-/// Replaces `Host`, or adds it as the first header (RFC 9110 §7.2).
-fn set_host(headers: &mut HeaderMap, authority: &str) -> Result<(), RewriteError> {
-    if only_line(headers, header::HOST) == Some(authority.as_bytes()) {
-        return Ok(());
-    }
-
-    let host = header_value(authority.into())?;
-    if headers.contains_key(header::HOST) {
-        headers.try_insert(header::HOST, host)?;
-        return Ok(());
-    }
-
-    // A `HeaderMap` adds new names at the end, so it has to be rebuilt.
-    let others = mem::take(headers);
-    headers.try_insert(header::HOST, host)?;
-    for (name, value) in &others {
-        headers.try_append(name, value.clone())?;
-    }
-    Ok(())
-}
-
-fn accepts_trailers(headers: &HeaderMap) -> bool {
-    list(headers, header::TE).any(|coding| coding.eq_ignore_ascii_case(b"trailers"))
-}
-
-/// Returns the `Upgrade` value to forward, without `h2c`, or `None` if the request may not upgrade.
-fn upgrade_header(
-    headers: &HeaderMap,
-    hop: &ClientHop<'_>,
-    kind: RequestKind,
-) -> Option<HeaderValue> {
-    let is_allowed = match kind {
-        RequestKind::Streamed { upgrade } => upgrade && hop.version == Version::HTTP_11,
-        RequestKind::Protected => false,
-    };
-    if !is_allowed {
-        return None;
-    }
-
-    let offered: Vec<_> = list(headers, header::UPGRADE)
-        .filter(|protocol| !protocol.eq_ignore_ascii_case(b"h2c"))
-        .collect();
-    if offered.is_empty() {
-        return None;
-    }
-    let joined = offered.join(", ".as_bytes());
-    HeaderValue::from_bytes(&joined).ok()
-}
-
-fn host_for_upstream<'a>(hop: &ClientHop<'a>, settings: &Settings) -> Cow<'a, str> {
-    match settings.host {
-        HostPolicy::Preserve if !hop.authority.is_empty() => Cow::Borrowed(hop.authority),
-        HostPolicy::Preserve | HostPolicy::Upstream => Cow::Owned(settings.authority()),
-    }
-}
-
-/// Returns the target in origin-form or asterisk-form (RFC 9112 §3.2), with the path and query
-/// unchanged.
-fn request_target(parts: &request::Parts) -> Uri {
-    match parts.uri.path_and_query() {
-        Some(_) if is_server_wide_options(parts) => Uri::from_static("*"),
-        Some(path) => Uri::from(path.clone()),
-        // Authority-form targets are rejected by request validation.
-        None => Uri::from_static("/"),
-    }
-}
-
-/// Returns whether this is `OPTIONS http://host` with no path, which addresses the whole server
-/// (RFC 9112 §3.2.4).
-///
-/// The `http` crate parses a missing path as `/`, so `OPTIONS http://host/` also matches. CORS
-/// preflights are excluded because they always address a resource.
-fn is_server_wide_options(parts: &request::Parts) -> bool {
-    if parts.method != Method::OPTIONS || parts.version == Version::HTTP_2 {
-        return false;
-    }
-
-    let is_absolute_form = parts.uri.scheme().is_some();
-    let is_root = parts
-        .uri
-        .path_and_query()
-        .is_some_and(|path| path.as_str() == "/");
-    is_absolute_form
-        && is_root
-        && !parts
-            .headers
-            .contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
-}
-
-/// Returns `Max-Forwards` for the next hop, capped at `u32::MAX` (RFC 9110 §7.6.2). A non-numeric
-/// value is unchanged.
-fn decrement_max_forwards(value: &HeaderValue) -> HeaderValue {
-    let text = value.to_str().unwrap_or_default();
-    match text.trim().parse::<u32>() {
-        Ok(hops) => hops.saturating_sub(1).into(),
-        Err(error) if *error.kind() == IntErrorKind::PosOverflow => u32::MAX.into(),
-        Err(_) => value.clone(),
-    }
-}
-
-/// Returns whether `name` is [`RECORD_ID`]. Spellings with underscores count too, because CGI-style
-/// servers do not tell `_` from `-`.
-fn is_record_id(name: &HeaderName) -> bool {
-    is_same_name(name.as_str(), RECORD_ID)
-}
-
-/// Adds `Idempotency-Record-Id` to a rewritten request. Returns `None` if `headers` is full.
-#[must_use]
-pub(crate) fn insert_record_id(headers: &mut HeaderMap, id: &RecordId) -> Option<()> {
-    let name = const { HeaderName::from_static(RECORD_ID) };
-    let value = HeaderValue::try_from(id.to_string()).ok()?;
-    headers.try_insert(name, value).ok()?;
-    Some(())
 }
 
 #[cfg(test)]

@@ -31,6 +31,7 @@ mod head_end;
 mod head_info;
 pub(super) mod pool;
 pub(super) mod tracked_io;
+mod uploads;
 
 use std::{
     sync::{Arc, Weak},
@@ -41,22 +42,19 @@ use http::{Request, Response, StatusCode};
 use http_body::Body as _;
 use hyper::{body::Incoming, client::conn::TrySendError};
 
-pub(super) use self::connection::{Http1Connection, Uploads};
 use self::{
     connection::AfterResponse,
     head_info::{RequestInfo, ResponseInfo},
     pool::Pool,
     tracked_io::WriteTracker,
 };
+pub(super) use self::{connection::Http1Connection, uploads::Uploads};
 use super::{
-    ConnectionKind, RequestBody, SendError, SendState, UpstreamBody,
+    ConnectionKind, IDLE_TIMEOUT, RequestBody, SendError, SendState, UpstreamBody,
     body::TrackedBody,
     headers::{self, framing, trailers::TrailerFilter},
 };
 use crate::BoxError;
-
-/// Connections idle for longer are not reused.
-pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// When the pool is full, adding a connection evicts the one idle the longest.
 const MAX_IDLE_CONNECTIONS: usize = 256;
@@ -64,13 +62,23 @@ const MAX_IDLE_CONNECTIONS: usize = 256;
 /// How long to wait for a failed connection's task to exit before aborting it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Returns the error for a request of which nothing was written, and gives the request back.
+fn unsent_error(request: Box<Request<RequestBody>>, reason: impl Into<BoxError>) -> SendError {
+    SendError {
+        state: SendState::NeverWritten,
+        request: Some(request),
+        source: reason.into(),
+    }
+}
+
 /// A connection checked out of the pool for one request.
 #[derive(Debug)]
 pub(super) struct Http1Checkout {
     connection: Http1Connection,
     pool: Weak<Pool>,
     is_reused: bool,
-    /// `Close` until the response head allows something else.
+    /// What [`Self::finish`] does with the connection. It is `Close` until a response head has
+    /// arrived, for which [`Self::choose_after_response`] decides.
     after_response: AfterResponse,
 }
 
@@ -97,12 +105,6 @@ impl Http1Checkout {
 
     pub(super) fn tracker(&self) -> &Arc<WriteTracker> {
         &self.connection.tracker
-    }
-
-    /// Gives up the connection after the response body has been read to its end.
-    pub(super) fn finish(self) {
-        self.connection
-            .reuse_or_close(self.after_response, self.pool);
     }
 
     /// See [`super::Connection::send`]. Dropping the future closes the connection.
@@ -162,8 +164,11 @@ impl Http1Checkout {
 
         // hyper calls a failure of the request body a *user* error, and a malformed response a
         // *parse* error. Any other error is taken for a close by the upstream.
-        if !error.is_user() && !error.is_parse() {
-            self.record_upstream_close(self.connection.tracker.send_state());
+        let has_upstream_closed = !error.is_user() && !error.is_parse();
+        if has_upstream_closed {
+            // The pause and the warning need no final state. The returned error gets its own.
+            let state_so_far = self.connection.tracker.send_state();
+            self.record_upstream_close(state_so_far);
         }
 
         match unsent_request {
@@ -193,13 +198,30 @@ impl Http1Checkout {
         }
     }
 
+    /// Closes the connection, then builds the error. The order matters: a failed connection may
+    /// still flush buffered bytes, which changes the [`SendState`]. The connection's task gets
+    /// `grace_period` to exit by itself, and is then aborted.
+    async fn close_with_error(
+        mut self: Box<Self>,
+        source: BoxError,
+        grace_period: Duration,
+    ) -> SendError {
+        self.connection.close(grace_period).await;
+        SendError {
+            state: self.connection.tracker.send_state(),
+            request: None,
+            source,
+        }
+    }
+
     /// Checks that `response` answers the request, and rewrites it for the client.
     async fn handle_response(
         mut self: Box<Self>,
         response: Response<Incoming>,
         request_info: &RequestInfo,
     ) -> Result<Response<UpstreamBody>, SendError> {
-        if self.connection.tracker.send_state() == SendState::NeverWritten {
+        let has_written = self.connection.tracker.send_state() != SendState::NeverWritten;
+        if !has_written {
             // The request has not been written yet, so this cannot be its response. The connection
             // is closed without a grace period, so that the request is not written after all.
             drop(response);
@@ -232,16 +254,7 @@ impl Http1Checkout {
         Ok(Response::from_parts(head, body))
     }
 
-    /// Decides what happens to the connection once the response body has been read. The first rule
-    /// that applies decides:
-    ///
-    /// 1. If the upstream does not keep the connection open, it is closed.
-    /// 2. If the upload is unfinished, see [`Self::choose_after_early_response`].
-    /// 3. A body with neither a length nor chunks ends when the upstream closes the connection
-    ///    (RFC 9112 §6.3). That connection is not offered to the pool, which would take the close
-    ///    for an unannounced one and pause reuse.
-    /// 4. A connection that NTLM or Negotiate has authenticated must not serve another caller.
-    /// 5. Any other connection is reused.
+    /// Decides what happens to the connection once the response body has been read.
     fn choose_after_response(
         &self,
         request_info: &RequestInfo,
@@ -252,15 +265,20 @@ impl Http1Checkout {
         if !response_info.is_persistent {
             return AfterResponse::Close;
         }
+
         let has_upload_ended = self.tracker().is_sent();
         if !has_upload_ended {
             return self.choose_after_early_response(status);
         }
 
+        // A body with neither a length nor chunks ends when the upstream closes the connection
+        // (RFC 9112 §6.3). The pool would take that close for an unannounced one, and pause reuse.
         let is_framed = body.size_hint().exact().is_some() || response_info.has_transfer_encoding;
         if !is_framed {
             return AfterResponse::Close;
         }
+
+        // A connection that NTLM or Negotiate has authenticated must not serve another caller.
         if request_info.uses_connection_auth || response_info.uses_connection_auth {
             return AfterResponse::Close;
         }
@@ -269,41 +287,23 @@ impl Http1Checkout {
 
     /// Decides whether the upload continues after a response that preceded its end.
     ///
-    /// An upstream may respond first and read the request body afterwards. If the request is
-    /// protected and the response is a success, retries will get a replay of that success, so the
-    /// upstream must really receive the whole body. Any other upload is cut off.
+    /// An upstream may respond first and read the request body afterwards. Retries of a protected
+    /// request get a replay of its success, so the upstream must really receive the whole body.
+    /// Every protected request holds an `upstream.max_connections` permit, so the upload continues
+    /// if there is a permit and the response is no error. Any other upload is cut off.
     fn choose_after_early_response(&self, status: StatusCode) -> AfterResponse {
-        // Every protected request holds an `upstream.max_connections` permit.
-        let is_protected = self.tracker().has_permit();
+        let has_permit = self.tracker().has_permit();
         let is_error = status.is_client_error() || status.is_server_error();
-        if is_protected && !is_error {
+        if has_permit && !is_error {
             AfterResponse::FinishUpload
         } else {
             AfterResponse::Close
         }
     }
 
-    /// Closes the connection, then builds the error. The order matters: a failed connection may
-    /// still flush buffered bytes, which changes the [`SendState`]. The connection's task gets
-    /// `grace_period` to exit by itself, and is then aborted.
-    async fn close_with_error(
-        mut self: Box<Self>,
-        source: BoxError,
-        grace_period: Duration,
-    ) -> SendError {
-        self.connection.close(grace_period).await;
-        SendError {
-            state: self.connection.tracker.send_state(),
-            request: None,
-            source,
-        }
-    }
-}
-
-fn unsent_error(request: Box<Request<RequestBody>>, reason: impl Into<BoxError>) -> SendError {
-    SendError {
-        state: SendState::NeverWritten,
-        request: Some(request),
-        source: reason.into(),
+    /// Gives up the connection after the response body has been read to its end.
+    pub(super) fn finish(self) {
+        self.connection
+            .reuse_or_close(self.after_response, self.pool);
     }
 }

@@ -26,11 +26,10 @@ use tokio_util::{io::InspectReader, task::AbortOnDropHandle};
 
 use self::preface::ReadObserver;
 use super::{
-    ConnectError, ConnectionKind, RequestBody, Requirements, Reuse, SendError, SendState,
-    UpstreamBody, UpstreamPermit,
+    ConnectError, ConnectionKind, IDLE_TIMEOUT, RequestBody, Requirements, Reuse, SendError,
+    SendState, UpstreamBody, UpstreamPermit,
     body::TrackedBody,
     headers::{self, trailers::TrailerFilter},
-    http1::IDLE_TIMEOUT,
     socket::Socket,
 };
 use crate::{BoxError, runtime::atomic_instant::AtomicInstant};
@@ -53,14 +52,6 @@ const MAX_HEADER_BYTES: u32 = 512 * 1024;
 /// than every five minutes. TCP keepalive detects a dead host sooner.
 const PING_INTERVAL: Duration = Duration::from_secs(310);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// A set of shared HTTP/2 connections.
-#[derive(Debug, Default)]
-pub(super) struct Http2Pool {
-    connections: Mutex<Vec<Arc<Http2Connection>>>,
-    /// Held while connecting, so that concurrent requests wait and share the new connection.
-    pub(super) connect_lock: tokio::sync::Mutex<()>,
-}
 
 /// An open HTTP/2 connection and the task that drives it.
 #[derive(Debug)]
@@ -89,49 +80,6 @@ pub(super) struct Http2Stream {
 impl Drop for Http2Stream {
     fn drop(&mut self) {
         self.connection.active_streams.fetch_sub(1, Relaxed);
-    }
-}
-
-impl Http2Pool {
-    /// Reserves a stream on the newest connection that has capacity and meets `requirements`. Also
-    /// removes the connections that have closed or expired.
-    pub(super) fn reserve(&self, requirements: Requirements, now: Instant) -> Option<Http2Stream> {
-        let mut connections = self.connections.lock();
-        let removed: Vec<_> = connections
-            .extract_if(.., |connection| !connection.should_retain(now))
-            .collect();
-
-        let stream = connections
-            .iter()
-            .rev()
-            .filter(|connection| connection.meets(requirements, now))
-            .find_map(Http2Connection::reserve_stream);
-
-        // The removed connections are closed outside the lock.
-        drop(connections);
-        drop(removed);
-        stream
-    }
-
-    /// Adds a new connection and reserves its first stream. Also closes all idle connections,
-    /// because a new one is opened only when none of them could be used.
-    pub(super) fn add_and_reserve(&self, connection: Http2Connection) -> Http2Stream {
-        connection.active_streams.store(1, Relaxed);
-        let connection = Arc::new(connection);
-
-        let mut connections = self.connections.lock();
-        let removed: Vec<_> = connections
-            .extract_if(.., |other| other.is_idle())
-            .collect();
-        connections.push(Arc::clone(&connection));
-
-        // The removed connections are closed outside the lock.
-        drop(connections);
-        drop(removed);
-        Http2Stream {
-            connection,
-            permit: None,
-        }
     }
 }
 
@@ -225,6 +173,57 @@ impl Http2Connection {
     }
 }
 
+/// A set of shared HTTP/2 connections.
+#[derive(Debug, Default)]
+pub(super) struct Http2Pool {
+    connections: Mutex<Vec<Arc<Http2Connection>>>,
+    /// Held while connecting, so that concurrent requests wait and share the new connection.
+    pub(super) connect_lock: tokio::sync::Mutex<()>,
+}
+
+impl Http2Pool {
+    /// Reserves a stream on the newest connection that has capacity and meets `requirements`. Also
+    /// removes the connections that have closed or expired.
+    pub(super) fn reserve(&self, requirements: Requirements, now: Instant) -> Option<Http2Stream> {
+        let mut connections = self.connections.lock();
+        let removed: Vec<_> = connections
+            .extract_if(.., |connection| !connection.should_retain(now))
+            .collect();
+
+        let stream = connections
+            .iter()
+            .rev()
+            .filter(|connection| connection.meets(requirements, now))
+            .find_map(Http2Connection::reserve_stream);
+
+        // The removed connections are closed outside the lock.
+        drop(connections);
+        drop(removed);
+        stream
+    }
+
+    /// Adds a new connection and reserves its first stream. Also closes all idle connections,
+    /// because a new one is opened only when none of them could be used.
+    pub(super) fn add_and_reserve(&self, connection: Http2Connection) -> Http2Stream {
+        connection.active_streams.store(1, Relaxed);
+        let connection = Arc::new(connection);
+
+        let mut connections = self.connections.lock();
+        let removed: Vec<_> = connections
+            .extract_if(.., |other| other.is_idle())
+            .collect();
+        connections.push(Arc::clone(&connection));
+
+        // The removed connections are closed outside the lock.
+        drop(connections);
+        drop(removed);
+        Http2Stream {
+            connection,
+            permit: None,
+        }
+    }
+}
+
 impl Http2Stream {
     /// See [`super::Connection::send`]. Dropping the future resets the stream.
     pub(super) async fn send(
@@ -254,6 +253,46 @@ impl Http2Stream {
         let body = UpstreamBody::new(body, ConnectionKind::Http2(self), trailer_filter);
         Ok(Response::from_parts(head, body))
     }
+}
+
+/// Headers that HTTP/2 replaces or forbids (RFC 9113 §8.2.2). `TE: trailers` is allowed. hyper sets
+/// `Content-Length` again from the body's size hint.
+const HTTP1_HEADERS: [header::HeaderName; 5] = [
+    header::HOST,
+    header::CONNECTION,
+    header::UPGRADE,
+    header::TRANSFER_ENCODING,
+    header::CONTENT_LENGTH,
+];
+
+/// Converts a head from [`crate::upstream::headers::rewrite_request`], moving `Host` to
+/// `:authority`.
+///
+/// # Errors
+/// Returns an error if the authority and target do not form a valid URI.
+fn translate_request(
+    mut head: request::Parts,
+    scheme: &str,
+) -> Result<request::Parts, http::Error> {
+    let authority = match head.headers.get(header::HOST) {
+        Some(host) => host.as_bytes(),
+        None => b"",
+    };
+    let target = match head.uri.path_and_query() {
+        Some(target) => target.clone(),
+        None => PathAndQuery::from_static("/"),
+    };
+    head.uri = Uri::builder()
+        .scheme(scheme)
+        .authority(authority)
+        .path_and_query(target)
+        .build()?;
+
+    for name in HTTP1_HEADERS {
+        head.headers.remove(name);
+    }
+    head.version = Version::HTTP_2;
+    Ok(head)
 }
 
 /// Determines the [`SendState`] of a failed send.
@@ -305,46 +344,6 @@ fn is_refused(error: &hyper::Error) -> bool {
         next_cause = cause.source();
     }
     false
-}
-
-/// Headers that HTTP/2 replaces or forbids (RFC 9113 §8.2.2). `TE: trailers` is allowed. hyper sets
-/// `Content-Length` again from the body's size hint.
-const HTTP1_HEADERS: [header::HeaderName; 5] = [
-    header::HOST,
-    header::CONNECTION,
-    header::UPGRADE,
-    header::TRANSFER_ENCODING,
-    header::CONTENT_LENGTH,
-];
-
-/// Converts a head from [`crate::upstream::headers::rewrite_request`], moving `Host` to
-/// `:authority`.
-///
-/// # Errors
-/// Returns an error if the authority and target do not form a valid URI.
-fn translate_request(
-    mut head: request::Parts,
-    scheme: &str,
-) -> Result<request::Parts, http::Error> {
-    let authority = match head.headers.get(header::HOST) {
-        Some(host) => host.as_bytes(),
-        None => b"",
-    };
-    let target = match head.uri.path_and_query() {
-        Some(target) => target.clone(),
-        None => PathAndQuery::from_static("/"),
-    };
-    head.uri = Uri::builder()
-        .scheme(scheme)
-        .authority(authority)
-        .path_and_query(target)
-        .build()?;
-
-    for name in HTTP1_HEADERS {
-        head.headers.remove(name);
-    }
-    head.version = Version::HTTP_2;
-    Ok(head)
 }
 
 #[cfg(test)]

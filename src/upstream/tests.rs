@@ -36,7 +36,7 @@ pub(crate) fn settings(target: Target) -> Settings {
         connect_timeout: TEST_TIMEOUT,
         response_timeout: Duration::from_secs(5),
         max_execution: Duration::from_secs(5),
-        idle_reuse: http1::IDLE_TIMEOUT,
+        idle_reuse: IDLE_TIMEOUT,
         max_connections: 4,
         host: HostPolicy::Preserve,
         forwarded: ForwardedStyle::None,

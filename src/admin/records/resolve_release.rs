@@ -11,11 +11,10 @@
 //! 3. Write with compare-and-swap. If the record has changed since step 1, the operator gets 409
 //!    and the newer record is preserved.
 //! 4. Log the change or the failure in the audit log.
-//!
-//! In step 3, a swap that gets no reply from the store is sent again. Each sending is a *try*.
 
 use std::{net::SocketAddr, time::Duration};
 
+use http::StatusCode;
 use oncegate_core::idempotency::{
     ClaimToken, Expect, RecordId, RecordSummary, State, StoredRecord, SwapResult, Write,
     protocol::{
@@ -38,6 +37,46 @@ use crate::{
 /// [`swap_with_retry`] retries for four times this long. That must be less than the 10 seconds that
 /// an admin connection may last (`CONNECTION_TIMEOUT` in `admin/server.rs`).
 const STORE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The state in which an applied change leaves the record.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NewState {
+    /// The record is deleted, so its key can execute again.
+    Free,
+    /// The record is completed. `status` is `None` if the operator has supplied no response.
+    Completed { status: Option<StatusCode> },
+}
+
+impl NewState {
+    fn label(self) -> &'static str {
+        match self {
+            Self::Free => "free",
+            Self::Completed { .. } => "completed",
+        }
+    }
+
+    fn audit_text(self) -> String {
+        match self {
+            Self::Free => "free".to_owned(),
+            Self::Completed { status } => match status {
+                Some(status) => format!("completed, {}", status.as_u16()),
+                None => "completed, no response".to_owned(),
+            },
+        }
+    }
+}
+
+/// Why step 2 or 3 failed.
+enum Failure {
+    /// The record's state does not allow the action.
+    NotAllowed(ActionError),
+    /// The operator named an attempt that is not the record's.
+    OtherAttempt,
+    /// The store refused the write, or did not confirm it.
+    Store(StoreError),
+    /// The record changed between the read and the write.
+    ChangedConcurrently { current_state: &'static str },
+}
 
 impl Change {
     /// Applies the operator's request to one record, and writes the result to the audit log.
@@ -64,35 +103,30 @@ impl Change {
             audit.route = Some(&*stored.record.route.0);
         }
 
-        // If the record is resolved as executed, this token replaces that of its claim.
+        // A record that is resolved as executed gets this token in place of its claim token.
         let operator_token = random_operator_token()?;
-        let write = match self
+        let result = self
             .check_and_write(store, &record_id, current, operator_token)
-            .await
-        {
-            Ok(write) => write,
+            .await;
+        let new_state = match result {
+            Ok(new_state) => new_state,
             Err(failure) => {
                 audit.failed(failure.audit_text());
                 return Err(failure.into());
             }
         };
 
-        audit.changed(&describe_write(&write));
+        audit.changed(&new_state.audit_text());
         if let Lookup::Record(stored) = current
             && stored.is_outcome_unknown()
         {
             metrics.record_operator_resolution(audit.route);
         }
 
-        let after = if ends_in_deletion(&write) {
-            "free"
-        } else {
-            "completed"
-        };
         Ok(StateChange {
             id: record_id.to_string(),
             before: audit.before.to_owned(),
-            after: after.to_owned(),
+            after: new_state.label().to_owned(),
         })
     }
 
@@ -114,15 +148,14 @@ impl Change {
         }
     }
 
-    /// Performs steps 2 and 3 on the `current` record, and returns the write that was applied.
-    /// For the forced release of a running request, that is the first of its two writes.
+    /// Performs steps 2 and 3 on the `current` record.
     async fn check_and_write(
         &self,
         store: &Store,
         record_id: &RecordId,
         current: Lookup<'_>,
         operator_token: ClaimToken,
-    ) -> Result<Write, Failure> {
+    ) -> Result<NewState, Failure> {
         let (expect, write) =
             operator::decide(&self.action, current, operator_token).map_err(Failure::NotAllowed)?;
 
@@ -135,23 +168,60 @@ impl Change {
             return Err(Failure::OtherAttempt);
         }
 
-        let mut result = swap(store, record_id, expect, &write).await?;
+        // A change either completes the record or deletes it.
+        let new_state = match write.record().map(|record| &record.state) {
+            Some(State::Completed(response)) => NewState::Completed {
+                status: response.status,
+            },
+            Some(State::Claimed | State::Unknown { .. }) | None => NewState::Free,
+        };
 
-        // The forced release of a running request takes two swaps. The first marks the record as
-        // unknown, which stops the request from renewing its lease. The second deletes the record
-        // only if it is still unknown, so a response that was stored in between is preserved.
-        if let Write::MarkUnknown(record) = &write
-            && is_marked_unknown(&result.swapped, record.token)
-        {
-            let still_unknown = Expect::OutcomeUnknown(record.token);
-            result = swap(store, record_id, still_unknown, &Write::Delete).await?;
-        }
+        // `decide` returns `MarkUnknown` only as the first step of deleting a live claim.
+        let last_swap = if let Write::MarkUnknown(claim) = &write {
+            mark_unknown_and_delete(store, record_id, expect, &write, claim.token).await?
+        } else {
+            swap(store, record_id, expect, &write).await?
+        };
 
-        check_applied(result, &write, operator_token)?;
-        Ok(write)
+        check_applied(last_swap, new_state, operator_token)?;
+        Ok(new_state)
     }
 }
 
+/// Deletes the claim of a running request in two swaps, and returns the result of the last swap
+/// that was sent.
+///
+/// The first swap writes `mark_unknown`, which stops the request from renewing its lease. The
+/// second deletes the record only if it is still unknown, so a response that was stored in between
+/// is preserved.
+async fn mark_unknown_and_delete(
+    store: &Store,
+    record_id: &RecordId,
+    expect: Expect,
+    mark_unknown: &Write,
+    claim_token: ClaimToken,
+) -> Result<RetriedSwap, Failure> {
+    let first_swap = swap(store, record_id, expect, mark_unknown).await?;
+
+    let is_unknown_now = match &first_swap.swapped {
+        SwapResult::Applied | SwapResult::Recreated => true,
+        // Despite the conflict, the same claim may be unknown already. Either the write was applied
+        // and then repeated because its reply was lost, or the outcome has become unknown by
+        // itself, for example because the lease has expired.
+        SwapResult::Conflict {
+            current: Some(stored),
+        } => stored.record.token == claim_token && stored.is_outcome_unknown(),
+        SwapResult::Conflict { current: None } => false,
+    };
+    if !is_unknown_now {
+        return Ok(first_swap);
+    }
+
+    let still_unknown = Expect::OutcomeUnknown(claim_token);
+    swap(store, record_id, still_unknown, &Write::Delete).await
+}
+
+/// Sends a compare-and-swap, and repeats it if the store does not reply.
 async fn swap(
     store: &Store,
     record_id: &RecordId,
@@ -163,54 +233,32 @@ async fn swap(
         .map_err(Failure::Store)
 }
 
-/// Returns whether the claim has an unknown outcome after a `MarkUnknown` swap returned `swapped`.
-fn is_marked_unknown(swapped: &SwapResult, claim_token: ClaimToken) -> bool {
-    match swapped {
-        SwapResult::Applied | SwapResult::Recreated => true,
-        // Despite the conflict, the same claim may be unknown already. Either an earlier try was
-        // applied although its reply was lost, or the outcome has become unknown by itself, for
-        // example because the lease has expired.
-        SwapResult::Conflict {
-            current: Some(stored),
-        } => stored.record.token == claim_token && stored.is_outcome_unknown(),
-        SwapResult::Conflict { current: None } => false,
-    }
-}
-
-/// Fails unless `result`, which is that of the last swap, shows that the change was applied.
+/// Fails unless `last_swap` shows that the change has brought the record into `new_state`.
 fn check_applied(
-    result: RetriedSwap,
-    write: &Write,
+    last_swap: RetriedSwap,
+    new_state: NewState,
     operator_token: ClaimToken,
 ) -> Result<(), Failure> {
-    let current = match result.swapped {
+    let current = match last_swap.swapped {
         SwapResult::Applied | SwapResult::Recreated => return Ok(()),
         SwapResult::Conflict { current } => current,
     };
 
-    // An earlier try of this write may have been applied although its reply was lost. The next
-    // try then conflicts with its result.
-    let had_unanswered_try = result.delayed_write;
+    // If the store applied the write but its reply was lost, the repeated write conflicts with the
+    // result of the first. Such a conflict is a success.
+    let was_reply_lost = last_swap.delayed_write;
     let was_applied_earlier = match &current {
-        // The token is random, so no other write can have stored it.
+        // The token is random, so only this change can have stored it.
         Some(stored) => stored.record.token == operator_token,
-        None => had_unanswered_try && ends_in_deletion(write),
+        // A deletion leaves no token. Its only evidence is a lost reply and a missing record.
+        None => was_reply_lost && new_state == NewState::Free,
     };
     if was_applied_earlier {
         return Ok(());
     }
 
-    let new_state = state_label(lookup(current.as_ref()));
-    Err(Failure::ChangedConcurrently { new_state })
-}
-
-/// Returns whether a change that begins with `write` leaves no record. `MarkUnknown` counts,
-/// because `check_and_write` follows it with a deletion.
-fn ends_in_deletion(write: &Write) -> bool {
-    match write {
-        Write::Delete | Write::MarkUnknown(_) => true,
-        Write::Complete(_) | Write::Claim(_) | Write::Renew(_) | Write::Restore(_) => false,
-    }
+    let current_state = state_label(lookup(current.as_ref()));
+    Err(Failure::ChangedConcurrently { current_state })
 }
 
 fn lookup(stored: Option<&StoredRecord>) -> Lookup<'_> {
@@ -233,31 +281,6 @@ fn state_label(current: Lookup<'_>) -> &'static str {
         Lookup::Unreadable => "unreadable",
         Lookup::Record(stored) => RecordSummary::from(stored).effective_state().label(),
     }
-}
-
-/// Describes the new state for the audit log, omitting the response headers and body.
-fn describe_write(write: &Write) -> String {
-    let response = match write.record().map(|record| &record.state) {
-        Some(State::Completed(response)) => response,
-        Some(State::Claimed | State::Unknown { .. }) | None => return "free".to_owned(),
-    };
-
-    match response.status {
-        Some(status) => format!("completed, {}", status.as_u16()),
-        None => "completed, no response".to_owned(),
-    }
-}
-
-/// Why step 2 or 3 failed.
-enum Failure {
-    /// The record's state does not allow the action.
-    NotAllowed(ActionError),
-    /// The operator named an attempt that is not the record's.
-    OtherAttempt,
-    /// The store refused the write, or did not confirm it.
-    Store(StoreError),
-    /// The record changed between the read and the write.
-    ChangedConcurrently { new_state: &'static str },
 }
 
 impl Failure {
@@ -284,8 +307,8 @@ impl From<Failure> for ApiError {
                  executed.",
             ),
             Failure::Store(error) => error.into(),
-            Failure::ChangedConcurrently { new_state } => Self::conflict(format!(
-                "The record changed concurrently and is now {new_state}. Your change was not \
+            Failure::ChangedConcurrently { current_state } => Self::conflict(format!(
+                "The record changed concurrently and is now {current_state}. Your change was not \
                  applied. Check the record before retrying."
             )),
         }

@@ -1,7 +1,6 @@
 //! Builds the output of `oncegate explain` by applying the proxy's checks in the proxy's order.
 //!
-//! Each line has a label and a text. The output has these parts, and ends early if the request is
-//! rejected or passed through:
+//! Each line has a label and a text. The output has these parts, and may end early ([`EarlyEnd`]):
 //!
 //! 1. The request.
 //! 2. Its route, and the `when` conditions (on the request's content) that ruled out other routes.
@@ -63,8 +62,41 @@ pub(super) struct Protected<'s> {
 /// The result of [`explain`].
 pub(super) struct Explanation<'s> {
     pub(super) text: String,
-    /// `None` if the request is rejected or passed through, or its record ID cannot be derived.
+    /// `None` if the output has ended early.
     pub(super) protected: Option<Protected<'s>>,
+}
+
+/// Why the output ends without a record ID.
+enum EarlyEnd {
+    /// The proxy would reject the request.
+    Rejected(Rejection),
+    /// The proxy would forward the request unprotected, for this reason.
+    PassedThrough { reason: String },
+    /// The proxy would send `auth_request` to learn the caller's ID (`forward-auth`). `explain`
+    /// does not send it, and the user has not passed the ID with `--identity`.
+    MissingIdentity { auth_request: String },
+}
+
+impl From<Rejection> for EarlyEnd {
+    fn from(rejection: Rejection) -> Self {
+        Self::Rejected(rejection)
+    }
+}
+
+/// The operation that a protected request stands for.
+struct Operation {
+    caller: Caller,
+    record_id: RecordId,
+    /// Whether the request executes the operation or, with `Idempotency-Cancel`, cancels it.
+    intent: Intent,
+}
+
+/// An explanation that is being written.
+struct Report<'s, 'r> {
+    settings: &'s Settings,
+    request: &'r ExplainRequest,
+    route: &'s Route,
+    text: String,
 }
 
 /// Explains how the proxy would handle `request`.
@@ -80,10 +112,14 @@ pub(super) fn explain<'s>(settings: &'s Settings, request: &ExplainRequest) -> E
     report.add_request();
     report.add_route(&routed);
     report.add_policy();
-    let protected = match report.add_admission(routed.admission) {
-        Ok(protected) => protected,
-        Err(rejection) => {
-            report.add_rejection(&rejection);
+
+    let result = report
+        .add_admission(routed.admission)
+        .and_then(|key| report.add_protection(key));
+    let protected = match result {
+        Ok(protected) => Some(protected),
+        Err(early_end) => {
+            report.add_early_end(early_end);
             None
         }
     };
@@ -118,22 +154,6 @@ fn limit_of_needed_body(routed: &Routed<'_>) -> Option<u64> {
 
     let key_needs_body = routed.admission == Admission::NeedsBody;
     key_needs_body.then_some(routed.route.policy.max_request_body)
-}
-
-/// The operation that a protected request stands for.
-struct Operation {
-    caller: Caller,
-    record_id: RecordId,
-    /// Whether the request executes the operation or, with `Idempotency-Cancel`, cancels it.
-    intent: Intent,
-}
-
-/// An explanation that is being written.
-struct Report<'s, 'r> {
-    settings: &'s Settings,
-    request: &'r ExplainRequest,
-    route: &'s Route,
-    text: String,
 }
 
 impl<'s> Report<'s, '_> {
@@ -185,12 +205,9 @@ impl<'s> Report<'s, '_> {
         }
     }
 
-    /// Adds what follows from the route's `admission`. Returns the protected request, or `None` if
-    /// it is passed through or only the upstream can identify its caller.
-    ///
-    /// # Errors
-    /// Returns the rejection that the proxy would send, for [`Self::add_rejection`] to describe.
-    fn add_admission(&mut self, admission: Admission) -> Result<Option<Protected<'s>>, Rejection> {
+    /// Adds part 4 of the output. Returns the key if the request is protected, or would be in
+    /// enforce mode.
+    fn add_admission(&mut self, admission: Admission) -> Result<IdempotencyKey, EarlyEnd> {
         let policy = &self.route.policy;
         let head = self.request.head();
 
@@ -201,37 +218,29 @@ impl<'s> Report<'s, '_> {
         let admission = self.request.cancel.admit(policy, admission);
 
         match admission {
-            Admission::Protect(key) => self.add_protection(key),
-            Admission::Reject(rejection) => Err(rejection),
+            Admission::Protect(key) => Ok(key),
+            Admission::Reject(rejection) => Err(rejection.into()),
             Admission::Passthrough(reason) => {
                 let reason = describe_passthrough(reason, policy);
-                self.line("protected", format!("no: {reason}"));
-                Ok(None)
+                Err(EarlyEnd::PassedThrough { reason })
             }
             Admission::Shadow(key_or_rejection) => {
                 self.line("shadow", SHADOW_NOTE);
-                self.add_protection(key_or_rejection?)
+                Ok(key_or_rejection?)
             }
-            // The key depends on the body. `route_request` would have passed the body to the route,
-            // so it must be too large.
+            // The key depends on the body, which `route_request` has left out as too large.
             Admission::NeedsBody => {
                 if !self.route.is_enforcing() {
                     self.line("shadow", SHADOW_NOTE);
                 }
                 let limit = policy.max_request_body;
-                Err(Rejection::RequestTooLarge { limit })
+                Err(Rejection::RequestTooLarge { limit }.into())
             }
         }
     }
 
-    fn add_rejection(&mut self, rejection: &Rejection) {
-        let reason = describe_rejection(rejection, &self.route.policy);
-        self.line("protected", format!("rejected: {reason}"));
-    }
-
-    /// Adds parts 5 and 6 of the output, for a request that has a valid key. The result means the
-    /// same as that of [`Self::add_admission`].
-    fn add_protection(&mut self, key: IdempotencyKey) -> Result<Option<Protected<'s>>, Rejection> {
+    /// Adds parts 5 and 6 of the output.
+    fn add_protection(&mut self, key: IdempotencyKey) -> Result<Protected<'s>, EarlyEnd> {
         let request = self.request;
         let route = self.route;
         let scope = &route.policy.scope;
@@ -243,14 +252,12 @@ impl<'s> Report<'s, '_> {
         } = authenticate(self.settings, &route.policy, request)?;
         self.add_request_values(&key);
 
-        // With `forward-auth`, the proxy asks the upstream for the caller's ID. `explain` does not,
-        // so it knows that ID only if the user has passed it with `--identity`.
         let has_identity_flag = request.credentials.upstream.is_some();
         if let Some(auth) = &scope.forward_auth
             && !has_identity_flag
         {
-            self.add_missing_identity(&auth.request.to_string());
-            return Ok(None);
+            let auth_request = auth.request.to_string();
+            return Err(EarlyEnd::MissingIdentity { auth_request });
         }
         let operation = self.identify(&key, &credentials)?;
 
@@ -266,11 +273,35 @@ impl<'s> Report<'s, '_> {
             self.line("cancel", CANCEL_NOTE);
         }
 
-        Ok(Some(Protected {
+        Ok(Protected {
             route,
             key,
             record_id: operation.record_id,
-        }))
+        })
+    }
+
+    /// Adds the request's references, its stamp and its *echo*: the value, such as a JSON-RPC `id`,
+    /// that a replay copies from the retry into the stored response.
+    fn add_request_values(&mut self, key: &IdempotencyKey) {
+        let request = self.request;
+        let policy = &self.route.policy;
+
+        for found in reference::collect(&policy.reference, &request.head(), &request.body, key) {
+            self.line("reference", format!("{} = {}", found.source, found.value));
+        }
+
+        if let Some(field) = &policy.stamp {
+            // `Insertion::find` looks for the place in the request where the stamp would go.
+            let text = match Insertion::find(field, &request.head(), &request.body) {
+                Ok(_) => format!("in enforce mode, a random UUID is added as {field}"),
+                Err(error) => format!("{field} is not added: {error}"),
+            };
+            self.line("stamp", text);
+        }
+
+        if let Some(pointer) = &policy.fingerprint.echo {
+            self.line("echo", describe_echo(pointer, request));
+        }
     }
 
     /// Identifies the request's operation. Adds no line.
@@ -313,46 +344,6 @@ impl<'s> Report<'s, '_> {
         })
     }
 
-    /// Adds the request's references, its stamp and its *echo*: the value, such as a JSON-RPC `id`,
-    /// that a replay copies from the retry into the stored response.
-    fn add_request_values(&mut self, key: &IdempotencyKey) {
-        let request = self.request;
-        let policy = &self.route.policy;
-
-        for found in reference::collect(&policy.reference, &request.head(), &request.body, key) {
-            self.line("reference", format!("{} = {}", found.source, found.value));
-        }
-
-        if let Some(field) = &policy.stamp {
-            // `Insertion::find` looks for the place in the request where the stamp would go.
-            let text = match Insertion::find(field, &request.head(), &request.body) {
-                Ok(_) => format!("in enforce mode, a random UUID is added as {field}"),
-                Err(error) => format!("{field} is not added: {error}"),
-            };
-            self.line("stamp", text);
-        }
-
-        if let Some(pointer) = &policy.fingerprint.echo {
-            self.line("echo", describe_echo(pointer, request));
-        }
-    }
-
-    /// Ends the output of a request whose caller is unknown without `--identity`. `auth_request`
-    /// describes the `forward-auth` request that the proxy would send.
-    fn add_missing_identity(&mut self, auth_request: &str) {
-        self.add_key();
-        self.add_caller(&format!(
-            "identified by forward-auth; `explain` does not send {auth_request}"
-        ));
-        if self.request.cancel != CancelHeader::Absent {
-            self.line("cancel", "pass --identity ID to see whether it is honoured");
-        }
-        self.line(
-            "record ID",
-            "pass the ID that the upstream reports with --identity ID",
-        );
-    }
-
     /// Adds the line that says that the request is protected, and where its key comes from.
     fn add_key(&mut self) {
         let key = describe_key(&self.route.policy, self.request);
@@ -384,6 +375,32 @@ impl<'s> Report<'s, '_> {
         self.line("fingerprint", hex::encode(fingerprint.0));
         let inputs = fingerprint_inputs(policy, request);
         self.unlabelled_line(format!("covers {inputs}"));
+    }
+
+    /// Adds the last lines of an output that has no record ID.
+    fn add_early_end(&mut self, early_end: EarlyEnd) {
+        match early_end {
+            EarlyEnd::Rejected(rejection) => {
+                let reason = describe_rejection(&rejection, &self.route.policy);
+                self.line("protected", format!("rejected: {reason}"));
+            }
+            EarlyEnd::PassedThrough { reason } => self.line("protected", format!("no: {reason}")),
+            EarlyEnd::MissingIdentity { auth_request } => self.add_missing_identity(&auth_request),
+        }
+    }
+
+    fn add_missing_identity(&mut self, auth_request: &str) {
+        self.add_key();
+        self.add_caller(&format!(
+            "identified by forward-auth; `explain` does not send {auth_request}"
+        ));
+        if self.request.cancel != CancelHeader::Absent {
+            self.line("cancel", "pass --identity ID to see whether it is honoured");
+        }
+        self.line(
+            "record ID",
+            "pass the ID that the upstream reports with --identity ID",
+        );
     }
 
     /// Appends a line that continues the previous one.

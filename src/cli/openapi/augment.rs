@@ -3,14 +3,16 @@
 //!
 //! An *operation* is one method of one path in the document. Each one takes these steps:
 //!
-//! 1. Choose the route that protects it, and leave it unchanged if there is none. The route can
-//!    depend on the server, or on the content of a request (`when`). The first matching route is
-//!    then used, with a *note*, which is a warning for the document's author.
+//! 1. Choose the route that protects it ([`route_choice`]), and leave it unchanged if there is
+//!    none.
 //! 2. Add the parameters for the key and for `Idempotency-Cancel`, unless they are declared.
 //! 3. Add oncegate's error responses.
 //! 4. Add the `Idempotency-Status` header to every response.
 //!
-//! All lookups read the original document, and all changes are made to a copy of it.
+//! All lookups read the original document, and all changes are made to a copy of it. A *note* is a
+//! warning for the document's author.
+
+mod route_choice;
 
 use std::collections::HashMap;
 
@@ -20,6 +22,7 @@ use oncegate_core::{
 };
 use serde_json::{Value, json};
 
+use self::route_choice::RouteChoice;
 use super::{
     additions::{self, CANCEL_HEADER},
     document::{
@@ -46,6 +49,24 @@ pub(super) struct Augmented {
     pub(super) notes: Vec<String>,
 }
 
+/// Whether the configuration protects an operation.
+#[derive(PartialEq, Eq)]
+enum Protection {
+    /// The route with this name does.
+    ByRoute(String),
+    Unprotected,
+}
+
+/// A member of the document is not the map or list that OpenAPI requires.
+struct WrongStructure;
+
+/// Extends one operation, and collects notes about it.
+struct OperationEditor<'a> {
+    document: &'a Document,
+    operation: &'a OperationNode<'a>,
+    notes: &'a mut Vec<String>,
+}
+
 /// Documents the key and error responses of every protected operation. Running it on its own output
 /// changes nothing. A non-empty `servers` overrides the servers in the document.
 ///
@@ -59,6 +80,7 @@ pub(super) fn augment(
     let mut root = document.root.clone();
     let mut notes = Vec::new();
     let mut changed = 0;
+    // The key is the JSON pointer to an operation in the document.
     let mut protection_by_pointer: HashMap<String, Protection> = HashMap::new();
 
     for operation in document.operation_nodes()? {
@@ -69,15 +91,16 @@ pub(super) fn augment(
             notes: &mut notes,
         };
 
-        let route = if servers.is_empty() {
-            editor.choose_route(routes, &document.servers(&operation))
+        let choice = if servers.is_empty() {
+            route_choice::choose(&operation, routes, &document.servers(&operation))
         } else {
-            editor.choose_route(routes, servers)
+            route_choice::choose(&operation, routes, servers)
         };
-        let protection = match &route {
-            Some(route) => Protection::ByRoute(route.name.to_string()),
-            None => Protection::Unprotected,
-        };
+        let mut protection = Protection::Unprotected;
+        if let Some(choice) = &choice {
+            editor.note_other_routes(choice);
+            protection = Protection::ByRoute(choice.route.name.to_string());
+        }
 
         // Through `$ref`, several paths can share one operation. It is extended only once.
         if let Some(earlier) = protection_by_pointer.get(pointer) {
@@ -90,15 +113,17 @@ pub(super) fn augment(
         }
         protection_by_pointer.insert(pointer.clone(), protection);
 
-        let Some(route) = route else { continue };
+        let Some(choice) = choice else { continue };
         let Some(copy) = root.pointer_mut(pointer) else {
             continue;
         };
-        editor.extend(copy, &route).map_err(|WrongStructure| {
-            let message = "`parameters` or `responses` has the wrong structure";
-            let hint = "check the document with an OpenAPI validator";
-            document.message(pointer, message, hint)
-        })?;
+        editor
+            .extend(copy, &choice.route)
+            .map_err(|WrongStructure| {
+                let message = "`parameters` or `responses` has the wrong structure";
+                let hint = "check the document with an OpenAPI validator";
+                document.message(pointer, message, hint)
+            })?;
         if copy != operation.value {
             changed += 1;
         }
@@ -129,86 +154,23 @@ pub(super) fn augment(
     })
 }
 
-/// Whether the configuration protects an operation.
-#[derive(PartialEq, Eq)]
-enum Protection {
-    /// The route with this name does.
-    ByRoute(String),
-    Unprotected,
-}
-
-/// A member of the document is not the map or list that OpenAPI requires.
-struct WrongStructure;
-
-/// Finds the route of one operation, extends the operation, and collects notes about it.
-struct OperationEditor<'a> {
-    document: &'a Document,
-    operation: &'a OperationNode<'a>,
-    notes: &'a mut Vec<String>,
-}
-
-/// The route that protects an operation on one server.
-struct RouteMatch {
-    /// A copy of the route, in which `key.required` says what holds for the whole operation.
-    route: Route,
-    /// Whether a `when` condition may select another route instead.
-    depends_on_when: bool,
-}
-
 impl<'a> OperationEditor<'a> {
-    /// Returns the first route that protects the operation on any of `servers`. Adds a note if the
-    /// route differs between servers, or depends on `when`.
-    fn choose_route(&mut self, routes: &RouteTable, servers: &[Server]) -> Option<Route> {
-        let matches: Vec<RouteMatch> = servers
-            .iter()
-            .filter_map(|server| self.match_route(routes, server))
-            .collect();
-        let route = matches.first()?.route.clone();
-        let name = &route.name;
+    /// Adds a note for each reason why a request may get another route than the chosen one.
+    fn note_other_routes(&mut self, choice: &RouteChoice) {
+        let name = &choice.route.name;
 
-        if matches.iter().any(|found| found.depends_on_when) {
+        if choice.depends_on_when {
             let message = format!("{} is routed by `when`; using route `{name}`", self.title());
             self.note(&message, "describe the keys of its other routes by hand");
         }
 
-        let has_unprotected_server = matches.len() < servers.len();
-        let has_other_route = matches.iter().any(|found| found.route.name != *name);
-        if has_unprotected_server || has_other_route {
+        if choice.depends_on_server {
             let message = format!(
                 "{} matches different routes depending on the server; using route `{name}`",
                 self.title()
             );
             self.note(&message, "select a server with --server URL");
         }
-
-        Some(route)
-    }
-
-    /// Returns the first route that may protect the operation on `server`. If `when` chooses
-    /// between several routes, the result requires a key only if all of them require the same one.
-    fn match_route(&self, routes: &RouteTable, server: &Server) -> Option<RouteMatch> {
-        let method = &self.operation.method;
-        // The template, such as `/payments/{id}`, is matched as if it were a request path. That
-        // works because the segment `{id}` never equals a literal segment of a route.
-        let path = format!("{}{}", server.base, self.operation.path);
-        // The candidates are the routes that such a request may get, in the order in which they are
-        // tried. All but the last have `when`.
-        let candidates = routes.candidates(method, &server.authority, &path);
-
-        let protects =
-            |route: &Route| route.is_enforcing() && route.policy.methods.contains(method);
-        let first = candidates.iter().copied().find(|route| protects(route))?;
-        let all_require_its_key = candidates.iter().all(|candidate| {
-            let key = &candidate.policy.key;
-            protects(candidate) && key.required && key.sources == first.policy.key.sources
-        });
-
-        let mut route = first.clone();
-        route.policy.key.required = all_require_its_key;
-        Some(RouteMatch {
-            route,
-            depends_on_when: candidates.len() > 1,
-        })
     }
 
     /// Adds the key parameters, error responses and `Idempotency-Status` header to `copy`, which is
@@ -228,49 +190,6 @@ impl<'a> OperationEditor<'a> {
         }
 
         self.extend_responses(copy, policy)
-    }
-
-    /// Adds the error responses that `copy` lacks, and the status header to all of its responses.
-    fn extend_responses(
-        &mut self,
-        copy: &mut Value,
-        policy: &Policy,
-    ) -> Result<(), WrongStructure> {
-        let mut error_statuses = Vec::new();
-        for (status, description) in additions::error_descriptions(policy) {
-            let status = status.to_string();
-            let response = json!({ "description": description });
-            get_or_insert(copy, &["responses", &status], response)?;
-            error_statuses.push(status);
-        }
-
-        let responses = copy["responses"].as_object_mut().ok_or(WrongStructure)?;
-        for (status, response) in responses {
-            let is_extension = status.starts_with("x-");
-            if is_extension {
-                continue;
-            }
-
-            // `resolve` follows any `$ref`, and fails if that is external, dangling or circular.
-            let Some(resolved) = self.document.resolve(response) else {
-                let pointer = format!("{}/responses/{status}", self.operation.pointer);
-                let hint = "bundle the document into one file";
-                let note = self
-                    .document
-                    .message(&pointer, "cannot extend this `$ref`", hint);
-                self.notes.push(note);
-                continue;
-            };
-            // A shared response is copied, because unprotected operations may refer to it too.
-            *response = resolved.value.clone();
-
-            let header = json!({ "$ref": format!("#/components/headers/{STATUS_HEADER}") });
-            get_or_insert(response, &["headers", STATUS_HEADER], header)?;
-            if error_statuses.contains(status) {
-                allow_problem_body(response)?;
-            }
-        }
-        Ok(())
     }
 
     /// Adds the parameter for the key source `field` to `copy`, unless the operation declares it.
@@ -361,6 +280,49 @@ impl<'a> OperationEditor<'a> {
         headers
             .iter()
             .any(|header| names_are_similar(header.name, CANCEL_HEADER))
+    }
+
+    /// Adds the error responses that `copy` lacks, and the status header to all of its responses.
+    fn extend_responses(
+        &mut self,
+        copy: &mut Value,
+        policy: &Policy,
+    ) -> Result<(), WrongStructure> {
+        let mut error_statuses = Vec::new();
+        for (status, description) in additions::error_descriptions(policy) {
+            let status = status.to_string();
+            let response = json!({ "description": description });
+            get_or_insert(copy, &["responses", &status], response)?;
+            error_statuses.push(status);
+        }
+
+        let responses = copy["responses"].as_object_mut().ok_or(WrongStructure)?;
+        for (status, response) in responses {
+            let is_extension = status.starts_with("x-");
+            if is_extension {
+                continue;
+            }
+
+            // `resolve` follows any `$ref`, and fails if that is external, dangling or circular.
+            let Some(resolved) = self.document.resolve(response) else {
+                let pointer = format!("{}/responses/{status}", self.operation.pointer);
+                let hint = "bundle the document into one file";
+                let note = self
+                    .document
+                    .message(&pointer, "cannot extend this `$ref`", hint);
+                self.notes.push(note);
+                continue;
+            };
+            // A shared response is copied, because unprotected operations may refer to it too.
+            *response = resolved.value.clone();
+
+            let header = json!({ "$ref": format!("#/components/headers/{STATUS_HEADER}") });
+            get_or_insert(response, &["headers", STATUS_HEADER], header)?;
+            if error_statuses.contains(status) {
+                allow_problem_body(response)?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the method and path of the operation, such as `POST /payments`.

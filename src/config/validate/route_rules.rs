@@ -1,31 +1,23 @@
-//! Checks the rules of one route, or of `[defaults]`, for conflicts with each other and with the
-//! global sections, and resolves the settings that determine a request's caller.
+//! Checks the durations, `fingerprint.ignore` and `replay` of one route, or of `[defaults]`, for
+//! conflicts with each other and with the global sections.
 //!
-//! Each setting is a `Located`: a value and its *span*, which is where it is written. A setting
-//! that failed to parse has been reported and replaced by its default. `Report::is_invalid` detects
-//! that, so that the setting is not also reported as missing.
+//! Each setting has a `value` and a `span`, which is where it is written. A built-in default has no
+//! span. A duration is wrapped in a type that enforces its range, so `.value.0` is the `Duration`.
 
 use std::time::Duration;
 
-use http::{Method, header};
 use oncegate_core::idempotency::{
     message::{JsonPointer, xml::XmlPath},
-    policy::{
-        BodyFormat, CallerHeaders, ForwardAuth, KeyRules, KeySource, Mode, ScopeRules, ScopeSource,
-    },
+    policy::{BodyFormat, Mode},
 };
 
-use super::{distinct_values, span_or_fallback};
-use crate::{
-    config::{
-        file::{ConfigFile, Upstream},
-        report::Report,
-        route_section::{Fingerprint, Rules},
-        types::units::format_duration,
-        value::{Located, ParseError, Span, later_span},
-    },
-    proxy::ListenAddress,
-    tls::server::ClientAuth,
+use super::{scope, span_or_fallback};
+use crate::config::{
+    file::{ConfigFile, Upstream},
+    report::Report,
+    route_section::{Fingerprint, Rules},
+    types::units::format_duration,
+    value::{ParseError, Span, later_span},
 };
 
 /// The response headers that oncegate sets on every replay.
@@ -35,6 +27,7 @@ const REPLAY_HEADERS: [&str; 3] = ["date", "idempotency-status", "idempotent-rep
 pub(super) fn check(rules: &Rules, file: &ConfigFile, report: &mut Report) {
     check_lease(rules, file, report);
     check_retention(rules, file, report);
+
     if let Some(timeout) = rules.response_timeout.value
         && rules.mode.value != Mode::Off
     {
@@ -42,10 +35,7 @@ pub(super) fn check(rules: &Rules, file: &ConfigFile, report: &mut Report) {
         check_response_timeout(timeout.0, span, &file.upstream, report);
     }
 
-    check_jwt_scope(rules, report);
-    check_trusted_header_scope(rules, file, report);
-    check_client_cert_scope(rules, file, report);
-
+    scope::check_sources(rules, file, report);
     check_ignore(&rules.fingerprint, report);
     check_replay(rules, report);
 }
@@ -118,69 +108,6 @@ pub(super) fn check_response_timeout(
     let hint =
         "`max_execution` limits the whole request; increase it or shorten `response_timeout`";
     report.error(span, message).hint(hint);
-}
-
-/// Returns the first entry of `scope` for which `is_wanted` holds.
-fn find_in_scope(
-    rules: &Rules,
-    is_wanted: fn(&ScopeSource) -> bool,
-) -> Option<&Located<ScopeSource>> {
-    rules
-        .scope
-        .value
-        .iter()
-        .find(|entry| is_wanted(&entry.value))
-}
-
-fn check_jwt_scope(rules: &Rules, report: &mut Report) {
-    let claim = find_in_scope(rules, |source| matches!(source, ScopeSource::Jwt(_)));
-    let authorization = find_in_scope(rules, ScopeSource::is_authorization);
-
-    if claim.is_some()
-        && let Some(entry) = authorization
-    {
-        let message = "`header:Authorization` cannot be combined with `jwt:CLAIM`: a refreshed \
-                       token would count as a different credential";
-        let hint =
-            "remove `header:Authorization`; `jwt:CLAIM` already verifies the token in that header";
-        report.error(entry.span.clone(), message).hint(hint);
-    }
-}
-
-fn check_trusted_header_scope(rules: &Rules, file: &ConfigFile, report: &mut Report) {
-    let is_trusted_header = |source: &ScopeSource| matches!(source, ScopeSource::TrustedHeader(_));
-    let Some(entry) = find_in_scope(rules, is_trusted_header) else {
-        return;
-    };
-
-    let proxies = &file.server.trusted_proxies;
-    let has_trusted_peers = match file.server.listen.value {
-        ListenAddress::Tcp(_) => !proxies.value.is_empty(),
-        // Peers on a Unix socket are always trusted.
-        ListenAddress::Unix(_) => true,
-    };
-
-    if !has_trusted_peers && !report.is_invalid(proxies) {
-        let span = later_span(entry.span.as_ref(), proxies.span.as_ref());
-        let message = format!("`{}` requires `server.trusted_proxies`", entry.value);
-        let hint = "in `[server]`, list the proxies that set this header: \
-                    `trusted_proxies = [\"10.0.0.7/32\"]`";
-        report.error(span, message).hint(hint);
-    }
-}
-
-fn check_client_cert_scope(rules: &Rules, file: &ConfigFile, report: &mut Report) {
-    let Some(entry) = find_in_scope(rules, |source| *source == ScopeSource::ClientCert) else {
-        return;
-    };
-
-    let client_auth = &file.server.tls.client_auth;
-    if client_auth.value == ClientAuth::None && !report.is_invalid(client_auth) {
-        let message = "`client-cert` requires `server.tls.client_auth`";
-        let hint =
-            "set `client_ca = \"ca.crt\"` and `client_auth = \"required\"` in `[server.tls]`";
-        report.error(entry.span.clone(), message).hint(hint);
-    }
 }
 
 /// Checks that each entry of `fingerprint.ignore` names a part of the body, and not all of it.
@@ -267,125 +194,5 @@ fn check_replay(rules: &Rules, report: &mut Report) {
                 format!("`{name}` cannot be in `keep_headers`: oncegate sets it on every replay");
             report.error(kept.span.clone(), message);
         }
-    }
-}
-
-/// Checks and builds the rules that determine a request's caller.
-pub(super) fn resolve_scope(rules: &Rules, key: &KeyRules, report: &mut Report) -> ScopeRules {
-    let forward_auth = resolve_forward_auth(rules, report);
-    check_caller_headers(rules, report);
-
-    ScopeRules {
-        sources: distinct_values(&rules.scope),
-        anonymous: rules.anonymous.value,
-        uniqueness: rules.key.uniqueness.value,
-        forward_auth,
-        caller_headers: caller_headers(rules, key),
-    }
-}
-
-/// Builds the settings of the scope `forward-auth`, with which oncegate asks the upstream who the
-/// caller is. Returns `None` if `scope` does not list it, or if its settings are incomplete.
-fn resolve_forward_auth(rules: &Rules, report: &mut Report) -> Option<ForwardAuth> {
-    let scope_entry = find_in_scope(rules, |source| *source == ScopeSource::ForwardAuth)?;
-
-    for entry in &rules.scope.value {
-        if entry.value.is_authorization() {
-            let message = "`header:Authorization` cannot be combined with `forward-auth`: a \
-                           refreshed token would count as a different caller";
-            let hint = "remove `header:Authorization`; `forward-auth` already sends that header \
-                        to the upstream";
-            report.error(entry.span.clone(), message).hint(hint);
-        }
-    }
-
-    let table = &rules.forward_auth;
-    let (Some(request), Some(identity)) = (&table.request.value, &table.identity.value) else {
-        if !report.is_invalid(&table.request) && !report.is_invalid(&table.identity) {
-            let message =
-                "`forward-auth` requires `forward_auth.request` and `forward_auth.identity`";
-            let hint =
-                "for example `forward_auth = { request = \"GET /me\", identity = \"json:/id\" }`";
-            report.error(scope_entry.span.clone(), message).hint(hint);
-        }
-        return None;
-    };
-
-    if request.method == Method::HEAD && identity.0.reads_body() {
-        let span = later_span(table.request.span.as_ref(), table.identity.span.as_ref());
-        let message =
-            "the response to a HEAD request has no body to read `forward_auth.identity` from";
-        let hint = "use GET, or `identity = \"header:NAME\"`";
-        report.error(span, message).hint(hint);
-    }
-
-    Some(ForwardAuth {
-        request: request.clone(),
-        identity: identity.0.clone(),
-        headers: distinct_values(&table.headers),
-        cache_ttl: table.cache_ttl.value.0,
-    })
-}
-
-/// Checks the names in `caller_headers` and `forward_auth.headers`.
-fn check_caller_headers(rules: &Rules, report: &mut Report) {
-    let include = &rules.caller_headers.include.value;
-    let exclude = &rules.caller_headers.exclude.value;
-
-    for list in [include, exclude, &rules.forward_auth.headers.value] {
-        for name in list {
-            if name.value.as_str().contains('*') {
-                let message = "wildcards are not supported here";
-                let hint = "list each header by name";
-                report.error(name.span.clone(), message).hint(hint);
-            }
-        }
-    }
-
-    for name in include {
-        if exclude.iter().any(|excluded| excluded.value == name.value) {
-            let message = format!(
-                "`{}` is in both `caller_headers.include` and `caller_headers.exclude`",
-                name.value
-            );
-            let hint = "remove it from one list";
-            report.error(name.span.clone(), message).hint(hint);
-        }
-    }
-}
-
-/// Chooses the headers outside `scope` that are hashed into the caller tag, so that a retry in
-/// which one differs is refused. Tenant and credential headers are recognized by name; `include`
-/// and `exclude` adjust that.
-fn caller_headers(rules: &Rules, key: &KeyRules) -> CallerHeaders {
-    // Fingerprint headers and key headers are already compared as part of the request.
-    let mut exclude = distinct_values(&rules.caller_headers.exclude);
-    exclude.extend(distinct_values(&rules.fingerprint.headers));
-    exclude.extend(key.headers().cloned());
-
-    // With `request-hash`, two users of one API key who send identical requests get the same
-    // record. Unless `scope` tells users apart, their cookies may be the only difference. The
-    // cookies are therefore compared, so that one user does not get the other's response.
-    let tells_users_apart = find_in_scope(rules, identifies_user).is_some();
-    let compares_cookies = key.sources.contains(&KeySource::RequestHash)
-        && !tells_users_apart
-        && !exclude.contains(&header::COOKIE);
-
-    CallerHeaders {
-        include: distinct_values(&rules.caller_headers.include),
-        exclude,
-        compares_cookies,
-    }
-}
-
-/// Returns whether `source` identifies one user, unlike an API key that several users may share.
-fn identifies_user(source: &ScopeSource) -> bool {
-    match source {
-        ScopeSource::Header(_) | ScopeSource::Query(_) => false,
-        ScopeSource::Cookie(_)
-        | ScopeSource::TrustedHeader(_)
-        | ScopeSource::Jwt(_)
-        | ScopeSource::ClientCert
-        | ScopeSource::ForwardAuth => true,
     }
 }

@@ -15,7 +15,7 @@ use oncegate_core::{
 };
 
 use super::{
-    conditions, distinct_values, echo, key_sources, probe, reference, route_rules, values,
+    conditions, distinct_values, echo, key_sources, probe, reference, route_rules, scope, values,
 };
 use crate::config::{
     file::ConfigFile,
@@ -135,7 +135,7 @@ fn resolve_policy(
 
     let key = key_rules(rules, &outcome, file);
     let fingerprint = fingerprint_rules(rules, &key);
-    let scope = route_rules::resolve_scope(rules, &key, report);
+    let scope = scope::resolve(rules, &key, report);
     let unknown = probe::resolve(rules, path, file, report);
     let reference = reference::resolve(rules, file, report);
 

@@ -8,6 +8,8 @@
 //! The budget treats bodies by their length. A *small* one (up to 16 KiB) may exceed it slightly,
 //! and *large* ones (over 1 MiB) share at most half of it. `runtime::memory_budget` has the rules.
 
+mod overhead;
+
 use std::{mem, time::Duration};
 
 use bytes::Bytes;
@@ -36,23 +38,169 @@ const TIME_PER_BYTE: Duration = Duration::from_nanos(1_000_000_000 / 1024);
 /// capacity.
 const BLOCK_BYTES: usize = 16 << 10;
 
-/// The fixed overhead while the body is arriving: the state of the connection and request (measured
-/// at 21 KiB), the unused part of the last block, and a margin for the allocator.
-const UPLOAD_OVERHEAD: usize = 48 << 10;
+/// The time by which more of an upload must arrive.
+struct UploadDeadline {
+    at: Instant,
+    timeout: Duration,
+    /// How many bytes of the upload have already extended the deadline.
+    credited_bytes: u64,
+}
 
-/// The fixed overhead once the body is complete: the request's tasks, buffers and store commands.
-/// A limit on connections does not bound it, as one HTTP/2 connection can start 200 requests.
-const RUNNING_OVERHEAD: usize = 32 << 10;
+impl UploadDeadline {
+    fn new(started: Instant, timeout: Duration) -> Self {
+        Self {
+            at: started + timeout,
+            timeout,
+            credited_bytes: 0,
+        }
+    }
 
-/// hyper's read buffer grows with the input, up to twice the default `server.max_header_bytes`.
-const MAX_READ_BUFFER: usize = 128 << 10;
+    /// Adds time for each new byte of an upload that now has `length` bytes.
+    fn extend(&mut self, length: u64) {
+        let new_bytes = u32::try_from(length - self.credited_bytes).unwrap_or(u32::MAX);
+        let extended = self.at + TIME_PER_BYTE * new_bytes;
 
-/// A request head keeps alive the buffer that it was read or decompressed into. That buffer is up
-/// to this many times as large as the head.
-const HEAD_BUFFER_FACTOR: usize = 3;
+        // Without this bound, a fast start would allow a long stall.
+        let latest = Instant::now() + self.timeout;
+        self.at = extended.min(latest);
+        self.credited_bytes = length;
+    }
+}
 
-/// The framing of one chunk, which also passes through the read buffer.
-const FRAMING_BYTES: usize = 16;
+/// A request body that is being read.
+///
+/// One reservation covers the body and its overhead. The buffer owns it, lends it to the budget
+/// while waiting for more data, and finally attaches it to the returned bytes.
+struct RequestBuffer<'a> {
+    memory: &'a MemoryBudget,
+    reservation: Reservation,
+    /// The body, if it arrived as one chunk. It is then not copied into `blocks`.
+    whole: Option<Bytes>,
+    /// The body in every other case.
+    blocks: Vec<Vec<u8>>,
+    length: usize,
+    chunk_count: usize,
+    /// The size of the request's head, on which the overhead depends.
+    head_bytes: usize,
+    /// When the last block was started. The budget sheds the uploads with the oldest progress
+    /// first, and sending single bytes must not protect an upload from that.
+    last_progress: Instant,
+}
+
+impl<'a> RequestBuffer<'a> {
+    fn new(memory: &'a MemoryBudget, head_bytes: usize, now: Instant) -> Self {
+        Self {
+            memory,
+            reservation: memory.reserve(),
+            whole: None,
+            blocks: Vec::new(),
+            length: 0,
+            chunk_count: 0,
+            head_bytes,
+            last_progress: now,
+        }
+    }
+
+    fn length(&self) -> u64 {
+        self.length as u64
+    }
+
+    /// Appends a chunk of `body`. Fails if the budget has no room for it. A body that arrives in
+    /// one chunk is not checked here, but only by [`Self::finish`].
+    fn push(&mut self, chunk: Bytes, body: &impl Upload) -> Result<(), Rejection> {
+        self.length += chunk.len();
+        self.chunk_count += 1;
+
+        if self.chunk_count == 1 && body.is_end_stream() {
+            self.whole = Some(chunk);
+            return Ok(());
+        }
+
+        self.reserve_for_upload()?;
+        self.copy_to_blocks(&chunk);
+        Ok(())
+    }
+
+    fn copy_to_blocks(&mut self, mut data: &[u8]) {
+        while !data.is_empty() {
+            if let Some(block) = self.blocks.last_mut()
+                && block.len() < BLOCK_BYTES
+            {
+                let room = BLOCK_BYTES - block.len();
+                let (fitting, rest) = data.split_at(room.min(data.len()));
+                block.extend_from_slice(fitting);
+                data = rest;
+            } else {
+                self.blocks.push(Vec::with_capacity(BLOCK_BYTES));
+                self.last_progress = Instant::now();
+            }
+        }
+    }
+
+    /// Waits for `input`, and lends the blocks to the budget meanwhile, so that it can shed the
+    /// upload by freeing them.
+    ///
+    /// Fails if the budget has no room for the upload, or sheds it. The buffer is then unusable.
+    async fn lend_during<F: Future>(&mut self, input: F) -> Result<F::Output, Rejection> {
+        self.reserve_for_upload()?;
+
+        // An empty list and an empty reservation stay here until the budget returns the real ones.
+        let blocks = mem::take(&mut self.blocks);
+        let reservation = mem::replace(&mut self.reservation, self.memory.reserve());
+        let lent = PartialUpload {
+            blocks,
+            reservation,
+        };
+        let (returned, output) = self
+            .memory
+            .wait_for_upload(lent, self.length, self.last_progress, input)
+            .await
+            .ok_or(NO_MEMORY)?;
+
+        self.blocks = returned.blocks;
+        self.reservation = returned.reservation;
+        Ok(output)
+    }
+
+    /// Returns the body. Fails if the budget has no room to run the request.
+    ///
+    /// The reservation does not shrink. If the body needed more overhead while it was arriving,
+    /// that stays reserved, because the connection keeps its buffers.
+    async fn finish(mut self) -> Result<Bytes, Rejection> {
+        self.reserve_with_overhead(overhead::while_running(self.head_bytes))?;
+
+        if let Some(whole) = self.whole {
+            return Ok(self.reservation.attach_to(whole));
+        }
+
+        // Joining the blocks is slow for a long body, and briefly doubles its memory.
+        // `run_for_body` moves such work to another thread, and limits how much runs at once.
+        let join = move || self.reservation.attach_to(self.blocks.concat().into());
+        let joined = Box::pin(blocking::run_for_body(self.length, join)).await;
+
+        // Joining on another thread fails only if that task panics or the runtime shuts down.
+        joined.map_err(|_| NO_MEMORY)
+    }
+
+    /// Reserves memory for the data so far, and for the connection that is still receiving it.
+    fn reserve_for_upload(&mut self) -> Result<(), Rejection> {
+        let overhead = overhead::while_uploading(self.head_bytes, self.length, self.chunk_count);
+        self.reserve_with_overhead(overhead)
+    }
+
+    /// Grows the reservation, if necessary, to cover the data so far and `overhead` bytes.
+    fn reserve_with_overhead(&mut self, overhead: usize) -> Result<(), Rejection> {
+        // `cap_overhead` limits the overhead to 1/32 of the budget, so that a very small budget
+        // remains usable. The budgets of a few bytes in the tests below have no overhead.
+        let total_bytes = self.length + self.memory.cap_overhead(overhead);
+
+        let fits = self.reservation.cover(Need::Request {
+            body_length: self.length,
+            total_bytes,
+        });
+        if fits { Ok(()) } else { Err(NO_MEMORY) }
+    }
+}
 
 /// Reads the whole body of a protected request and discards its trailers. The result counts against
 /// `memory` until its last clone is dropped.
@@ -122,174 +270,16 @@ async fn wait_for_frame(
     next.map_err(|_elapsed| Rejection::RequestTimeout)
 }
 
-/// The time by which more of an upload must arrive.
-struct UploadDeadline {
-    at: Instant,
-    timeout: Duration,
-    /// How many bytes of the upload have already extended the deadline.
-    credited_bytes: u64,
-}
-
-impl UploadDeadline {
-    fn new(started: Instant, timeout: Duration) -> Self {
-        Self {
-            at: started + timeout,
-            timeout,
-            credited_bytes: 0,
-        }
-    }
-
-    /// Adds time for each new byte of an upload that now has `length` bytes.
-    fn extend(&mut self, length: u64) {
-        let new_bytes = u32::try_from(length - self.credited_bytes).unwrap_or(u32::MAX);
-        let extended = self.at + TIME_PER_BYTE * new_bytes;
-
-        // Without this bound, a fast start would allow a long stall.
-        let latest = Instant::now() + self.timeout;
-        self.at = extended.min(latest);
-        self.credited_bytes = length;
-    }
-}
-
-/// A request body that is being read. Its reservation covers the body and its overhead.
-struct RequestBuffer<'a> {
-    memory: &'a MemoryBudget,
-    reservation: Reservation,
-    /// The body, if it arrived as one chunk. It is then not copied into `blocks`.
-    whole: Option<Bytes>,
-    blocks: Vec<Vec<u8>>,
-    length: usize,
-    chunk_count: usize,
-    /// The bytes that the request's head keeps allocated.
-    head_memory: usize,
-    /// When the last block was started. The budget sheds the uploads with the oldest progress
-    /// first, and sending single bytes must not protect an upload from that.
-    last_progress: Instant,
-}
-
-impl<'a> RequestBuffer<'a> {
-    fn new(memory: &'a MemoryBudget, head_bytes: usize, now: Instant) -> Self {
-        Self {
-            memory,
-            reservation: memory.reserve(),
-            whole: None,
-            blocks: Vec::new(),
-            length: 0,
-            chunk_count: 0,
-            head_memory: HEAD_BUFFER_FACTOR * head_bytes,
-            last_progress: now,
-        }
-    }
-
-    fn length(&self) -> u64 {
-        self.length as u64
-    }
-
-    /// Appends a chunk of `body`. Fails if the budget has no room for a body that arrives in
-    /// several chunks.
-    fn push(&mut self, chunk: Bytes, body: &impl Upload) -> Result<(), Rejection> {
-        self.length += chunk.len();
-        self.chunk_count += 1;
-
-        if self.chunk_count == 1 && body.is_end_stream() {
-            self.whole = Some(chunk);
-            return Ok(());
-        }
-
-        self.reserve_for_upload()?;
-        self.copy_to_blocks(&chunk);
-        Ok(())
-    }
-
-    fn copy_to_blocks(&mut self, mut data: &[u8]) {
-        while !data.is_empty() {
-            if let Some(block) = self.blocks.last_mut()
-                && block.len() < BLOCK_BYTES
-            {
-                let room = BLOCK_BYTES - block.len();
-                let (fitting, rest) = data.split_at(room.min(data.len()));
-                block.extend_from_slice(fitting);
-                data = rest;
-            } else {
-                self.blocks.push(Vec::with_capacity(BLOCK_BYTES));
-                self.last_progress = Instant::now();
-            }
-        }
-    }
-
-    /// Waits for `input`, and lends the blocks to the budget meanwhile, so that it can shed the
-    /// upload by freeing them.
-    ///
-    /// Fails if the budget has no room for the upload, or sheds it. The buffer is then unusable.
-    async fn lend_during<F: Future>(&mut self, input: F) -> Result<F::Output, Rejection> {
-        self.reserve_for_upload()?;
-
-        let blocks = mem::take(&mut self.blocks);
-        let reservation = mem::replace(&mut self.reservation, self.memory.reserve());
-        let lent = PartialUpload {
-            blocks,
-            reservation,
-        };
-        let (returned, output) = self
-            .memory
-            .wait_for_upload(lent, self.length, self.last_progress, input)
-            .await
-            .ok_or(NO_MEMORY)?;
-
-        self.blocks = returned.blocks;
-        self.reservation = returned.reservation;
-        Ok(output)
-    }
-
-    /// Returns the body. Fails if the budget has no room to run the request.
-    ///
-    /// The reservation does not shrink. If the body needed more overhead while it was arriving,
-    /// that stays reserved, because the connection keeps its buffers.
-    async fn finish(mut self) -> Result<Bytes, Rejection> {
-        self.reserve_with_overhead(RUNNING_OVERHEAD + self.head_memory)?;
-
-        if let Some(whole) = self.whole {
-            return Ok(self.reservation.attach_to(whole));
-        }
-
-        // Joining the blocks is slow for a long body, and briefly doubles its memory.
-        // `run_for_body` moves such work to another thread, and limits how much runs at once.
-        let join = move || self.reservation.attach_to(self.blocks.concat().into());
-        let joined = Box::pin(blocking::run_for_body(self.length, join)).await;
-
-        // Joining on another thread fails only if that task panics or the runtime shuts down.
-        joined.map_err(|_| NO_MEMORY)
-    }
-
-    /// Reserves memory for the data so far, and for the connection that is still receiving it.
-    fn reserve_for_upload(&mut self) -> Result<(), Rejection> {
-        let received_bytes = self.length + self.chunk_count * FRAMING_BYTES;
-
-        // The read buffer is estimated at twice the input so far, up to its maximum size.
-        let read_buffer = (2 * received_bytes).min(MAX_READ_BUFFER);
-        self.reserve_with_overhead(UPLOAD_OVERHEAD + self.head_memory + read_buffer)
-    }
-
-    fn reserve_with_overhead(&mut self, overhead: usize) -> Result<(), Rejection> {
-        // `cap_overhead` limits the overhead to 1/32 of the budget, so that a very small budget
-        // remains usable. The budgets of a few bytes in the tests below have no overhead.
-        let total_bytes = self.length + self.memory.cap_overhead(overhead);
-
-        let fits = self.reservation.cover(Need::Request {
-            body_length: self.length,
-            total_bytes,
-        });
-        if fits { Ok(()) } else { Err(NO_MEMORY) }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use futures_util::{StreamExt, future::BoxFuture, stream};
     use http::Version;
     use http_body_util::StreamBody;
 
-    use super::*;
+    use super::{
+        overhead::{HEAD_BUFFER_FACTOR, RUNNING_OVERHEAD},
+        *,
+    };
     use crate::proxy::body::{CheckedBody, samples::ScriptedBody};
 
     const SECOND: Duration = Duration::from_secs(1);

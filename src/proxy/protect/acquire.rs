@@ -7,6 +7,7 @@
 //! 3. The state machine gets that event, and chooses the next step.
 
 mod record_io;
+mod waiting;
 
 use oncegate_core::idempotency::{
     Overload, Rejection, StoredResponse,
@@ -94,13 +95,8 @@ impl<'a> Acquirer<'a> {
                 unknown_for = current.as_ref().and_then(|current| current.unknown_for());
                 // The access log shows the time since the record was last written.
                 access.age = current.as_ref().map(|current| current.idle);
-
-                // `followed` belongs to the detection of clients that retry with a new key. A key
-                // that already has a record shows that some client retries correctly.
-                if current.is_some()
-                    && let Some(followed) = &self.operation.followed
-                {
-                    followed.record_repeated_key();
+                if current.is_some() {
+                    self.record_repeated_key();
                 }
             }
 
@@ -113,8 +109,8 @@ impl<'a> Acquirer<'a> {
                 Step::MarkExpired(record) => Box::pin(io.mark_expired(&record)).await,
                 Step::Probe(attempt) => Box::pin(io.probe(attempt, access)).await,
                 Step::Resolve(record, response) => Box::pin(io.resolve(&record, response)).await,
-                // The claim is written, but cannot be used if, for example, a limit has been
-                // reached since. The event then makes the state machine release it.
+                // The claim is written. If it cannot be used, for example because a limit has been
+                // reached since, the event makes the state machine release it.
                 Step::Execute => match io.hand_over(&mut self.key_quota) {
                     Handover::Ready(guard) => return Ok(Acquired::Claim(guard)),
                     Handover::Refused(event) => event,
@@ -124,6 +120,14 @@ impl<'a> Acquirer<'a> {
                 Step::Bypass => return Ok(Acquired::Bypass),
                 Step::Reject(rejection) => return Err(io.reject(rejection, unknown_for)),
             };
+        }
+    }
+
+    /// Tells the detection of retries with a new key, if it follows this request, that the key
+    /// already has a record. That shows that some client retries correctly.
+    fn record_repeated_key(&self) {
+        if let Some(followed) = &self.operation.followed {
+            followed.record_repeated_key();
         }
     }
 
@@ -146,8 +150,8 @@ impl<'a> Acquirer<'a> {
         let is_record_absent = event == Event::Found(None);
         let step = self.machine.next(event, &situation);
 
-        // The state machine cannot log. It reports each of the two cases below as an unavailable
-        // store, so only these log lines show the real cause.
+        // The state machine also reports an unavailable store if it has used up its attempts, or if
+        // a record that it had seen is gone. It cannot log, so the real cause is logged here.
         if self.machine.is_exhausted() {
             tracing::error!(
                 record_id = %request.id,

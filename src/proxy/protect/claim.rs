@@ -146,7 +146,7 @@ impl ClaimGuard {
         Ok(())
     }
 
-    /// Takes the permit, for a response that continues to stream after the claim has ended.
+    /// Hands the permit to the execution's task, whose response may stream after the claim ends.
     pub(super) fn take_permit(&mut self) -> Option<RoutePermit> {
         self.permit.take()
     }

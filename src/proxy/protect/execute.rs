@@ -32,9 +32,11 @@
 //! against all conditions in `outcome.release_if` and `outcome.unknown_if`. If not, even a 200 may
 //! report a failure in its body.
 
+mod buffered_request;
 mod outcome;
 mod recipient;
 mod recording;
+mod stream_memory;
 mod streaming;
 mod upstream_call;
 mod upstream_result;
@@ -56,9 +58,10 @@ use oncegate_core::{
 use tokio::{sync::oneshot, time::Instant};
 
 use self::{
+    buffered_request::{BufferedRequest, StampText},
     outcome::Classified,
     recipient::{Answer, Recipient},
-    upstream_call::{BufferedRequest, StampText, UpstreamCall},
+    upstream_call::{CallEnd, UpstreamCall},
     upstream_result::UpstreamResult,
 };
 use super::{
@@ -351,12 +354,11 @@ impl Execution {
             policy: &self.route.policy,
             span: self.parent_span.start_upstream(method, address),
             execution_deadline: None,
-            permit: None,
         };
 
         let on_timeout =
             || recipient.answer_early(Err(ProxyError::StillRunning), started.elapsed());
-        let result = call.run(on_timeout).await;
+        let CallEnd { result, permit } = call.run(on_timeout).await;
         let upstream_time = started.elapsed();
 
         result.record_on_span(&mut call.span);
@@ -373,10 +375,11 @@ impl Execution {
             } if self.slow_response_completes_operation(&head) => {
                 let deadline = call.body_deadline();
 
-                // Recording can take long, so the request's body and the upstream permit are freed
-                // first. `call` holds both. The release check also holds the body, and is not
-                // needed for a response that completes the operation.
+                // Recording can take long, so the upstream permit and the request's body are freed
+                // first. The body is held by `call` and by the release check, which is not needed
+                // for a response that completes the operation.
                 drop(call);
+                drop(permit);
                 *release_check = None;
 
                 let recording =
@@ -395,7 +398,7 @@ impl Execution {
             | UpstreamResult::Truncated { .. } => FinishedCall {
                 result,
                 upstream_time,
-                upstream_permit: call.permit,
+                upstream_permit: permit,
             },
         }
     }

@@ -29,237 +29,6 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The interval doubles after each wait, up to this limit.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(800);
 
-/// This process's running executions and waiting duplicates, by record ID.
-#[derive(Debug, Default)]
-pub(crate) struct InFlightTable {
-    records: Mutex<HashMap<RecordId, RecordEntry>>,
-    /// The number of waiters on all records. It is modified only while `records` is locked.
-    waiting: AtomicUsize,
-}
-
-/// The executions and waiters of one record.
-#[derive(Debug, Default)]
-struct RecordEntry {
-    /// Wakes the waiters when an execution ends or loses its claim. Created when the first waiter
-    /// is added.
-    wakeup: Option<watch::Sender<()>>,
-    /// There is more than one only if an earlier execution's claim was taken over or released.
-    executions: Vec<Arc<InFlightState>>,
-    /// The number of waiters.
-    waiting: usize,
-}
-
-/// A waiting duplicate request. Counts towards the waiter limits until dropped.
-#[derive(Debug)]
-#[must_use]
-pub(super) struct Waiter<'a> {
-    table: &'a InFlightTable,
-    record_id: RecordId,
-    wakeup: watch::Receiver<()>,
-    poll_interval: Duration,
-}
-
-/// Registers an execution in the [`InFlightTable`]. Dropping it removes the execution and wakes its
-/// waiters.
-#[derive(Debug)]
-#[must_use]
-pub(super) struct InFlightGuard {
-    table: Arc<InFlightTable>,
-    record_id: RecordId,
-    state: Arc<InFlightState>,
-}
-
-impl InFlightGuard {
-    pub(super) fn state(&self) -> &InFlightState {
-        &self.state
-    }
-
-    /// Notes that the claim was replaced or deleted in the store, and wakes the waiters so that
-    /// they read the record again.
-    pub(super) fn mark_claim_lost(&self) {
-        self.state.advance_to(Stage::ClaimLost);
-        self.table.update(self.record_id, RecordEntry::wake);
-    }
-}
-
-/// How a claim was obtained.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ClaimKind {
-    /// The store had no record. Registration fails if a local execution still holds a claim on the
-    /// key.
-    New,
-    /// The claim replaced an existing record and supersedes any local execution.
-    Takeover,
-}
-
-impl InFlightTable {
-    /// Adds a waiter, or returns `None` if either limit is reached.
-    ///
-    /// The waiter observes any execution that finishes after this call, even before it starts
-    /// waiting.
-    pub(super) fn add_waiter(
-        &self,
-        record_id: RecordId,
-        max_per_key: usize,
-        max_total: usize,
-    ) -> Option<Waiter<'_>> {
-        let mut records = self.records.lock();
-        if self.waiting.load(Relaxed) >= max_total {
-            return None;
-        }
-
-        let entry = records.entry(record_id).or_default();
-        if entry.waiting >= max_per_key {
-            // With a limit of zero, this call may just have created the entry.
-            if entry.is_unused() {
-                records.remove(&record_id);
-            }
-            return None;
-        }
-
-        entry.waiting += 1;
-        self.waiting.fetch_add(1, Relaxed);
-
-        let wakeup = entry
-            .wakeup
-            .get_or_insert_with(|| watch::Sender::new(()))
-            .subscribe();
-        Some(Waiter {
-            table: self,
-            record_id,
-            wakeup,
-            poll_interval: MIN_POLL_INTERVAL,
-        })
-    }
-
-    /// Returns the number of waiters on all records.
-    pub(crate) fn waiters(&self) -> usize {
-        self.waiting.load(Relaxed)
-    }
-
-    /// Registers an execution. Earlier executions of the record are marked as having lost their
-    /// claim.
-    ///
-    /// Returns `None` if `kind` is `New` although a local execution still holds a claim. The store
-    /// had no record, so it may have lost the running execution's. The caller must not execute,
-    /// because that could be a duplicate.
-    pub(super) fn register(
-        self: &Arc<Self>,
-        record_id: RecordId,
-        kind: ClaimKind,
-    ) -> Option<InFlightGuard> {
-        let mut records = self.records.lock();
-        let entry = records.entry(record_id).or_default();
-        if kind == ClaimKind::New && entry.holder().is_some() {
-            return None;
-        }
-
-        // The store has just granted this claim, so no earlier execution can still hold one.
-        for earlier in &entry.executions {
-            earlier.advance_to(Stage::ClaimLost);
-        }
-
-        let state = Arc::new(InFlightState::new());
-        entry.executions.push(Arc::clone(&state));
-        Some(InFlightGuard {
-            table: Arc::clone(self),
-            record_id,
-            state,
-        })
-    }
-
-    /// Returns the local execution that holds the claim, if any.
-    pub(super) fn holder(&self, record_id: &RecordId) -> Option<Arc<InFlightState>> {
-        let records = self.records.lock();
-        records.get(record_id)?.holder().cloned()
-    }
-
-    /// Returns the state of this process's execution for the record, preferring one that holds the
-    /// claim.
-    pub(super) fn local_execution(&self, record_id: &RecordId) -> Option<LocalExecution> {
-        let records = self.records.lock();
-        let entry = records.get(record_id)?;
-
-        match entry.holder() {
-            Some(holder) if holder.is_persisting() => Some(LocalExecution::Persisting),
-            Some(_) => Some(LocalExecution::Executing),
-            None if entry.executions.is_empty() => None,
-            None => Some(LocalExecution::ClaimLost),
-        }
-    }
-
-    /// Applies `change` to the record's entry, and removes the entry if that leaves it unused.
-    fn update(&self, record_id: RecordId, change: impl FnOnce(&mut RecordEntry)) {
-        let mut records = self.records.lock();
-        let Entry::Occupied(mut entry) = records.entry(record_id) else {
-            return;
-        };
-
-        change(entry.get_mut());
-        if entry.get().is_unused() {
-            entry.remove();
-        }
-    }
-}
-
-impl RecordEntry {
-    /// Returns the execution that holds the claim, if any.
-    fn holder(&self) -> Option<&Arc<InFlightState>> {
-        self.executions
-            .iter()
-            .find(|execution| execution.holds_claim())
-    }
-
-    fn wake(&mut self) {
-        if let Some(wakeup) = &self.wakeup {
-            wakeup.send_replace(());
-        }
-    }
-
-    fn is_unused(&self) -> bool {
-        self.executions.is_empty() && self.waiting == 0
-    }
-}
-
-impl Waiter<'_> {
-    /// Waits up to `timeout` until a local execution finishes or loses its claim. If no local
-    /// execution holds the claim, also returns when the next store poll is due.
-    pub(super) async fn changed(&mut self, timeout: Duration) {
-        let is_held_locally = self.table.holder(&self.record_id).is_some();
-        let max_wait = if is_held_locally {
-            timeout
-        } else {
-            timeout.min(self.poll_interval)
-        };
-        self.poll_interval = (self.poll_interval * 2).min(MAX_POLL_INTERVAL);
-
-        // The channel cannot close, because the table keeps the sender while this waiter exists.
-        let _ = tokio::time::timeout(max_wait, self.wakeup.changed()).await;
-    }
-}
-
-impl Drop for Waiter<'_> {
-    fn drop(&mut self) {
-        self.table.update(self.record_id, |entry| {
-            entry.waiting -= 1;
-            self.table.waiting.fetch_sub(1, Relaxed);
-        });
-    }
-}
-
-impl Drop for InFlightGuard {
-    fn drop(&mut self) {
-        self.state.mark_finished();
-
-        self.table.update(self.record_id, |entry| {
-            entry
-                .executions
-                .retain(|execution| !Arc::ptr_eq(execution, &self.state));
-            entry.wake();
-        });
-    }
-}
-
 /// How far an execution has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
@@ -370,6 +139,237 @@ impl InFlightState {
 
         // A timeout needs no handling, because the caller reads the record again either way.
         let _ = tokio::time::timeout(max_wait, reply_or_end).await;
+    }
+}
+
+/// The executions and waiters of one record.
+#[derive(Debug, Default)]
+struct RecordEntry {
+    /// Wakes the waiters when an execution ends or loses its claim. Created when the first waiter
+    /// is added.
+    wakeup: Option<watch::Sender<()>>,
+    /// There is more than one only if an earlier execution's claim was taken over or released.
+    executions: Vec<Arc<InFlightState>>,
+    /// The number of waiters.
+    waiting: usize,
+}
+
+impl RecordEntry {
+    /// Returns the execution that holds the claim, if any.
+    fn holder(&self) -> Option<&Arc<InFlightState>> {
+        self.executions
+            .iter()
+            .find(|execution| execution.holds_claim())
+    }
+
+    fn wake(&mut self) {
+        if let Some(wakeup) = &self.wakeup {
+            wakeup.send_replace(());
+        }
+    }
+
+    fn is_unused(&self) -> bool {
+        self.executions.is_empty() && self.waiting == 0
+    }
+}
+
+/// This process's running executions and waiting duplicates, by record ID.
+#[derive(Debug, Default)]
+pub(crate) struct InFlightTable {
+    records: Mutex<HashMap<RecordId, RecordEntry>>,
+    /// The number of waiters on all records. It is modified only while `records` is locked.
+    waiting: AtomicUsize,
+}
+
+/// How a claim was obtained.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ClaimKind {
+    /// The store had no record. Registration fails if a local execution still holds a claim on the
+    /// key.
+    New,
+    /// The claim replaced an existing record and supersedes any local execution.
+    Takeover,
+}
+
+impl InFlightTable {
+    /// Registers an execution. Earlier executions of the record are marked as having lost their
+    /// claim.
+    ///
+    /// Returns `None` if `kind` is `New` although a local execution still holds a claim. The store
+    /// had no record, so it may have lost the running execution's. The caller must not execute,
+    /// because that could be a duplicate.
+    pub(super) fn register(
+        self: &Arc<Self>,
+        record_id: RecordId,
+        kind: ClaimKind,
+    ) -> Option<InFlightGuard> {
+        let mut records = self.records.lock();
+        let entry = records.entry(record_id).or_default();
+        if kind == ClaimKind::New && entry.holder().is_some() {
+            return None;
+        }
+
+        // The store has just granted this claim, so no earlier execution can still hold one.
+        for earlier in &entry.executions {
+            earlier.advance_to(Stage::ClaimLost);
+        }
+
+        let state = Arc::new(InFlightState::new());
+        entry.executions.push(Arc::clone(&state));
+        Some(InFlightGuard {
+            table: Arc::clone(self),
+            record_id,
+            state,
+        })
+    }
+
+    /// Returns the local execution that holds the claim, if any.
+    pub(super) fn holder(&self, record_id: &RecordId) -> Option<Arc<InFlightState>> {
+        let records = self.records.lock();
+        records.get(record_id)?.holder().cloned()
+    }
+
+    /// Returns the state of this process's execution for the record, preferring one that holds the
+    /// claim.
+    pub(super) fn local_execution(&self, record_id: &RecordId) -> Option<LocalExecution> {
+        let records = self.records.lock();
+        let entry = records.get(record_id)?;
+
+        match entry.holder() {
+            Some(holder) if holder.is_persisting() => Some(LocalExecution::Persisting),
+            Some(_) => Some(LocalExecution::Executing),
+            None if entry.executions.is_empty() => None,
+            None => Some(LocalExecution::ClaimLost),
+        }
+    }
+
+    /// Adds a waiter, or returns `None` if either limit is reached.
+    ///
+    /// The waiter observes any execution that finishes after this call, even before it starts
+    /// waiting.
+    pub(super) fn add_waiter(
+        &self,
+        record_id: RecordId,
+        max_per_key: usize,
+        max_total: usize,
+    ) -> Option<Waiter<'_>> {
+        let mut records = self.records.lock();
+        if self.waiting.load(Relaxed) >= max_total {
+            return None;
+        }
+
+        let entry = records.entry(record_id).or_default();
+        if entry.waiting >= max_per_key {
+            // With a limit of zero, this call may just have created the entry.
+            if entry.is_unused() {
+                records.remove(&record_id);
+            }
+            return None;
+        }
+
+        entry.waiting += 1;
+        self.waiting.fetch_add(1, Relaxed);
+
+        let wakeup = entry
+            .wakeup
+            .get_or_insert_with(|| watch::Sender::new(()))
+            .subscribe();
+        Some(Waiter {
+            table: self,
+            record_id,
+            wakeup,
+            poll_interval: MIN_POLL_INTERVAL,
+        })
+    }
+
+    /// Returns the number of waiters on all records.
+    pub(crate) fn waiters(&self) -> usize {
+        self.waiting.load(Relaxed)
+    }
+
+    /// Applies `change` to the record's entry, and removes the entry if that leaves it unused.
+    fn update(&self, record_id: RecordId, change: impl FnOnce(&mut RecordEntry)) {
+        let mut records = self.records.lock();
+        let Entry::Occupied(mut entry) = records.entry(record_id) else {
+            return;
+        };
+
+        change(entry.get_mut());
+        if entry.get().is_unused() {
+            entry.remove();
+        }
+    }
+}
+
+/// Registers an execution in the [`InFlightTable`]. Dropping it removes the execution and wakes its
+/// waiters.
+#[derive(Debug)]
+#[must_use]
+pub(super) struct InFlightGuard {
+    table: Arc<InFlightTable>,
+    record_id: RecordId,
+    state: Arc<InFlightState>,
+}
+
+impl InFlightGuard {
+    pub(super) fn state(&self) -> &InFlightState {
+        &self.state
+    }
+
+    /// Notes that the claim was replaced or deleted in the store, and wakes the waiters so that
+    /// they read the record again.
+    pub(super) fn mark_claim_lost(&self) {
+        self.state.advance_to(Stage::ClaimLost);
+        self.table.update(self.record_id, RecordEntry::wake);
+    }
+}
+
+impl Drop for InFlightGuard {
+    fn drop(&mut self) {
+        self.state.mark_finished();
+
+        self.table.update(self.record_id, |entry| {
+            entry
+                .executions
+                .retain(|execution| !Arc::ptr_eq(execution, &self.state));
+            entry.wake();
+        });
+    }
+}
+
+/// A waiting duplicate request. Counts towards the waiter limits until dropped.
+#[derive(Debug)]
+#[must_use]
+pub(super) struct Waiter<'a> {
+    table: &'a InFlightTable,
+    record_id: RecordId,
+    wakeup: watch::Receiver<()>,
+    poll_interval: Duration,
+}
+
+impl Waiter<'_> {
+    /// Waits up to `timeout` until a local execution finishes or loses its claim. If no local
+    /// execution holds the claim, also returns when the next store poll is due.
+    pub(super) async fn changed(&mut self, timeout: Duration) {
+        let is_held_locally = self.table.holder(&self.record_id).is_some();
+        let max_wait = if is_held_locally {
+            timeout
+        } else {
+            timeout.min(self.poll_interval)
+        };
+        self.poll_interval = (self.poll_interval * 2).min(MAX_POLL_INTERVAL);
+
+        // The channel cannot close, because the table keeps the sender while this waiter exists.
+        let _ = tokio::time::timeout(max_wait, self.wakeup.changed()).await;
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.table.update(self.record_id, |entry| {
+            entry.waiting -= 1;
+            self.table.waiting.fetch_sub(1, Relaxed);
+        });
     }
 }
 

@@ -221,6 +221,49 @@ pub(crate) async fn read_body(
     body
 }
 
+/// Returns a new stamp and the edit that adds it to the body, or `None` if it cannot be added. The
+/// request is then forwarded without a stamp.
+async fn prepare_stamp(
+    context: &RequestContext,
+    route: &Route,
+    body: &Bytes,
+) -> Option<(Stamp, Insertion)> {
+    let field = route.policy.stamp.clone()?;
+    let stamp = Stamp::new(&field, random_token().0);
+
+    let inbound = Arc::clone(&context.inbound);
+    let content = body.clone();
+    let find = move || Insertion::find(&field, &request_head(&inbound), &content);
+    let found = blocking::run_for_body(body.len(), find).await.ok()?;
+
+    match found {
+        Ok(insertion) => Some((stamp, insertion)),
+        Err(error) => {
+            tracing::debug!(route = %route.name, %error, "cannot stamp the request");
+            None
+        }
+    }
+}
+
+/// Returns the request's fingerprint under `rules`.
+///
+/// Large bodies are hashed on the blocking thread pool. Hashing takes milliseconds per MiB, which
+/// would delay the worker's other requests and lease renewals.
+async fn fingerprint(
+    context: &RequestContext,
+    rules: &FingerprintRules,
+    body: &Bytes,
+) -> Fingerprint {
+    let inbound = Arc::clone(&context.inbound);
+    let owned_rules = rules.clone();
+    let content = body.clone();
+    let compute = move || Fingerprint::compute(&owned_rules, &request_head(&inbound), &content);
+    let computed = blocking::run_for_body(body.len(), compute).await;
+
+    // The blocking pool is unavailable while the runtime shuts down, so this thread hashes instead.
+    computed.unwrap_or_else(|_| Fingerprint::compute(rules, &request_head(&context.inbound), body))
+}
+
 /// Returns what is stored so that operators can identify the request: its method, correlation IDs
 /// and references. References that cannot be read because the runtime is shutting down are omitted.
 async fn collect_details(
@@ -269,30 +312,6 @@ async fn collect_details(
     })
 }
 
-/// Returns a new stamp and the edit that adds it to the body, or `None` if it cannot be added. The
-/// request is then forwarded without a stamp.
-async fn prepare_stamp(
-    context: &RequestContext,
-    route: &Route,
-    body: &Bytes,
-) -> Option<(Stamp, Insertion)> {
-    let field = route.policy.stamp.clone()?;
-    let stamp = Stamp::new(&field, random_token().0);
-
-    let inbound = Arc::clone(&context.inbound);
-    let content = body.clone();
-    let find = move || Insertion::find(&field, &request_head(&inbound), &content);
-    let found = blocking::run_for_body(body.len(), find).await.ok()?;
-
-    match found {
-        Ok(insertion) => Some((stamp, insertion)),
-        Err(error) => {
-            tracing::debug!(route = %route.name, %error, "cannot stamp the request");
-            None
-        }
-    }
-}
-
 /// Returns the request's value of the field in `replay.echo`.
 ///
 /// # Errors
@@ -334,23 +353,4 @@ async fn ignored_body_hash(
         .await
         .keyed(&context.proxy.hash_key);
     hex::encode(&hash.0[..BODY_HASH_BYTES]).parse().ok()
-}
-
-/// Returns the request's fingerprint under `rules`.
-///
-/// Large bodies are hashed on the blocking thread pool. Hashing takes milliseconds per MiB, which
-/// would delay the worker's other requests and lease renewals.
-async fn fingerprint(
-    context: &RequestContext,
-    rules: &FingerprintRules,
-    body: &Bytes,
-) -> Fingerprint {
-    let inbound = Arc::clone(&context.inbound);
-    let owned_rules = rules.clone();
-    let content = body.clone();
-    let compute = move || Fingerprint::compute(&owned_rules, &request_head(&inbound), &content);
-    let computed = blocking::run_for_body(body.len(), compute).await;
-
-    // The blocking pool is unavailable while the runtime shuts down, so this thread hashes instead.
-    computed.unwrap_or_else(|_| Fingerprint::compute(rules, &request_head(&context.inbound), body))
 }

@@ -15,9 +15,12 @@
 //! A probe holds no claim, so a crash during it leaves the record unchanged.
 
 pub(crate) mod check;
+mod fetched;
 mod lookup;
+mod proof;
 pub(crate) mod release_check;
 mod requester;
+mod start;
 mod subject;
 mod table;
 
@@ -29,15 +32,12 @@ use oncegate_core::idempotency::{
 
 pub(super) use self::table::ProbeGuard;
 use self::{
-    lookup::{Failure, Probed, run_for_client},
+    proof::Failure,
+    start::{Probed, run_for_client},
     subject::read_subject,
     table::Turn,
 };
-pub(crate) use self::{
-    lookup::{Proof, run_for_operator},
-    subject::Subject,
-    table::ProbeTable,
-};
+pub(crate) use self::{proof::Proof, start::run_for_operator, subject::Subject, table::ProbeTable};
 use super::operation::Operation;
 use crate::runtime::{boot_time::BootTime, shutdown::Phase};
 
@@ -102,14 +102,18 @@ async fn send_probe(
     let shutdown = &operation.context.proxy.shutdown;
     let result = tokio::select! {
         result = find_proof(operation, attempt) => result,
-        () = shutdown.reached(Phase::GraceExpired) => return ProbeOutcome::Inconclusive,
+        () = shutdown.reached(Phase::GraceExpired) => None,
+    };
+    let Some(result) = result else {
+        // The process is shutting down.
+        return ProbeOutcome::Inconclusive;
     };
 
     let record_id = operation.claim_request.id;
     let route = &operation.route.name;
     match result {
-        Ok(Some(Proof::Executed(replay))) => ProbeOutcome::Executed(replay),
-        Ok(Some(Proof::NotExecuted)) => match reason_not_to_execute(operation, plan) {
+        Ok(Proof::Executed(replay)) => ProbeOutcome::Executed(replay),
+        Ok(Proof::NotExecuted) => match reason_not_to_execute(operation, plan) {
             None => ProbeOutcome::NotExecuted,
             Some(reason) => {
                 tracing::warn!(
@@ -120,8 +124,6 @@ async fn send_probe(
                 ProbeOutcome::Inconclusive
             }
         },
-        // The runtime is shutting down.
-        Ok(None) => ProbeOutcome::Inconclusive,
         Err(Failure::Overloaded(limit)) => ProbeOutcome::Overloaded(limit),
         Err(error @ (Failure::Inconclusive(_) | Failure::UnreadableReplay { .. })) => {
             tracing::warn!(
@@ -133,33 +135,33 @@ async fn send_probe(
     }
 }
 
-/// Waits for one of the `upstream.max_connections` permits, and runs the probe. Returns `Ok(None)`
-/// if the runtime is shutting down.
+/// Waits for one of the `upstream.max_connections` permits, and runs the probe. Returns `None` if
+/// the runtime is shutting down.
 async fn find_proof(
     operation: &Operation<'_>,
     attempt: FirstAttempt,
-) -> Result<Option<Proof>, Failure> {
+) -> Option<Result<Proof, Failure>> {
     let Operation { context, route, .. } = *operation;
     let proxy = &context.proxy;
     let config = &context.config;
 
     // The subject has the values that identify the operation, such as `{key}` in `probe.path`.
-    let Some(subject) = read_subject(operation, attempt).await else {
-        return Ok(None);
-    };
+    let subject = read_subject(operation, attempt).await?;
 
-    let permit = config
+    let Some(permit) = config
         .probe_upstream(route)
         .acquire_permit(config.permit_share(&route.name))
         .await
-        .ok_or(Failure::Overloaded(Overload::UpstreamConnections))?;
+    else {
+        return Some(Err(Failure::Overloaded(Overload::UpstreamConnections)));
+    };
 
     let inbound = &context.inbound;
     let probed = run_for_client(proxy, config, inbound, route, subject, Some(&permit)).await;
     // `probed.outcome` already reflects the control. This keeps it for the report and the metrics.
     check::record_control(proxy, config, route, probed.control);
 
-    probed.outcome.map(Some)
+    Some(probed.outcome)
 }
 
 /// Returns why a retry must not be executed although the probe did not find its operation, or

@@ -37,6 +37,14 @@ use crate::{
     telemetry::metrics::{RequestOutcome, RouteEvent},
 };
 
+/// The answer of the authorization endpoint.
+#[must_use]
+enum Authorization {
+    Granted,
+    /// The status was not 2xx. The client gets the endpoint's response.
+    Denied(Reply),
+}
+
 /// Returns the stored response, or the authorization endpoint's response if that denies access.
 ///
 /// The steps that most replays skip are boxed, so that their state does not enlarge the future of
@@ -116,51 +124,6 @@ pub(super) async fn replay(
     })
 }
 
-/// Counts a replay to a request whose body differs from that of the executed request.
-///
-/// This happens with `fingerprint.body = "none"`. Such a request may be a separate operation that
-/// shares the key by mistake.
-fn count_other_body(operation: &Operation<'_>, stored: &StoredResponse) {
-    let Some(body_hash) = &operation.body_hash else {
-        return;
-    };
-
-    let has_other_body = stored
-        .headers
-        .iter()
-        .any(|(name, stored_hash)| name == BODY_HASH_HEADER && stored_hash != body_hash);
-    if has_other_body {
-        operation.metrics().record(RouteEvent::ReplayedOtherBody);
-    }
-}
-
-/// Counts a replayed server error or success, for the route's report.
-fn count_status(operation: &Operation<'_>, status: StatusCode) {
-    if status.is_server_error() {
-        operation.metrics().record(RouteEvent::ReplayedServerError);
-    }
-
-    // This includes a redirect, which is how a server answers a form that it has accepted.
-    if is_success(status) {
-        report::count_success(&operation.context.config, operation.route);
-
-        // The report also shows whether requests that the upstream accepted have the route's
-        // reference and stamp fields. Even a 200 can be a refusal, which `outcome.release_if` or
-        // `outcome.unknown_if` may recognize by its body. The record does not say whether the body
-        // was tested, so it counts as untested.
-        let outcome_check = OutcomeCheck::without_body(&operation.route.policy);
-        operation.count_fields(Acceptance::of(status, outcome_check));
-    }
-}
-
-/// The answer of the authorization endpoint.
-#[must_use]
-enum Authorization {
-    Granted,
-    /// The status was not 2xx. The client gets the endpoint's response.
-    Denied(Reply),
-}
-
 /// Asks `endpoint` whether the caller may read the stored response.
 async fn authorize(
     context: &RequestContext,
@@ -198,4 +161,41 @@ fn report_failure(endpoint: &AuthorizeRequest, error: &AuthError) -> ProxyError 
         "replay authorization request failed; the stored response was not replayed"
     );
     for_client
+}
+
+/// Counts a replay to a request whose body differs from that of the executed request.
+///
+/// This happens with `fingerprint.body = "none"`. Such a request may be a separate operation that
+/// shares the key by mistake.
+fn count_other_body(operation: &Operation<'_>, stored: &StoredResponse) {
+    let Some(body_hash) = &operation.body_hash else {
+        return;
+    };
+
+    let has_other_body = stored
+        .headers
+        .iter()
+        .any(|(name, stored_hash)| name == BODY_HASH_HEADER && stored_hash != body_hash);
+    if has_other_body {
+        operation.metrics().record(RouteEvent::ReplayedOtherBody);
+    }
+}
+
+/// Counts a replayed server error or success, for the route's report.
+fn count_status(operation: &Operation<'_>, status: StatusCode) {
+    if status.is_server_error() {
+        operation.metrics().record(RouteEvent::ReplayedServerError);
+    }
+
+    // This includes a redirect, which is how a server answers a form that it has accepted.
+    if is_success(status) {
+        report::count_success(&operation.context.config, operation.route);
+
+        // The report also shows whether requests that the upstream accepted have the route's
+        // reference and stamp fields. Even a 200 can be a refusal, which `outcome.release_if` or
+        // `outcome.unknown_if` may recognize by its body. The record does not say whether the body
+        // was tested, so it counts as untested.
+        let outcome_check = OutcomeCheck::without_body(&operation.route.policy);
+        operation.count_fields(Acceptance::of(status, outcome_check));
+    }
 }

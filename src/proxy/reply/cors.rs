@@ -10,7 +10,8 @@
 //!
 //! - It hides the key headers from a preflight, and adds them to the upstream's approval.
 //! - It approves such a preflight itself if it would otherwise answer with its own 5xx.
-//! - It adds CORS headers to its own errors, to replays and to denials.
+//! - It adds CORS headers to its own errors, to replays, and to the upstream's refusals of
+//!   authorization requests.
 
 use bytes::Bytes;
 use http::{
@@ -50,112 +51,8 @@ impl Settings {
     }
 }
 
-/// The parts of a request that determine the CORS headers of its response.
-pub(crate) struct CorsRequest {
-    /// The request's `Origin`, if it is in `allow_origins`.
-    origin: Option<HeaderValue>,
-    allow_credentials: bool,
-    /// `None` for any request that is not a [`Preflight`], including a preflight without key
-    /// headers.
-    preflight: Option<Preflight>,
-}
-
-impl CorsRequest {
-    /// Reads `request`, and rewrites it if it is a preflight. Returns `None` if no origin is
-    /// configured.
-    pub(crate) fn prepare<B>(settings: &Settings, request: &mut Request<B>) -> Option<Box<Self>> {
-        if settings.allow_origins.is_empty() {
-            return None;
-        }
-
-        let origin = allowed_origin(settings, request.headers()).cloned();
-        let preflight = if origin.is_some() && is_preflight(request.method(), request.headers()) {
-            Preflight::take(settings, request.headers_mut())
-        } else {
-            None
-        };
-
-        Some(Box::new(Self {
-            origin,
-            allow_credentials: settings.allow_credentials,
-            preflight,
-        }))
-    }
-
-    /// Adds the CORS headers to the request's response.
-    pub(crate) fn apply(&self, response: &mut Response<Body>) {
-        // The proxy's own error responses have no CORS headers from the upstream.
-        let is_own_error = response.extensions().get::<IsProblem>().is_some();
-
-        // The upstream is down, for example. If the preflight failed, the script would see only a
-        // network error. After an approval, the browser sends the real request, and the script can
-        // read the problem document that it gets.
-        if let Some(preflight) = &self.preflight
-            && is_own_error
-            && response.status().is_server_error()
-        {
-            *response = preflight.temporary_approval();
-        }
-
-        if is_own_error || is_replay_or_denial(response.headers()) {
-            self.allow_origin(response.headers_mut());
-        }
-
-        // The upstream did not see the key headers, so its approval does not list them.
-        if let Some(preflight) = &self.preflight
-            && self.is_approved_by(response)
-        {
-            let names = preflight.key_headers.join(", ");
-            extend_list(response.headers_mut(), ACCESS_CONTROL_ALLOW_HEADERS, &names);
-        }
-    }
-
-    /// Returns whether `response` approves a preflight from this request's origin.
-    fn is_approved_by(&self, response: &Response<Body>) -> bool {
-        if !response.status().is_success() {
-            return false;
-        }
-
-        match response.headers().get(ACCESS_CONTROL_ALLOW_ORIGIN) {
-            Some(allowed) => allowed == "*" || Some(allowed) == self.origin.as_ref(),
-            None => false,
-        }
-    }
-
-    /// Lets scripts on the request's origin read a response, if that origin is allowed.
-    fn allow_origin(&self, headers: &mut HeaderMap) {
-        // Caches need `Vary` even if this origin is not allowed, because another one may be.
-        let varies_by_origin = list(headers, VARY).any(|name| name.eq_ignore_ascii_case(b"origin"));
-        if !varies_by_origin {
-            extend_list(headers, VARY, "Origin");
-        }
-
-        let Some(origin) = &self.origin else {
-            return;
-        };
-
-        // The upstream's headers may have filled the map, and `insert` would then panic. Here and
-        // below, a header that does not fit is omitted instead.
-        let replaced = headers.try_insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
-        let was_already_allowed = matches!(&replaced, Ok(Some(previous)) if previous == origin);
-
-        if self.allow_credentials {
-            let allowed = HeaderValue::from_static("true");
-            let _ = headers.try_insert(ACCESS_CONTROL_ALLOW_CREDENTIALS, allowed);
-        } else if !was_already_allowed {
-            // A replay may have this header from a response to another origin. Keeping it would
-            // extend the upstream's permission to this one.
-            headers.remove(ACCESS_CONTROL_ALLOW_CREDENTIALS);
-        }
-
-        // A script can read these headers only if they are listed.
-        let exposed = "Retry-After, WWW-Authenticate";
-        extend_list(headers, ACCESS_CONTROL_EXPOSE_HEADERS, exposed);
-    }
-}
-
 /// A preflight from an allowed origin that asks to send a key header.
-struct Preflight {
+struct KeyPreflight {
     /// The value of `Access-Control-Request-Method`.
     method: HeaderValue,
     /// The requested header names that are in [`Settings::key_headers`].
@@ -164,7 +61,7 @@ struct Preflight {
     other_headers: Vec<String>,
 }
 
-impl Preflight {
+impl KeyPreflight {
     /// Removes the key headers from `Access-Control-Request-Headers`, because many frameworks
     /// refuse the whole preflight if it lists a header that they do not know. Returns `None` if it
     /// lists no key header.
@@ -198,7 +95,8 @@ impl Preflight {
     }
 
     /// Returns an approval that the browser must not cache, so that the upstream decides again once
-    /// it responds. [`CorsRequest::apply`] adds the origin and the key headers to it.
+    /// it responds. Like an approval from the upstream, it does not list the key headers. It does
+    /// not name the origin yet either.
     fn temporary_approval(&self) -> Response<Body> {
         let mut response = Response::new(body::full(Bytes::new()));
         *response.status_mut() = StatusCode::NO_CONTENT;
@@ -210,6 +108,113 @@ impl Preflight {
         extend_list(headers, ACCESS_CONTROL_ALLOW_HEADERS, &names);
 
         response
+    }
+}
+
+/// The parts of a request that determine the CORS headers of its response.
+pub(crate) struct CorsRequest {
+    /// The request's `Origin`, if it is in `allow_origins`.
+    origin: Option<HeaderValue>,
+    allow_credentials: bool,
+    key_preflight: Option<KeyPreflight>,
+}
+
+impl CorsRequest {
+    /// Reads `request`, and rewrites it if it is a preflight. Returns `None` if no origin is
+    /// configured.
+    pub(crate) fn prepare<B>(settings: &Settings, request: &mut Request<B>) -> Option<Box<Self>> {
+        if settings.allow_origins.is_empty() {
+            return None;
+        }
+
+        let origin = allowed_origin(settings, request.headers()).cloned();
+        let is_allowed_preflight =
+            origin.is_some() && is_preflight(request.method(), request.headers());
+        let key_preflight = if is_allowed_preflight {
+            KeyPreflight::take(settings, request.headers_mut())
+        } else {
+            None
+        };
+
+        Some(Box::new(Self {
+            origin,
+            allow_credentials: settings.allow_credentials,
+            key_preflight,
+        }))
+    }
+
+    /// Adds the CORS headers to the request's response, in three steps. The proxy's own approval of
+    /// a preflight takes all three: it replaces the error, gets the origin, and gets the key
+    /// headers.
+    pub(crate) fn apply(&self, response: &mut Response<Body>) {
+        // The proxy's own error responses have no CORS headers from the upstream.
+        let is_own_error = response.extensions().get::<IsProblem>().is_some();
+
+        // 1. The proxy approves instead of sending its own 5xx, as when the upstream is down. After
+        // a failed preflight, the script would see only a network error. After an approval, the
+        // browser sends the real request, and the script can read the problem document.
+        if let Some(preflight) = &self.key_preflight
+            && is_own_error
+            && response.status().is_server_error()
+        {
+            *response = preflight.temporary_approval();
+        }
+
+        // 2. The origin is added if the upstream has not produced the response for this request.
+        if is_own_error || is_replay_or_denial(response.headers()) {
+            self.allow_origin(response.headers_mut());
+        }
+
+        // 3. The key headers were removed from the preflight, so no approval lists them yet.
+        if let Some(preflight) = &self.key_preflight
+            && self.is_approved_by(response)
+        {
+            let names = preflight.key_headers.join(", ");
+            extend_list(response.headers_mut(), ACCESS_CONTROL_ALLOW_HEADERS, &names);
+        }
+    }
+
+    /// Lets scripts on the request's origin read a response, if that origin is allowed.
+    fn allow_origin(&self, headers: &mut HeaderMap) {
+        // Caches need `Vary` even if this origin is not allowed, because another one may be.
+        let varies_by_origin = list(headers, VARY).any(|name| name.eq_ignore_ascii_case(b"origin"));
+        if !varies_by_origin {
+            extend_list(headers, VARY, "Origin");
+        }
+
+        let Some(origin) = &self.origin else {
+            return;
+        };
+
+        // The upstream's headers may have filled the map, and `insert` would then panic. Here and
+        // below, a header that does not fit is omitted instead.
+        let replaced = headers.try_insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
+        let was_already_allowed = matches!(&replaced, Ok(Some(previous)) if previous == origin);
+
+        if self.allow_credentials {
+            let allowed = HeaderValue::from_static("true");
+            let _ = headers.try_insert(ACCESS_CONTROL_ALLOW_CREDENTIALS, allowed);
+        } else if !was_already_allowed {
+            // A replay may have this header from a response to another origin. Keeping it would
+            // extend the upstream's permission to this one.
+            headers.remove(ACCESS_CONTROL_ALLOW_CREDENTIALS);
+        }
+
+        // A script can read these headers only if they are listed.
+        let exposed = "Retry-After, WWW-Authenticate";
+        extend_list(headers, ACCESS_CONTROL_EXPOSE_HEADERS, exposed);
+    }
+
+    /// Returns whether `response` approves a preflight from this request's origin.
+    fn is_approved_by(&self, response: &Response<Body>) -> bool {
+        if !response.status().is_success() {
+            return false;
+        }
+
+        match response.headers().get(ACCESS_CONTROL_ALLOW_ORIGIN) {
+            Some(allowed) => allowed == "*" || Some(allowed) == self.origin.as_ref(),
+            None => false,
+        }
     }
 }
 

@@ -14,7 +14,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use http::{HeaderName, Method, StatusCode};
-use oncegate_core::routes::Route;
+use oncegate_core::routes::{Route, near_miss::NearMiss};
 use parking_lot::Mutex;
 
 use crate::report::{
@@ -55,10 +55,26 @@ impl Evidence {
     }
 
     /// Calls `update`, unless the route has had a success and so needs no explanation.
-    pub(super) fn record_arrival(&self, update: impl FnOnce(&mut Arrivals)) {
+    fn record_arrival(&self, update: impl FnOnce(&mut Arrivals)) {
         if !self.has_success() {
             update(&mut self.arrivals.lock());
         }
+    }
+
+    /// Records a request that the route protected, observed or rejected, or might have observed.
+    pub(super) fn record_candidate(&self) {
+        self.record_arrival(|arrivals| arrivals.candidates += 1);
+    }
+
+    /// Records a request that had the route's path, but failed another of its conditions or got
+    /// another route.
+    pub(super) fn record_near_miss(&self, miss: NearMiss<'_>) {
+        self.record_arrival(|arrivals| arrivals.add_near_miss(miss));
+    }
+
+    /// Records a gRPC request, which is never protected.
+    pub(super) fn record_grpc(&self) {
+        self.record_arrival(|arrivals| arrivals.grpc += 1);
     }
 
     /// Records a request in which the route found no key. `unread_header` is the name of the header

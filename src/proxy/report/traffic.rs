@@ -1,18 +1,10 @@
 //! Counts each request for the report, when it has been routed and when oncegate has answered it.
 //!
-//! A route's `tally` counts its requests with and without a key. Its `evidence` says whether it has
-//! had a *success*, which is a stored or replayed 2xx or 3xx. Until it has, the evidence collects
-//! `arrivals`, the counts from which the report explains why not. Two of them are:
+//! Each route has two sets of counts:
 //!
-//! - *Candidates*: requests that the route protected, observed or rejected, or that a shadow route
-//!   might have observed.
-//! - *Near misses*: requests that had the route's path but did not get the route, for example
-//!   because of their method.
-//!
-//! A *key header* suggests that the client expects protection. It is one or both of these:
-//!
-//! - *Configured*: some route reads its key from this header.
-//! - *Key-like*: its name contains `idempoten`.
+//! - Its `tally` counts its requests with and without a key.
+//! - Its `evidence` says whether it has had a *success*, which is a stored or replayed 2xx or 3xx.
+//!   Until it has, the evidence counts what arrives, so that the report can explain why not.
 
 use std::cell::LazyCell;
 
@@ -33,74 +25,8 @@ use crate::{
     telemetry::metrics::{RequestOutcome, RouteEvent},
 };
 
-/// Counts a request that has been routed and admitted.
-///
-/// If the request is forwarded because its route found no key, returns any key-like header that it
-/// has. Pass that to an [`UnreadKey`](super::UnreadKey), which counts it if the upstream accepts
-/// the request.
-pub(in crate::proxy) fn count_request(
-    context: &RequestContext,
-    route: &Route,
-    admission: &Admission,
-) -> Option<HeaderName> {
-    let tally = &context.config.route_metrics(route).tally;
-    let evidence = context.config.evidence(route);
-
-    match admission {
-        Admission::Passthrough(reason) => return count_unprotected(context, route, *reason),
-        Admission::Reject(Rejection::KeyMissing) => {
-            tally.without_key.inc();
-            let key_like_header = find_key_like_header(&context.inbound.parts.headers);
-            evidence.record_without_key(key_like_header);
-        }
-        Admission::Protect(_) | Admission::Reject(Rejection::KeyInvalid(_)) => {
-            tally.with_key.inc();
-        }
-        // The tally omits these. Shadow mode keeps its own counts of the requests that it observes.
-        Admission::Reject(_) | Admission::Shadow(_) | Admission::NeedsBody => {}
-    }
-
-    evidence.record_arrival(|arrivals| arrivals.candidates += 1);
-    count_near_misses(context, route);
-    None
-}
-
-/// Counts a request on an enforcing route whose 2xx or 3xx the store has acknowledged or returned.
-pub(in crate::proxy) fn count_success(config: &ConfigSnapshot, route: &Route) {
-    config.evidence(route).record_success();
-    config
-        .route_metrics(route)
-        .record(RouteEvent::ProtectedSuccess);
-}
-
-/// Counts the reply to a request that an enforcing route has handled, if it explains why the route
-/// has had no success. `problem_type` is set if the reply is an error from oncegate.
-pub(in crate::proxy) fn count_reply(
-    config: &ConfigSnapshot,
-    route: &Route,
-    reply: &Reply,
-    problem_type: Option<&'static str>,
-) {
-    let evidence = config.evidence(route);
-    let status = reply.response.status();
-
-    // A slow response starts before it is stored, so `count_success` may not have run for it yet.
-    let is_executed_success = is_success(status) && reply.status == IdempotencyStatus::Executed;
-    if evidence.has_success() || is_executed_success {
-        return;
-    }
-
-    let was_forwarded = matches!(
-        reply.outcome,
-        RequestOutcome::Executed | RequestOutcome::Bypassed
-    );
-    match problem_type {
-        Some(problem_type) if !was_forwarded => evidence.record_rejection(problem_type),
-        Some(_) | None => evidence.record_failure(Some(status), reply.status.as_str()),
-    }
-}
-
-/// Returns the name of the first header that seems, by its name, to carry an idempotency key.
+/// Returns the first *key-like* header: one whose name contains `idempoten`, and which therefore
+/// seems to carry an idempotency key.
 pub(in crate::proxy) fn find_key_like_header(headers: &HeaderMap) -> Option<&HeaderName> {
     headers.keys().find(|name| is_key_like(name))
 }
@@ -113,82 +39,43 @@ fn is_key_like(name: &HeaderName) -> bool {
     parts.any(|part| part == STEM)
 }
 
-/// Like [`count_request`], for a request that is forwarded unprotected.
-fn count_unprotected(
+/// Counts a request that has been routed and admitted.
+///
+/// Returns the header of an *unread key*: a key-like header of a request that is forwarded because
+/// its route found no key. That is counted later, by an [`UnreadKey`](super::UnreadKey), because it
+/// depends on the response.
+pub(in crate::proxy) fn count_request(
     context: &RequestContext,
     route: &Route,
-    reason: PassthroughReason,
+    admission: &Admission,
 ) -> Option<HeaderName> {
-    let config = &context.config;
-    let parts = &context.inbound.parts;
-    let evidence = config.evidence(route);
+    let tally = &context.config.route_metrics(route).tally;
+    let evidence = context.config.evidence(route);
 
-    // Most unprotected requests have no key header. One pass over the names finds that out, and
-    // spares them the separate searches for a configured and for a key-like header.
-    let is_key_header = |name| is_key_like(name) || config.settings.key_headers.contains(name);
-    let has_key_header = parts.headers.keys().any(is_key_header);
-    if has_key_header {
-        count_configured_key_header(context, route, reason);
-    }
-
-    // An unsafe method is one that may change data, such as POST (RFC 9110 §9.2.1). A GET without a
-    // key header needs no protection, so it is not a near miss.
-    let is_unsafe = !parts.method.is_safe();
-    let may_need_protection = is_unsafe || has_key_header;
-    if may_need_protection {
-        count_near_misses(context, route);
-    }
-
-    match reason {
-        // `Undecided` is a request without a key in which a field of `when` cannot be read.
-        PassthroughReason::NoKey | PassthroughReason::Undecided => {
-            count_without_key(context, route, reason);
-
-            let mut key_like_header = None;
-            if has_key_header {
-                key_like_header = find_key_like_header(&parts.headers);
-            }
+    match admission {
+        Admission::Passthrough(reason) => return count_passthrough(context, route, *reason),
+        Admission::Reject(Rejection::KeyMissing) => {
+            tally.without_key.inc();
+            let key_like_header = find_key_like_header(&context.inbound.parts.headers);
             evidence.record_without_key(key_like_header);
-            return key_like_header.cloned();
         }
-        PassthroughReason::Method => {
-            if may_need_protection {
-                let miss = NearMiss::Method(parts.method.as_str());
-                evidence.record_arrival(|arrivals| arrivals.add_near_miss(miss));
-            }
-            if is_unsafe && has_key_header {
-                evidence.record_unprotected_method(&parts.method);
-            }
+        Admission::Protect(_) | Admission::Reject(Rejection::KeyInvalid(_)) => {
+            tally.with_key.inc();
         }
-        PassthroughReason::Grpc => evidence.record_arrival(|arrivals| arrivals.grpc += 1),
-        // A shadow route might apply, but the request was forwarded before that could be decided.
-        PassthroughReason::NotObserved => {
-            evidence.record_arrival(|arrivals| arrivals.candidates += 1);
-
-            let cause = "the body that `when` needs was not read to its end";
-            let shadow_counts = &context.proxy.shadow.report;
-            shadow_counts.record_not_observed(&route.name, cause);
-        }
-        PassthroughReason::Off | PassthroughReason::Preflight => {}
+        // Another rejection does not say whether the request had a key.
+        Admission::Reject(_) => {}
+        // Shadow mode keeps its own counts of the requests that it observes.
+        Admission::Shadow(_) | Admission::NeedsBody => {}
     }
+
+    evidence.record_candidate();
+    count_near_misses(context, route);
     None
 }
 
-fn count_without_key(context: &RequestContext, route: &Route, reason: PassthroughReason) {
-    let metrics = context.config.route_metrics(route);
-    if reason == PassthroughReason::Undecided {
-        metrics.record(RouteEvent::Undecided);
-    }
-
-    if route.policy.mode == Mode::Shadow {
-        context.proxy.shadow.report.record_without_key(&route.name);
-    } else {
-        metrics.tally.without_key.inc();
-    }
-}
-
-/// Counts the request, which got the route `selected`, for each route of which it is a near miss.
-/// Routes that are off or have had a success are skipped.
+/// Counts the request, which got the route `selected`, as a *near miss* of each route that has its
+/// path but was not selected, for example because of the method. Routes that are off or have had a
+/// success are skipped.
 fn count_near_misses(context: &RequestContext, selected: &Route) {
     let config = &context.config;
     let head = LazyCell::new(|| request_head(&context.inbound));
@@ -201,13 +88,79 @@ fn count_near_misses(context: &RequestContext, selected: &Route) {
         }
 
         if let Some(miss) = config.routes.near_miss(route, selected, &head, &path) {
-            evidence.record_arrival(|arrivals| arrivals.add_near_miss(miss));
+            evidence.record_near_miss(miss);
         }
     }
 }
 
-/// If an unprotected request has a configured key header, the configuration probably lacks a method
-/// or route. Counts such a request in the metrics, and warns about the first of each method.
+/// Like [`count_request`], for a request that is forwarded unprotected.
+fn count_passthrough(
+    context: &RequestContext,
+    route: &Route,
+    reason: PassthroughReason,
+) -> Option<HeaderName> {
+    let config = &context.config;
+    let parts = &context.inbound.parts;
+    let evidence = config.evidence(route);
+
+    let expects_protection = seems_to_expect_protection(config, &parts.headers);
+    if expects_protection {
+        count_configured_key_header(context, route, reason);
+    }
+
+    // An unsafe method is one that may change data, such as POST (RFC 9110 §9.2.1).
+    let is_unsafe = !parts.method.is_safe();
+    let may_need_protection = is_unsafe || expects_protection;
+    if may_need_protection {
+        count_near_misses(context, route);
+    }
+
+    match reason {
+        PassthroughReason::NoKey => count_without_key(context, route, expects_protection),
+        // The request has no key either, and a field of `when` cannot be read.
+        PassthroughReason::Undecided => {
+            config.route_metrics(route).record(RouteEvent::Undecided);
+            count_without_key(context, route, expects_protection)
+        }
+        // The request got this route, but the route does not protect its method.
+        PassthroughReason::Method => {
+            if may_need_protection {
+                let miss = NearMiss::Method(parts.method.as_str());
+                evidence.record_near_miss(miss);
+            }
+            if is_unsafe && expects_protection {
+                evidence.record_unprotected_method(&parts.method);
+            }
+            None
+        }
+        PassthroughReason::Grpc => {
+            evidence.record_grpc();
+            None
+        }
+        // A shadow route might apply, but the request was forwarded before that could be decided.
+        PassthroughReason::NotObserved => {
+            evidence.record_candidate();
+
+            let cause = "the body that `when` needs was not read to its end";
+            let shadow_counts = &context.proxy.shadow.report;
+            shadow_counts.record_not_observed(&route.name, cause);
+            None
+        }
+        PassthroughReason::Off | PassthroughReason::Preflight => None,
+    }
+}
+
+/// Returns whether the request has a key-like header, or one from which some route reads its key.
+/// Most unprotected requests have neither, and this one pass spares them a search for each kind.
+fn seems_to_expect_protection(config: &ConfigSnapshot, headers: &HeaderMap) -> bool {
+    let configured = &config.settings.key_headers;
+    let mut names = headers.keys();
+    names.any(|name| is_key_like(name) || configured.contains(name))
+}
+
+/// Counts an unprotected request in the metrics if it has a header from which some route reads its
+/// key, and warns about the first of each method. The configuration probably lacks a method or
+/// route.
 fn count_configured_key_header(context: &RequestContext, route: &Route, reason: PassthroughReason) {
     let parts = &context.inbound.parts;
     let mut configured = context.config.settings.key_headers.iter();
@@ -236,5 +189,65 @@ fn count_configured_key_header(context: &RequestContext, route: &Route, reason: 
             "a request with an idempotency key was forwarded unprotected, because {cause} (logged \
              once per method)"
         );
+    }
+}
+
+/// Counts a request that is forwarded because `route` found no key. Returns its key-like header,
+/// which it can have only if it `expects_protection`.
+fn count_without_key(
+    context: &RequestContext,
+    route: &Route,
+    expects_protection: bool,
+) -> Option<HeaderName> {
+    let config = &context.config;
+    if route.policy.mode == Mode::Shadow {
+        context.proxy.shadow.report.record_without_key(&route.name);
+    } else {
+        config.route_metrics(route).tally.without_key.inc();
+    }
+
+    let key_like_header = if expects_protection {
+        find_key_like_header(&context.inbound.parts.headers)
+    } else {
+        None
+    };
+    config.evidence(route).record_without_key(key_like_header);
+    key_like_header.cloned()
+}
+
+/// Counts a request on an enforcing route whose 2xx or 3xx the store has acknowledged or returned.
+pub(in crate::proxy) fn count_success(config: &ConfigSnapshot, route: &Route) {
+    config.evidence(route).record_success();
+    config
+        .route_metrics(route)
+        .record(RouteEvent::ProtectedSuccess);
+}
+
+/// Counts the reply to a request that an enforcing route has handled, if it explains why the route
+/// has had no success. `problem_type` is set if the reply is an error from oncegate.
+pub(in crate::proxy) fn count_reply(
+    config: &ConfigSnapshot,
+    route: &Route,
+    reply: &Reply,
+    problem_type: Option<&'static str>,
+) {
+    let evidence = config.evidence(route);
+    let status = reply.response.status();
+
+    // A success is not a failure even if `count_success` has not run for it yet, as happens for a
+    // slow response, which starts before it is stored.
+    let is_executed_success = is_success(status) && reply.status == IdempotencyStatus::Executed;
+    if evidence.has_success() || is_executed_success {
+        return;
+    }
+
+    // An error from oncegate is a rejection only if the request was not forwarded. A 504 is not.
+    let was_forwarded = matches!(
+        reply.outcome,
+        RequestOutcome::Executed | RequestOutcome::Bypassed
+    );
+    match problem_type {
+        Some(problem_type) if !was_forwarded => evidence.record_rejection(problem_type),
+        Some(_) | None => evidence.record_failure(Some(status), reply.status.as_str()),
     }
 }

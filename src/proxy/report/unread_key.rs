@@ -39,25 +39,19 @@ pub(in crate::proxy) struct UnreadKey {
     pub(in crate::proxy) header: HeaderName,
 }
 
-/// The decoded body of a response.
-#[derive(Clone, Copy)]
-enum Content<'a> {
-    Whole(&'a [u8]),
-    /// The body is too long or cannot be decoded, so it may hide a refusal. The request is counted
-    /// as *doubtful*, for which the report shows a note instead of a problem.
-    Untestable,
-}
-
 impl UnreadKey {
     /// Counts the request in the route's evidence unless `response` is a refusal. Returns the
     /// response for the client, with the same content.
     pub(in crate::proxy) fn observe(self, response: Response<Body>) -> Response<Body> {
         let status = response.status();
+        if !status.is_success() {
+            return response;
+        }
 
-        let needs_body = status.is_success() && self.route.policy.outcome_reads_body();
+        let needs_body = self.route.policy.outcome_reads_body();
         if !needs_body || response.body().is_end_stream() {
             // The body is empty, or makes no difference, so the head alone decides.
-            self.count_unless_refused(status, response.headers(), Content::Whole(&[]));
+            self.count_unless_refused(status, response.headers(), &[]);
             return response;
         }
 
@@ -70,29 +64,27 @@ impl UnreadKey {
         response.map(|inner| ObservedBody { inner, copy }.boxed_unsync())
     }
 
-    fn count_unless_refused(self, status: StatusCode, headers: &HeaderMap, content: Content<'_>) {
-        let fields = ResponseFields {
-            headers,
-            content: match content {
-                Content::Whole(bytes) => Some(bytes),
-                Content::Untestable => None,
-            },
-        };
-
-        // `class_by_conditions` is `Some` if `outcome.release_if` or `outcome.unknown_if` matches.
-        let is_refused = self.route.policy.class_by_conditions(fields).is_some();
-        if is_refused {
-            return;
+    /// Counts a request that got a 2xx with the decoded body `content`, unless that is a refusal.
+    fn count_unless_refused(self, status: StatusCode, headers: &HeaderMap, content: &[u8]) {
+        if !self.is_refusal(headers, Some(content)) {
+            self.evidence
+                .record_unread_key(&self.route, &self.header, status);
         }
+    }
 
-        // `record_unread_key` ignores any status but a 2xx. Only the body of a 2xx is copied, so no
-        // other response is `Untestable`.
-        match content {
-            Content::Whole(_) => self
-                .evidence
-                .record_unread_key(&self.route, &self.header, status),
-            Content::Untestable => self.evidence.record_doubtful_key(&self.header),
+    /// Counts a request that got a 2xx whose body is too long or cannot be decoded, unless the rest
+    /// shows a refusal. The body may hide one, so the report shows a note instead of a problem.
+    fn count_as_doubtful_unless_refused(self, headers: &HeaderMap) {
+        if !self.is_refusal(headers, None) {
+            self.evidence.record_doubtful_key(&self.header);
         }
+    }
+
+    /// Returns whether a 2xx matches `outcome.release_if` or `outcome.unknown_if`. `content` is
+    /// `None` if its body is not available.
+    fn is_refusal(&self, headers: &HeaderMap, content: Option<&[u8]>) -> bool {
+        let fields = ResponseFields { headers, content };
+        self.route.policy.class_by_conditions(fields).is_some()
     }
 }
 
@@ -107,17 +99,16 @@ struct ResponseCopy {
 impl ResponseCopy {
     fn count_complete(self) {
         let decoded = content_coding::decode_small(&self.headers, &self.body.into());
-        let content = match &decoded {
-            Some(bytes) => Content::Whole(bytes),
-            None => Content::Untestable,
-        };
-        self.request
-            .count_unless_refused(self.status, &self.headers, content);
+        match &decoded {
+            Some(content) => self
+                .request
+                .count_unless_refused(self.status, &self.headers, content),
+            None => self.request.count_as_doubtful_unless_refused(&self.headers),
+        }
     }
 
     fn count_too_long(self) {
-        self.request
-            .count_unless_refused(self.status, &self.headers, Content::Untestable);
+        self.request.count_as_doubtful_unless_refused(&self.headers);
     }
 }
 

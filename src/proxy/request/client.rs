@@ -12,8 +12,10 @@
 //! - To estimate whether a client has received its response, [`await_response`] checks how soon
 //!   after the request the close came. This stops nothing.
 
+mod address;
+
 use std::{
-    net::{IpAddr, SocketAddr},
+    net::IpAddr,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
@@ -22,18 +24,17 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http::{HeaderMap, HeaderName};
 use http_body::{Frame, SizeHint};
 use oncegate_core::idempotency::identity::caller::CertificateName;
 
+pub(crate) use self::address::find_address;
 use crate::{BoxError, proxy::body::Body};
 
 /// How long a streaming response waits for its next frame after the client has half-closed the
 /// connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HalfCloseGrace {
-    /// The two seconds that [`ClientConnection::disconnected`] waits. Used for unprotected
-    /// requests.
+    /// Two seconds. Used for unprotected requests.
     Short,
     /// The whole `response_timeout`. Used for protected requests: their streamed response may never
     /// be stored, and a retry could then not get it.
@@ -77,50 +78,6 @@ pub(crate) trait ClientConnection: Send + Sync {
     ) -> BoxFuture<'static, ()>;
 }
 
-/// A client that half-closes is assumed to do so within this time of its request. One that closes
-/// later is assumed to have stopped waiting for the response.
-const HALF_CLOSE_WINDOW: Duration = Duration::from_millis(25);
-
-/// A response, and whether its client has stopped waiting for it.
-pub(in crate::proxy) struct Awaited<T> {
-    pub(in crate::proxy) response: T,
-    pub(in crate::proxy) has_client_left: bool,
-}
-
-/// Waits for `response`, and finds out whether `client` has disconnected meanwhile.
-///
-/// The connection's state is read at the end of [`HALF_CLOSE_WINDOW`], and again when the response
-/// is ready. A close within the window counts as a half-close, and a later one as a disconnect.
-pub(in crate::proxy) async fn await_response<T>(
-    client: &dyn ClientConnection,
-    mut response: impl Future<Output = T> + Unpin,
-) -> Awaited<T> {
-    if let Ok(response) = tokio::time::timeout(HALF_CLOSE_WINDOW, &mut response).await {
-        // The window has not ended, so a close still counts as a half-close.
-        return Awaited {
-            response,
-            has_client_left: client.state() == ClientState::Reset,
-        };
-    }
-
-    let state_after_window = client.state();
-    let response = response.await;
-    let final_state = client.state();
-
-    let has_client_left = match (state_after_window, final_state) {
-        (ClientState::Reset, _) | (_, ClientState::Reset) => true,
-        // The client closed the connection too late for a half-close.
-        (ClientState::Open, ClientState::Closed) => true,
-        // The client closed it right after the request, so it may still be reading.
-        (ClientState::Closed, ClientState::Closed) => false,
-        (ClientState::Open | ClientState::Closed, ClientState::Open) => false,
-    };
-    Awaited {
-        response,
-        has_client_left,
-    }
-}
-
 /// A streaming response body that fails if the client disconnects while there is no data to send.
 /// Without it, a quiet event stream would stay open until its next write.
 pub(super) struct AbortOnDisconnect {
@@ -128,7 +85,8 @@ pub(super) struct AbortOnDisconnect {
     client: Arc<dyn ClientConnection>,
     grace: HalfCloseGrace,
     response_timeout: Duration,
-    /// The wait for a disconnect. It is dropped at each frame, which restarts the grace period.
+    /// The wait for a disconnect. It exists only while `body` has no frame ready, so each frame
+    /// restarts the grace period.
     disconnected: Option<BoxFuture<'static, ()>>,
 }
 
@@ -180,50 +138,46 @@ impl http_body::Body for AbortOnDisconnect {
     }
 }
 
-const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+/// A client that half-closes is assumed to do so within this time of its request. One that closes
+/// later is assumed to have stopped waiting for the response.
+const HALF_CLOSE_WINDOW: Duration = Duration::from_millis(25);
 
-/// Returns the client's address. That is `peer`, the other end of the connection, unless `peer` is
-/// a trusted proxy.
-///
-/// Each proxy appends its own peer to `X-Forwarded-For`, so the client is the rightmost entry that
-/// is not a trusted proxy. Entries further left could be forged. If an entry is missing or invalid,
-/// returns the proxy that should have added it.
-pub(crate) fn find_address(
-    peer: Option<IpAddr>,
-    headers: &HeaderMap,
-    is_trusted: impl Fn(Option<IpAddr>) -> bool,
-) -> Option<IpAddr> {
-    if !is_trusted(peer) {
-        return peer;
-    }
-
-    let lines = headers.get_all(X_FORWARDED_FOR);
-    let entries_from_right = lines
-        .iter()
-        .rev()
-        .flat_map(|line| line.as_bytes().rsplit(|&byte| byte == b','));
-
-    let mut client = peer;
-    for entry in entries_from_right {
-        let Some(address) = parse_entry(entry) else {
-            break;
-        };
-        client = Some(address);
-        if !is_trusted(client) {
-            break;
-        }
-    }
-    client
+/// A response, and whether its client has stopped waiting for it.
+pub(in crate::proxy) struct Awaited<T> {
+    pub(in crate::proxy) response: T,
+    pub(in crate::proxy) has_client_left: bool,
 }
 
-/// Parses one `X-Forwarded-For` entry.
-fn parse_entry(entry: &[u8]) -> Option<IpAddr> {
-    let text = str::from_utf8(entry).ok()?.trim();
-    if let Ok(address) = text.parse::<IpAddr>() {
-        return Some(address.to_canonical());
+/// Waits for `response`, and finds out whether `client` has disconnected meanwhile.
+///
+/// The connection's state is read at the end of [`HALF_CLOSE_WINDOW`], and again when the response
+/// is ready. A close within the window counts as a half-close, and a later one as a disconnect.
+pub(in crate::proxy) async fn await_response<T>(
+    client: &dyn ClientConnection,
+    mut response: impl Future<Output = T> + Unpin,
+) -> Awaited<T> {
+    if let Ok(response) = tokio::time::timeout(HALF_CLOSE_WINDOW, &mut response).await {
+        // The window has not ended, so a close still counts as a half-close.
+        return Awaited {
+            response,
+            has_client_left: client.state() == ClientState::Reset,
+        };
     }
 
-    // Some load balancers include the port.
-    let with_port = text.parse::<SocketAddr>().ok()?;
-    Some(with_port.ip().to_canonical())
+    let state_after_window = client.state();
+    let response = response.await;
+    let final_state = client.state();
+
+    let has_client_left = match (state_after_window, final_state) {
+        (ClientState::Reset, _) | (_, ClientState::Reset) => true,
+        // The client closed the connection too late for a half-close.
+        (ClientState::Open, ClientState::Closed) => true,
+        // The client closed it right after the request, so it may still be reading.
+        (ClientState::Closed, ClientState::Closed) => false,
+        (ClientState::Open | ClientState::Closed, ClientState::Open) => false,
+    };
+    Awaited {
+        response,
+        has_client_left,
+    }
 }

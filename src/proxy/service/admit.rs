@@ -1,15 +1,9 @@
 //! *Admits* a request: chooses its route, and decides whether to protect, reject, shadow or pass it
 //! through. That decision is its [`Admission`].
 //!
-//! Every request is first admitted by its head alone. It is admitted again with its body if:
-//!
-//! - A route's `when`, the conditions that select the route, tests a field of the body. The first
-//!   admission is then the one for a body in which that field cannot be read.
-//! - An enforcing route has its key in the body. The first admission is then `NeedsBody`.
-//!
-//! If the first admission is [enforced](is_enforced), a body that takes too much time or memory is
-//! rejected. Otherwise reading stops, and the request is forwarded without testing `when`. A body
-//! that turns out to be truncated is rejected in both cases.
+//! Every request is first admitted by its head alone. It is admitted again with its body if an
+//! enforcing route has its key there, or if a route's `when`, the conditions that select the route,
+//! tests a field of the body.
 
 use std::sync::Arc;
 
@@ -32,15 +26,6 @@ use crate::{
     runtime::blocking,
 };
 
-/// Why the body is read before the request is admitted again.
-#[derive(Clone, Copy)]
-enum BodyNeed {
-    /// A `when` condition needs it. At most `limit` bytes are read.
-    When { limit: u64 },
-    /// An enforcing route has its key in the body.
-    Key,
-}
-
 /// The result of [`admit`].
 pub(super) struct Admitted {
     pub(super) route: Arc<Route>,
@@ -57,29 +42,17 @@ impl Admitted {
             ..self
         }
     }
+}
 
-    /// Adjusts a first admission that is not enforced, when the proxy has given up on reading the
-    /// body for `when`. The `PassthroughReason` determines how the request is counted.
-    fn with_when_untested(self, buffered: Option<Bytes>) -> Self {
-        let admission = match self.admission {
-            // The shadow route may not be the request's route, so it must predict nothing.
-            Admission::Shadow(_) | Admission::NeedsBody => {
-                Admission::Passthrough(PassthroughReason::NotObserved)
-            }
-            // `Undecided` means that the request has no key and an unreadable `when` field. Only
-            // the missing key is certain here, because the body may be valid.
-            Admission::Passthrough(PassthroughReason::Undecided) => {
-                Admission::Passthrough(PassthroughReason::NoKey)
-            }
-            other @ (Admission::Passthrough(_) | Admission::Protect(_) | Admission::Reject(_)) => {
-                other
-            }
-        };
-        Self {
-            route: self.route,
-            admission,
-            buffered,
-        }
+/// Returns whether a request is *enforced*: its route is in enforce mode, and does not pass it
+/// through.
+pub(super) fn is_enforced(route: &Route, admission: &Admission) -> bool {
+    match admission {
+        Admission::Passthrough(_) => false,
+        Admission::Protect(_)
+        | Admission::Reject(_)
+        | Admission::Shadow(_)
+        | Admission::NeedsBody => route.policy.mode == Mode::Enforce,
     }
 }
 
@@ -104,23 +77,25 @@ pub(super) async fn admit(
         admission: routed.admission,
         buffered: None,
     };
-    let Admitted {
-        route, admission, ..
-    } = &admitted;
-    access.set_route(route, config, &context.inbound, admission);
+    access.set_route(
+        &admitted.route,
+        config,
+        &context.inbound,
+        &admitted.admission,
+    );
 
-    let key_needs_body =
-        matches!(admission, Admission::NeedsBody) && route.policy.mode == Mode::Enforce;
-    let limit_for_when = routed.body_limit;
-    let body_need = match limit_for_when {
-        Some(limit) => Some(BodyNeed::When { limit }),
-        None if key_needs_body && !is_draining => Some(BodyNeed::Key),
-        None => None,
-    };
-    if let Some(need) = body_need {
-        // The future is boxed, so that other requests do not reserve memory for it.
-        let reading = read_and_admit(context, admitted, need, upload, access);
-        admitted = Box::pin(reading).await;
+    // The futures are boxed, so that other requests do not reserve memory for them.
+    let is_enforced_by_head = is_enforced(&admitted.route, &admitted.admission);
+    let is_key_in_body = matches!(admitted.admission, Admission::NeedsBody);
+    if let Some(limit) = routed.body_limit {
+        // A `when` condition needs the body, and may read `limit` bytes of it.
+        admitted = if is_enforced_by_head {
+            Box::pin(read_for_when(context, admitted, limit, upload, access)).await
+        } else {
+            Box::pin(peek_for_when(context, admitted, limit, upload, access)).await
+        };
+    } else if is_key_in_body && is_enforced_by_head && !is_draining {
+        admitted = Box::pin(read_for_key(context, admitted, upload, access)).await;
     }
 
     if is_enforced(&admitted.route, &admitted.admission) {
@@ -142,65 +117,95 @@ pub(super) async fn admit(
     admitted
 }
 
-/// Returns whether a request is *enforced*: its route is in enforce mode, and does not pass it
-/// through.
-pub(super) fn is_enforced(route: &Route, admission: &Admission) -> bool {
-    match admission {
-        Admission::Passthrough(_) => false,
-        Admission::Protect(_)
-        | Admission::Reject(_)
-        | Admission::Shadow(_)
-        | Admission::NeedsBody => route.policy.mode == Mode::Enforce,
-    }
-}
-
-/// Reads the body, and admits the request again. `by_head` is the first admission.
-async fn read_and_admit(
+/// Reads the body of an enforced request, and admits it again to test `when`. A body that is
+/// truncated, or takes too much time or memory, is rejected.
+///
+/// `by_head` was decided without the body, so it treats the fields of `when` as unreadable. That is
+/// also the right admission for a body of more than `limit` bytes.
+async fn read_for_when(
     context: &RequestContext,
     by_head: Admitted,
-    need: BodyNeed,
+    limit: u64,
     upload: &mut impl Upload,
     access: &mut AccessLog,
 ) -> Admitted {
-    let limit = match need {
-        BodyNeed::When { limit } => limit,
-        BodyNeed::Key => by_head.route.policy.max_request_body,
-    };
-
-    if is_enforced(&by_head.route, &by_head.admission) {
-        let read = operation::read_body(context, limit, upload, access).await;
-        return match read {
-            Ok(body) => admit_with_body(context, by_head, body, access).await,
-            // A `when` field cannot be read from a body over the limit, and `by_head` is already
-            // the admission for that case.
-            Err(Rejection::RequestTooLarge { .. }) if matches!(need, BodyNeed::When { .. }) => {
-                by_head
-            }
-            Err(rejection) => by_head.reject(rejection),
-        };
+    let read = operation::read_body(context, limit, upload, access).await;
+    match read {
+        Ok(body) => admit_with_body(context, by_head, body, access).await,
+        Err(Rejection::RequestTooLarge { .. }) => by_head,
+        Err(rejection) => by_head.reject(rejection),
     }
+}
 
-    // The request is not enforced, so the body is needed only for `when`. A gRPC body is not read,
-    // because its client may wait for a response before it ends the body.
+/// Like [`read_for_when`], for a request that is not enforced. No limit may reject such a request,
+/// so reading stops at a limit, and what has been read is kept for forwarding. Only a truncated
+/// body is rejected.
+async fn peek_for_when(
+    context: &RequestContext,
+    by_head: Admitted,
+    limit: u64,
+    upload: &mut impl Upload,
+    access: &mut AccessLog,
+) -> Admitted {
+    // A gRPC body is not read, because its client may wait for a response before it ends the body.
     if is_grpc(&context.inbound.parts.headers) {
-        return by_head.with_when_untested(None);
+        return admit_without_testing_when(by_head, None);
     }
 
-    // No limit may reject a request that is not enforced. `peek` therefore stops at a limit and
-    // returns what it has read. It fails only if the body is truncated.
     let timeout = context.config.settings.body_timeout;
     let peeked = match body::peek(upload, limit, timeout, &context.proxy.routing_memory).await {
         Ok(peeked) => peeked,
-        Err(rejection) => return by_head.reject(rejection),
+        Err(truncated) => return by_head.reject(truncated),
     };
+
     match peeked.end {
         PeekEnd::Whole => admit_with_body(context, by_head, peeked.bytes, access).await,
-        PeekEnd::Interrupted => by_head.with_when_untested(Some(peeked.bytes)),
-        // `by_head` is already the admission for a `when` field that cannot be read.
+        // The fields of `when` are unreadable in such a body, as `by_head` has assumed.
         PeekEnd::TooLarge => Admitted {
             buffered: Some(peeked.bytes),
             ..by_head
         },
+        // Time or memory ran out, which does not show that the fields are unreadable.
+        PeekEnd::Interrupted => admit_without_testing_when(by_head, Some(peeked.bytes)),
+    }
+}
+
+/// Admits a request that is not enforced, after the proxy has given up on reading its body for
+/// `when`. It is forwarded either way, but the admission determines how it is counted.
+fn admit_without_testing_when(by_head: Admitted, buffered: Option<Bytes>) -> Admitted {
+    let admission = match by_head.admission {
+        // The body might have selected another route, so this shadow route must predict nothing.
+        Admission::Shadow(_) | Admission::NeedsBody => {
+            Admission::Passthrough(PassthroughReason::NotObserved)
+        }
+        // `Undecided` means that the request has no key and an unreadable `when` field. Only the
+        // missing key is certain here, because the body may be valid.
+        Admission::Passthrough(PassthroughReason::Undecided) => {
+            Admission::Passthrough(PassthroughReason::NoKey)
+        }
+        other @ (Admission::Passthrough(_) | Admission::Protect(_) | Admission::Reject(_)) => other,
+    };
+
+    Admitted {
+        route: by_head.route,
+        admission,
+        buffered,
+    }
+}
+
+/// Reads the body of an enforced request, and admits it again to find its key. A body that cannot
+/// be read to its end is rejected.
+async fn read_for_key(
+    context: &RequestContext,
+    by_head: Admitted,
+    upload: &mut impl Upload,
+    access: &mut AccessLog,
+) -> Admitted {
+    let limit = by_head.route.policy.max_request_body;
+    let read = operation::read_body(context, limit, upload, access).await;
+    match read {
+        Ok(body) => admit_with_body(context, by_head, body, access).await,
+        Err(rejection) => by_head.reject(rejection),
     }
 }
 

@@ -29,10 +29,11 @@ use super::{
 pub struct Reservation {
     /// The totals of the whole budget, and the transfers that it can shed.
     pub(super) counters: Arc<Counters>,
-    /// This reservation's part of `counters.used`, the total of all reservations.
+    /// The reserved memory, which is included in `counters.used`.
     pub(super) bytes: u64,
-    /// This reservation's part of `counters.large`, the total of all request bodies over
-    /// [`LARGE_REQUEST_BYTES`]. That is a separate count, so `bytes` does not exclude these bytes.
+    /// The length of the body if it is a *large request*, one over [`LARGE_REQUEST_BYTES`], and
+    /// otherwise zero. It is included in `counters.large`, which only enforces the share of large
+    /// requests. The memory of such a body is reserved in `bytes`, like any other.
     large_bytes: u64,
 }
 
@@ -54,13 +55,18 @@ impl Reservation {
         self.large_bytes > 0
     }
 
+    /// Ties the reservation to `data`. It is released when the last clone or slice of the result
+    /// is dropped.
+    #[must_use]
+    pub fn attach_to(self, data: Bytes) -> Bytes {
+        with_guard(data, self)
+    }
+
     /// Grows the reservation to `need.total_bytes()`, and returns whether it could.
     ///
-    /// 1. A large request body must first fit into the share of all such bodies, which is half of
-    ///    the limit.
-    /// 2. The missing bytes are reserved within the limit, with shedding if necessary.
-    /// 3. If that fails, a small body may exceed the limit, so that larger ones cannot block it.
+    /// After a failure, it keeps what it has reserved and counted so far, until it is dropped.
     pub(crate) fn cover(&mut self, need: Need) -> bool {
+        // A large request must first fit into the share of all large requests.
         if let Need::Request { body_length, .. } = need
             && body_length as u64 > LARGE_REQUEST_BYTES
         {
@@ -79,48 +85,11 @@ impl Reservation {
             return true;
         }
 
-        // Only a small body has a raised limit.
+        // A small body may exceed the limit, so that larger ones cannot block it. Other bodies have
+        // no raised limit.
         match self.counters.shares().raised_limit(need) {
             Some(raised_limit) => self.grow_within(missing, raised_limit),
             None => false,
-        }
-    }
-
-    /// Reserves `additional` bytes within the limit, and sheds uploads until they fit.
-    ///
-    /// If they still do not fit, it reserves nothing, sheds unread responses, and returns `false`.
-    /// Their memory is freed too late for this call, but makes room for the client's retry.
-    #[must_use]
-    pub fn grow_or_shed(&mut self, additional: usize) -> bool {
-        let shares = self.counters.shares();
-        loop {
-            let fits = self.grow_within(additional, shares.limit);
-            if fits {
-                return true;
-            }
-
-            // The upload that has waited longest is shed if it is stalled, or if all uploads
-            // together exceed their share.
-            let has_shed = self.counters.uploads.shed_oldest(shares.active_uploads());
-            if !has_shed {
-                break;
-            }
-        }
-
-        // Unread responses that exceed their share are shed first. Stalled ones then make room for
-        // the retry, which starts with an empty reservation and so needs the full size.
-        self.counters.shed_excess_responses();
-        let needed_by_retry = self.bytes + additional as u64;
-        self.counters.responses.shed_stalled(needed_by_retry);
-        false
-    }
-
-    /// Reserves `additional` bytes, even if shedding does not make room for them.
-    pub(super) fn grow_beyond_limit(&mut self, additional: usize) {
-        let fits = self.grow_or_shed(additional);
-        if !fits {
-            self.counters.used.fetch_add(additional as u64, Relaxed);
-            self.bytes += additional as u64;
         }
     }
 
@@ -147,6 +116,40 @@ impl Reservation {
         }
     }
 
+    /// Reserves `additional` bytes within the limit, and sheds uploads until they fit.
+    ///
+    /// If they still do not fit, it reserves nothing, sheds unread responses, and returns `false`.
+    /// Their memory is freed too late for this call, but makes room for the client's retry.
+    #[must_use]
+    pub fn grow_or_shed(&mut self, additional: usize) -> bool {
+        let shares = self.counters.shares();
+        loop {
+            let fits = self.grow_within(additional, shares.limit);
+            if fits {
+                return true;
+            }
+
+            // The upload that has waited longest is shed if it is stalled, or if all uploads
+            // together exceed their share.
+            let has_shed = self.counters.uploads.shed_oldest(shares.active_uploads());
+            if !has_shed {
+                break;
+            }
+        }
+
+        self.shed_responses_for_retry(additional);
+        false
+    }
+
+    /// Sheds unread responses after this reservation has failed to grow by `additional` bytes.
+    fn shed_responses_for_retry(&self, additional: usize) {
+        self.counters.shed_excess_responses();
+
+        // The retry starts with an empty reservation, and so needs the full size.
+        let needed_by_retry = self.bytes + additional as u64;
+        self.counters.responses.shed_stalled(needed_by_retry);
+    }
+
     /// Reserves `additional` bytes if the total stays within `limit`, and returns whether it did.
     /// Sheds nothing.
     fn grow_within(&mut self, additional: usize, limit: u64) -> bool {
@@ -164,11 +167,13 @@ impl Reservation {
         fits
     }
 
-    /// Ties the reservation to `data`. It is released when the last clone or slice of the result
-    /// is dropped.
-    #[must_use]
-    pub fn attach_to(self, data: Bytes) -> Bytes {
-        with_guard(data, self)
+    /// Reserves `additional` bytes, even if shedding does not make room for them.
+    pub(super) fn grow_beyond_limit(&mut self, additional: usize) {
+        let fits = self.grow_or_shed(additional);
+        if !fits {
+            self.counters.used.fetch_add(additional as u64, Relaxed);
+            self.bytes += additional as u64;
+        }
     }
 }
 

@@ -5,7 +5,9 @@
 //! synced.
 
 mod clock;
+mod connection;
 mod database;
+mod error;
 mod files;
 mod generation;
 mod inspect;
@@ -32,7 +34,7 @@ pub(in crate::store) use self::inspect::{inspect, read_settings};
 use self::{
     clock::StartupTime,
     database::Database,
-    files::FileError,
+    error::FileError,
     tables::Load,
     writer::{Command, Purpose, ReplyReceiver, WriteRequest, Writer},
 };
@@ -60,7 +62,8 @@ pub(crate) struct EmbeddedBackend {
     queue: Option<SyncSender<Command>>,
     /// `store.timeout`.
     timeout: Duration,
-    /// This channel carries no messages. It disconnects once the writer has closed the files.
+    /// This channel carries no messages. It disconnects once the writer has closed the files. The
+    /// mutex is never locked, and only makes the receiver `Sync`.
     closed: Mutex<mpsc::Receiver<()>>,
 }
 
@@ -124,7 +127,7 @@ impl EmbeddedBackend {
         })
     }
 
-    /// Runs `operation` on the writer thread, outside any batch.
+    /// Runs `operation` on the writer thread by itself, not in a transaction with queued writes.
     async fn run<T: Send + 'static>(
         &self,
         operation: impl FnOnce(&mut Writer) -> Result<T, StoreError> + Send + 'static,
@@ -212,7 +215,6 @@ impl Backend for EmbeddedBackend {
             return Ok(None);
         };
 
-        // SQLite's index never lacks a record, which is what `is_complete` says about each page.
         let mut records = Vec::new();
         let mut remaining = limit;
         while remaining > 0 {
@@ -224,19 +226,17 @@ impl Backend for EmbeddedBackend {
                 .await?;
             records.extend(step.records);
 
-            let Some(last_id) = step.continue_after else {
-                return Ok(Some(Page {
-                    records,
-                    next: None,
-                    is_complete: true,
-                }));
-            };
-            after = Some(last_id);
+            after = step.continue_after;
+            if after.is_none() {
+                // No rows follow, so there is no next page either.
+                break;
+            }
         }
 
         Ok(Some(Page {
             records,
             next: after.map(Cursor::After),
+            // SQLite updates its index with each write, so the index never lacks a record.
             is_complete: true,
         }))
     }

@@ -26,124 +26,28 @@ const SHARDS: usize = 16;
 /// accumulate.
 const SWEPT_PER_WRITE: usize = 2;
 
-/// A backend that holds rows in process memory.
+/// A stored row, which may have expired.
 #[derive(Debug)]
-pub struct MemoryBackend {
-    start: Instant,
-    shards: [Mutex<Shard>; SHARDS],
-    /// The encoded ID settings.
-    settings: Mutex<Option<Bytes>>,
+struct Entry {
+    bytes: Bytes,
+    written_at: StoreTime,
+    expires_at: StoreTime,
 }
 
-impl Default for MemoryBackend {
-    fn default() -> Self {
-        Self {
-            start: Instant::now(),
-            shards: Default::default(),
-            settings: Mutex::default(),
+impl Entry {
+    /// Returns up to `max_len` bytes of the row, or `None` if it has expired.
+    fn row(&self, max_len: usize, now: StoreTime) -> Option<Row> {
+        if now >= self.expires_at {
+            return None;
         }
+
+        let length = self.bytes.len();
+        Some(Row {
+            bytes: self.bytes.slice(..length.min(max_len)),
+            length,
+            idle: Ok(now.since(self.written_at)),
+        })
     }
-}
-
-impl MemoryBackend {
-    /// Locks a shard and reads the clock under the lock, so that time is monotonic for each row.
-    fn lock_shard(&self, index: usize) -> (MutexGuard<'_, Shard>, StoreTime) {
-        let shard = self.shards[index].lock();
-        let now = StoreTime(self.start.elapsed());
-        (shard, now)
-    }
-
-    /// Returns up to `limit` rows with IDs greater than `after`. Expired rows are omitted but count
-    /// towards the limit, which bounds the work.
-    fn page(&self, which: Selection, after: Option<RecordId>, limit: usize) -> RowPage {
-        let mut page = Page {
-            records: Vec::new(),
-            next: None,
-            is_complete: true,
-        };
-        let mut last_visited = after;
-        let mut remaining = limit;
-
-        let first_shard = after.as_ref().map_or(0, shard_of);
-        for index in first_shard..SHARDS {
-            let (shard, now) = self.lock_shard(index);
-            for (id, entry) in shard.entries_after(which, last_visited) {
-                if remaining == 0 {
-                    page.next = last_visited.map(Cursor::After);
-                    return page;
-                }
-                remaining -= 1;
-                last_visited = Some(*id);
-
-                if let Some(row) = entry.row(HEAD_LEN, now) {
-                    page.records.push((*id, row));
-                }
-            }
-        }
-        page
-    }
-}
-
-#[async_trait]
-impl Backend for MemoryBackend {
-    async fn write(
-        &self,
-        id: &RecordId,
-        when: When<'_>,
-        change: &Change<'_>,
-    ) -> Result<Written, StoreError> {
-        let (mut shard, now) = self.lock_shard(shard_of(id));
-        Ok(shard.write(id, when, change, now))
-    }
-
-    async fn read(&self, id: &RecordId, part: Part<'_>) -> Result<Option<Row>, StoreError> {
-        let max_len = match part {
-            Part::Head => HEAD_LEN,
-            Part::Full(_) => usize::MAX,
-        };
-
-        let (shard, now) = self.lock_shard(shard_of(id));
-        let entry = shard.entries.get(id);
-        Ok(entry.and_then(|entry| entry.row(max_len, now)))
-    }
-
-    async fn scan(
-        &self,
-        which: Selection,
-        from: &Cursor,
-        limit: usize,
-    ) -> Result<Option<RowPage>, StoreError> {
-        let Ok(after) = from.last_id() else {
-            // The cursor is from another kind of backend.
-            return Ok(None);
-        };
-        Ok(Some(self.page(which, after, limit)))
-    }
-
-    async fn swap_settings(
-        &self,
-        expected: Option<&[u8]>,
-        new: Option<&[u8]>,
-    ) -> Result<Option<Bytes>, StoreError> {
-        let mut settings = self.settings.lock();
-        if let Some(new) = new
-            && settings.as_deref() == expected
-        {
-            *settings = Some(Bytes::copy_from_slice(new));
-        }
-        Ok(settings.clone())
-    }
-
-    async fn health(&self) -> Result<Health, StoreError> {
-        Ok(Health::default())
-    }
-}
-
-/// Returns the index of the shard that holds `id`. It depends on the first byte, so that iterating
-/// over the shards yields sorted IDs.
-fn shard_of(id: &RecordId) -> usize {
-    let first_byte = usize::from(id.0[0]);
-    first_byte * SHARDS / 256
 }
 
 /// The rows in one range of IDs.
@@ -254,27 +158,123 @@ impl Shard {
     }
 }
 
-/// A stored row, which may have expired.
-#[derive(Debug)]
-struct Entry {
-    bytes: Bytes,
-    written_at: StoreTime,
-    expires_at: StoreTime,
+/// Returns the index of the shard that holds `id`. It depends on the first byte, so that iterating
+/// over the shards yields sorted IDs.
+fn shard_of(id: &RecordId) -> usize {
+    let first_byte = usize::from(id.0[0]);
+    first_byte * SHARDS / 256
 }
 
-impl Entry {
-    /// Returns up to `max_len` bytes of the row, or `None` if it has expired.
-    fn row(&self, max_len: usize, now: StoreTime) -> Option<Row> {
-        if now >= self.expires_at {
-            return None;
-        }
+/// A backend that holds rows in process memory.
+#[derive(Debug)]
+pub struct MemoryBackend {
+    start: Instant,
+    shards: [Mutex<Shard>; SHARDS],
+    /// The encoded ID settings.
+    settings: Mutex<Option<Bytes>>,
+}
 
-        let length = self.bytes.len();
-        Some(Row {
-            bytes: self.bytes.slice(..length.min(max_len)),
-            length,
-            idle: Ok(now.since(self.written_at)),
-        })
+impl Default for MemoryBackend {
+    fn default() -> Self {
+        Self {
+            start: Instant::now(),
+            shards: Default::default(),
+            settings: Mutex::default(),
+        }
+    }
+}
+
+impl MemoryBackend {
+    /// Locks a shard and reads the clock under the lock, so that time is monotonic for each row.
+    fn lock_shard(&self, index: usize) -> (MutexGuard<'_, Shard>, StoreTime) {
+        let shard = self.shards[index].lock();
+        let now = StoreTime(self.start.elapsed());
+        (shard, now)
+    }
+
+    /// Returns up to `limit` rows with IDs greater than `after`. Expired rows are omitted but count
+    /// towards the limit, which bounds the work.
+    fn page(&self, which: Selection, after: Option<RecordId>, limit: usize) -> RowPage {
+        let mut page = Page {
+            records: Vec::new(),
+            next: None,
+            is_complete: true,
+        };
+        let mut last_visited = after;
+        let mut remaining = limit;
+
+        let first_shard = after.as_ref().map_or(0, shard_of);
+        for index in first_shard..SHARDS {
+            let (shard, now) = self.lock_shard(index);
+            for (id, entry) in shard.entries_after(which, last_visited) {
+                if remaining == 0 {
+                    page.next = last_visited.map(Cursor::After);
+                    return page;
+                }
+                remaining -= 1;
+                last_visited = Some(*id);
+
+                if let Some(row) = entry.row(HEAD_LEN, now) {
+                    page.records.push((*id, row));
+                }
+            }
+        }
+        page
+    }
+}
+
+#[async_trait]
+impl Backend for MemoryBackend {
+    async fn write(
+        &self,
+        id: &RecordId,
+        when: When<'_>,
+        change: &Change<'_>,
+    ) -> Result<Written, StoreError> {
+        let (mut shard, now) = self.lock_shard(shard_of(id));
+        Ok(shard.write(id, when, change, now))
+    }
+
+    async fn read(&self, id: &RecordId, part: Part<'_>) -> Result<Option<Row>, StoreError> {
+        let max_len = match part {
+            Part::Head => HEAD_LEN,
+            Part::Full(_) => usize::MAX,
+        };
+
+        let (shard, now) = self.lock_shard(shard_of(id));
+        let entry = shard.entries.get(id);
+        Ok(entry.and_then(|entry| entry.row(max_len, now)))
+    }
+
+    async fn scan(
+        &self,
+        which: Selection,
+        from: &Cursor,
+        limit: usize,
+    ) -> Result<Option<RowPage>, StoreError> {
+        let Ok(after) = from.last_id() else {
+            // The cursor is from another kind of backend.
+            return Ok(None);
+        };
+        Ok(Some(self.page(which, after, limit)))
+    }
+
+    async fn swap_settings(
+        &self,
+        expected: Option<&[u8]>,
+        new: Option<&[u8]>,
+    ) -> Result<Option<Bytes>, StoreError> {
+        let mut settings = self.settings.lock();
+        if let Some(new) = new
+            && settings.as_deref() == expected
+        {
+            *settings = Some(Bytes::copy_from_slice(new));
+        }
+        Ok(settings.clone())
+    }
+
+    async fn health(&self) -> Result<Health, StoreError> {
+        Ok(Health::default())
     }
 }
 

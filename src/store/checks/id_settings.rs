@@ -23,6 +23,7 @@ mod verdict;
 
 use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use oncegate_core::routes::id_settings::IdSettings;
 
 pub(in crate::store) use self::stored::{check_migration, encode_first};
@@ -56,20 +57,28 @@ enum CheckError {
     Store(StoreError),
 }
 
-/// One instance's check. The owner must keep polling [`watch`](Self::watch).
-pub(crate) struct IdCheck {
-    store: Arc<Store>,
-    /// The settings with which this instance is running.
-    own: IdSettings,
-    startup: StartupCheck,
-}
-
 /// The state of the check at startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StartupCheck {
     /// The store has not answered yet, so the check must be repeated with this permission.
     Pending(ChangePermission),
     Passed,
+}
+
+/// What remains to be done for settings that have passed the comparison.
+struct Approval {
+    /// The value that the store must hold, in which those settings are the accepted ones.
+    value: Bytes,
+    /// The warning to log once the store holds it.
+    warning: Option<String>,
+}
+
+/// One instance's check. The owner must keep polling [`watch`](Self::watch).
+pub(crate) struct IdCheck {
+    store: Arc<Store>,
+    /// The settings with which this instance is running.
+    own: IdSettings,
+    startup: StartupCheck,
 }
 
 impl IdCheck {
@@ -106,6 +115,31 @@ impl IdCheck {
             }
         }
         std::future::pending().await
+    }
+
+    /// Makes one attempt at the check at startup, unless it has passed. A store error suspends
+    /// claims, and leaves the check pending.
+    async fn try_startup_check(&mut self) -> Result<(), Mismatch> {
+        let StartupCheck::Pending(permission) = self.startup else {
+            return Ok(());
+        };
+
+        let suspensions = self.store.suspensions();
+        match self.check_and_save(&self.own, permission).await {
+            Ok(()) => {
+                self.startup = StartupCheck::Passed;
+                suspensions.resume(SuspendReason::ConfigUnverified);
+            }
+            Err(CheckError::Mismatch(mismatch)) => return Err(mismatch),
+            Err(CheckError::Store(error)) => {
+                let message = format!(
+                    "cannot verify the configuration against the store: {}",
+                    with_sources(&error)
+                );
+                suspensions.suspend(SuspendReason::ConfigUnverified, &message);
+            }
+        }
+        Ok(())
     }
 
     /// Adopts the settings of a reloaded file. A route that starts to enforce is checked against
@@ -148,9 +182,9 @@ impl IdCheck {
         // that did not enforce is removed, because its requests then go to another route.
         let may_protect_more = after_reload.may_protect_more_than(&self.own);
         let permission = if may_protect_more {
-            // Even a rollback is refused, or two reloads could change record IDs: one that puts a
-            // route into shadow mode, and one that enforces it with its previous `scope`. `reload`
-            // sees no change in either, because a shadow route's `scope` is not compared.
+            // Even a rollback is refused. Otherwise one reload could put a route into shadow mode,
+            // and a second one could enforce it with its previous `scope`. That would change its
+            // record IDs, but `reload` would accept both, as it ignores a shadow route's `scope`.
             ChangePermission::Refused
         } else {
             // Other instances may have been deployed with new settings since this one started. Its
@@ -171,31 +205,6 @@ impl IdCheck {
         }
     }
 
-    /// Makes one attempt at the check at startup, unless it has passed. A store error suspends
-    /// claims, and leaves the check pending.
-    async fn try_startup_check(&mut self) -> Result<(), Mismatch> {
-        let StartupCheck::Pending(permission) = self.startup else {
-            return Ok(());
-        };
-
-        let suspensions = self.store.suspensions();
-        match self.check_and_save(&self.own, permission).await {
-            Ok(()) => {
-                self.startup = StartupCheck::Passed;
-                suspensions.resume(SuspendReason::ConfigUnverified);
-            }
-            Err(CheckError::Mismatch(mismatch)) => return Err(mismatch),
-            Err(CheckError::Store(error)) => {
-                let message = format!(
-                    "cannot verify the configuration against the store: {}",
-                    with_sources(&error)
-                );
-                suspensions.suspend(SuspendReason::ConfigUnverified, &message);
-            }
-        }
-        Ok(())
-    }
-
     /// Compares `settings` with the stored ones, and saves them if they pass. Does nothing if no
     /// route enforces, because there are then no record IDs to compare.
     async fn check_and_save(
@@ -212,33 +221,18 @@ impl IdCheck {
         let store = &self.store;
         let mut stored = store.read_or_restore_settings().await?;
         for _ in 0..MAX_ATTEMPTS {
-            // A marked store is refused before anything is written, so neither
-            // --accept-config-change nor a reload can change settings that have a mark.
-            //
-            // A missing or damaged value has no mark, so the mark in the instance's copy applies.
-            let identity = Identity::of(stored.as_deref()).unwrap_or_default();
-            if let Some(mark) = identity.moved.or_else(|| store.remembered_mark()) {
-                return Err(Mismatch::of_mark(&mark).into());
-            }
-
-            let Comparison { verdict, mut next } = compare(settings, stored.as_deref());
-            let warning = decide(verdict, permission)?;
-
-            // A missing or damaged value has no store ID either. `store.id()` is that of the copy.
-            if next.identity.store_id.is_none() {
-                next.identity.store_id = Some(store.id().unwrap_or_else(random_id));
-            }
+            let Approval { value, warning } =
+                self.approve(settings, stored.as_deref(), permission)?;
 
             // This is a compare-and-swap, which returns the value that the store holds afterwards.
-            let encoded = next.encode();
-            if stored.as_ref() != Some(&encoded) {
+            if stored.as_ref() != Some(&value) {
                 stored = store
-                    .swap_and_observe_settings(stored.as_deref(), Some(&encoded))
+                    .swap_and_observe_settings(stored.as_deref(), Some(&value))
                     .await?;
             }
 
             // If another instance wrote first, the next attempt compares with its value.
-            let is_saved = stored == Some(encoded);
+            let is_saved = stored == Some(value);
             if is_saved {
                 if let Some(warning) = warning {
                     tracing::warn!("{warning}");
@@ -247,5 +241,33 @@ impl IdCheck {
             }
         }
         Err(StoreError::Busy.into())
+    }
+
+    /// Decides whether `settings` may be used with a store that holds the value `stored`.
+    ///
+    /// If that value is missing or damaged, the mark and the store ID come from the instance's copy
+    /// of the last readable one.
+    fn approve(
+        &self,
+        settings: &IdSettings,
+        stored: Option<&[u8]>,
+        permission: ChangePermission,
+    ) -> Result<Approval, Mismatch> {
+        // No permission overrides a mark.
+        let identity = Identity::of(stored).unwrap_or_default();
+        if let Some(mark) = identity.moved.or_else(|| self.store.remembered_mark()) {
+            return Err(Mismatch::of_mark(&mark));
+        }
+
+        let Comparison { verdict, mut next } = compare(settings, stored);
+        let warning = decide(verdict, permission)?;
+
+        if next.identity.store_id.is_none() {
+            next.identity.store_id = Some(self.store.id().unwrap_or_else(random_id));
+        }
+        Ok(Approval {
+            value: next.encode(),
+            warning,
+        })
     }
 }

@@ -58,16 +58,6 @@ pub(in crate::store) const NOTICE_TIME: Duration = Duration::from_secs(10);
 /// As the expected value of a swap of the settings, this requires that the store has none.
 const IF_MISSING: Option<&[u8]> = None;
 
-/// The members of the stored settings that describe the store itself.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::store) struct Identity {
-    /// Equal for all instances that share the store and the namespace.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(in crate::store) store_id: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(in crate::store) moved: Option<Mark>,
-}
-
 /// How far `oncegate migrate` has got with moving the records away. Any mark stops all instances
 /// from using the store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,6 +80,16 @@ impl Mark {
             Self::Copying { .. } | Self::RecordsLost => false,
         }
     }
+}
+
+/// The members of the stored settings that describe the store itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::store) struct Identity {
+    /// Equal for all instances that share the store and the namespace.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(in crate::store) store_id: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(in crate::store) moved: Option<Mark>,
 }
 
 impl Identity {
@@ -119,17 +119,6 @@ impl Identity {
 pub(in crate::store) fn random_id() -> String {
     let number = getrandom::u64().expect("the OS provides random bytes");
     format!("{number:016x}")
-}
-
-/// What an instance has learned from its reads of the stored settings.
-pub(in crate::store) struct IdentityWatch {
-    /// This holds the mark that the instance obeys, and the copy from which lost settings are
-    /// restored. [`Store::observe`] updates it.
-    latest: Mutex<Observation>,
-    /// This is unlimited until [`Store::watch_identity`] makes claims depend on reads.
-    unmarked_until: Validity,
-    /// Allows one warning about a failed read every 90 seconds.
-    failure_log: LogLimiter<90>,
 }
 
 /// Until when claims may rely on the reads that have found no mark, in milliseconds since boot.
@@ -165,6 +154,19 @@ struct Observation {
 }
 
 impl Observation {
+    /// Adopts the `settings` that a read has returned, with two exceptions.
+    fn update(&mut self, settings: Option<Bytes>) {
+        // A final mark is permanent.
+        if self.identity.moved.as_ref().is_some_and(Mark::is_final) {
+            return;
+        }
+        // Missing or damaged settings are ignored, so that a data loss does not remove a mark.
+        let Some(identity) = Identity::of(settings.as_deref()) else {
+            return;
+        };
+        *self = Self { identity, settings };
+    }
+
     /// Returns the settings to write back to a store that has lost them, or `None` if this instance
     /// has never seen any.
     fn after_data_loss(self) -> Option<Bytes> {
@@ -182,6 +184,19 @@ impl Observation {
             Some(Mark::RecordsLost | Mark::Final { .. }) | None => Some(settings),
         }
     }
+}
+
+/// What an instance has learned from its reads of the stored settings. A [`Store`] holds this in
+/// its field `identity`.
+pub(in crate::store) struct IdentityWatch {
+    /// This holds the mark that the instance obeys, and the copy from which lost settings are
+    /// restored. [`Store::observe`] updates it.
+    latest: Mutex<Observation>,
+    /// This is unlimited until [`Store::watch_identity`] makes claims depend on reads, so a process
+    /// that never calls that function can claim without them.
+    unmarked_until: Validity,
+    /// Allows one warning about a failed read every 90 seconds.
+    failure_log: LogLimiter<90>,
 }
 
 impl IdentityWatch {
@@ -218,21 +233,39 @@ impl Store {
         self.identity.latest.lock().identity.moved.clone()
     }
 
-    /// Makes claims depend on a recent read of the settings, and reads them in the background until
-    /// the store is dropped.
-    pub(in crate::store) fn watch_identity(self: &Arc<Self>) {
-        self.identity.unmarked_until.revoke();
+    /// Remembers the `settings` that a read returned. The read was sent at `sent_at`. If the store
+    /// is marked, suspends claims. Otherwise extends the validity, and lifts that suspension.
+    fn observe(&self, settings: Option<Bytes>, sent_at: BootTime) {
+        let mut latest = self.identity.latest.lock();
+        latest.update(settings);
 
-        let weak_store = Arc::downgrade(self);
-        tokio::spawn(async move {
-            while let Some(store) = weak_store.upgrade() {
-                // An error needs no log line here. The health check reports an outage, and
-                // `confirm_unmarked` reports the claims that are refused because of it.
-                let _ = store.read_or_restore_settings().await;
-                drop(store);
-                tokio::time::sleep(READ_INTERVAL).await;
-            }
-        });
+        if latest.identity.moved.is_some() {
+            let message = "`oncegate migrate` has marked this store as moved; restart with the new \
+                 store.url once it has succeeded (docs/guides/migrate.md)";
+            self.suspensions.suspend(SuspendReason::Moved, message);
+        } else {
+            self.identity.unmarked_until.extend_for_read(sent_at);
+            self.suspensions.resume(SuspendReason::Moved);
+        }
+    }
+
+    /// Stores `new` if the settings equal `expected`. Returns the settings that are stored
+    /// afterwards, and passes them to [`observe`](Self::observe).
+    pub(in crate::store) async fn swap_and_observe_settings(
+        &self,
+        expected: Option<&[u8]>,
+        new: Option<&[u8]>,
+    ) -> Result<Option<Bytes>, StoreError> {
+        let sent_at = BootTime::now();
+        let stored = self.swap_settings(expected, new).await?;
+        self.observe(stored.clone(), sent_at);
+        Ok(stored)
+    }
+
+    /// Reads the settings, and passes them to [`observe`](Self::observe).
+    async fn read_and_observe_settings(&self) -> Result<Option<Bytes>, StoreError> {
+        // A swap without a new value only reads.
+        self.swap_and_observe_settings(None, None).await
     }
 
     /// Returns the stored settings. If the store has lost them, first writes back the latest ones,
@@ -251,6 +284,23 @@ impl Store {
         };
         self.swap_and_observe_settings(IF_MISSING, Some(&restored))
             .await
+    }
+
+    /// Makes claims depend on a recent read of the settings, and reads them in the background until
+    /// the store is dropped.
+    pub(in crate::store) fn watch_identity(self: &Arc<Self>) {
+        self.identity.unmarked_until.revoke();
+
+        let weak_store = Arc::downgrade(self);
+        tokio::spawn(async move {
+            while let Some(store) = weak_store.upgrade() {
+                // An error needs no log line here. The health check reports an outage, and
+                // `confirm_unmarked` reports the claims that are refused because of it.
+                let _ = store.read_or_restore_settings().await;
+                drop(store);
+                tokio::time::sleep(READ_INTERVAL).await;
+            }
+        });
     }
 
     /// Reads the settings for a claim that was acknowledged while no read was valid, as after a
@@ -280,47 +330,6 @@ impl Store {
             );
         }
         Err(StoreError::UnsafeClaim(SuspendReason::ConfigUnverified))
-    }
-
-    /// Reads the settings, and passes them to [`observe`](Self::observe).
-    async fn read_and_observe_settings(&self) -> Result<Option<Bytes>, StoreError> {
-        // A swap without a new value only reads.
-        self.swap_and_observe_settings(None, None).await
-    }
-
-    /// Stores `new` if the settings equal `expected`. Returns the settings that are stored
-    /// afterwards, and passes them to [`observe`](Self::observe).
-    pub(in crate::store) async fn swap_and_observe_settings(
-        &self,
-        expected: Option<&[u8]>,
-        new: Option<&[u8]>,
-    ) -> Result<Option<Bytes>, StoreError> {
-        let sent_at = BootTime::now();
-        let stored = self.swap_settings(expected, new).await?;
-        self.observe(stored.clone(), sent_at);
-        Ok(stored)
-    }
-
-    /// Remembers the `settings` that a read returned. The read was sent at `sent_at`. If the store
-    /// is marked, suspends claims. Otherwise extends the validity, and lifts that suspension.
-    fn observe(&self, settings: Option<Bytes>, sent_at: BootTime) {
-        let mut latest = self.identity.latest.lock();
-
-        // The previous observation is kept if the settings are missing or damaged, so that a data
-        // loss does not remove a mark. It is also kept if it has a final mark, which is permanent.
-        let has_final_mark = latest.identity.moved.as_ref().is_some_and(Mark::is_final);
-        if !has_final_mark && let Some(identity) = Identity::of(settings.as_deref()) {
-            *latest = Observation { identity, settings };
-        }
-
-        if latest.identity.moved.is_some() {
-            let message = "`oncegate migrate` has marked this store as moved; restart with the new \
-                 store.url once it has succeeded (docs/guides/migrate.md)";
-            self.suspensions.suspend(SuspendReason::Moved, message);
-        } else {
-            self.identity.unmarked_until.extend_for_read(sent_at);
-            self.suspensions.resume(SuspendReason::Moved);
-        }
     }
 }
 

@@ -4,10 +4,6 @@
 //! they are. Only a claim is treated differently: the copy waits while its lease is running, and
 //! stores an unknown outcome if it is still a claim afterwards.
 //!
-//! Each row is written like a new claim: only if its ID is free, with the destination's checks for
-//! space and data loss. The write resets the record's age to zero, which is safe: the record
-//! expires later, and a retry of an unknown outcome waits longer for `probe.settle` to pass.
-//!
 //! A long row is read in up to three steps, each of which returns more of it:
 //!
 //! 1. A listing returns its *summary*: the first [`SUMMARY_LEN`] bytes.
@@ -17,25 +13,25 @@
 //! Tombstones, which restrict the former holder of a claim, concern only running executions. They
 //! are left behind.
 
+mod write;
+
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::try_join_all;
 use oncegate_core::idempotency::{
-    CallerTag, ClaimToken, Fingerprint, Record, RecordId, RecordPhase, State, UnknownReason,
-    WallMillis, WriteKind,
-    protocol::swap::Predicate,
-    record::codec::{self, SUMMARY_LEN, UNREADABLE_RETENTION},
+    RecordId,
+    record::codec::{self, SUMMARY_LEN},
 };
 use tokio::sync::Semaphore;
 
+use self::write::{Found, write_row};
 use super::{
     MigrateError,
     inventory::{Entry, Inventory},
     mark,
     side::{Side, decode_claim},
 };
-use crate::store::backend::{Change, NewRow, Part, Row, When, Written};
+use crate::store::backend::{Part, Row};
 
 /// The most bytes of large rows that are copied at once. A row above this limit waits until no
 /// other large row is being copied.
@@ -45,12 +41,6 @@ const MAX_LISTED_CONFLICTS: usize = 100;
 
 /// How often a running claim is read again.
 const CLAIM_POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-const IF_ABSENT: Predicate = Predicate {
-    phases: &[RecordPhase::Absent],
-    token: None,
-    min_unknown_for: Duration::ZERO,
-};
 
 /// What became of the source's records, or would in a dry run.
 #[derive(Debug, Default)]
@@ -66,6 +56,7 @@ pub(crate) struct Tally {
 }
 
 impl Tally {
+    /// Counts a record by what was `found` under its ID in the destination.
     fn add(&mut self, id: &RecordId, found: Found) {
         match found {
             Found::Nothing | Found::Outdated => self.copied += 1,
@@ -76,47 +67,6 @@ impl Tally {
                     self.first_conflicts.push(*id);
                 }
             }
-        }
-    }
-}
-
-/// What the destination had under the ID of a source's record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Found {
-    Nothing,
-    /// A record with the same claim token, which needs no update.
-    Same,
-    /// An earlier migration copied the record as an unknown outcome, and the source has completed
-    /// it since.
-    Outdated,
-    /// Another record, which is left as it is.
-    Different,
-}
-
-impl Found {
-    /// Compares the source's row, `original`, with the destination's. Their summaries are enough.
-    fn new(id: &RecordId, original: &[u8], existing: Option<&Row>) -> Self {
-        let Some(existing) = existing else {
-            return Self::Nothing;
-        };
-
-        let original_header = codec::decode_header(id, original);
-        let existing_header = codec::decode_header(id, &existing.bytes);
-        let (Ok(original_header), Ok(existing_header)) = (original_header, existing_header) else {
-            // An unreadable record has no token, so its summary identifies it.
-            let original_summary = original.iter().take(SUMMARY_LEN);
-            let is_same = original_summary.eq(existing.bytes.iter().take(SUMMARY_LEN));
-            return if is_same { Self::Same } else { Self::Different };
-        };
-
-        if original_header.token != existing_header.token {
-            Self::Different
-        } else if original_header.phase == RecordPhase::Completed
-            && existing_header.phase != RecordPhase::Completed
-        {
-            Self::Outdated
-        } else {
-            Self::Same
         }
     }
 }
@@ -230,26 +180,40 @@ impl<'a> Copier<'a> {
     /// Reads the rest of the `listed` row, and copies it.
     ///
     /// Returns `None` if the source no longer has the row. That is not an error here, because the
-    /// row may have expired. If it cannot have, `Migration::verify` fails the migration afterwards.
+    /// row may have expired. If it cannot have, the verification after the copy fails.
     async fn copy_row(&self, id: &RecordId, listed: &Row) -> Result<Option<Found>, MigrateError> {
-        let mut row = Some(listed.clone());
         let may_be_truncated = listed.bytes.len() >= SUMMARY_LEN;
-        if may_be_truncated {
-            row = self.source.read_head(id).await?;
-        }
-
-        // The permit is held until the large row has been written.
-        let mut _permit = None;
-        if let Some(large) = row.as_ref().filter(|row| !row.is_whole()) {
-            let permits = large.length.min(MAX_LARGE_BYTES) as u32;
-            _permit = Some(self.large_bytes.acquire_many(permits).await);
-            let whole = self.source.backend.read(id, Part::Full(large)).await;
-            row = whole.map_err(|error| self.source.failed(error))?;
-        }
-
-        let Some(row) = row else {
+        let head = if may_be_truncated {
+            self.source.read_head(id).await?
+        } else {
+            Some(listed.clone())
+        };
+        let Some(head) = head else {
             return Ok(None);
         };
+        if head.is_whole() {
+            return self.check_and_write(id, listed, head).await.map(Some);
+        }
+
+        // The row is large. The permits are held until it has been written.
+        let length = head.length.min(MAX_LARGE_BYTES) as u32;
+        let _permits = self.large_bytes.acquire_many(length).await;
+        let read = self.source.backend.read(id, Part::Full(&head)).await;
+        drop(head);
+        let Some(whole) = read.map_err(|error| self.source.failed(error))? else {
+            return Ok(None);
+        };
+        self.check_and_write(id, listed, whole).await.map(Some)
+    }
+
+    /// Writes `row` to the destination, provided that it is the whole of the `listed` row. Returns
+    /// what the destination had under its ID.
+    async fn check_and_write(
+        &self,
+        id: &RecordId,
+        listed: &Row,
+        row: Row,
+    ) -> Result<Found, MigrateError> {
         let has_changed_between_reads = !row.is_whole() || !row.bytes.starts_with(&listed.bytes);
         if has_changed_between_reads {
             return Err(self.source.changed(&format!("the record {id} has changed")));
@@ -261,100 +225,11 @@ impl<'a> Copier<'a> {
             Some(claim) => codec::encode(id, &claim.with_lease_expired()).into(),
             None => row.bytes,
         };
-        self.write(id, bytes).await.map(Some)
-    }
-
-    /// Stores a row if the destination has nothing under its ID, or only an outdated copy. Returns
-    /// what the destination had.
-    async fn write(&self, id: &RecordId, bytes: Bytes) -> Result<Found, MigrateError> {
-        let record = record_for_columns(id, &bytes);
-        let row = NewRow {
-            record: &record,
-            bytes,
-        };
-        let changed = || {
-            let evidence = format!("the record {id} has changed");
-            self.destination.changed(&evidence)
-        };
-
-        let created = self.write_if(id, &IF_ABSENT, WriteKind::Claim, &row);
-        let found = match created.await? {
-            Written::Created | Written::Changed => return Ok(Found::Nothing),
-            Written::Conflict(Some(existing)) => Found::new(id, &row.bytes, Some(&existing)),
-            // The ID was taken, but that row is already gone.
-            Written::Conflict(None) => return Err(changed()),
-        };
-        if found != Found::Outdated {
-            return Ok(found);
-        }
-
-        // The outdated copy must be replaced. If it stayed unknown, a takeover could execute an
-        // operation that has completed.
-        let if_still_unknown = Predicate {
-            phases: &[RecordPhase::Unknown],
-            token: Some(record.token),
-            min_unknown_for: Duration::ZERO,
-        };
-        let completed = self.write_if(id, &if_still_unknown, WriteKind::Completion, &row);
-        match completed.await? {
-            Written::Created | Written::Changed => Ok(found),
-            Written::Conflict(_) => Err(changed()),
-        }
-    }
-
-    async fn write_if(
-        &self,
-        id: &RecordId,
-        predicate: &Predicate,
-        kind: WriteKind,
-        row: &NewRow<'_>,
-    ) -> Result<Written, MigrateError> {
-        let change = Change {
-            kind,
-            row: Some(row.clone()),
-        };
-        let backend = &self.destination.backend;
-        let written = backend.write(id, When::Matches(predicate), &change).await;
-        written.map_err(|error| self.destination.failed(error))
+        write_row(self.destination, id, bytes).await
     }
 
     fn show_progress(&self, tally: &Tally) {
         let done = tally.copied + tally.present + tally.conflicts;
         (self.progress)(&format!("{done} of {} records", self.total.max(done)));
-    }
-}
-
-/// Returns the [`NewRow::record`] for a row, from which the destination fills columns such as the
-/// state and the expiry.
-///
-/// An unreadable row gets a placeholder, so that it is indexed as an unknown outcome. The
-/// placeholder has the row's token and retention if its header is readable, and zeros elsewhere.
-fn record_for_columns(id: &RecordId, bytes: &Bytes) -> Record {
-    // The first decoder accepts only a record that has a response, and skips that response, which
-    // may be encrypted. The second one is for the records that have none.
-    if let Ok(record) = codec::decode_without_response(id, bytes) {
-        return record;
-    }
-    if let Ok(record) = codec::decode(id, bytes) {
-        return record;
-    }
-
-    let (token, retention) = match codec::decode_header(id, bytes) {
-        Ok(header) => (header.token, header.retention),
-        Err(_) => (ClaimToken([0; 16]), UNREADABLE_RETENTION),
-    };
-    Record {
-        token,
-        fingerprint: Fingerprint([0; 32]),
-        caller: CallerTag([0; 32]),
-        lease: Duration::ZERO,
-        retention,
-        started_at: WallMillis(0),
-        route: "".into(),
-        details: None,
-        state: State::Unknown {
-            reason: UnknownReason::InternalError,
-            response: None,
-        },
     }
 }

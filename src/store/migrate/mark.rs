@@ -24,9 +24,6 @@ use oncegate_core::idempotency::RecordId;
 use super::{MigrateError, side::Side};
 use crate::store::checks::identity::{Identity, Mark, random_id};
 
-/// With this as its new value, `swap_settings` only reads, and ignores the expected value.
-const ONLY_READ: Option<&[u8]> = None;
-
 /// Marks the source for this run, which replaces the mark of an earlier run. A source that has no
 /// ID settings gets `fallback_settings` to hold the mark.
 pub(super) async fn set(source: &mut Side, fallback_settings: &[u8]) -> Result<(), MigrateError> {
@@ -72,7 +69,7 @@ pub(super) async fn make_final(source: &mut Side, destination: String) -> Result
 /// Fails if they differ or cannot be read. If they have disappeared, the source has lost data, so
 /// this also tries to write them back with [`Mark::RecordsLost`].
 pub(super) async fn confirm_or_record_loss(source: &Side) -> Result<(), MigrateError> {
-    let current = source.swap_settings(None, ONLY_READ).await?;
+    let current = source.read_settings().await?;
     if current == source.settings {
         return Ok(());
     }

@@ -79,8 +79,7 @@ impl Side {
             settings: None,
             has_own_mark: false,
         };
-        // A swap without a new value only reads.
-        side.settings = side.swap_settings(None, None).await?;
+        side.settings = side.read_settings().await?;
         Ok(side)
     }
 
@@ -113,6 +112,12 @@ impl Side {
     /// settings have neither.
     pub(super) fn identity(&self) -> Identity {
         Identity::of(self.settings.as_deref()).unwrap_or_default()
+    }
+
+    /// Returns the ID settings that are stored now. It does not update [`Self::settings`].
+    pub(super) async fn read_settings(&self) -> Result<Option<Bytes>, MigrateError> {
+        // A swap without a new value only reads.
+        self.swap_settings(None, None).await
     }
 
     /// Stores `new` if the stored ID settings equal `expected`, and returns the value that is

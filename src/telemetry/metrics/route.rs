@@ -1,5 +1,9 @@
 //! Per-route metrics. They are created when the configuration is loaded, so requests need no label
 //! lookups.
+//!
+//! A *family* is a metric name, and a *series* is its counter, gauge or histogram for one set of
+//! label values. [`RouteFamilies`] is registered once, and each [`RouteMetrics`] holds one route's
+//! series of those families.
 
 use std::{sync::OnceLock, time::Duration};
 
@@ -141,6 +145,31 @@ impl RouteFamilies {
     }
 }
 
+/// A histogram that is registered on first use. Each route has dozens, and most stay empty.
+#[derive(Debug)]
+pub(crate) struct LazyHistogram {
+    family: Family<Labels, Histogram>,
+    labels: Labels,
+    histogram: OnceLock<Histogram>,
+}
+
+impl LazyHistogram {
+    fn new(family: &Family<Labels, Histogram>, pairs: &[(&'static str, &str)]) -> Self {
+        Self {
+            family: family.clone(),
+            labels: labels(pairs),
+            histogram: OnceLock::new(),
+        }
+    }
+
+    pub(crate) fn observe(&self, elapsed: Duration) {
+        let histogram = self
+            .histogram
+            .get_or_init(|| self.family.get_or_create_owned(&self.labels));
+        histogram.observe(elapsed.as_secs_f64());
+    }
+}
+
 /// A summary of one route's counters since startup, for the admin API.
 #[derive(Debug, serde::Serialize)]
 pub struct RouteTotals {
@@ -263,30 +292,5 @@ impl RouteMetrics {
     /// Returns how often `event` has occurred since startup, in any mode.
     pub fn count(&self, event: RouteEvent) -> u64 {
         self.events.get(event).get()
-    }
-}
-
-/// A histogram that is registered on first use. Each route has dozens, and most stay empty.
-#[derive(Debug)]
-pub(crate) struct LazyHistogram {
-    family: Family<Labels, Histogram>,
-    labels: Labels,
-    histogram: OnceLock<Histogram>,
-}
-
-impl LazyHistogram {
-    fn new(family: &Family<Labels, Histogram>, pairs: &[(&'static str, &str)]) -> Self {
-        Self {
-            family: family.clone(),
-            labels: labels(pairs),
-            histogram: OnceLock::new(),
-        }
-    }
-
-    pub(crate) fn observe(&self, elapsed: Duration) {
-        let histogram = self
-            .histogram
-            .get_or_init(|| self.family.get_or_create_owned(&self.labels));
-        histogram.observe(elapsed.as_secs_f64());
     }
 }

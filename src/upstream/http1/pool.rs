@@ -49,12 +49,87 @@ const MAX_PAUSE: Duration = Duration::from_secs(16 * 60);
 /// the ports by default, and Unix sockets have none.
 const MAX_CLOSED_PER_PAUSE: usize = 10_000;
 
-/// The shortest time between two checks for expired connections.
+/// The shortest time between two *sweeps*, which look for closed and expired idle connections.
 const MIN_SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A worker thread prefers its own connection to a newer one only if it has been idle for at most
 /// this long. The longer a connection has been idle, the likelier the upstream is to close it.
 const WORKER_AFFINITY_WINDOW: Duration = Duration::from_millis(100);
+
+#[derive(Debug)]
+struct IdleConnection {
+    connection: Http1Connection,
+    since: Instant,
+    /// How long the upstream is expected to keep it open. It never exceeds the evidence.
+    lifetime: Duration,
+}
+
+impl IdleConnection {
+    fn age(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.since)
+    }
+
+    /// Returns half of the expected lifetime. The other half is the safety margin (rule 2).
+    fn max_reuse_age(&self) -> Duration {
+        self.lifetime / 2
+    }
+
+    fn is_expired(&self, now: Instant) -> bool {
+        self.age(now) > self.max_reuse_age()
+    }
+
+    fn has_closed_early(&self, now: Instant) -> bool {
+        self.connection.is_closed() && self.age(now) < self.lifetime
+    }
+}
+
+/// What the pool does with a connection whose response has ended.
+enum Phase {
+    /// There is no evidence, so the connection becomes the watched one.
+    Unwatched,
+    /// Another connection is being watched, so this one is closed.
+    Watching,
+    /// There is evidence, so the connection is kept for reuse.
+    Reusing { stays_open: Duration },
+    /// The connection is closed.
+    Paused,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The task that watches a connection, and afterwards sweeps the idle ones. It is `Some` from
+    /// the start of a watch until the next pause.
+    task: Option<AbortOnDropHandle<()>>,
+    /// The evidence: how long the watched connection stayed open.
+    stays_open: Option<Duration>,
+    /// Oldest first. Empty without evidence.
+    idle: VecDeque<IdleConnection>,
+    /// When the latest pause ends or ended.
+    resume_at: Option<Instant>,
+    /// The length of the latest pause.
+    pause_length: Duration,
+    /// The number of connections that were closed during the latest pause.
+    closed_in_pause: usize,
+}
+
+impl State {
+    /// Derives the phase. It is not stored, because a pause ends by the passing of time alone.
+    fn phase(&self, now: Instant) -> Phase {
+        if let Some(stays_open) = self.stays_open {
+            Phase::Reusing { stays_open }
+        } else if self.is_paused(now) {
+            Phase::Paused
+        } else if self.task.is_some() {
+            Phase::Watching
+        } else {
+            Phase::Unwatched
+        }
+    }
+
+    fn is_paused(&self, now: Instant) -> bool {
+        self.resume_at.is_some_and(|resume_at| now < resume_at)
+    }
+}
 
 /// A bounded pool of idle connections.
 ///
@@ -70,51 +145,6 @@ pub(in crate::upstream) struct Pool {
     /// `upstream.idle_reuse`.
     idle_reuse: Duration,
     state: Mutex<State>,
-}
-
-#[derive(Debug, Default)]
-struct State {
-    /// Runs [`maintain`], from the start of a watch until the next pause.
-    task: Option<AbortOnDropHandle<()>>,
-    /// The evidence: how long the watched connection stayed open.
-    stays_open: Option<Duration>,
-    /// Oldest first. Empty without evidence.
-    idle: VecDeque<IdleConnection>,
-    /// When the latest pause ends or ended.
-    resume_at: Option<Instant>,
-    /// The length of the latest pause.
-    pause_length: Duration,
-    /// The number of connections that were closed during the latest pause.
-    closed_in_pause: usize,
-}
-
-/// What the pool does with a connection whose response has ended. It follows from the [`State`].
-enum Phase {
-    /// There is no evidence, so the connection becomes the watched one.
-    Unwatched,
-    /// Another connection is being watched, so this one is closed.
-    Watching,
-    /// There is evidence, so the connection is kept for reuse.
-    Reusing { stays_open: Duration },
-    /// The connection is closed.
-    Paused,
-}
-
-/// What became of the watched connection.
-#[derive(Clone, Copy)]
-enum WatchResult {
-    /// It was still open and idle after this time.
-    StayedOpen(Duration),
-    /// The upstream closed it, or sent unexpected data.
-    Closed,
-}
-
-#[derive(Debug)]
-struct IdleConnection {
-    connection: Http1Connection,
-    since: Instant,
-    /// How long the upstream is expected to keep it open. It never exceeds the evidence.
-    lifetime: Duration,
 }
 
 impl Pool {
@@ -134,101 +164,6 @@ impl Pool {
             is_remote,
             idle_reuse,
             state: Mutex::default(),
-        }
-    }
-
-    /// Removes and returns a connection that is safe to reuse. Starts a pause instead if the chosen
-    /// one has closed.
-    pub(in crate::upstream) fn take(&self, now: Instant) -> Option<Http1Connection> {
-        let mut state = self.state.lock();
-        let index = select_connection(&state.idle, now)?;
-        let connection = state.idle.remove(index)?.connection;
-
-        // The connection is not expired, so this is an early close (rule 3).
-        if connection.is_closed() {
-            self.start_pause(&mut state, now);
-            return None;
-        }
-        Some(connection)
-    }
-
-    /// Keeps or closes a connection whose response has ended without announcing a close.
-    pub(super) fn put(self: &Arc<Self>, connection: Http1Connection, now: Instant) {
-        let lifetime = connection.keep_alive.min(self.idle_reuse);
-        if lifetime.is_zero() {
-            // Reuse is disabled, or the upstream has announced that it closes at once.
-            return;
-        }
-
-        let mut state = self.state.lock();
-        // The response announced no close, so this is an early close (rule 3).
-        if connection.is_closed() {
-            self.start_pause(&mut state, now);
-            return;
-        }
-
-        // In `Watching` and `Paused`, the connection is dropped, which closes it. Otherwise it
-        // stays open but releases its permit, so that it does not count towards
-        // `upstream.max_connections` while it is idle.
-        match state.phase(now) {
-            Phase::Unwatched => {
-                connection.tracker.release_permit();
-                let task = tokio::spawn(maintain(Arc::downgrade(self), connection, lifetime));
-                state.task = Some(AbortOnDropHandle::new(task));
-            }
-            Phase::Watching => {}
-            Phase::Reusing { stays_open } => {
-                if state.idle.len() == MAX_IDLE_CONNECTIONS {
-                    state.idle.pop_front();
-                }
-                // Releasing the permit may wake a waiting request. That request cannot look into
-                // the pool until the lock is released, so it will find this connection instead of
-                // opening another.
-                connection.tracker.release_permit();
-                state.idle.push_back(IdleConnection {
-                    connection,
-                    since: now,
-                    lifetime: lifetime.min(stays_open),
-                });
-            }
-            Phase::Paused => {
-                state.closed_in_pause += 1;
-                if self.is_remote && state.closed_in_pause >= MAX_CLOSED_PER_PAUSE {
-                    state.resume_at = Some(now);
-                }
-            }
-        }
-    }
-
-    /// Records that the upstream closed a connection after [`Self::take`] had returned it.
-    pub(super) fn record_early_close(&self) {
-        self.start_pause(&mut self.state.lock(), Instant::now());
-    }
-
-    /// Starts a pause if the watched connection or an idle one has closed early. Otherwise stores
-    /// the evidence, and closes the expired connections.
-    ///
-    /// Every sweep of one task gets the same `watch`, so only the first changes the evidence.
-    fn sweep(&self, watch: WatchResult) {
-        let mut state = self.state.lock();
-        // This is tokio's clock, so that tests can control it.
-        let now = tokio::time::Instant::now().into_std();
-
-        let has_early_close = state.idle.iter().any(|entry| entry.has_closed_early(now));
-        let stays_open = match watch {
-            WatchResult::StayedOpen(duration) if !has_early_close => duration,
-            WatchResult::StayedOpen(_) | WatchResult::Closed => {
-                self.start_pause(&mut state, now);
-                return;
-            }
-        };
-
-        // Another thread may have started a pause while this sweep waited for the lock. That aborts
-        // this task only at its next `await`, and the discarded evidence must not be restored.
-        let is_aborted = state.task.is_none();
-        if !is_aborted {
-            state.stays_open = Some(stays_open);
-            state.idle.retain(|entry| !entry.is_expired(now));
         }
     }
 
@@ -260,44 +195,105 @@ impl Pool {
             "the upstream closed a connection without notice; pausing connection reuse"
         );
     }
-}
 
-impl State {
-    fn phase(&self, now: Instant) -> Phase {
-        if let Some(stays_open) = self.stays_open {
-            Phase::Reusing { stays_open }
-        } else if self.is_paused(now) {
-            Phase::Paused
-        } else if self.task.is_some() {
-            Phase::Watching
-        } else {
-            Phase::Unwatched
+    /// Keeps or closes a connection whose response has ended without announcing a close.
+    ///
+    /// The connection may still hold its request's `upstream.max_connections` permit. If it is
+    /// kept, the permit is released here. Otherwise it is dropped, and closing releases the permit.
+    pub(super) fn put(self: &Arc<Self>, connection: Http1Connection, now: Instant) {
+        let lifetime = connection.keep_alive.min(self.idle_reuse);
+        if lifetime.is_zero() {
+            // Reuse is disabled, or the upstream has announced that it closes at once.
+            return;
+        }
+
+        let mut state = self.state.lock();
+        // The response announced no close, so this is an early close (rule 3).
+        if connection.is_closed() {
+            self.start_pause(&mut state, now);
+            return;
+        }
+
+        match state.phase(now) {
+            Phase::Unwatched => {
+                connection.tracker.release_permit();
+                let pool = Arc::downgrade(self);
+                let task = tokio::spawn(watch_then_sweep(pool, connection, lifetime));
+                state.task = Some(AbortOnDropHandle::new(task));
+            }
+            Phase::Watching => {}
+            Phase::Reusing { stays_open } => {
+                if state.idle.len() == MAX_IDLE_CONNECTIONS {
+                    state.idle.pop_front();
+                }
+                // Releasing the permit may wake a waiting request. That request cannot look into
+                // the pool until the lock is released, so it will find this connection instead of
+                // opening another.
+                connection.tracker.release_permit();
+                state.idle.push_back(IdleConnection {
+                    connection,
+                    since: now,
+                    lifetime: lifetime.min(stays_open),
+                });
+            }
+            Phase::Paused => {
+                state.closed_in_pause += 1;
+                if self.is_remote && state.closed_in_pause >= MAX_CLOSED_PER_PAUSE {
+                    state.resume_at = Some(now);
+                }
+            }
         }
     }
 
-    fn is_paused(&self, now: Instant) -> bool {
-        self.resume_at.is_some_and(|resume_at| now < resume_at)
+    /// Removes and returns a connection that is safe to reuse. Starts a pause instead if the chosen
+    /// one has closed.
+    pub(in crate::upstream) fn take(&self, now: Instant) -> Option<Http1Connection> {
+        let mut state = self.state.lock();
+        let index = select_connection(&state.idle, now)?;
+        let connection = state.idle.remove(index)?.connection;
+
+        // The connection is not expired, so this is an early close (rule 3).
+        if connection.is_closed() {
+            self.start_pause(&mut state, now);
+            return None;
+        }
+        Some(connection)
     }
-}
 
-/// Watches whether `connection` stays open for its `lifetime`, and then sweeps the pool until a
-/// pause aborts this task. The first sweep enables reuse, or starts a pause if the watch failed.
-async fn maintain(pool: Weak<Pool>, connection: Http1Connection, lifetime: Duration) {
-    sleep(lifetime).await;
-    let watch = if connection.is_open_and_idle() {
-        WatchResult::StayedOpen(lifetime)
-    } else {
-        WatchResult::Closed
-    };
-    // The watched connection has expired by now, so it is never reused.
-    drop(connection);
+    /// Records that the upstream closed a connection after [`Self::take`] had returned it.
+    pub(super) fn record_early_close(&self) {
+        self.start_pause(&mut self.state.lock(), Instant::now());
+    }
 
-    let sweep_interval = MIN_SWEEP_INTERVAL.max(lifetime / 2);
-    while let Some(pool) = pool.upgrade() {
-        pool.sweep(watch);
-        // The sleeping task must not keep the pool alive.
-        drop(pool);
-        sleep(sweep_interval).await;
+    /// Ends a watch in which the connection stayed open for `lifetime`, and so enables reuse.
+    fn record_stayed_open(&self, lifetime: Duration) {
+        let mut state = self.state.lock();
+
+        // Another thread may have just started a pause, which cancels the watch. That aborts the
+        // watching task only at its next `await`, so the task can still get here.
+        let is_watch_cancelled = state.task.is_none();
+        if !is_watch_cancelled {
+            state.stays_open = Some(lifetime);
+        }
+    }
+
+    /// Ends a watch in which the upstream closed the connection or sent unexpected data.
+    fn record_failed_watch(&self) {
+        let mut state = self.state.lock();
+        self.start_pause(&mut state, tokio_now());
+    }
+
+    /// Starts a pause if an idle connection has closed early. Otherwise closes the expired ones.
+    fn sweep(&self) {
+        let mut state = self.state.lock();
+        let now = tokio_now();
+
+        let has_early_close = state.idle.iter().any(|entry| entry.has_closed_early(now));
+        if has_early_close {
+            self.start_pause(&mut state, now);
+        } else {
+            state.idle.retain(|entry| !entry.is_expired(now));
+        }
     }
 }
 
@@ -323,23 +319,34 @@ fn select_connection(idle: &VecDeque<IdleConnection>, now: Instant) -> Option<us
     }
 }
 
-impl IdleConnection {
-    fn age(&self, now: Instant) -> Duration {
-        now.saturating_duration_since(self.since)
+/// Watches whether `connection` stays open for its `lifetime`. If it does, this then sweeps the
+/// pool until a pause aborts the task. The task holds the pool only while it is not sleeping, so
+/// that it does not keep the pool alive.
+async fn watch_then_sweep(pool: Weak<Pool>, connection: Http1Connection, lifetime: Duration) {
+    sleep(lifetime).await;
+    let has_stayed_open = connection.is_open_and_idle();
+    // The watched connection has expired by now, so it is never reused.
+    drop(connection);
+
+    match pool.upgrade() {
+        Some(pool) if has_stayed_open => pool.record_stayed_open(lifetime),
+        Some(pool) => return pool.record_failed_watch(),
+        None => return,
     }
 
-    /// Returns half of the expected lifetime. The other half is the safety margin (rule 2).
-    fn max_reuse_age(&self) -> Duration {
-        self.lifetime / 2
+    let sweep_interval = MIN_SWEEP_INTERVAL.max(lifetime / 2);
+    loop {
+        sleep(sweep_interval).await;
+        let Some(pool) = pool.upgrade() else {
+            return;
+        };
+        pool.sweep();
     }
+}
 
-    fn is_expired(&self, now: Instant) -> bool {
-        self.age(now) > self.max_reuse_age()
-    }
-
-    fn has_closed_early(&self, now: Instant) -> bool {
-        self.connection.is_closed() && self.age(now) < self.lifetime
-    }
+/// Returns the time by tokio's clock, which tests can advance together with the task's sleeps.
+fn tokio_now() -> Instant {
+    tokio::time::Instant::now().into_std()
 }
 
 #[cfg(test)]

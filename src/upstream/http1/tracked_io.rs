@@ -9,6 +9,12 @@
 //! whether that blank line was. Both are final only after the *connection task*, in which hyper
 //! drives the socket, has exited.
 //!
+//! | Written | State |
+//! |---|---|
+//! | Nothing | `NeverWritten` |
+//! | Part of the head | `HeadIncomplete` |
+//! | The whole head, and perhaps more | `ResponseLost` |
+//!
 //! The wrapper also hides some write errors. An upstream may respond early, for example with 413,
 //! and close without reading the rest of the request. The next write then fails, and hyper would
 //! give up without reading that response. After such a failure, all data is therefore reported to
@@ -39,15 +45,6 @@ use crate::{
     upstream::{SendState, UpstreamPermit, socket::Socket},
 };
 
-/// How long [`WriteProgress::is_unwritten`] waits for the socket to close. It is short, because
-/// shutdown waits for it too when it aborts running requests.
-const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
-
-/// The most bytes that one read returns. hyper doubles its read buffer whenever a read fills it, so
-/// this stops the buffer from growing beyond 64 KiB. That matters because a response to a slow
-/// client keeps several such buffers allocated.
-const MAX_READ_BYTES: u64 = 64 * 1024 - 1;
-
 /// The socket and its write state, shared between the connection task and the sender of the
 /// request.
 #[derive(Debug, Default)]
@@ -73,40 +70,6 @@ pub(in crate::upstream) struct WriteTracker {
     permit: Mutex<Option<UpstreamPermit>>,
 }
 
-/// A handle for checking how far an HTTP/1.1 request has been written.
-#[derive(Debug)]
-pub struct WriteProgress(pub(in crate::upstream) Arc<WriteTracker>);
-
-impl WriteProgress {
-    /// Returns the time of the last write, not counting the first write of a request. The time may
-    /// therefore predate the current request.
-    pub fn last_write(&self) -> Instant {
-        self.0.last_write.last()
-    }
-
-    /// Returns `true` if a cancelled request is certain never to reach the upstream: the socket is
-    /// closed and no byte of the request was written.
-    ///
-    /// While the socket is open, the connection task could still write the request, so this waits
-    /// briefly for it to close. Returns `false` if it stays open.
-    pub async fn is_unwritten(&self) -> bool {
-        let deadline = Instant::now() + CLOSE_TIMEOUT;
-        while self.0.socket.lock().is_some() {
-            if Instant::now() >= deadline {
-                return false;
-            }
-            sleep(Duration::from_millis(1)).await;
-        }
-
-        self.0.send_state() == SendState::NeverWritten
-    }
-}
-
-/// The I/O object given to hyper, which records writes in a [`WriteTracker`]. Dropping it closes
-/// the socket.
-#[derive(Debug)]
-pub(in crate::upstream) struct Http1Io(Arc<WriteTracker>);
-
 impl WriteTracker {
     /// Returns a tracker for `socket`, and the I/O object that reports to it.
     pub(in crate::upstream) fn new(socket: Box<dyn Socket>) -> (Arc<Self>, Http1Io) {
@@ -117,7 +80,8 @@ impl WriteTracker {
         (Arc::clone(&tracker), Http1Io(tracker))
     }
 
-    /// Resets the counters for a new request.
+    /// Resets the counters for a new request. `write_failed` stays set, because it describes the
+    /// socket.
     pub(super) fn start_request(&self) {
         self.written.store(0, Ordering::Release);
         self.head_end_matched.store(0, Ordering::Release);
@@ -136,11 +100,11 @@ impl WriteTracker {
     pub(super) fn is_sent(&self) -> bool {
         self.body_ended.load(Ordering::Acquire)
             && self.flushed.load(Ordering::Acquire)
-            && !self.write_failed.load(Ordering::Acquire)
+            && !self.has_write_failed()
     }
 
-    /// Returns the state that the current request has if it fails now. Once its whole head has been
-    /// written, that is `ResponseLost`. The result is final only after writing has stopped.
+    /// Returns the state that the current request has if it fails now. The result is final only
+    /// after writing has stopped.
     pub(super) fn send_state(&self) -> SendState {
         if self.written.load(Ordering::Acquire) == 0 {
             return SendState::NeverWritten;
@@ -159,8 +123,6 @@ impl WriteTracker {
         *self.permit.lock() = Some(permit);
     }
 
-    /// Returns whether the request holds an `upstream.max_connections` permit, as every protected
-    /// request does.
     pub(super) fn has_permit(&self) -> bool {
         self.permit.lock().is_some()
     }
@@ -204,20 +166,6 @@ impl WriteTracker {
         }
     }
 
-    fn mark_write_failed(&self) {
-        self.write_failed.store(true, Ordering::Release);
-    }
-
-    /// Returns whether the upstream may have responded before a write failed with `error`. That is
-    /// possible if it has closed the connection after part of the request was written.
-    fn may_have_early_response(&self, error: &io::Error) -> bool {
-        let peer_closed = matches!(
-            error.kind(),
-            io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset
-        );
-        peer_closed && self.written.load(Ordering::Acquire) > 0
-    }
-
     /// Continues the search for [`HEAD_END`] in the first `written` bytes of `slices`.
     fn scan_for_head_end(&self, slices: &[IoSlice<'_>], written: usize) {
         let mut matched = usize::from(self.head_end_matched.load(Ordering::Acquire));
@@ -239,10 +187,85 @@ impl WriteTracker {
         let matched = u8::try_from(matched).unwrap_or(u8::MAX);
         self.head_end_matched.store(matched, Ordering::Release);
     }
+
+    fn has_write_failed(&self) -> bool {
+        self.write_failed.load(Ordering::Acquire)
+    }
+
+    /// Records that a write or a flush has failed, so that all later data is discarded.
+    ///
+    /// # Errors
+    /// Returns `error` if hyper is to see it. It is hidden if there may be a response to read.
+    fn record_write_error(&self, error: io::Error) -> io::Result<()> {
+        self.write_failed.store(true, Ordering::Release);
+
+        if self.may_have_early_response(&error) {
+            Ok(())
+        } else {
+            Err(error)
+        }
+    }
+
+    /// Returns whether the upstream may have responded before a write failed with `error`. That is
+    /// possible if it has closed the connection after part of the request was written.
+    fn may_have_early_response(&self, error: &io::Error) -> bool {
+        let peer_closed = matches!(
+            error.kind(),
+            io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset
+        );
+        peer_closed && self.written.load(Ordering::Acquire) > 0
+    }
 }
 
-fn total_len(slices: &[IoSlice<'_>]) -> usize {
-    slices.iter().map(|slice| slice.len()).sum()
+/// How long [`WriteProgress::is_unwritten`] waits for the socket to close. It is short, because
+/// shutdown waits for it too when it aborts running requests.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// A handle for checking how far an HTTP/1.1 request has been written.
+#[derive(Debug)]
+pub struct WriteProgress(pub(in crate::upstream) Arc<WriteTracker>);
+
+impl WriteProgress {
+    /// Returns the time of the last write, not counting the first write of a request. The time may
+    /// therefore predate the current request.
+    pub fn last_write(&self) -> Instant {
+        self.0.last_write.last()
+    }
+
+    /// Returns `true` if a cancelled request is certain never to reach the upstream: the socket is
+    /// closed and no byte of the request was written.
+    ///
+    /// While the socket is open, the connection task could still write the request, so this waits
+    /// briefly for it to close. Returns `false` if it stays open.
+    pub async fn is_unwritten(&self) -> bool {
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        while self.0.socket.lock().is_some() {
+            if Instant::now() >= deadline {
+                return false;
+            }
+            sleep(Duration::from_millis(1)).await;
+        }
+
+        self.0.send_state() == SendState::NeverWritten
+    }
+}
+
+/// The most bytes that one read returns. hyper doubles its read buffer whenever a read fills it, so
+/// this stops the buffer from growing beyond 64 KiB. That matters because a response to a slow
+/// client keeps several such buffers allocated.
+const MAX_READ_BYTES: u64 = 64 * 1024 - 1;
+
+/// The I/O object given to hyper, which records writes in a [`WriteTracker`]. Dropping it closes
+/// the socket.
+#[derive(Debug)]
+pub(in crate::upstream) struct Http1Io(Arc<WriteTracker>);
+
+impl Drop for Http1Io {
+    fn drop(&mut self) {
+        // The tracker can outlive this object, so the socket is closed explicitly.
+        self.0.socket.lock().take();
+        self.0.release_permit();
+    }
 }
 
 impl AsyncRead for Http1Io {
@@ -281,23 +304,20 @@ impl AsyncWrite for Http1Io {
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let tracker = &self.0;
-        // Reporting discarded data as written lets hyper go on to read an early response.
-        let discard = || Poll::Ready(Ok(total_len(bufs)));
-        if tracker.write_failed.load(Ordering::Acquire) {
-            return discard();
-        }
-
-        let result = ready!(tracker.with_socket(|socket| socket.poll_write_vectored(cx, bufs)));
-        match &result {
-            Ok(written) => tracker.record_write(bufs, *written),
-            Err(error) => {
-                tracker.mark_write_failed();
-                if tracker.may_have_early_response(error) {
-                    return discard();
+        if !tracker.has_write_failed() {
+            match ready!(tracker.with_socket(|socket| socket.poll_write_vectored(cx, bufs))) {
+                Ok(written) => {
+                    tracker.record_write(bufs, written);
+                    return Poll::Ready(Ok(written));
                 }
+                Err(error) => tracker.record_write_error(error)?,
             }
         }
-        Poll::Ready(result)
+
+        // This write or an earlier one has failed. Reporting the data as written lets hyper go on
+        // to read an early response.
+        let discarded = bufs.iter().map(|slice| slice.len()).sum();
+        Poll::Ready(Ok(discarded))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -305,33 +325,23 @@ impl AsyncWrite for Http1Io {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if !self.0.write_failed.load(Ordering::Acquire) {
-            // TLS may still have held written data, so a failed flush counts as a failed write.
-            let result = ready!(self.0.with_socket(|socket| socket.poll_flush(cx)));
-            if let Err(error) = result {
-                self.0.mark_write_failed();
-                if !self.0.may_have_early_response(&error) {
-                    return Poll::Ready(Err(error));
-                }
+        let tracker = &self.0;
+        if !tracker.has_write_failed() {
+            match ready!(tracker.with_socket(|socket| socket.poll_flush(cx))) {
+                Ok(()) => {}
+                // TLS may still have held written data, so a failed flush counts as a failed write.
+                Err(error) => tracker.record_write_error(error)?,
             }
         }
 
         // hyper flushes only when its own buffer is empty, so neither hyper nor TLS holds a byte
         // now. The flag is also set after a failed write, but `is_sent` is false in that case.
-        self.0.flushed.store(true, Ordering::Release);
+        tracker.flushed.store(true, Ordering::Release);
         Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.0.with_socket(|socket| socket.poll_shutdown(cx))
-    }
-}
-
-impl Drop for Http1Io {
-    fn drop(&mut self) {
-        // The tracker can outlive this object, so the socket is closed explicitly.
-        self.0.socket.lock().take();
-        self.0.release_permit();
     }
 }
 

@@ -363,7 +363,7 @@ async fn no_address_is_tried_after_the_connect_timeout() {
         purpose: Purpose::Streamed,
         started: Instant::now() - fixture.upstream.settings.connect_timeout,
         reuse: Reuse::Allowed {
-            max_http2_idle: http1::IDLE_TIMEOUT,
+            max_http2_idle: IDLE_TIMEOUT,
         },
     };
 

@@ -3,28 +3,6 @@
 //! A probe fills them in from a retry and its record. Each must have a value then, and it must be
 //! the value that the upstream saw in the original request. Otherwise the probe would look for
 //! another operation.
-//!
-//! Three settings can contain placeholders:
-//!
-//! - `probe.path` is what the probe requests.
-//! - `probe.match` makes the probe a *search*, which looks for the operation in a JSON list.
-//! - `probe.fetch` is requested afterwards, so only it can use a value that the search found.
-//!
-//! A placeholder gets the error of the first row that applies:
-//!
-//! | Placeholder | Refused if |
-//! |---|---|
-//! | `{key}`, or a key header | `key.forward = false` withholds the header from the upstream. |
-//! | `{key}`, `{record_id}`, `{stamp}`, `{since}` | A path parameter has the same name. |
-//! | `{key}`, `{record_id}` | The route's only key source is `request-hash`. |
-//! | `{stamp}` | The route has no `stamp`. |
-//! | `{key}` | A key source combines several fields, so the upstream never sees the key. |
-//! | A path parameter, such as `{id}` | The route's path has no such parameter. |
-//! | A value that a search found, `{result:…}` | It is used outside `probe.fetch`. |
-//! | A field of the request, such as `{json:/id}` | A retry could change it. |
-//!
-//! `{since}` is a time shortly before the operation's first attempt. A `request-hash` key is a hash
-//! of the request, so it cannot tell two identical operations apart.
 
 use oncegate_core::{
     idempotency::{
@@ -43,6 +21,75 @@ use crate::config::{
     validate::{fields::is_fingerprinted, key_sources::only_source},
     value::{Located, Span},
 };
+
+/// Why a placeholder cannot be used.
+struct Problem {
+    /// The rest of a message that starts with the placeholder.
+    description: &'static str,
+    hint: &'static str,
+}
+
+const WITHHELD: Problem = Problem {
+    description: "never reaches the upstream, because `key.forward` is false",
+    hint: "every probe would miss; use `{stamp}` or `{record_id}`",
+};
+
+const ALSO_A_PARAMETER: Problem = Problem {
+    description: "is also a parameter of the route",
+    hint: "rename the parameter in the route's `path`",
+};
+
+const NO_CLIENT_KEY: Problem = Problem {
+    description: "requires a key that the client sends",
+    hint: "identical requests share a request hash; use `{stamp}`",
+};
+
+const NO_STAMP: Problem = Problem {
+    description: "requires the route's `stamp` setting",
+    hint: "name a spare field, as in `stamp = \"json:/reference\"`",
+};
+
+const COMBINED_KEY: Problem = Problem {
+    description: "cannot stand for a combined key",
+    hint: "use its fields, such as `{form:txn_id}`",
+};
+
+const NOT_A_PARAMETER: Problem = Problem {
+    description: "is not a parameter of the route",
+    hint: "use `{stamp}`, `{key}`, a one-segment parameter of `path`, or a source \
+           like `{json:/order_id}`",
+};
+
+const ONLY_IN_FETCH: Problem = Problem {
+    description: "is allowed only in `probe.fetch`",
+    hint: "use a value in the request, such as `{json:/order_id}`",
+};
+
+const NOT_FINGERPRINTED: Problem = Problem {
+    description: "is not covered by the fingerprint",
+    hint: "a retry could change it and probe for another operation; include it in \
+           `fingerprint`",
+};
+
+/// A setting that can contain placeholders.
+#[derive(Clone, Copy, PartialEq)]
+enum Place {
+    /// `probe.path`, which the probe requests first.
+    Path,
+    /// `probe.match`, which recognizes the operation in the response to that request.
+    Match,
+    /// `probe.fetch`, which is requested after the operation has been found.
+    Fetch,
+}
+
+/// The settings of a route that determine which placeholders its probe can use.
+struct PlaceholderChecker<'r> {
+    rules: &'r Rules,
+    route_path: Option<&'r PathTemplate>,
+    key_sources: &'r [Located<KeySource>],
+    /// Whether `stamp` is not set. An invalid `stamp` counts as set, because it has its own error.
+    lacks_stamp: bool,
+}
 
 /// Checks the placeholders in `probe.match`, `probe.path` and `probe.fetch`.
 ///
@@ -73,122 +120,72 @@ pub(super) fn check(
     }
 }
 
-/// The setting that contains a template: `probe.match`, `probe.path` or `probe.fetch`.
-#[derive(Clone, Copy, PartialEq)]
-enum Place {
-    Match,
-    Path,
-    Fetch,
-}
-
-/// The settings of a route that determine which placeholders its probe can use.
-struct PlaceholderChecker<'r> {
-    rules: &'r Rules,
-    route_path: Option<&'r PathTemplate>,
-    key_sources: &'r [Located<KeySource>],
-    /// Whether `stamp` is not set. An invalid `stamp` counts as set, because it has its own error.
-    lacks_stamp: bool,
-}
-
-/// Why a placeholder cannot be used.
-struct PlaceholderProblem {
-    /// The rest of a message that starts with the placeholder.
-    description: &'static str,
-    hint: &'static str,
-}
-
 impl PlaceholderChecker<'_> {
     /// Reports each placeholder that `template`, which is written at `span`, cannot use.
     fn check(&self, template: &Template, place: Place, span: &Option<Span>, report: &mut Report) {
         for (name, placeholder) in template.named_placeholders() {
-            if let Some(problem) = self.problem(name, placeholder, place) {
+            if let Err(problem) = self.check_placeholder(name, placeholder, place) {
                 let message = format!("`{{{name}}}` {}", problem.description);
                 report.error(span.clone(), message).hint(problem.hint);
             }
         }
     }
 
-    /// Returns why `placeholder` cannot be used, if it cannot. `name` is the text between its
-    /// braces.
-    fn problem(
+    /// Returns the first problem of `placeholder`. `name` is the text between its braces.
+    fn check_placeholder(
         &self,
         name: &str,
         placeholder: &Placeholder,
         place: Place,
-    ) -> Option<PlaceholderProblem> {
-        use Placeholder::{Field, Key, Parameter, RecordId, Since, Stamp};
-
-        if self.is_withheld_from_upstream(placeholder) {
-            return Some(PlaceholderProblem {
-                description: "never reaches the upstream, because `key.forward` is false",
-                hint: "every probe would miss; use `{stamp}` or `{record_id}`",
-            });
-        }
-
+    ) -> Result<(), Problem> {
         let is_route_parameter = self.route_path.is_some_and(|path| path.has_parameter(name));
+        // A `request-hash` key is a hash of the request, so neither it nor the record ID can tell
+        // two identical operations apart.
         let has_only_request_hash = only_source(self.key_sources) == Some(&KeySource::RequestHash);
 
         match placeholder {
-            Key | RecordId | Stamp | Since if is_route_parameter => Some(PlaceholderProblem {
-                description: "is also a parameter of the route",
-                hint: "rename the parameter in the route's `path`",
-            }),
-            Key | RecordId if has_only_request_hash => Some(PlaceholderProblem {
-                description: "requires a key that the client sends",
-                hint: "identical requests share a request hash; use `{stamp}`",
-            }),
-            Stamp if self.lacks_stamp => Some(PlaceholderProblem {
-                description: "requires the route's `stamp` setting",
-                hint: "name a spare field, as in `stamp = \"json:/reference\"`",
-            }),
-            Key if self.has_combined_key() => Some(PlaceholderProblem {
-                description: "cannot stand for a combined key",
-                hint: "use its fields, such as `{form:txn_id}`",
-            }),
-            Parameter(_) if !is_route_parameter => Some(PlaceholderProblem {
-                description: "is not a parameter of the route",
-                hint: "use `{stamp}`, `{key}`, a one-segment parameter of `path`, or a source \
-                       like `{json:/order_id}`",
-            }),
-            Placeholder::Result(_) if place != Place::Fetch => Some(PlaceholderProblem {
-                description: "is allowed only in `probe.fetch`",
-                hint: "use a value in the request, such as `{json:/order_id}`",
-            }),
-            Field(field) if self.may_differ_in_retry(field) => Some(PlaceholderProblem {
-                description: "is not covered by the fingerprint",
-                hint: "a retry could change it and probe for another operation; include it in \
-                       `fingerprint`",
-            }),
-            Key | RecordId | Stamp | Since | Parameter(_) | Field(_) | Placeholder::Result(_) => {
-                None
+            Placeholder::Key => {
+                refuse_if(self.withheld_headers().count() > 0, WITHHELD)?;
+                refuse_if(is_route_parameter, ALSO_A_PARAMETER)?;
+                refuse_if(has_only_request_hash, NO_CLIENT_KEY)?;
+                refuse_if(self.has_combined_key(), COMBINED_KEY)
+            }
+            Placeholder::RecordId => {
+                refuse_if(is_route_parameter, ALSO_A_PARAMETER)?;
+                refuse_if(has_only_request_hash, NO_CLIENT_KEY)
+            }
+            Placeholder::Stamp => {
+                refuse_if(is_route_parameter, ALSO_A_PARAMETER)?;
+                refuse_if(self.lacks_stamp, NO_STAMP)
+            }
+            // `{since}` is a time shortly before the operation's first attempt.
+            Placeholder::Since => refuse_if(is_route_parameter, ALSO_A_PARAMETER),
+            // This is any other plain name, such as `{id}` for the path `/orders/{id}`.
+            Placeholder::Parameter(_) => refuse_if(!is_route_parameter, NOT_A_PARAMETER),
+            // `{result:/id}` is a value of what the probe has found.
+            Placeholder::Result(_) => refuse_if(place != Place::Fetch, ONLY_IN_FETCH),
+            // This is a field of the request, such as `{json:/id}`.
+            Placeholder::Field(field) => {
+                let is_withheld = self.withheld_headers().any(|header| header == field);
+                refuse_if(is_withheld, WITHHELD)?;
+                refuse_if(self.may_differ_in_retry(field), NOT_FINGERPRINTED)
             }
         }
     }
 
-    /// Returns whether `placeholder` may read a key header that `key.forward = false` removes from
-    /// the upstream request.
-    fn is_withheld_from_upstream(&self, placeholder: &Placeholder) -> bool {
-        if self.rules.key.forward.value {
-            return false;
-        }
+    /// Returns the key headers that are removed from the upstream request: all of them with
+    /// `key.forward = false`, and otherwise none.
+    fn withheld_headers(&self) -> impl Iterator<Item = &FieldSource> {
+        let is_forwarded = self.rules.key.forward.value;
+        let withheld_sources = if is_forwarded { &[] } else { self.key_sources };
 
-        let mut key_headers = self
-            .key_sources
+        withheld_sources
             .iter()
             .flat_map(|source| source.value.fields())
-            .filter(|field| matches!(field, FieldSource::Header(_)));
-
-        match placeholder {
-            Placeholder::Key => key_headers.count() > 0,
-            Placeholder::Field(field) => key_headers.any(|header| header == field),
-            Placeholder::RecordId
-            | Placeholder::Stamp
-            | Placeholder::Since
-            | Placeholder::Parameter(_)
-            | Placeholder::Result(_) => false,
-        }
+            .filter(|field| matches!(field, FieldSource::Header(_)))
     }
 
+    /// Returns whether a key source joins several fields into a key, which the upstream never sees.
     fn has_combined_key(&self) -> bool {
         self.key_sources
             .iter()
@@ -207,4 +204,8 @@ impl PlaceholderChecker<'_> {
 
         !is_fingerprinted(field, self.rules)
     }
+}
+
+fn refuse_if(has_problem: bool, problem: Problem) -> Result<(), Problem> {
+    if has_problem { Err(problem) } else { Ok(()) }
 }

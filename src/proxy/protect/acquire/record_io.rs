@@ -9,13 +9,9 @@
 //! | A place among waiters    | the first `register_or_wait` | only the drop                 |
 //! | The sole right to probe  | `probe`                      | `claim`, `read` or `reject`   |
 //!
-//! A *waiter* is a request that waits for another one with the same key. A *permit* counts a
-//! request towards a limit of its route, usually `max_executions`, until it is dropped.
-//!
-//! A request *restarts* if its claim becomes too old before the request can be sent. It then claims
-//! the key again, with a new `RecordIo`.
+//! A *waiter* is a request that waits for another one with the same key.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
 use oncegate_core::idempotency::{
     Expect, Intent, Overload, Record, RecordId, Rejection, StoreFailure, StoredResponse,
@@ -25,14 +21,14 @@ use oncegate_core::idempotency::{
 };
 use tokio::time::Instant;
 
+use super::waiting::Waiting;
 use crate::{
     proxy::{
         access_log::AccessLog,
         error::ProxyError,
-        limits::{RoutePermit, UNLIMITED},
         protect::{
             claim::ClaimGuard,
-            inflight::{ClaimKind, Waiter},
+            inflight::ClaimKind,
             operation::Operation,
             probe::{self, ProbeGuard, ProbeResult},
         },
@@ -43,6 +39,60 @@ use crate::{
     store::retry::swap_with_retry,
     telemetry::metrics::{GaugeGuard, Limit, ResolvedBy},
 };
+
+/// What a claim replaces in the store.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Replaces {
+    /// The key is new.
+    Nothing,
+    /// The claim is a takeover of an unknown outcome, without a probe.
+    Unknown,
+    /// The claim is a takeover of an unknown outcome that a probe has found to be not executed.
+    ProbedUnknown,
+}
+
+impl Replaces {
+    /// Classifies a claim by the precondition of its write.
+    fn of(expect: Expect) -> Self {
+        if expect == Expect::Absent {
+            Self::Nothing
+        } else if let Expect::UnknownFor(..) = expect {
+            // Only a takeover after a probe requires the outcome to have been unknown for a minimum
+            // time, which is `probe.settle`.
+            Self::ProbedUnknown
+        } else {
+            Self::Unknown
+        }
+    }
+}
+
+/// A claim that is in the store, and has not yet been executed or released.
+struct HeldClaim {
+    /// Owns the claim and, once `ensure_permit` has succeeded, its `max_executions` permit.
+    guard: Box<ClaimGuard>,
+    replaces: Replaces,
+}
+
+/// Whether a request must still be counted towards `limits.new_keys_per_caller`.
+///
+/// A request whose claim becomes too old before it can be sent claims the key again, with a new
+/// [`RecordIo`]. Only its first claim can count, so the caller keeps this value between the two.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum KeyQuota {
+    /// The key is counted if it turns out to be new.
+    Due,
+    /// An earlier claim of this request has been counted, or was a takeover.
+    Exempt,
+}
+
+/// The result of [`RecordIo::hand_over`].
+#[must_use]
+pub(super) enum Handover {
+    /// The claim may be executed.
+    Ready(Box<ClaimGuard>),
+    /// No claim may be executed. The event tells the state machine why.
+    Refused(Event),
+}
 
 /// Performs the steps, and owns the resources that last from one step to the next.
 pub(super) struct RecordIo<'a> {
@@ -57,38 +107,6 @@ pub(super) struct RecordIo<'a> {
     /// it is dropped. It is kept until after the next claim or read, so that they then find the
     /// probe's result in the store.
     probe_guard: Option<ProbeGuard<'a>>,
-}
-
-/// A claim that is in the store, and has not yet been executed or released.
-struct HeldClaim {
-    guard: Box<ClaimGuard>,
-    /// The precondition that the claim was written under.
-    expect: Expect,
-}
-
-/// Whether a request must still be counted towards `limits.new_keys_per_caller`.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum KeyQuota {
-    /// The key is counted if it turns out to be new.
-    Due,
-    /// The key was counted before a restart, or was not new.
-    Exempt,
-}
-
-/// The result of [`RecordIo::hand_over`].
-#[must_use]
-pub(super) enum Handover {
-    /// The claim may be executed.
-    Ready(Box<ClaimGuard>),
-    /// No claim may be executed. The event tells the state machine why.
-    Refused(Event),
-}
-
-/// The registration of a request that waits for another one with the same key.
-struct Waiting<'a> {
-    waiter: Waiter<'a>,
-    /// Counts this request among the waiters of its route.
-    _permit: RoutePermit,
 }
 
 impl<'a> RecordIo<'a> {
@@ -117,30 +135,31 @@ impl<'a> RecordIo<'a> {
         let token = random_token();
         let claim = self.operation.claim_request.to_claim(token, previous);
         let mut guard = Box::new(ClaimGuard::new(context, route, claim));
+        let replaces = Replaces::of(expect);
 
         // A takeover gets its `max_executions` permit before it replaces the record. Otherwise, a
         // takeover that got no permit would have to restore the record. That write would reset the
         // record's age, from which `probe.settle` and the retention are measured.
-        if is_takeover(expect) {
+        if replaces != Replaces::Nothing {
             guard.ensure_permit(route)?;
         }
 
-        if is_takeover_after_probe(expect) {
+        if replaces == Replaces::ProbedUnknown {
             self.log_takeover_after_probe();
         }
 
         self.read_started = BootTime::now();
         let event = guard.write(expect).await;
 
-        // `UnsafeClaim` means that the claim was written but must not be used, because the store
-        // may have lost an earlier record of the key. Such a claim is held too, for the `Release`
-        // step that follows.
+        // `Done` means that the claim was written. So does `UnsafeClaim`, but that claim must not
+        // be used, because the store may have lost an earlier record of the key. It is held only
+        // for the `Release` step that follows.
         let is_written = matches!(
             event,
             Event::Done | Event::StoreFailed(StoreFailure::UnsafeClaim)
         );
         if is_written {
-            self.held = Some(HeldClaim { guard, expect });
+            self.held = Some(HeldClaim { guard, replaces });
         } else {
             drop(guard);
             self.held = None;
@@ -162,6 +181,83 @@ impl<'a> RecordIo<'a> {
         );
     }
 
+    /// Hands over this request's claim for execution. If that is refused, the claim stays here, and
+    /// the state machine's `Release` step ends it.
+    pub(super) fn hand_over(&mut self, key_quota: &mut KeyQuota) -> Handover {
+        let Some(mut held) = self.held.take() else {
+            // Without a claim in the store, nothing may be executed.
+            return Handover::Refused(Event::Conflict);
+        };
+
+        let refusal = match self.apply_limits(&mut held, key_quota) {
+            Ok(kind) => {
+                let is_registered = held.guard.register(kind);
+                if is_registered {
+                    return Handover::Ready(held.guard);
+                }
+                // The store had no record of the key, yet another request in this process is still
+                // executing it. The store must have lost that request's record.
+                Event::Conflict
+            }
+            Err(limit) => Event::LimitReached(limit),
+        };
+
+        self.held = Some(held);
+        Handover::Refused(refusal)
+    }
+
+    /// Counts the claim towards `max_executions` and, if its key is new, towards
+    /// `limits.new_keys_per_caller`. A takeover is added to the metrics.
+    ///
+    /// # Errors
+    /// Fails if that exceeds a limit. The limits were tested before the claim was written, but
+    /// other requests may have reached them since.
+    fn apply_limits(
+        &self,
+        held: &mut HeldClaim,
+        key_quota: &mut KeyQuota,
+    ) -> Result<ClaimKind, Overload> {
+        // A takeover has its permit already, and a claim of a new key gets it here.
+        held.guard.ensure_permit(self.operation.route)?;
+
+        let quota = mem::replace(key_quota, KeyQuota::Exempt);
+        let resolver = match held.replaces {
+            Replaces::Nothing => {
+                if quota == KeyQuota::Due {
+                    self.count_new_key()?;
+                }
+                return Ok(ClaimKind::New);
+            }
+            Replaces::Unknown => ResolvedBy::Retry,
+            Replaces::ProbedUnknown => ResolvedBy::Probe,
+        };
+
+        self.operation.metrics().resolved.inc(resolver);
+        Ok(ClaimKind::Takeover)
+    }
+
+    /// Counts the key towards `limits.new_keys_per_caller`, or fails if the caller has reached it.
+    fn count_new_key(&self) -> Result<(), Overload> {
+        let RequestContext { proxy, config, .. } = self.operation.context;
+        let caller = self.operation.claim_request.caller;
+        let limit = config.settings.new_keys_per_caller;
+
+        let is_within_limit = proxy.new_keys.try_consume(caller, limit, Instant::now());
+        if !is_within_limit {
+            return Err(Overload::NewKeys);
+        }
+        Ok(())
+    }
+
+    /// Releases this request's claim, if it holds one.
+    pub(super) async fn release(&mut self) -> Event {
+        if let Some(HeldClaim { guard, .. }) = self.held.take() {
+            guard.release().await;
+        }
+        Event::Done
+    }
+
+    /// Reads the record without writing anything.
     pub(super) async fn read(&mut self) -> Event {
         self.read_started = BootTime::now();
         let result = self.operation.context.proxy.store.read(self.id()).await;
@@ -227,7 +323,7 @@ impl<'a> RecordIo<'a> {
     }
 
     fn register_waiter(&mut self) -> Event {
-        let Some(waiting) = self.try_start_waiting() else {
+        let Some(waiting) = Waiting::try_start(self.operation) else {
             let metrics = &self.operation.context.proxy.metrics;
             metrics.limits_reached.inc(Limit::Waiters);
             return Event::WaitRefused;
@@ -235,34 +331,6 @@ impl<'a> RecordIo<'a> {
 
         self.waiting = Some(waiting);
         Event::Done
-    }
-
-    /// Returns `None` if the route, the key or the whole process has too many waiters.
-    fn try_start_waiting(&self) -> Option<Waiting<'a>> {
-        let RequestContext { proxy, config, .. } = self.operation.context;
-        let route = self.operation.route;
-        let max_total = config.settings.waiters;
-        let max_per_key = config.settings.waiters_per_key;
-
-        // Any route may use the first half of `limits.waiters`. After that, a route gets another
-        // waiter only if it has fewer waiters than its `max_executions`. This leaves the second
-        // half to the routes that have few.
-        let max_per_route = if proxy.in_flight.waiters() < max_total / 2 {
-            UNLIMITED
-        } else {
-            route.policy.max_executions
-        };
-
-        let permit = proxy
-            .waiter_limiter
-            .try_acquire(&route.name, max_per_route)?;
-        let waiter = proxy
-            .in_flight
-            .add_waiter(*self.id(), max_per_key, max_total)?;
-        Some(Waiting {
-            waiter,
-            _permit: permit,
-        })
     }
 
     /// Rewrites an expired claim as an unknown outcome.
@@ -343,90 +411,6 @@ impl<'a> RecordIo<'a> {
         }
     }
 
-    /// Hands over this request's claim for execution. If that is refused, the claim stays here, and
-    /// the state machine's `Release` step ends it.
-    pub(super) fn hand_over(&mut self, key_quota: &mut KeyQuota) -> Handover {
-        let Some(mut held) = self.held.take() else {
-            return Handover::Refused(Event::Conflict);
-        };
-
-        let refusal = match self.apply_limits(&mut held, key_quota) {
-            Ok(kind) => {
-                let is_registered = held.guard.register(kind);
-                if is_registered {
-                    return Handover::Ready(held.guard);
-                }
-                // The store had no record of the key, yet another request in this process is still
-                // executing it. The store must have lost that request's record.
-                Event::Conflict
-            }
-            Err(limit) => Event::LimitReached(limit),
-        };
-
-        self.held = Some(held);
-        Handover::Refused(refusal)
-    }
-
-    /// Counts the claim towards `max_executions` and, if its key is new, towards
-    /// `limits.new_keys_per_caller`. A takeover is added to the metrics.
-    ///
-    /// # Errors
-    /// Fails if that exceeds a limit. The limits were tested before the claim was written, but
-    /// other requests may have reached them since.
-    fn apply_limits(
-        &self,
-        held: &mut HeldClaim,
-        key_quota: &mut KeyQuota,
-    ) -> Result<ClaimKind, Overload> {
-        held.guard.ensure_permit(self.operation.route)?;
-
-        // Only a request's first claim can count as a new key, so any claim after a restart is
-        // exempt. That holds even if the first was a takeover and the record is gone by then.
-        let is_quota_due = *key_quota == KeyQuota::Due;
-        *key_quota = KeyQuota::Exempt;
-
-        if is_takeover(held.expect) {
-            self.record_takeover(held.expect);
-            return Ok(ClaimKind::Takeover);
-        }
-
-        if is_quota_due {
-            self.count_new_key()?;
-        }
-        Ok(ClaimKind::New)
-    }
-
-    /// Counts the key towards `limits.new_keys_per_caller`, or fails if the caller has reached it.
-    fn count_new_key(&self) -> Result<(), Overload> {
-        let RequestContext { proxy, config, .. } = self.operation.context;
-        let caller = self.operation.claim_request.caller;
-        let limit = config.settings.new_keys_per_caller;
-
-        let is_within_limit = proxy.new_keys.try_consume(caller, limit, Instant::now());
-        if !is_within_limit {
-            return Err(Overload::NewKeys);
-        }
-        Ok(())
-    }
-
-    /// Records in the metrics that a takeover with the precondition `expect` has resolved an
-    /// unknown outcome.
-    fn record_takeover(&self, expect: Expect) {
-        let resolver = if is_takeover_after_probe(expect) {
-            ResolvedBy::Probe
-        } else {
-            ResolvedBy::Retry
-        };
-        self.operation.metrics().resolved.inc(resolver);
-    }
-
-    pub(super) async fn release(&mut self) -> Event {
-        if let Some(HeldClaim { guard, .. }) = self.held.take() {
-            guard.release().await;
-        }
-        Event::Done
-    }
-
     /// Turns the state machine's `rejection` into the request's error, and gives up the right to
     /// probe. `unknown_for` is how long the outcome had been unknown at the latest read.
     pub(super) fn reject(
@@ -470,18 +454,6 @@ impl<'a> RecordIo<'a> {
         let unknown_now = unknown_at_read + self.read_started.elapsed();
         Some(settle.saturating_sub(unknown_now))
     }
-}
-
-/// Returns whether a claim with the precondition `expect` replaces an unknown outcome.
-fn is_takeover(expect: Expect) -> bool {
-    expect != Expect::Absent
-}
-
-/// Returns whether a claim with the precondition `expect` replaces an unknown outcome that a probe
-/// has found to be not executed. Only such a claim requires the outcome to have been unknown for a
-/// minimum time, which is `probe.settle`.
-fn is_takeover_after_probe(expect: Expect) -> bool {
-    matches!(expect, Expect::UnknownFor(..))
 }
 
 #[cfg(test)]

@@ -75,6 +75,16 @@ impl Lease {
     }
 }
 
+/// The result of one attempt to renew a lease.
+#[derive(Debug, PartialEq, Eq)]
+enum Renewal {
+    Renewed,
+    /// The store returned an error. A later attempt may succeed.
+    Failed,
+    /// The lease has expired, or the claim was replaced or deleted.
+    Lost,
+}
+
 /// Renews one lease in the store.
 pub(super) struct Renewer<'a> {
     pub(super) store: &'a Store,
@@ -200,16 +210,6 @@ impl Renewer<'_> {
             }
         }
     }
-}
-
-/// The result of one attempt to renew a lease.
-#[derive(Debug, PartialEq, Eq)]
-enum Renewal {
-    Renewed,
-    /// The store returned an error. A later attempt may succeed.
-    Failed,
-    /// The lease has expired, or the claim was replaced or deleted.
-    Lost,
 }
 
 #[cfg(test)]

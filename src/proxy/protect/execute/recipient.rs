@@ -16,7 +16,7 @@ use oncegate_core::idempotency::{Overload, Rejection, new_key_retries::OutcomeCh
 use tokio::sync::oneshot;
 
 use super::{
-    Executed, Execution, RunningGuard,
+    Executed, Execution, RunningGuard, stream_memory,
     streaming::StreamingBody,
     upstream_result::{NotSent, UpstreamResult},
 };
@@ -179,11 +179,8 @@ impl Execution {
                 reason,
             } => {
                 // This extension tells `server` how much memory the stream holds if its client
-                // stops reading. `reserved_bytes` excludes the bytes in `buffer`, which carry their
-                // own reservation in the memory budget.
-                let reserved_bytes = 0;
-                head.extensions
-                    .insert(StreamingBody::memory(reserved_bytes));
+                // stops reading.
+                head.extensions.insert(stream_memory::of_forwarded_body());
 
                 let body = StreamingBody::boxed(self, buffer, sent_bytes, reason, running);
                 Response::from_parts(head, body)

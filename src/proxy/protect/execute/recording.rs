@@ -24,7 +24,7 @@ use tokio::{
 use super::{
     Executed, Execution,
     recipient::Recipient,
-    streaming::StreamingBody,
+    stream_memory,
     upstream_result::{ReadEnd, UpstreamResult},
 };
 use crate::{
@@ -178,7 +178,8 @@ fn streaming_reply(
     let body = StreamBody::new(chunk_frames.chain(tail_frames)).boxed_unsync();
 
     // This extension tells `server` how much memory the response holds if its client stops reading.
-    head.extensions.insert(StreamingBody::memory(max_bytes));
+    let memory = stream_memory::of_recorded_body(max_bytes);
+    head.extensions.insert(memory);
 
     Reply {
         response: Response::from_parts(head, body),

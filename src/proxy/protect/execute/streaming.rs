@@ -1,13 +1,11 @@
-//! Streams the rest of a protected response whose body is not stored.
+//! Forwards a response body that is not stored, because it was too large or too slow to buffer.
 //!
-//! A body is not stored if it is *large* (`NotStored::TooLarge`: over `max_response_body` or the
-//! memory budget), or *slow* (`NotStored::Streamed`: still arriving when its outcome was stored).
-//! The outcome has already been written, and the upstream is read only as fast as the client reads.
+//! The execution has already tried to store its outcome without the body, so nothing here affects
+//! the record. The client first gets what had been buffered. The rest is read from the upstream
+//! only as fast as the client reads.
 //!
-//! If the client disconnects, the response is *abandoned*. [`drain`] then reads and discards the
-//! rest for up to `max_execution`, so that an upstream that is still working is not interrupted.
-//! Each route reads at most `upstream.max_connections` abandoned large responses at once, and as
-//! many slow ones. Further ones are aborted.
+//! If the client disconnects, the rest is *drained*: a background task reads and discards it, so
+//! that an upstream that is still working is not interrupted.
 
 use std::{
     pin::Pin,
@@ -27,7 +25,7 @@ use crate::{
     BoxError,
     proxy::{
         ConfigSnapshot, Proxy,
-        body::{Body, ResponseBuffer, SEND_BUFFER_BYTES, StreamingMemory},
+        body::{Body, ResponseBuffer},
         limits::RoutePermit,
         reply,
     },
@@ -36,22 +34,18 @@ use crate::{
     upstream::UpstreamBody,
 };
 
-/// An estimate of how much is read from the upstream after the client has stopped reading: three
-/// read buffers.
-const READ_AHEAD_BYTES: usize = 3 * 64 * 1024;
+type PolledFrame = Poll<Option<Result<Frame<Bytes>, BoxError>>>;
 
-/// A response body that is forwarded as it arrives, and drained in the background if dropped early.
+/// A response body that yields `buffered` and then `unread`.
 pub(super) struct StreamingBody {
-    /// The bytes that were read before streaming began, and that the client has not received. They
-    /// hold their buffer's share of the memory budget until they are dropped.
-    prefix: Bytes,
-    /// The part that has not been read. It is `None` once the body has ended or failed.
-    rest: Option<UpstreamBody>,
-    /// Why the body is not stored. It selects the limit on abandoned responses.
-    reason: NotStored,
-    /// Counts the execution towards `max_executions`. It is dropped when the body ends or the
-    /// client disconnects, so that draining an endless stream does not count.
+    /// What was read before streaming began and has not been sent. The first poll takes it.
+    buffered: Bytes,
+    /// The rest of the body, until the upstream has ended it or it has failed.
+    unread: Option<UpstreamBody>,
+    /// Counts the execution towards `max_executions` while `unread` is being forwarded.
     running: Option<RunningGuard>,
+    /// `TooLarge`, or `Streamed` for a body that was too slow.
+    why_not_stored: NotStored,
     record_id: RecordId,
     route: RouteName,
     proxy: Arc<Proxy>,
@@ -61,35 +55,26 @@ pub(super) struct StreamingBody {
 }
 
 impl StreamingBody {
-    /// Returns the response extension that tells `server` how much memory a streaming response
-    /// holds while its client is not reading.
-    ///
-    /// `reserved` is the number of bytes that the response has reserved in the memory budget. It
-    /// excludes bytes that carry their own reservation, so it is 0 for a `StreamingBody`.
-    pub(super) fn memory(reserved: usize) -> StreamingMemory {
-        StreamingMemory {
-            reserved,
-            buffers: SEND_BUFFER_BYTES + READ_AHEAD_BYTES,
-        }
-    }
-
-    /// Returns a body that yields the bytes in `buffer`, and then the rest from the upstream. It
-    /// skips the first `sent_bytes`, which have already been passed to the client.
+    /// Continues the response that was being read into `buffer`. It skips the first `sent_bytes`,
+    /// which the client got while the response was still being recorded for replay.
     pub(super) fn boxed(
         execution: &Execution,
         mut buffer: ResponseBuffer<UpstreamBody>,
         sent_bytes: usize,
-        reason: NotStored,
+        why_not_stored: NotStored,
         running: RunningGuard,
     ) -> Body {
         let shutdown = execution.proxy.shutdown.clone();
+
+        // The buffer counts against the memory budget until `buffered` is dropped.
         let unsent = buffer.take_bytes().slice(sent_bytes..);
+        let buffered = buffer.reservation.attach_to(unsent);
 
         let body = Self {
-            prefix: buffer.reservation.attach_to(unsent),
-            rest: Some(buffer.body),
-            reason,
+            buffered,
+            unread: Some(buffer.body),
             running: Some(running),
+            why_not_stored,
             record_id: execution.record_id,
             route: execution.route.name.clone(),
             proxy: Arc::clone(&execution.proxy),
@@ -98,23 +83,48 @@ impl StreamingBody {
         };
         body.boxed_unsync()
     }
+}
 
-    /// Yields `prefix`, and then the frames of `rest`. Fails if it is waiting for the upstream when
-    /// the shutdown grace period expires.
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        // Even an empty prefix is taken, because dropping it returns the buffer's share of the
-        // memory budget.
-        let prefix = std::mem::take(&mut self.prefix);
-        if !prefix.is_empty() {
-            return Poll::Ready(Some(Ok(Frame::data(prefix))));
+impl http_body::Body for StreamingBody {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> PolledFrame {
+        let polled = self.poll_buffered_or_unread(cx);
+
+        // hyper does not poll a body of known length again after its last byte, so the end must be
+        // noticed together with that byte.
+        let is_all_read = self.unread.as_ref().is_none_or(UpstreamBody::is_end_stream);
+        let is_end_or_error = matches!(polled, Poll::Ready(None | Some(Err(_))));
+        if is_all_read || is_end_or_error {
+            self.end_execution();
         }
 
-        let Some(rest) = &mut self.rest else {
+        polled
+    }
+}
+
+impl StreamingBody {
+    fn poll_buffered_or_unread(&mut self, cx: &mut Context<'_>) -> PolledFrame {
+        // The bytes are taken even if they are empty, so that their reservation is dropped.
+        let buffered = std::mem::take(&mut self.buffered);
+        if buffered.is_empty() {
+            self.poll_unread(cx)
+        } else {
+            Poll::Ready(Some(Ok(Frame::data(buffered))))
+        }
+    }
+
+    /// Yields the upstream's next frame. Fails if there is none yet and the shutdown grace period
+    /// has expired.
+    fn poll_unread(&mut self, cx: &mut Context<'_>) -> PolledFrame {
+        let Some(unread) = &mut self.unread else {
             return Poll::Ready(None);
         };
 
-        match Pin::new(rest).poll_frame(cx) {
+        match Pin::new(unread).poll_frame(cx) {
             Poll::Ready(Some(Ok(mut frame))) => {
+                // Only oncegate may set its idempotency headers, even as trailers.
                 if let Some(trailers) = frame.trailers_mut() {
                     reply::strip_idempotency_headers(trailers);
                 }
@@ -141,34 +151,18 @@ impl StreamingBody {
             "upstream response body was truncated while streaming"
         );
     }
-}
 
-impl http_body::Body for StreamingBody {
-    type Data = Bytes;
-    type Error = BoxError;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let polled = self.poll_next(cx);
-
-        let is_end_or_error = matches!(polled, Poll::Ready(None | Some(Err(_))));
-        // hyper does not poll a body of known length again after its last byte. Without this check,
-        // `drop` would treat such a body as abandoned.
-        let has_no_more_data = self.rest.as_ref().is_none_or(UpstreamBody::is_end_stream);
-        if is_end_or_error || has_no_more_data {
-            self.rest = None;
-            self.running = None;
-        }
-
-        polled
+    /// Leaves nothing to drain, and frees the `max_executions` permit.
+    fn end_execution(&mut self) {
+        self.unread = None;
+        self.running = None;
     }
 }
 
 impl Drop for StreamingBody {
+    /// Starts draining if the client has disconnected before the end of the body.
     fn drop(&mut self) {
-        let Some(rest) = self.rest.take() else {
+        let Some(unread) = self.unread.take() else {
             return;
         };
 
@@ -177,10 +171,14 @@ impl Drop for StreamingBody {
             return;
         };
 
+        // The body may be endless, so `running` is dropped with `self`, and draining has a limit of
+        // its own. A route may read `max_connections` abandoned responses that are too large, and
+        // as many that are slow.
         let settings = self.config.upstream.settings();
-        let abandoned = &self.proxy.abandoned;
-        let permit = abandoned.try_acquire(&self.route, self.reason, settings.max_connections);
-        let Some(permit) = permit else {
+        let limit = settings.max_connections;
+        let limiter = &self.proxy.abandoned;
+        let Some(drain_permit) = limiter.try_acquire(&self.route, self.why_not_stored, limit)
+        else {
             tracing::info!(
                 record_id = %self.record_id, route = %self.route,
                 "aborted an upstream response after its client disconnected; too many responses \
@@ -190,10 +188,10 @@ impl Drop for StreamingBody {
         };
 
         let task = drain(
-            rest,
+            unread,
             settings.max_execution,
             Arc::clone(&self.proxy),
-            permit,
+            drain_permit,
         );
         runtime.spawn(self.proxy.requests.track_future(task));
     }
@@ -219,9 +217,9 @@ mod tests {
     async fn ended_body_yields_no_more_frames_and_is_not_drained() {
         let fixture = Fixture::new(head()).await;
         let mut body = StreamingBody {
-            prefix: Bytes::from_static(b"last"),
-            rest: None,
-            reason: NotStored::Streamed,
+            buffered: Bytes::from_static(b"last"),
+            unread: None,
+            why_not_stored: NotStored::Streamed,
             running: None,
             record_id: RecordId([1; 32]),
             route: fixture.route().name.clone(),

@@ -49,16 +49,17 @@ pub(super) const INTERVAL: Duration = Duration::from_secs(10);
 /// How long a probe is distrusted after a miss, and how long the report shows a failed control.
 const FAILURE_MEMORY: Duration = Duration::from_secs(3600);
 
-/// This instance's checks, with one entry for each route and each version of its probe settings.
-#[derive(Debug, Default)]
-pub(crate) struct ProbeChecks {
-    entries: Mutex<Vec<Entry>>,
-}
-
-#[derive(Debug)]
-struct Entry {
-    route: Arc<Route>,
-    history: History,
+/// Whether a probe has shown that it can say "not executed" about an operation that does not exist.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) enum Absence {
+    /// No control has run, or all have failed.
+    #[default]
+    Untested,
+    /// The control said "not executed".
+    Shown,
+    /// The control was inconclusive. For example, it got a list that may have further pages, and
+    /// so could not rule the operation out.
+    NotShown,
 }
 
 /// What this instance has learnt about one route's probe, under its current settings.
@@ -79,19 +80,6 @@ pub(crate) struct History {
     /// How the *replay*, which is the response that the probe would store, differed from the real
     /// response at the latest comparison. `None` if it did not differ, or none was compared.
     pub(crate) replay_difference: Option<Difference>,
-}
-
-/// Whether a probe has shown that it can say "not executed" about an operation that does not exist.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) enum Absence {
-    /// No control has run, or all have failed.
-    #[default]
-    Untested,
-    /// The control said "not executed".
-    Shown,
-    /// The control was inconclusive. For example, it got a list that may have further pages, and
-    /// so could not rule the operation out.
-    NotShown,
 }
 
 impl History {
@@ -131,6 +119,18 @@ impl History {
             None
         }
     }
+}
+
+/// This instance's checks, with one entry for each route and each version of its probe settings.
+#[derive(Debug, Default)]
+pub(crate) struct ProbeChecks {
+    entries: Mutex<Vec<Entry>>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    route: Arc<Route>,
+    history: History,
 }
 
 impl ProbeChecks {
@@ -212,6 +212,45 @@ pub(super) fn record_control(
     }
 }
 
+/// What a check needs after its request has ended.
+pub(super) struct CheckContext {
+    pub(super) proxy: Arc<Proxy>,
+    pub(super) config: Arc<ConfigSnapshot>,
+    pub(super) route: Arc<Route>,
+    pub(super) record_id: RecordId,
+    inbound: Arc<InboundHead>,
+}
+
+impl CheckContext {
+    pub(super) fn new(operation: &Operation<'_>, claim: &Claim) -> Self {
+        let context = operation.context;
+
+        Self {
+            proxy: Arc::clone(&context.proxy),
+            config: Arc::clone(&context.config),
+            route: Arc::clone(operation.route),
+            record_id: claim.id,
+            inbound: Arc::clone(&context.inbound),
+        }
+    }
+
+    /// Runs the route's probe. It does not count towards `upstream.max_connections`, because a
+    /// check must not cause a client's request to be refused or delayed.
+    pub(super) async fn probe(&self, subject: Subject) -> Probed {
+        let no_connection_permit = None;
+
+        run_for_client(
+            &self.proxy,
+            &self.config,
+            &self.inbound,
+            &self.route,
+            subject,
+            no_connection_permit,
+        )
+        .await
+    }
+}
+
 /// Prepares a check of the execution under `claim`, if one is due.
 ///
 /// If the execution succeeds, send a [`Sample`] of its response to the returned channel. That
@@ -258,44 +297,8 @@ pub(in crate::proxy::protect) fn prepare(
     Some(sender)
 }
 
-/// What a check needs after its request has ended.
-pub(super) struct CheckContext {
-    pub(super) proxy: Arc<Proxy>,
-    pub(super) config: Arc<ConfigSnapshot>,
-    pub(super) route: Arc<Route>,
-    pub(super) record_id: RecordId,
-    inbound: Arc<InboundHead>,
-}
-
+// The steps of the check that `prepare` has spawned.
 impl CheckContext {
-    pub(super) fn new(operation: &Operation<'_>, claim: &Claim) -> Self {
-        let context = operation.context;
-
-        Self {
-            proxy: Arc::clone(&context.proxy),
-            config: Arc::clone(&context.config),
-            route: Arc::clone(operation.route),
-            record_id: claim.id,
-            inbound: Arc::clone(&context.inbound),
-        }
-    }
-
-    /// Runs the route's probe. It does not count towards `upstream.max_connections`, because a
-    /// check must not cause a client's request to be refused or delayed.
-    pub(super) async fn probe(&self, subject: Subject) -> Probed {
-        let no_connection_permit = None;
-
-        run_for_client(
-            &self.proxy,
-            &self.config,
-            &self.inbound,
-            &self.route,
-            subject,
-            no_connection_permit,
-        )
-        .await
-    }
-
     /// Probes for an operation that has succeeded with the response `real`, and records the result
     /// in the history and the metrics. Does nothing if another check has started since [`prepare`].
     async fn check_success(&self, subject: Subject, real: Sample) {

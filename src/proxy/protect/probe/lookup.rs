@@ -1,210 +1,63 @@
 //! Chooses the requests of one probe, and turns their responses into a [`Proof`].
 //!
-//! A probe runs for one of three purposes:
-//!
-//! - A retry has met an unknown outcome.
-//! - A *check* tests the probe, by looking for an operation that has just succeeded.
-//! - An operator runs `oncegate explain --probe`.
-//!
 //! A [`ProbePlan`] holds the route's `probe` settings, and a [`Subject`] has the values for their
-//! placeholders, such as `{key}`. A *lookup* makes up to three GET requests from them:
+//! placeholders, such as `{key}`. A *lookup* requests `probe.path`, and is of one of two kinds:
 //!
-//! 1. `probe.path` looks for the operation, and its status decides. With `probe.match` it is a
-//!    *search* instead: its body lists JSON *elements*, one of which may be the operation.
-//! 2. If that finds the operation, the control checks that the same request does not also find an
-//!    operation that does not exist.
-//! 3. `probe.fetch`, if it is set, gets the response to replay for the matching element.
+//! - **By status.** For example, `GET /orders/{key}` gets 200 or 404. The status decides whether
+//!   the operation was executed, and the response is the one to replay.
+//! - **A search**, if `probe.match` is set. For example, `GET /orders` lists JSON *elements*, and
+//!   the one that satisfies `probe.match` is the operation.
 //!
-//! An *API error* is an error inside a 2xx, such as a 200 with `{"error": "busy"}`. The route's
-//! `outcome.unknown_if` and `outcome.release_if` recognize one. `Fetched::rule_out_failure` fails
-//! if a body has one or cannot be tested for one, and such a response is never replayed.
+//! Either kind says "executed" only after the control: the same request must not also find an
+//! operation that does not exist.
+//!
+//! An *API error* is an error in the body of a 2xx, such as a 200 with `{"error": "busy"}`. A
+//! lookup fails if its response has one, or cannot be tested for one.
 
-use std::sync::Arc;
+mod control;
+mod replay;
 
-use http::{HeaderValue, StatusCode, header, request::Parts};
-use oncegate_core::{
-    idempotency::{
-        Overload, ProbePlan, StoredBody, StoredResponse,
-        policy::{
-            probe_plan::{Placeholder, ProbePath, Values},
-            response_conditions::PossibleFailure,
-        },
-        probe::{
-            control::Control,
-            decoy::decoy,
-            verdict::{InconclusiveReason, ProbeResponse, Verdict},
-        },
-        record::response::{is_replayable, replayable_headers},
+use http::{HeaderValue, StatusCode, header};
+use oncegate_core::idempotency::{
+    ProbePlan, StoredBody,
+    policy::probe_plan::{Placeholder, ProbePath, Search, Values},
+    probe::{
+        control::Control,
+        verdict::{ProbeResponse, Verdict},
     },
-    routes::Route,
 };
 use serde_json::value::RawValue;
 
 use super::{
-    requester::{Fetched, Requester},
+    fetched::Fetched,
+    proof::{Failure, Proof},
+    requester::Requester,
     subject::Subject,
 };
-use crate::{
-    proxy::{
-        ConfigSnapshot, Proxy,
-        random::{random_pseudonym, random_token},
-        reply,
-        request::InboundHead,
-    },
-    runtime::memory_budget::MemoryBudget,
-    upstream::{
-        self, Upstream, UpstreamPermit,
-        headers::{self, ClientHop, RequestKind},
-    },
-};
 
-/// Why a probe has no result. The messages contain no value from a request or response.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum Failure {
-    /// No response has proved either verdict, for this reason.
-    #[error("{0}")]
-    Inconclusive(String),
-    /// The response that would be replayed cannot be tested for an API error, so the probe is
-    /// inconclusive too. Only a check uses `replay`: it compares it with the operation's original
-    /// response, which may show the operator what is wrong.
-    #[error("{reason}")]
-    UnreadableReplay {
-        reason: String,
-        replay: Box<StoredResponse>,
-    },
-    #[error("a resource limit was reached")]
-    Overloaded(Overload),
-}
-
-impl Failure {
-    fn inconclusive(reason: &str) -> Self {
-        Self::Inconclusive(reason.to_owned())
-    }
-
-    /// Returns the failure of one request. `label` names it, such as `probe.path` or `control`.
-    pub(super) fn of_request(label: &str, cause: &str) -> Self {
-        Self::Inconclusive(format!("{label}: {cause}"))
-    }
-}
-
-impl From<String> for Failure {
-    fn from(reason: String) -> Self {
-        Self::Inconclusive(reason)
-    }
-}
-
-impl From<InconclusiveReason> for Failure {
-    fn from(reason: InconclusiveReason) -> Self {
-        Self::Inconclusive(reason.to_string())
-    }
-}
-
-/// What a conclusive probe has shown.
-#[must_use]
-pub(crate) enum Proof {
-    /// The operation was executed, and this response is to be replayed.
-    Executed(StoredResponse),
-    /// The operation has not been executed so far.
-    NotExecuted,
-}
-
-/// The result of a probe for a client's request.
-pub(super) struct Probed {
-    pub(super) outcome: Result<Proof, Failure>,
-    /// The verdict of the control, if there was one.
-    pub(super) control: Option<Control>,
-}
-
-/// Runs the probe of `route` with the credentials of `inbound`, for a retry or a check. `permit`
-/// counts its requests towards `upstream.max_connections`. A check has none, and is not counted.
-pub(super) async fn run_for_client(
-    proxy: &Proxy,
-    config: &ConfigSnapshot,
-    inbound: &InboundHead,
-    route: &Arc<Route>,
-    subject: Subject,
-    permit: Option<&UpstreamPermit>,
-) -> Probed {
-    let rewrite = &|head| {
-        inbound
-            .rewrite_for_upstream(proxy, config, head, RequestKind::Protected)
-            .ok()
-    };
-    let requester = Requester {
-        upstream: config.probe_upstream(route),
-        permit,
-        memory: &proxy.memory,
-        route,
-        head: &inbound.parts,
-        rewrite,
-        trace: None,
-    };
-    let mut probe = Probe {
-        requester,
-        control: None,
-    };
-
-    let outcome = probe.run(subject).await;
-    Probed {
-        outcome,
-        control: probe.control,
-    }
-}
-
-/// Runs the probe of `route` as if a local client had sent `head` to the host `authority`, and adds
-/// lines for the operator to `trace` that describe each step.
-///
-/// The requests go to `destination`, which is the route's lookup service or else the upstream.
-/// Either way, their headers are rewritten with the upstream's settings, `api`.
-pub(crate) async fn run_for_operator(
-    api: &upstream::Settings,
-    destination: &upstream::Settings,
-    route: &Route,
-    head: &Parts,
-    authority: &str,
-    subject: Subject,
-    trace: &mut Vec<String>,
-) -> Result<Proof, Failure> {
-    let via_name = random_pseudonym();
-    let hop = ClientHop {
-        peer: None,
-        trusted: true,
-        scheme: "http",
-        authority,
-        pseudonym: &via_name,
-        version: head.version,
-    };
-    let rewrite = &|head| headers::rewrite_request(head, &hop, RequestKind::Protected, api).ok();
-
-    let unlimited_memory = MemoryBudget::new(u64::MAX);
-    let upstream = Upstream::new(destination.clone());
-    let requester = Requester {
-        upstream: &upstream,
-        permit: None,
-        memory: &unlimited_memory,
-        route,
-        head,
-        rewrite,
-        trace: Some(trace),
-    };
-    let mut probe = Probe {
-        requester,
-        control: None,
-    };
-
-    probe.run(subject).await
-}
-
-/// A probe in progress.
-struct Probe<'a> {
+/// One run of a route's probe.
+pub(super) struct Probe<'a> {
     requester: Requester<'a>,
-    /// The verdict of the control, once there is one.
+    /// The verdict of the control, once there is one. The route's report needs it even if the probe
+    /// fails, so it is not part of the [`Proof`].
     control: Option<Control>,
 }
 
-impl Probe<'_> {
+impl<'a> Probe<'a> {
+    pub(super) fn new(requester: Requester<'a>) -> Self {
+        Self {
+            requester,
+            control: None,
+        }
+    }
+
+    /// Returns the verdict of the control, if [`Self::run`] has got one.
+    pub(super) fn control(&self) -> Option<Control> {
+        self.control
+    }
+
     /// Makes one lookup, and a second if it finds nothing and the client sent its key in quotes.
-    async fn run(&mut self, mut subject: Subject) -> Result<Proof, Failure> {
+    pub(super) async fn run(&mut self, mut subject: Subject) -> Result<Proof, Failure> {
         let Some(plan) = self.requester.route.policy.probe() else {
             return Err(Failure::inconclusive("the route has no probe"));
         };
@@ -224,177 +77,98 @@ impl Probe<'_> {
         Ok(proof)
     }
 
-    /// Makes one lookup: `probe.path`, and if that finds the operation, the control and any
-    /// `probe.fetch`.
     async fn look_up(&mut self, plan: &ProbePlan, subject: &Subject) -> Result<Proof, Failure> {
-        let values = &|placeholder: &Placeholder| subject.values.get(placeholder).cloned();
-        let fetched = self.get_probe_path(plan, values).await?;
-        let response = fetched.response();
+        match &plan.search {
+            None => self.look_up_by_status(plan, subject).await,
+            Some(search) => self.look_up_by_search(plan, search, subject).await,
+        }
+    }
 
-        // The operator is shown the element that comes closest to `probe.match`.
+    async fn look_up_by_status(
+        &mut self,
+        plan: &ProbePlan,
+        subject: &Subject,
+    ) -> Result<Proof, Failure> {
+        let policy = &self.requester.route.policy;
+        let values = &|placeholder: &Placeholder| subject.values.get(placeholder).cloned();
+
+        let target = plan.path.target(values)?;
+        let fetched = self.requester.get(plan, "probe.path", &target).await?;
+        let fetched = replay::accept(policy, plan, "probe.path", fetched)?;
+
+        let response = fetched.response();
+        match plan.verdict(subject.started_at, values, &response)? {
+            Verdict::Executed(_) => {}
+            Verdict::NotExecuted => return Ok(Proof::NotExecuted),
+        }
+
+        self.pass_control(plan, subject).await?;
+        rule_out_empty_result(&response)?;
+
+        Ok(Proof::Executed(replay::to_stored(policy, plan, fetched)))
+    }
+
+    async fn look_up_by_search(
+        &mut self,
+        plan: &ProbePlan,
+        search: &Search,
+        subject: &Subject,
+    ) -> Result<Proof, Failure> {
+        let policy = &self.requester.route.policy;
+        let values = &|placeholder: &Placeholder| subject.values.get(placeholder).cloned();
+
+        // The failure of `replay::accept` can carry the response as a replay. That would be wrong
+        // here, because the response to replay is chosen only below.
+        let target = plan.path.target(values)?;
+        let results = self.requester.get(plan, "probe.path", &target).await?;
+        if let Err(api_error) = results.rule_out_api_error(policy) {
+            return Err(Failure::Inconclusive(format!("probe.path: {api_error}")));
+        }
+
+        // `oncegate explain --probe` shows the element that comes closest to `probe.match`.
+        let response = results.response();
         if let Some(trace) = &mut self.requester.trace
-            && let Some(search) = &plan.search
             && let Some(body) = response.body
         {
             trace.extend(search.describe_closest(body, values));
         }
 
-        // Only a search has an element.
         let element = match plan.verdict(subject.started_at, values, &response)? {
             Verdict::Executed(element) => element,
             Verdict::NotExecuted => return Ok(Proof::NotExecuted),
         };
 
-        self.run_control(plan, subject).await?;
+        self.pass_control(plan, subject).await?;
 
-        if plan.search.is_none() {
-            rule_out_empty_result(&response)?;
-        }
-
-        // `probe.results` says where in the body the elements are.
-        let has_results_setting = plan
-            .search
-            .as_ref()
-            .is_some_and(|search| search.results.is_some());
-        let found = match (element, plan.fetch()) {
-            // The response to `probe.fetch` is replayed.
+        let to_replay = match (element, &search.fetch) {
+            // `probe.fetch` is a further request, which gets the response for the element.
             (Some(element), Some(fetch_path)) => {
-                let found = self.fetch(plan, fetch_path, element, values).await?;
-                self.accept_for_replay(plan, "probe.fetch", found)?
+                let fetched = self.fetch(plan, fetch_path, element, values).await?;
+                replay::accept(policy, plan, "probe.fetch", fetched)?
             }
-            // The matching element is replayed, without the rest of the body.
-            (Some(element), None) if has_results_setting => {
-                self.accept_for_replay(plan, "probe.results", fetched.with_element(element))?
+            // `probe.results` points to a list in the body. Only the matching element is replayed.
+            (Some(element), None) if search.results.is_some() => {
+                replay::accept(policy, plan, "probe.results", results.with_element(element))?
             }
-            // The whole response is replayed. `get_probe_path` has ruled out an API error in it.
-            (Some(_), None) | (None, _) => fetched,
+            // Without `probe.results`, the whole body is the element, and it was tested above.
+            // `element` is never `None` in a search.
+            (Some(_), None) | (None, _) => results,
         };
 
-        Ok(Proof::Executed(self.to_replay(plan, found)))
+        Ok(Proof::Executed(replay::to_stored(policy, plan, to_replay)))
     }
 
-    /// Returns the response to `probe.path`, unless it may have an API error.
-    async fn get_probe_path(
-        &mut self,
-        plan: &ProbePlan,
-        values: Values<'_>,
-    ) -> Result<Fetched, Failure> {
-        let target = plan.path.target(values)?;
-        let fetched = self.requester.get(plan, "probe.path", &target).await?;
-
-        // Without a search, this response is also the one to replay.
-        if plan.search.is_none() {
-            return self.accept_for_replay(plan, "probe.path", fetched);
-        }
-
-        match fetched.rule_out_failure(&self.requester.route.policy) {
-            Ok(()) => Ok(fetched),
-            Err(error) => Err(Failure::Inconclusive(format!("probe.path: {error}"))),
-        }
-    }
-
-    /// Returns `fetched` unless it may have an API error. Messages refer to it as `label`.
-    fn accept_for_replay(
-        &self,
-        plan: &ProbePlan,
-        label: &str,
-        fetched: Fetched,
-    ) -> Result<Fetched, Failure> {
-        let Err(api_error) = fetched.rule_out_failure(&self.requester.route.policy) else {
-            return Ok(fetched);
-        };
-
-        let reason = format!("{label}: {api_error}");
-        match api_error {
-            PossibleFailure::Matches(_) => Err(Failure::Inconclusive(reason)),
-            PossibleFailure::Unreadable(_) | PossibleFailure::NoDocument => {
-                let replay = Box::new(self.to_replay(plan, fetched));
-                Err(Failure::UnreadableReplay { reason, replay })
-            }
-        }
-    }
-
-    /// Returns the response to store and replay for `found`. `probe.status`, if it is set, replaces
-    /// the status, for example to replay the 200 of a GET as a 201.
-    fn to_replay(&self, plan: &ProbePlan, found: Fetched) -> StoredResponse {
-        let StoredBody::Full {
-            bytes,
-            mut trailers,
-        } = found.body
-        else {
-            // The operation was executed, but the body is too large to store. Retries get the error
-            // `response-not-stored`, which reports the stored status as that of the original
-            // response. The status of the GET is therefore not stored.
-            return StoredResponse {
-                status: plan.status,
-                headers: Vec::new(),
-                body: found.body,
-            };
-        };
-
-        let rules = &self.requester.route.policy.replay;
-        trailers.retain(|(name, _)| {
-            is_replayable(name, rules) && !reply::is_idempotency_header(name.as_str())
-        });
-
-        let mut headers = found.headers;
-        reply::strip_idempotency_headers(&mut headers);
-
-        StoredResponse {
-            status: Some(plan.status.unwrap_or(found.status)),
-            headers: replayable_headers(&headers, rules),
-            body: StoredBody::Full { bytes, trailers },
-        }
-    }
-
-    /// Requests `probe.path` with a *decoy*, a random value in the same format, in place of each
-    /// value that identifies the operation. Fails if that says "executed" too, or if its response
-    /// tests nothing. Does nothing if `probe.verify` is off, or the probe has no such value.
-    async fn run_control(&mut self, plan: &ProbePlan, subject: &Subject) -> Result<(), Failure> {
-        let key_rules = &self.requester.route.policy.key;
-        let has_identifying_value = plan
-            .placeholders()
-            .any(|placeholder| placeholder.identifies_operation(key_rules));
-        if !plan.verify || !has_identifying_value {
+    /// Runs the control, if the probe has one, and keeps its verdict. Fails if the control has no
+    /// verdict, or says "executed" too.
+    async fn pass_control(&mut self, plan: &ProbePlan, subject: &Subject) -> Result<(), Failure> {
+        if !control::is_required(&self.requester.route.policy, plan) {
             return Ok(());
         }
 
-        let random = random_token().0;
-        let values = &|placeholder: &Placeholder| {
-            let value = subject.values.get(placeholder)?;
-            if placeholder.identifies_operation(key_rules) {
-                Some(decoy(value, random))
-            } else {
-                Some(value.clone())
-            }
-        };
+        let verdict = control::run(&mut self.requester, plan, subject).await?;
+        self.control = Some(verdict);
 
-        if let Some(trace) = &mut self.requester.trace {
-            trace.push("control: the same probe for an operation that does not exist".to_owned());
-        }
-        let target = plan.path.target(values)?;
-        let fetched = self.requester.get(plan, "control", &target).await?;
-
-        let mut control = plan.control(subject.started_at, values, &fetched.response())?;
-        if let Err(api_error) = fetched.rule_out_failure(&self.requester.route.policy) {
-            // An API error may be the only cause of the verdict. "Not executed" therefore becomes
-            // `Control::Inconclusive`. "Executed" becomes `None`, which ends the probe.
-            control = control
-                .despite_failure()
-                .ok_or_else(|| format!("control: {api_error}"))?;
-        }
-
-        // An API error can also be in a header, as when a 200 refuses the client's credentials.
-        // That does not show that the probe is wrong, so this returns before setting
-        // `self.control`, which goes into the route's report.
-        if control == Control::Executed && fetched.has_failure_header(&self.requester.route.policy)
-        {
-            let reason = "control: a header matches outcome.unknown_if or outcome.release_if";
-            return Err(Failure::inconclusive(reason));
-        }
-        self.control = Some(control);
-
-        match control {
+        match verdict {
             Control::NotExecuted | Control::Inconclusive => Ok(()),
             Control::Executed => Err(Failure::inconclusive(
                 "the control also says \"executed\"; correct probe.path, or set probe.match",
@@ -402,8 +176,8 @@ impl Probe<'_> {
         }
     }
 
-    /// Requests `path`, the value of `probe.fetch`. A `Placeholder::Result` in it is filled from
-    /// the search's matching `element`.
+    /// Requests `path`, the value of `probe.fetch`. A placeholder such as `{result:/id}` in it is
+    /// filled from the search's matching `element`.
     async fn fetch(
         &mut self,
         plan: &ProbePlan,
@@ -440,7 +214,7 @@ impl Probe<'_> {
     }
 }
 
-/// Fails if the body is `null` or `[]`. This is for a probe that is not a search.
+/// Fails if the body is `null` or `[]`. This is for a lookup by status.
 ///
 /// An endpoint may answer a lookup that finds nothing with 200 and an empty result, which by its
 /// status means "executed". The control normally detects that. But a decoy can be longer than the

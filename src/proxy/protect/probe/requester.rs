@@ -1,43 +1,50 @@
 //! Sends one GET request of a probe, with the caller's credentials, and reads its response.
-//! The sibling module `lookup` decides what to request, and what the response proves.
 //!
 //! A [`ProbePlan`] holds a route's `probe` settings. `probe.executed` lists the statuses with which
 //! a response can show that the operation was executed. With `probe.match`, the probe is a
-//! *search*: the response lists JSON *elements*, one of which may be the operation.
+//! *search*: the response is JSON, which is searched for the operation.
 
 use bytes::Bytes;
-use http::{
-    HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, header, request::Parts,
-};
+use http::{HeaderName, HeaderValue, Method, Request, header, request::Parts};
 use oncegate_core::{
     idempotency::{
-        NotStored, Overload, ProbePlan, StoredBody, WallMillis,
+        NotStored, Overload, ProbePlan, StoredBody,
         identity::{caller::is_csrf_header, fingerprint::selects_operation},
         message::request::filter_headers,
-        policy::{
-            AuthorizeRequest, Policy,
-            response_conditions::{PossibleFailure, ResponseFields},
-        },
-        probe::verdict::ProbeResponse,
+        policy::{AuthorizeRequest, Policy},
     },
     routes::Route,
 };
-use serde_json::value::RawValue;
 use tokio::time::timeout;
 
-use super::lookup::Failure;
+use super::{fetched::Fetched, proof::Failure};
 use crate::{
     failpoint::{self, Point},
     proxy::{
         body::{self, ResponseBuffer},
         passthrough,
         protect::auth_request,
-        reply::content_coding,
     },
     runtime::memory_budget::MemoryBudget,
     telemetry::timestamp,
     upstream::{Upstream, UpstreamBody, UpstreamPermit},
 };
+
+/// Returns whether the client's header `name` may select the data that a probe has to look in, as
+/// `X-Sandbox` does. That is assumed of the headers in `fingerprint.headers`, except for:
+///
+/// - those that describe the client's body, such as `Content-Type`;
+/// - those that would change what the GET does, such as `If-Match`, `Range` or a method override;
+/// - the idempotency key, if the route does not forward it.
+fn selects_data(policy: &Policy, name: &HeaderName) -> bool {
+    let first_word = name.as_str().split_once(['-', '_']).map(|(word, _)| word);
+    let describes_body = first_word == Some("content");
+    let changes_get =
+        first_word == Some("if") || name == header::RANGE || selects_operation(name.as_str());
+    let is_withheld_key = !policy.key.forward && policy.key.headers().any(|key| key == name);
+
+    policy.fingerprint.headers.contains(name) && !describes_body && !changes_get && !is_withheld_key
+}
 
 /// Sends the requests of one probe.
 pub(super) struct Requester<'a> {
@@ -198,96 +205,4 @@ impl Requester<'_> {
             Err(reason) => Ok(StoredBody::NotStored(reason)),
         }
     }
-}
-
-/// The response to one of a probe's requests.
-pub(super) struct Fetched {
-    pub(super) status: StatusCode,
-    pub(super) headers: HeaderMap,
-    /// [`StoredBody::NotLoaded`] unless the status is in `probe.executed`.
-    pub(super) body: StoredBody,
-    received_at: WallMillis,
-}
-
-impl Fetched {
-    /// Returns a response whose body is one `element` of these search results.
-    pub(super) fn with_element(&self, element: &RawValue) -> Self {
-        let mut headers = HeaderMap::new();
-        headers.insert(
-            header::CONTENT_TYPE,
-            HeaderValue::from_static("application/json"),
-        );
-
-        Self {
-            status: StatusCode::OK,
-            headers,
-            body: StoredBody::Full {
-                bytes: element.get().to_owned().into(),
-                trailers: Vec::new(),
-            },
-            received_at: self.received_at,
-        }
-    }
-
-    /// Checks that the response does not report a failure despite its status, as a 200 with
-    /// `{"error": …}` can. The conditions in `outcome.unknown_if` and `outcome.release_if`
-    /// recognize such responses. Also fails if they need a body that cannot be read.
-    pub(super) fn rule_out_failure(&self, policy: &Policy) -> Result<(), PossibleFailure> {
-        if !policy.outcome_reads_body() {
-            return Ok(());
-        }
-
-        let content = match &self.body {
-            StoredBody::Full { bytes, .. } => content_coding::decode_small(&self.headers, bytes),
-            StoredBody::NotStored(_) => None,
-            // The status is not in `probe.executed`, so it alone decides. For example, a 404 can
-            // mean "not executed" although its body describes an error.
-            StoredBody::NotLoaded => return Ok(()),
-        };
-        let fields = ResponseFields {
-            headers: &self.headers,
-            content: content.as_deref(),
-        };
-        policy.rule_out_probe_failure(self.status, fields)
-    }
-
-    /// Returns whether a header matches `outcome.unknown_if` or `outcome.release_if`.
-    pub(super) fn has_failure_header(&self, policy: &Policy) -> bool {
-        let only_headers = ResponseFields {
-            headers: &self.headers,
-            content: None,
-        };
-        policy.class_by_conditions(only_headers).is_some()
-    }
-
-    /// Returns the response in the form from which [`ProbePlan`] decides what it proves.
-    pub(super) fn response(&self) -> ProbeResponse<'_> {
-        let body = match &self.body {
-            StoredBody::Full { bytes, .. } => Some(&bytes[..]),
-            StoredBody::NotStored(_) | StoredBody::NotLoaded => None,
-        };
-
-        ProbeResponse {
-            status: self.status,
-            headers: &self.headers,
-            body,
-            received_at: self.received_at,
-        }
-    }
-}
-
-/// Returns whether the client's header `name` may select the data that a probe has to look in, as
-/// `X-Sandbox` does. That is assumed of the headers in `fingerprint.headers`, except for:
-///
-/// - those that describe the client's body, such as `Content-Type`;
-/// - those that would change what the GET does, such as `If-Match`, `Range` or a method override;
-/// - the idempotency key, if the route does not forward it.
-fn selects_data(policy: &Policy, name: &HeaderName) -> bool {
-    let first_word = name.as_str().split_once(['-', '_']).map(|(word, _)| word);
-    let describes_body = first_word == Some("content");
-    let changes_get =
-        first_word == Some("if") || name == header::RANGE || selects_operation(name.as_str());
-    let is_withheld_key = !policy.key.forward && policy.key.headers().any(|key| key == name);
-
-    policy.fingerprint.headers.contains(name) && !describes_body && !changes_get && !is_withheld_key
 }

@@ -1,58 +1,33 @@
 //! Opens, recovers, checkpoints and closes the SQLite database.
 //!
 //! A commit appends the changed pages to the write-ahead log (WAL), as one *frame* each. A
-//! *checkpoint* copies them into the database file, after which the WAL starts again.
+//! *checkpoint* copies them into the database file, and starts a new WAL.
 //!
-//! SQLite does not notice if the WAL is missing, or belongs to another store. Each new WAL
-//! therefore starts with a [`Generation`], stored as SQLite's `user_version`. Like any write, it
-//! reaches the database file with the next copy. At startup, [`integrity`] checks its two parts:
-//!
-//! - A count of checkpoints shows whether the two files belong together.
-//! - The flag `needs_wal` shows whether the database file is incomplete without its WAL. It is set
-//!   by [`Database::attach_wal`], and cleared by [`Database::detach_wal`].
+//! SQLite does not notice if the WAL is missing, or belongs to another store. The first commit of
+//! each WAL is therefore a [`Generation`], which [`integrity`] checks at startup. It has a count of
+//! checkpoints, and the flag `needs_wal`, which says that the file is incomplete without its WAL.
+//! Like any commit, it reaches the file only when that WAL is copied. Changing the file's flag thus
+//! takes three steps: copy the old WAL, start a new one with the flag, and copy that one too.
 
 use std::{io, path::Path};
 
 use bytes::Bytes;
 use oncegate_core::idempotency::{StoreTime, record::codec};
-use rusqlite::{Connection, OpenFlags, config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE};
+use rusqlite::Connection;
 
 use super::{
     clock::{Clock, StartupTime},
-    files::{FileError, Files, is_missing_or_empty},
+    connection::{OnClose, connect, set_on_close},
+    error::FileError,
+    files::{Files, is_missing_or_empty},
     generation::Generation,
-    integrity::{self, APPLICATION_ID, PAGE_SIZE, wal_frames},
+    integrity::{self, APPLICATION_ID, PAGE_SIZE, wal},
     tables::{self, Entry},
 };
 
 /// The length of the WAL that triggers a checkpoint, which is about 8 MiB. A longer WAL would need
 /// fewer page writes per record, but operations wait for each checkpoint.
 const CHECKPOINT_FRAMES: u32 = 2000;
-
-const CONNECTION_SETTINGS: &str = "
-    PRAGMA busy_timeout = 0;
-
-    -- This avoids the -shm file, and the calls that lock the file for each transaction.
-    PRAGMA locking_mode = EXCLUSIVE;
-
-    -- Every commit is synced before it returns.
-    PRAGMA synchronous = FULL;
-
-    -- Automatic checkpoints ignore I/O errors.
-    PRAGMA wal_autocheckpoint = 0;
-
-    -- This shrinks the WAL to 32 MiB after a very large commit.
-    PRAGMA journal_size_limit = 33554432;
-
-    -- More than 4 MiB is slower, because a commit that splits a page scans the cache.
-    PRAGMA cache_size = -4096;
-
-    -- This overwrites deleted records, including their freed pages.
-    PRAGMA secure_delete = ON;
-
-    -- There may be no writable temporary directory.
-    PRAGMA temp_store = MEMORY;
-";
 
 /// An open database. Dropping it without [`Self::close`] writes nothing, like a crash.
 pub(super) struct Database {
@@ -87,6 +62,7 @@ impl Database {
             database.attach_wal()?;
             database.mark_unknown(claims, now)?;
         } else {
+            // The store is new, or its creation was interrupted.
             database.attach_wal()?;
             database.commit(|transaction| transaction.execute_batch(tables::SCHEMA))?;
         }
@@ -131,26 +107,49 @@ impl Database {
         })
     }
 
-    /// Starts a WAL, and sets `needs_wal` in the database file.
+    /// Prepares the database for commits. Afterwards it has a WAL, and the file has `needs_wal`.
     fn attach_wal(&mut self) -> Result<(), FileError> {
-        // From now on, only `close` may let SQLite delete the WAL.
-        self.connection
-            .set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
-        self.connection.pragma_update(None, "journal_mode", "WAL")?;
+        set_on_close(&self.connection, OnClose::KeepWal)?;
+        self.enter_wal_mode()?;
 
-        // The journal mode may have just changed, as it does for a copy made by `VACUUM INTO`.
-        // Checkpoints then fail until a read has opened the WAL, so this reads an arbitrary value.
-        self.connection
-            .pragma_query_one::<i32>(None, "user_version")?;
-
-        // The flag must be in the database file before any record is written to the WAL. Otherwise
-        // a lost WAL would go unnoticed. The checkpoint copies it there.
-        self.copy_wal()?;
-        self.start_wal(self.generation.needing_wal())?;
-        self.checkpoint()?;
+        // The flag must be in the file before any record is written to the WAL. Otherwise a lost
+        // WAL would go unnoticed.
+        self.set_generation_in_file(self.generation.needing_wal())?;
+        self.start_wal(self.generation.next())?;
 
         self.files.sync_and_track_wal()?;
         Ok(())
+    }
+
+    /// Switches to WAL mode. A backup made by `VACUUM INTO` is not in that mode yet.
+    fn enter_wal_mode(&self) -> rusqlite::Result<()> {
+        self.connection.pragma_update(None, "journal_mode", "WAL")?;
+
+        // After a switch, copying the WAL fails until a read has opened it. Any read will do.
+        self.connection
+            .pragma_query_one::<i32>(None, "user_version")?;
+        Ok(())
+    }
+
+    /// Brings all earlier commits, and then `generation`, into the database file.
+    fn set_generation_in_file(&mut self, generation: Generation) -> rusqlite::Result<()> {
+        self.copy_wal()?;
+        self.start_wal(generation)?;
+        self.copy_wal()
+    }
+
+    /// Copies the whole WAL into the database file. SQLite would stop early only for the sake of
+    /// another connection, and there is none.
+    fn copy_wal(&self) -> rusqlite::Result<()> {
+        self.connection.execute_batch("PRAGMA wal_checkpoint")
+    }
+
+    /// Writes `generation` as the first commit of a new WAL. Call this right after
+    /// [`Self::copy_wal`], when SQLite writes the WAL from its beginning again.
+    fn start_wal(&mut self, generation: Generation) -> rusqlite::Result<()> {
+        self.generation = generation;
+        self.connection
+            .pragma_update(None, "user_version", generation.to_user_version())
     }
 
     /// Replaces the previous process's `claims` with unknown outcomes.
@@ -215,7 +214,7 @@ impl Database {
 
     /// Makes a checkpoint if the WAL has reached [`CHECKPOINT_FRAMES`].
     pub(super) fn checkpoint_if_due(&mut self) -> rusqlite::Result<()> {
-        if wal_frames(&self.connection)? >= CHECKPOINT_FRAMES {
+        if wal::accepted_frames(&self.connection)? >= CHECKPOINT_FRAMES {
             self.checkpoint()?;
         }
         Ok(())
@@ -227,26 +226,9 @@ impl Database {
         self.start_wal(self.generation.next())
     }
 
-    /// Copies the whole WAL into the database file. SQLite would stop early only for the sake of
-    /// another connection, and there is none.
-    fn copy_wal(&self) -> rusqlite::Result<()> {
-        self.connection.execute_batch("PRAGMA wal_checkpoint")
-    }
-
-    /// Writes `generation` as the first commit of a new WAL. Call this right after
-    /// [`Self::copy_wal`], when SQLite writes the WAL from its beginning again.
-    fn start_wal(&mut self, generation: Generation) -> rusqlite::Result<()> {
-        self.generation = generation;
-        self.connection
-            .pragma_update(None, "user_version", generation.to_user_version())
-    }
-
     /// Makes the database file complete without its WAL. Nothing may be committed afterwards.
     pub(super) fn detach_wal(&mut self) -> rusqlite::Result<()> {
-        // The first copy moves the records into the file, and the second one clears `needs_wal`.
-        self.copy_wal()?;
-        self.start_wal(self.generation.self_contained())?;
-        self.copy_wal()
+        self.set_generation_in_file(self.generation.self_contained())
     }
 
     /// Closes the database cleanly, which deletes the WAL.
@@ -254,16 +236,12 @@ impl Database {
         // An empty commit saves the clock, so that idle time is not counted as downtime.
         self.commit(|_| Ok(()))?;
         self.detach_wal()?;
-
-        // SQLite deletes the WAL only if it may make a checkpoint when the connection is dropped.
-        self.connection
-            .set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false)?;
-        Ok(())
+        set_on_close(&self.connection, OnClose::MergeAndDeleteWal)
     }
 }
 
 /// Writes the header of a new database. It is one page, so a killed process leaves either an empty
-/// or a valid file.
+/// or a valid file. WAL mode is turned on last, so that the header goes to the file itself.
 fn create(files: &Files) -> Result<(), FileError> {
     let application_id = i32::from_be_bytes(APPLICATION_ID);
     let random = getrandom::u32().map_err(io::Error::other)?;
@@ -283,44 +261,6 @@ fn create(files: &Files) -> Result<(), FileError> {
          PRAGMA journal_mode = WAL;"
     ))?;
     Ok(())
-}
-
-fn connect(files: &Files) -> Result<Connection, FileError> {
-    if files.is_read_only {
-        return connect_immutable(&files.path);
-    }
-
-    // SQLite gives some relative paths a special meaning, such as `:memory:`.
-    let path = files.path.canonicalize()?;
-    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let connection = Connection::open_with_flags(path, flags)?;
-
-    // By default, closing a connection copies the WAL into the database file and deletes it. If the
-    // checks reject the store, its files must stay as they are, so that is turned off if a WAL
-    // exists. Otherwise it stays on, to delete the empty WAL that this connection creates.
-    let has_wal = !is_missing_or_empty(&files.wal_path)?;
-    connection.set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, has_wal)?;
-
-    connection.execute_batch(CONNECTION_SETTINGS)?;
-    Ok(connection)
-}
-
-/// Opens the database file for reading. SQLite takes no lock and does not open the WAL.
-pub(super) fn connect_immutable(path: &Path) -> Result<Connection, FileError> {
-    let path = path.canonicalize()?;
-
-    // The option `immutable` needs a URI. Every byte of the path is percent-encoded, so that none
-    // has a special meaning there.
-    let escaped: Vec<_> = path
-        .as_os_str()
-        .as_encoded_bytes()
-        .iter()
-        .map(|byte| format!("%{byte:02x}"))
-        .collect();
-
-    let uri = format!("file:{}?immutable=1", escaped.concat());
-    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
-    Ok(Connection::open_with_flags(uri, flags)?)
 }
 
 /// Runs a `pragma` that returns one number.

@@ -1,5 +1,6 @@
-//! The store's files: locking, checks of their location, and detection of a removed or replaced
-//! file.
+//! The store's two files: the database at `PATH`, and its write-ahead log (WAL) at `PATH-wal`.
+//!
+//! This module checks their location, locks the database, and detects a removed or replaced file.
 
 use std::{
     fs::{self, File, Metadata, OpenOptions, TryLockError},
@@ -8,71 +9,85 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use rusqlite::ErrorCode;
 use rustix::fs::{Access, access};
 
-/// Why a store cannot be opened. Each of these stops oncegate, because starting with an empty store
-/// would execute retries again.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum FileError {
-    #[error("the file is locked by another process")]
-    InUse,
-    /// The path or its file system is unsuitable.
-    #[error("{0}")]
-    Location(&'static str),
-    #[error(
-        "the file is not a valid oncegate store; set store.url to another file, or delete it if \
-         its creation was interrupted"
-    )]
-    NotAStore,
-    #[error(
-        "the file has format version {0}, which this release of oncegate cannot use; run the one \
-         that wrote it"
-    )]
-    UnknownFormat(u8),
-    #[error(
-        "the store is damaged ({0}); restore it from a backup, or move it away to discard all keys"
-    )]
-    Damaged(String),
-    #[error(
-        "the store file is missing or empty, but its write-ahead log {0} exists; restore the store \
-         file, or delete the log to discard all keys"
-    )]
-    MissingDatabase(PathBuf),
-    #[error(
-        "the store was not closed cleanly and its write-ahead log {0} is missing or empty, so \
-         recent claims would be lost; restore the log (always move or copy both files together), \
-         or delete the store to discard all keys. If another SQLite program opened the store and \
-         merged the log, see docs/guarantee.md"
-    )]
-    MissingWal(PathBuf),
-    #[error(
-        "the write-ahead log {0} belongs to another store or a different backup of this one; \
-         restore both files from the same backup, or move the log away if that backup has none"
-    )]
-    WrongWal(PathBuf),
-    #[error("{}", with_hint(.0))]
-    Io(#[from] io::Error),
-    #[error(
-        "{0}; check the disk, its free space, and that this user can write to the store's directory"
-    )]
-    Sqlite(rusqlite::Error),
-}
+use super::error::FileError;
 
-impl From<rusqlite::Error> for FileError {
-    fn from(error: rusqlite::Error) -> Self {
-        match error.sqlite_error_code() {
-            Some(ErrorCode::DatabaseBusy) => Self::InUse,
-            // An unknown or absent code means that a table or value is not as the schema defines
-            // it.
-            Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase | ErrorCode::Unknown)
-            | None => Self::Damaged(error.to_string()),
-            Some(_) => Self::Sqlite(error),
-        }
+pub(super) fn is_missing_or_empty(path: &Path) -> io::Result<bool> {
+    match fs::metadata(path) {
+        Ok(metadata) => Ok(metadata.len() == 0),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
+        Err(error) => Err(error),
     }
 }
 
-/// The locked database file and its write-ahead log (WAL).
+/// Returns the database path with symlinks resolved and `-wal` appended.
+pub(super) fn wal_path_for(path: &Path) -> PathBuf {
+    let resolved = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let mut wal_path = resolved.into_os_string();
+    wal_path.push("-wal");
+    wal_path.into()
+}
+
+/// Returns the directory that contains `path`, which is `.` for a bare file name.
+pub(super) fn parent_directory(path: &Path) -> io::Result<&Path> {
+    match path.parent() {
+        Some(parent) if parent.as_os_str().is_empty() => Ok(Path::new(".")),
+        Some(parent) => Ok(parent),
+        None => Err(io::ErrorKind::InvalidFilename.into()),
+    }
+}
+
+/// Fails if there is a write-ahead log but no database at `path`. Creating a new store would delete
+/// the records in that log.
+pub(super) fn check_no_orphan_wal(path: &Path) -> Result<(), FileError> {
+    let wal = wal_path_for(path);
+    if !is_missing_or_empty(&wal)? && is_missing_or_empty(path)? {
+        return Err(FileError::MissingDatabase(wal));
+    }
+    Ok(())
+}
+
+/// Rejects file systems with unreliable locks or syncs, which would silently allow duplicate
+/// executions. Returns a warning for one that is not persistent or may not enforce locks between
+/// machines.
+pub(super) fn check_file_system(file: &File) -> Result<Option<&'static str>, FileError> {
+    // These are the magic numbers of the file systems in statfs(2).
+    const NFS: u64 = 0x6969;
+    const SMB: u64 = 0x517B;
+    const SMB2: u64 = 0xFE53_4D42;
+    const CIFS: u64 = 0xFF53_4D42;
+    const FUSE: u64 = 0x6573_5546;
+    const V9FS: u64 = 0x0102_1997;
+    const TMPFS: u64 = 0x0102_1994;
+    const RAMFS: u64 = 0x8584_58F6;
+    const OVERLAYFS: u64 = 0x794C_7630;
+
+    // The width and the sign of `f_type` depend on the platform, but the numbers have 32 bits.
+    let stats = rustix::fs::fstatfs(file).map_err(io::Error::from)?;
+    let magic_number = stats.f_type as u64 & 0xFFFF_FFFF;
+
+    match magic_number {
+        NFS | SMB | SMB2 | CIFS => Err(FileError::Location(
+            "the store is on a network file system, where locks and syncs are unreliable; use a \
+             local disk or Redis (store.url = \"redis://…\")",
+        )),
+        // This includes virtiofs, which reports itself as FUSE.
+        FUSE | V9FS => Ok(Some(
+            "the store is on a shared file system that may not enforce locks between machines; \
+             make sure that no other instance uses this file",
+        )),
+        TMPFS | RAMFS => Ok(Some(
+            "the store is on an in-memory file system, so a reboot loses all keys",
+        )),
+        OVERLAYFS => Ok(Some(
+            "the store is inside the container and will be deleted with it; put it on a volume",
+        )),
+        _ => Ok(None),
+    }
+}
+
+/// The locked database file and its WAL.
 ///
 /// Two locks protect the file. An `flock` on `database` keeps other oncegate processes out, and
 /// SQLite's own POSIX lock keeps other SQLite programs out. A process loses its POSIX locks when it
@@ -93,6 +108,7 @@ pub(super) struct Files {
 impl Files {
     /// Opens and locks the database file, creating an empty one if there is no store at `path`.
     pub(super) fn lock(path: &Path) -> Result<Self, FileError> {
+        // This check comes first, so that a refused store does not get an empty database file.
         check_no_orphan_wal(path)?;
 
         // The file holds stored responses, so only its owner may read it. SQLite gives the WAL the
@@ -107,25 +123,28 @@ impl Files {
         Self::lock_open_file(path, database)
     }
 
-    /// Like [`lock`](Self::lock) for an existing store that will only be read. It may be on a
-    /// read-only volume, unless it has a WAL, which SQLite cannot apply there.
+    /// Opens and locks an existing store that will only be read.
+    ///
+    /// SQLite needs write access to apply a WAL. The store is therefore opened as by
+    /// [`lock`](Self::lock), unless it cannot be written and has no WAL.
     pub(super) fn lock_for_reading(path: &Path) -> Result<Self, FileError> {
         let wal_path = wal_path_for(path);
         let can_write = |path: &Path| access(path, Access::WRITE_OK).is_ok();
         let is_writable = can_write(path) && can_write(parent_directory(&wal_path)?);
-        if is_writable {
-            return Self::lock(path);
+
+        if !is_writable {
+            // The lock comes first, so that no instance can create a WAL after the check.
+            let mut files = Self::lock_open_file(path, File::open(path)?)?;
+            files.is_read_only = true;
+            if is_missing_or_empty(&wal_path)? {
+                return Ok(files);
+            }
+            drop(files);
         }
 
-        let mut files = Self::lock_open_file(path, File::open(path)?)?;
-        if !is_missing_or_empty(&wal_path)? {
-            // Applying the WAL needs write access. The store is therefore opened for writing after
-            // all, so that the user gets the error that says why it cannot be written.
-            drop(files);
-            return Self::lock(path);
-        }
-        files.is_read_only = true;
-        Ok(files)
+        // For an unwritable store with a WAL, this leads to an error that says what cannot be
+        // written.
+        Self::lock(path)
     }
 
     fn lock_open_file(path: &Path, database: File) -> Result<Self, FileError> {
@@ -143,7 +162,8 @@ impl Files {
             Err(TryLockError::Error(error)) => return Err(error.into()),
         }
 
-        // If `path` was a dangling symlink, the location of the WAL is known only now.
+        // If `path` was a dangling symlink, an earlier check looked for the WAL beside the link.
+        // The target exists now, so this one looks beside the target.
         check_no_orphan_wal(path)?;
         Ok(Self {
             path: path.to_owned(),
@@ -201,106 +221,5 @@ fn is_at(file: &Metadata, path: &Path) -> bool {
     match fs::metadata(path) {
         Ok(found) => found.dev() == file.dev() && found.ino() == file.ino(),
         Err(error) => error.kind() != io::ErrorKind::NotFound,
-    }
-}
-
-/// Fails if there is a write-ahead log but no database at `path`. Creating a new store would delete
-/// the records in that log.
-pub(super) fn check_no_orphan_wal(path: &Path) -> Result<(), FileError> {
-    let wal = wal_path_for(path);
-    if !is_missing_or_empty(&wal)? && is_missing_or_empty(path)? {
-        return Err(FileError::MissingDatabase(wal));
-    }
-    Ok(())
-}
-
-pub(super) fn is_missing_or_empty(path: &Path) -> io::Result<bool> {
-    match fs::metadata(path) {
-        Ok(metadata) => Ok(metadata.len() == 0),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
-        Err(error) => Err(error),
-    }
-}
-
-/// Returns the database path with symlinks resolved and `-wal` appended.
-pub(super) fn wal_path_for(path: &Path) -> PathBuf {
-    let resolved = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let mut wal_path = resolved.into_os_string();
-    wal_path.push("-wal");
-    wal_path.into()
-}
-
-/// Rejects file systems with unreliable locks or syncs, which would silently allow duplicate
-/// executions. Returns a warning for one that is not persistent or may not enforce locks between
-/// machines.
-pub(super) fn check_file_system(file: &File) -> Result<Option<&'static str>, FileError> {
-    // These are the magic numbers of the file systems in statfs(2).
-    const NFS: u64 = 0x6969;
-    const SMB: u64 = 0x517B;
-    const SMB2: u64 = 0xFE53_4D42;
-    const CIFS: u64 = 0xFF53_4D42;
-    const FUSE: u64 = 0x6573_5546;
-    const V9FS: u64 = 0x0102_1997;
-    const TMPFS: u64 = 0x0102_1994;
-    const RAMFS: u64 = 0x8584_58F6;
-    const OVERLAYFS: u64 = 0x794C_7630;
-
-    // The width and the sign of `f_type` depend on the platform, but the numbers have 32 bits.
-    let stats = rustix::fs::fstatfs(file).map_err(io::Error::from)?;
-    let magic_number = stats.f_type as u64 & 0xFFFF_FFFF;
-
-    match magic_number {
-        NFS | SMB | SMB2 | CIFS => Err(FileError::Location(
-            "the store is on a network file system, where locks and syncs are unreliable; use a \
-             local disk or Redis (store.url = \"redis://…\")",
-        )),
-        // This includes virtiofs, which reports itself as FUSE.
-        FUSE | V9FS => Ok(Some(
-            "the store is on a shared file system that may not enforce locks between machines; \
-             make sure that no other instance uses this file",
-        )),
-        TMPFS | RAMFS => Ok(Some(
-            "the store is on an in-memory file system, so a reboot loses all keys",
-        )),
-        OVERLAYFS => Ok(Some(
-            "the store is inside the container and will be deleted with it; put it on a volume",
-        )),
-        _ => Ok(None),
-    }
-}
-
-/// Adds a suggested fix to common I/O errors.
-pub(super) fn with_hint(error: &io::Error) -> String {
-    const HINTS: [(io::ErrorKind, &str); 4] = [
-        (
-            io::ErrorKind::NotFound,
-            "the directory does not exist; create it",
-        ),
-        (
-            io::ErrorKind::PermissionDenied,
-            "this user needs read and write access; change the owner of the directory",
-        ),
-        (
-            io::ErrorKind::ReadOnlyFilesystem,
-            "the file system is mounted read-only; put the store on a writable volume",
-        ),
-        (
-            io::ErrorKind::IsADirectory,
-            "the path is a directory; specify a file inside it",
-        ),
-    ];
-
-    match HINTS.iter().find(|(kind, _)| *kind == error.kind()) {
-        Some((_, hint)) => format!("{hint} ({error})"),
-        None => error.to_string(),
-    }
-}
-
-/// Returns the directory that contains `path`, which is `.` for a bare file name.
-pub(super) fn parent_directory(path: &Path) -> io::Result<&Path> {
-    match path.parent() {
-        Some(parent) if parent.as_os_str().is_empty() => Ok(Path::new(".")),
-        Some(parent) => Ok(parent),
-        None => Err(io::ErrorKind::InvalidFilename.into()),
     }
 }

@@ -15,10 +15,10 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    database::connect_immutable,
+    connection::connect_immutable,
+    error::{FileError, with_hint},
     files::{
-        FileError, check_file_system, check_no_orphan_wal, is_missing_or_empty, parent_directory,
-        wal_path_for, with_hint,
+        check_file_system, check_no_orphan_wal, is_missing_or_empty, parent_directory, wal_path_for,
     },
     integrity::check_header,
     space::SpaceLimits,

@@ -1,29 +1,28 @@
 //! Checks that the database and its write-ahead log (WAL) are complete and belong together.
 //!
-//! The WAL consists of *frames*, each a copy of one page. A *checkpoint* copies them into the
-//! database file, after which the WAL starts again.
-//!
-//! oncegate writes a [`Generation`] into both files, as SQLite's `user_version`. It consists of a
-//! count of checkpoints and the flag `needs_wal`, which is set from startup until a clean close.
-//! The WAL's count is equal to that of its database file, or one higher.
-//!
-//! SQLite tolerates three faults that would silently lose claims:
+//! SQLite tolerates three faults that would silently lose claims. To detect two of them, oncegate
+//! writes a [`Generation`] into both files, as SQLite's `user_version`. It has a count of the
+//! *checkpoints*, each of which copies the WAL into the database file and starts a new WAL. It also
+//! has the flag `needs_wal`, which is set from startup until a clean close.
 //!
 //! | SQLite | Detected by |
 //! |---|---|
 //! | Treats a missing WAL as empty | `needs_wal` in the database file |
 //! | Applies a WAL of another database | Comparing the two counts of checkpoints |
-//! | Stops reading a WAL at the first damaged frame | Counting the commits after that frame |
+//! | Stops reading a WAL where it is damaged | [`wal::check`] |
 //!
 //! [`check_header`] runs before SQLite opens the files, and [`Header::check_contents`] afterwards.
 //! Neither of them writes. <https://www.sqlite.org/fileformat.html> describes both file formats.
 
-use std::{fs::File, io, ops::Range, os::unix::fs::FileExt, path::Path};
+pub(super) mod wal;
+
+use std::{fs::File, io, os::unix::fs::FileExt, path::Path};
 
 use rusqlite::Connection;
 
 use super::{
-    files::{FileError, is_missing_or_empty},
+    error::FileError,
+    files::is_missing_or_empty,
     generation::{Generation, WalRelation},
 };
 
@@ -43,17 +42,6 @@ const DATABASE_MAGIC: &[u8] = b"SQLite format 3\0";
 const PAGE_COUNT_OFFSET: usize = 28;
 const USER_VERSION_OFFSET: usize = 60;
 const APPLICATION_ID_OFFSET: usize = 68;
-
-// The header of the WAL. Its salt is a random value that changes whenever the WAL starts again.
-const WAL_HEADER_LEN: usize = 32;
-const WAL_MAGIC: [u8; 3] = [0x37, 0x7F, 0x06];
-const WAL_SALT: Range<usize> = 16..24;
-const WAL_CHECKSUM_OFFSET: usize = 24;
-
-// The header of a frame. Only the last frame of a commit has a database size other than zero.
-const FRAME_HEADER_LEN: usize = 24;
-const FRAME_DATABASE_SIZE: Range<usize> = 4..8;
-const FRAME_SALT: Range<usize> = 8..16;
 
 /// What the database file says about itself, before SQLite applies the WAL.
 pub(super) struct Header {
@@ -113,14 +101,16 @@ impl Header {
             // The WAL's count is one higher. It started after a checkpoint had finished, so the
             // file must have its full length.
             WalRelation::Next => self.check_length()?,
-            // The counts are equal, so a crash may have interrupted a checkpoint. The file may then
-            // be shorter than its header says, and the WAL still has the missing pages.
+            // If there is no WAL, `check_header` has checked the length. If there is one, a crash
+            // may have interrupted its checkpoint. The file may then be shorter than its header
+            // says, and the WAL still has the missing pages.
             WalRelation::Same => {}
             WalRelation::Unrelated => return Err(FileError::WrongWal(wal_path.to_owned())),
         }
 
+        // Without the flag, the file has every record, so damage to a WAL cannot lose one.
         if self.file_generation.needs_wal {
-            check_wal(connection, wal_path)?;
+            wal::check(connection, wal_path)?;
         }
         if self.actual_len <= MAX_SCANNED_BYTES {
             check_pages(connection)?;
@@ -150,89 +140,6 @@ fn check_pages(connection: &Connection) -> Result<(), FileError> {
         return Err(FileError::Damaged(damage.to_owned()));
     }
     Ok(())
-}
-
-fn check_wal(connection: &Connection, wal_path: &Path) -> Result<(), FileError> {
-    let wal = File::open(wal_path)?;
-    let valid_frames = wal_frames(connection)?;
-    if is_wal_damaged(&wal, valid_frames)? {
-        let damage = format!("its write-ahead log {} is corrupt", wal_path.display());
-        return Err(FileError::Damaged(damage));
-    }
-    Ok(())
-}
-
-/// Returns the number of committed frames that SQLite has accepted from the WAL.
-pub(super) fn wal_frames(connection: &Connection) -> rusqlite::Result<u32> {
-    // This mode makes no checkpoint. The second column of the result is the number of frames.
-    connection
-        .prepare_cached("PRAGMA wal_checkpoint(NOOP)")?
-        .query_row([], |columns| columns.get(1))
-}
-
-/// Returns whether the WAL's header is invalid, or SQLite discarded an acknowledged commit when it
-/// accepted only the first `valid_frames`.
-///
-/// This counts the commits that follow those frames:
-///
-/// - One is harmless. A power loss can leave the last commit incomplete, but that commit was never
-///   acknowledged.
-/// - Two or more are damage. Each commit is synced before the next begins, so the first of them was
-///   once complete.
-fn is_wal_damaged(wal: &File, valid_frames: u32) -> io::Result<bool> {
-    const FRAME_LEN: u64 = FRAME_HEADER_LEN as u64 + PAGE_SIZE;
-
-    let Some(header) = read_at::<WAL_HEADER_LEN>(wal, 0)? else {
-        return Ok(true);
-    };
-    if !is_wal_header_valid(&header) {
-        return Ok(true);
-    }
-
-    let mut discarded_commits: usize = 0;
-    let mut offset = WAL_HEADER_LEN as u64 + u64::from(valid_frames) * FRAME_LEN;
-    while let Some(frame) = read_at::<FRAME_HEADER_LEN>(wal, offset)? {
-        let ends_commit = frame[FRAME_DATABASE_SIZE] != [0; 4];
-        // Frames from before the last checkpoint have a different salt.
-        let is_current = frame[FRAME_SALT] == header[WAL_SALT];
-        if ends_commit && is_current {
-            discarded_commits += 1;
-        }
-        offset += FRAME_LEN;
-    }
-    Ok(discarded_commits > 1)
-}
-
-/// Verifies the magic number and the checksum. SQLite ignores the whole WAL if either is wrong.
-fn is_wal_header_valid(header: &[u8; WAL_HEADER_LEN]) -> bool {
-    if !header.starts_with(&WAL_MAGIC) {
-        return false;
-    }
-
-    // The lowest bit of the byte after `WAL_MAGIC` selects the byte order of the checksummed words.
-    let is_big_endian = header[WAL_MAGIC.len()] & 1 == 1;
-    let decode_word = if is_big_endian {
-        u32::from_be_bytes
-    } else {
-        u32::from_le_bytes
-    };
-
-    // Section 4.2 of the file format defines the checksum, which consists of two sums.
-    let (checksummed, stored_checksum) = header.split_at(WAL_CHECKSUM_OFFSET);
-    let (words, _) = checksummed.as_chunks::<4>();
-    let mut first: u32 = 0;
-    let mut second: u32 = 0;
-    for pair in words.chunks_exact(2) {
-        first = first
-            .wrapping_add(decode_word(pair[0]))
-            .wrapping_add(second);
-        second = second
-            .wrapping_add(decode_word(pair[1]))
-            .wrapping_add(first);
-    }
-
-    let checksum = [first.to_be_bytes(), second.to_be_bytes()];
-    stored_checksum == checksum.as_flattened()
 }
 
 /// Reads `N` bytes at `offset`. Returns `None` if the file is too short.

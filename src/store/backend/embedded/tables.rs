@@ -1,11 +1,8 @@
 //! The schema of the embedded store, and its queries.
 //!
-//! A row of up to [`HEAD_LEN`] bytes (16 KiB) is stored whole in the column `head`. A longer one is
-//! *large*, and is split so that a query can skip its response. `head` then has only the first
-//! `codec::SUMMARY_LEN` bytes (4 KiB), which are enough to decode everything but the response, and
-//! `tail` has the rest.
-//!
-//! To *sweep* is to delete the expired records.
+//! A *row* is an encoded record. One of up to [`HEAD_LEN`] bytes is stored whole in the column
+//! `head`. A longer one is *large*, and is split so that a query can skip its response. `head` then
+//! has just enough to decode everything but the response, and `tail` has the rest.
 
 use std::time::Duration;
 
@@ -44,22 +41,69 @@ pub(super) const SCHEMA: &str = "
     CREATE TABLE settings (value BLOB NOT NULL) STRICT;
 ";
 
-/// Selects the claimed rows. The first condition is redundant, but SQLite needs it to use the
-/// partial index `unresolved`. [`to_entry`] explains the columns.
-pub(super) const OPEN_CLAIMS: &str = "
-    SELECT id, updated_at, head, length(tail), NULL
-    FROM records
-    WHERE state != 'completed' AND state = 'claimed'";
+/// Returns the whole seconds of `time`, rounded down.
+fn to_seconds(time: StoreTime) -> i64 {
+    i64::try_from(time.0.as_secs()).unwrap_or(i64::MAX)
+}
 
-/// Bounds the data deleted in one sweep, because SQLite reads every page of a large record to free
-/// it.
-const MAX_SWEPT_BYTES: i64 = 8 << 20;
+/// Converts to nanoseconds. For a time since the Unix epoch, the result saturates in the year 2262.
+fn to_nanos(time: Duration) -> i64 {
+    i64::try_from(time.as_nanos()).unwrap_or(i64::MAX)
+}
 
-/// How much of a large row to read. Any other row is always read whole.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Load {
-    Head,
-    Full,
+fn from_nanos(nanos: i64) -> Duration {
+    Duration::from_nanos(nanos.cast_unsigned())
+}
+
+/// Returns whether the tables of [`SCHEMA`] exist.
+pub(super) fn exist(connection: &Connection) -> Result<bool> {
+    let mut statement = connection.prepare("SELECT 1 FROM sqlite_schema")?;
+    statement.exists([])
+}
+
+/// Writes the encoded record `row` as of `now`.
+pub(super) fn put(
+    connection: &Connection,
+    id: &RecordId,
+    row: &[u8],
+    now: StoreTime,
+) -> Result<()> {
+    // Unlike REPLACE, an upsert keeps the rowid and so does not write to the ID index.
+    const UPSERT: &str = "
+        INSERT INTO records (id, state, updated_at, expires_at, head, tail)
+        VALUES (?1, ?2, ?3, ?4, ?5, ?6)
+        ON CONFLICT (id) DO UPDATE
+        SET state = ?2, updated_at = ?3, expires_at = ?4, head = ?5, tail = ?6";
+
+    // `oncegate migrate` copies unreadable rows too. They are indexed as unknown outcomes.
+    let (phase, retention) = match codec::decode_header(id, row) {
+        Ok(header) => (header.phase, header.retention),
+        Err(_) => (RecordPhase::Unknown, codec::UNREADABLE_RETENTION),
+    };
+    // `decode_header` does not know the time, so it gives every claim the phase `Running`, even if
+    // its lease has expired. The other two phases are stored by name: `unknown` and `completed`.
+    let state: &str = if phase == RecordPhase::Running {
+        "claimed"
+    } else {
+        phase.into()
+    };
+
+    let updated_at = to_nanos(now.0);
+    let retention_end = StoreTime(now.0.saturating_add(retention));
+    // The extra second rounds up, so that `expired` never returns a record early.
+    let expires_at = to_seconds(retention_end).saturating_add(1);
+
+    let is_large = row.len() > HEAD_LEN;
+    let (head, tail) = if is_large {
+        let (head, tail) = row.split_at(codec::SUMMARY_LEN);
+        (head, Some(tail))
+    } else {
+        (row, None)
+    };
+
+    let mut statement = connection.prepare_cached(UPSERT)?;
+    statement.execute(params![id.0, state, updated_at, expires_at, head, tail])?;
+    Ok(())
 }
 
 /// One result of a query on the table `records`.
@@ -69,10 +113,40 @@ pub(super) struct Entry {
     pub(super) row: Option<Row>,
 }
 
-/// Returns whether the tables of [`SCHEMA`] exist.
-pub(super) fn exist(connection: &Connection) -> Result<bool> {
-    let mut statement = connection.prepare("SELECT 1 FROM sqlite_schema")?;
-    statement.exists([])
+/// Decodes the columns `id, updated_at, head, length(tail), tail`. A query that skips the tail
+/// selects `NULL` in its place.
+fn to_entry(columns: &rusqlite::Row<'_>, now: StoreTime) -> Result<Entry> {
+    let id = RecordId(columns.get(0)?);
+    let updated_at = StoreTime(from_nanos(columns.get(1)?));
+    let head = columns.get_ref(2)?.as_blob()?;
+    let tail_len: Option<u32> = columns.get(3)?;
+    let tail = columns.get_ref(4)?.as_blob_or_null()?.unwrap_or_default();
+
+    // `idle` is the time since the last write.
+    let idle = now.since(updated_at);
+    let is_expired = match codec::decode_header(&id, head) {
+        Ok(header) => idle >= header.retention,
+        // An unreadable row is never treated as absent. It blocks its key until it is deleted,
+        // at the latest by `delete_expired`.
+        Err(_) => false,
+    };
+    if is_expired {
+        return Ok(Entry { id, row: None });
+    }
+
+    let row = Row {
+        bytes: [head, tail].concat().into(),
+        length: head.len() + tail_len.unwrap_or(0) as usize,
+        idle: Ok(idle),
+    };
+    Ok(Entry { id, row: Some(row) })
+}
+
+/// How much of a large row to read. Any other row is always read whole.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Load {
+    Head,
+    Full,
 }
 
 /// Returns the row for `id`, unless it has expired by `now`.
@@ -94,8 +168,7 @@ pub(super) fn get(
     Ok(entry.and_then(|entry| entry.row))
 }
 
-/// Returns the heads of up to `limit` rows in ID order, starting after `after`. [`to_entry`]
-/// explains the columns.
+/// Returns the heads of up to `limit` rows in ID order, starting after `after`.
 pub(super) fn list(
     connection: &Connection,
     which: Selection,
@@ -131,6 +204,13 @@ pub(super) fn list(
         .collect()
 }
 
+/// Selects the claimed rows. The first condition is redundant, but SQLite needs it to use the
+/// partial index `unresolved`.
+pub(super) const OPEN_CLAIMS: &str = "
+    SELECT id, updated_at, head, length(tail), NULL
+    FROM records
+    WHERE state != 'completed' AND state = 'claimed'";
+
 /// Returns the heads of all claimed rows.
 pub(super) fn open_claims(connection: &Connection, now: StoreTime) -> Result<Vec<Entry>> {
     connection
@@ -139,85 +219,16 @@ pub(super) fn open_claims(connection: &Connection, now: StoreTime) -> Result<Vec
         .collect()
 }
 
-/// Decodes the columns `id, updated_at, head, length(tail), tail`. A query that skips the tail
-/// selects `NULL` for it.
-fn to_entry(columns: &rusqlite::Row<'_>, now: StoreTime) -> Result<Entry> {
-    let id = RecordId(columns.get(0)?);
-    let updated_at = StoreTime(from_nanos(columns.get(1)?));
-    let head = columns.get_ref(2)?.as_blob()?;
-    let tail_len: Option<u32> = columns.get(3)?;
-    let tail = columns.get_ref(4)?.as_blob_or_null()?.unwrap_or_default();
-
-    // `idle` is the time since the last write.
-    let idle = now.since(updated_at);
-    let is_expired = match codec::decode_header(&id, head) {
-        Ok(header) => idle >= header.retention,
-        // An unreadable row is never treated as absent. It blocks its key until it is deleted.
-        Err(_) => false,
-    };
-    if is_expired {
-        return Ok(Entry { id, row: None });
-    }
-
-    let row = Row {
-        bytes: [head, tail].concat().into(),
-        length: head.len() + tail_len.unwrap_or(0) as usize,
-        idle: Ok(idle),
-    };
-    Ok(Entry { id, row: Some(row) })
-}
-
-/// Writes the encoded record `row` as of `now`.
-pub(super) fn put(
-    connection: &Connection,
-    id: &RecordId,
-    row: &[u8],
-    now: StoreTime,
-) -> Result<()> {
-    // Unlike REPLACE, an upsert keeps the rowid and so does not write to the ID index.
-    const UPSERT: &str = "
-        INSERT INTO records (id, state, updated_at, expires_at, head, tail)
-        VALUES (?1, ?2, ?3, ?4, ?5, ?6)
-        ON CONFLICT (id) DO UPDATE
-        SET state = ?2, updated_at = ?3, expires_at = ?4, head = ?5, tail = ?6";
-
-    // `oncegate migrate` copies unreadable rows too. They are indexed as unknown outcomes.
-    let (phase, retention) = match codec::decode_header(id, row) {
-        Ok(header) => (header.phase, header.retention),
-        Err(_) => (RecordPhase::Unknown, codec::UNREADABLE_RETENTION),
-    };
-    // A header alone gives every claim the phase `Running`, because expiry depends on the time. The
-    // other stored phases are written by name, as `unknown` or `completed`.
-    let state: &str = if phase == RecordPhase::Running {
-        "claimed"
-    } else {
-        phase.into()
-    };
-
-    let updated_at = to_nanos(now.0);
-    let retention_end = StoreTime(now.0.saturating_add(retention));
-    // The extra second rounds up, so that the sweep never deletes a record early.
-    let expires_at = to_seconds(retention_end).saturating_add(1);
-
-    let is_large = row.len() > HEAD_LEN;
-    let (head, tail) = if is_large {
-        let (head, tail) = row.split_at(codec::SUMMARY_LEN);
-        (head, Some(tail))
-    } else {
-        (row, None)
-    };
-
-    let mut statement = connection.prepare_cached(UPSERT)?;
-    statement.execute(params![id.0, state, updated_at, expires_at, head, tail])?;
-    Ok(())
-}
-
 /// Deletes the row for `id`, if there is one.
 pub(super) fn delete(connection: &Connection, id: &RecordId) -> Result<()> {
     let mut statement = connection.prepare_cached("DELETE FROM records WHERE id = ?")?;
     statement.execute([id.0])?;
     Ok(())
 }
+
+/// Bounds the size of the records that [`expired`] returns for deletion, because SQLite reads every
+/// page of a large record to free it.
+const MAX_EXPIRED_BYTES: i64 = 8 << 20;
 
 /// Returns the IDs of up to `limit` expired records, including unreadable ones.
 pub(super) fn expired(
@@ -238,7 +249,7 @@ pub(super) fn expired(
 
     let mut ids = Vec::new();
     let mut bytes = 0;
-    while ids.len() < limit && bytes < MAX_SWEPT_BYTES {
+    while ids.len() < limit && bytes < MAX_EXPIRED_BYTES {
         let Some(columns) = rows.next()? else {
             break;
         };
@@ -252,8 +263,8 @@ pub(super) fn expired(
 }
 
 /// Deletes a row that [`expired`] returned. If nothing is deleted, the index by expiry has a row
-/// that the ID index lacks. That is reported as corruption, because the sweep would otherwise find
-/// the same row forever.
+/// that the ID index lacks. That is reported as corruption, because `expired` would otherwise
+/// return the same row forever.
 pub(super) fn delete_expired(connection: &Connection, id: &RecordId) -> Result<()> {
     delete(connection, id)?;
 
@@ -313,18 +324,4 @@ pub(super) fn set_settings(connection: &Connection, value: &[u8]) -> Result<()> 
 
     connection.execute(UPSERT, [value])?;
     Ok(())
-}
-
-/// Returns the whole seconds of `time`, rounded down.
-fn to_seconds(time: StoreTime) -> i64 {
-    i64::try_from(time.0.as_secs()).unwrap_or(i64::MAX)
-}
-
-/// Converts to nanoseconds. For a time since the Unix epoch, the result saturates in the year 2262.
-fn to_nanos(time: Duration) -> i64 {
-    i64::try_from(time.as_nanos()).unwrap_or(i64::MAX)
-}
-
-fn from_nanos(nanos: i64) -> Duration {
-    Duration::from_nanos(nanos.cast_unsigned())
 }

@@ -5,21 +5,19 @@
 //!
 //! 1. Wait for a command, and check the files and the free space if that is due.
 //! 2. Evaluate the waiting commands against the committed state. A write whose precondition holds
-//!    is *staged* in memory. Every other command gets its reply at once, so a replay does not wait
-//!    for the disk.
+//!    is *staged* in memory. A write whose precondition fails gets its reply at once, and so does a
+//!    read, so a replay does not wait for the disk.
 //! 3. Commit the staged writes, and *sweep*: delete some expired records in the same transaction.
 //! 4. Reply to the staged writes.
 //!
-//! A *row* is an encoded record, and its *head* is the row without most of a large response. A
-//! write's precondition needs only the head.
-//!
 //! After an I/O error the writer *freezes*: it still reads, but writes nothing until the process
-//! restarts. A writer for a store that is opened only for reading is frozen from the start.
-//!
-//! A write that fails because of such an I/O error gets one of two errors:
+//! restarts. A write that fails for this reason gets one of two errors:
 //!
 //! - [`StoreError::Frozen`] if it never reached the file, so it certainly was not applied.
 //! - [`StoreError::Indeterminate`] if its own commit failed, so it may be in the file.
+
+mod command;
+mod immediate;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -29,9 +27,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use oncegate_core::idempotency::{ClaimToken, RecordId, StoreTime, protocol::swap::Predicate};
-use tokio::sync::oneshot;
+use oncegate_core::idempotency::{RecordId, StoreTime};
 
+use self::command::ReplySender;
+pub(super) use self::command::{Command, Purpose, ReplyReceiver, WriteRequest};
 use super::{
     database::Database,
     space::SpaceLimits,
@@ -40,8 +39,8 @@ use super::{
 use crate::{
     failpoint::{self, Point},
     store::{
-        Health, StoreError,
-        backend::{Change, Row, Selection, When, Written, tombstones::Tombstones},
+        StoreError,
+        backend::{Written, tombstones::Tombstones},
     },
 };
 
@@ -58,80 +57,18 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// under load.
 const SWEPT_PER_BATCH: usize = 64;
 
-/// The channel for one reply. Sending fails only if the caller has timed out or was cancelled, so
-/// the writer ignores that error.
-type ReplySender<T> = oneshot::Sender<Result<T, StoreError>>;
-pub(super) type ReplyReceiver<T> = oneshot::Receiver<Result<T, StoreError>>;
-
-/// An operation for the writer thread.
-pub(super) enum Command {
-    /// A conditional write of a record. If it is applied, it is committed with its batch.
-    Write(Box<WriteRequest>),
-    /// Any other operation, such as [`Writer::read`]. It does not wait for the batch, and sends its
-    /// own reply.
-    Immediate(Box<dyn FnOnce(&mut Writer) + Send>),
-}
-
-/// The arguments of [`Backend::write`](crate::store::Backend::write), owned so that they can be
-/// queued.
-pub(super) struct WriteRequest {
-    id: RecordId,
-    when: OwnedWhen,
+/// A change that is waiting for its commit.
+struct StagedChange {
     /// The encoded record, or `None` to delete the row.
     row: Option<Bytes>,
-    /// The token that gets a tombstone, so that the former holder of the ended claim cannot
-    /// recreate it.
-    tombstone: Option<ClaimToken>,
-    purpose: Purpose,
+    /// The time at which the write's precondition held. It is stored as the time of the write.
+    time: StoreTime,
+}
+
+/// The reply to a staged write, which is sent only after the commit.
+struct PendingReply {
     reply_to: ReplySender<Written>,
-}
-
-/// Whether a write starts an execution. Only such a write is rejected for lack of time or space, so
-/// that running executions can still store their outcomes.
-#[derive(Clone, Copy)]
-pub(super) enum Purpose {
-    /// A claim or takeover. It is rejected if it is still queued at its `deadline`, which is
-    /// shortly before its caller times out. The caller thus learns that it was not written.
-    Claim { deadline: Instant },
-    /// Any other write.
-    Other,
-}
-
-/// A [`When`], the precondition of a write, that owns its data.
-enum OwnedWhen {
-    Matches(Predicate),
-    HasHead(Vec<u8>),
-}
-
-impl WriteRequest {
-    pub(super) fn new(
-        id: &RecordId,
-        when: When<'_>,
-        change: &Change<'_>,
-        purpose: Purpose,
-        reply_to: ReplySender<Written>,
-    ) -> Self {
-        let owned_when = match when {
-            When::Matches(predicate) => OwnedWhen::Matches(*predicate),
-            When::HasHead(head) => OwnedWhen::HasHead(head.to_vec()),
-        };
-
-        Self {
-            id: *id,
-            when: owned_when,
-            row: change.row.as_ref().map(|row| row.bytes.clone()),
-            tombstone: Tombstones::token_for(when, change),
-            purpose,
-            reply_to,
-        }
-    }
-
-    fn when(&self) -> When<'_> {
-        match &self.when {
-            OwnedWhen::Matches(predicate) => When::Matches(predicate),
-            OwnedWhen::HasHead(head) => When::HasHead(head),
-        }
-    }
+    written: Written,
 }
 
 /// Staged changes, and the replies to send once they are durable.
@@ -143,39 +80,41 @@ struct Batch {
     replies: Vec<PendingReply>,
 }
 
-struct StagedChange {
-    /// The encoded record, or `None` to delete the row.
-    row: Option<Bytes>,
-    /// The time at which the write's precondition held. It is stored as the time of the write.
-    time: StoreTime,
+impl Batch {
+    /// Adds a write whose precondition held at `time`. Its reply will be `written`.
+    fn stage(&mut self, request: WriteRequest, written: Written, time: StoreTime) {
+        let change = StagedChange {
+            row: request.row,
+            time,
+        };
+        self.bytes += change.row.as_ref().map_or(0, Bytes::len);
+        self.changes.insert(request.id, change);
+        self.replies.push(PendingReply {
+            reply_to: request.reply_to,
+            written,
+        });
+    }
 }
 
-struct PendingReply {
-    reply_to: ReplySender<Written>,
-    written: Written,
+/// Whether the writer may write, and whether it has work without a command.
+enum State {
+    /// The latest sweep has finished, so the writer waits for commands.
+    Idle,
+    /// There may be expired records, so the writer runs one batch after another without waiting.
+    Sweeping,
+    /// The writer has failed, or the store was opened only for reading.
+    ///
+    /// The writer never leaves this state, because the file's contents are unknown after an I/O
+    /// error. A repeated sync may falsely succeed, because the kernel has dropped the dirty pages.
+    Frozen { reason: String },
 }
 
-/// The result of [`Writer::list`].
-pub(super) struct ListStep {
-    pub(super) records: Vec<(RecordId, Row)>,
-    /// The last ID that was visited, if more rows follow it.
-    pub(super) continue_after: Option<RecordId>,
-}
-
-/// The state of the writer thread.
+/// Everything that the writer thread owns.
 pub(super) struct Writer {
     database: Database,
     tombstones: Tombstones,
     space: SpaceLimits,
-    /// Whether there may be expired records to sweep. While this is set, the writer does not wait
-    /// for commands.
-    is_sweeping: bool,
-    /// Why the writer is frozen, or `None` while it may write. The reason is the first failure, or
-    /// that the store was opened with [`Self::read_only`].
-    ///
-    /// An I/O error freezes the writer for good, because the file's contents are unknown after one.
-    /// A repeated sync may falsely succeed, because the kernel has dropped the dirty pages.
-    frozen_because: Option<String>,
+    state: State,
 }
 
 impl Writer {
@@ -188,8 +127,7 @@ impl Writer {
             database,
             tombstones: Tombstones::default(),
             space,
-            is_sweeping: true,
-            frozen_because: None,
+            state: State::Sweeping,
         }
     }
 
@@ -198,8 +136,9 @@ impl Writer {
     pub(super) fn read_only(database: Database) -> Self {
         let unlimited_size = u64::MAX;
         Self {
-            is_sweeping: false,
-            frozen_because: Some("it is open for reading".to_owned()),
+            state: State::Frozen {
+                reason: "it is open for reading".to_owned(),
+            },
             ..Self::new(database, unlimited_size)
         }
     }
@@ -212,10 +151,9 @@ impl Writer {
 
         loop {
             if backlog.is_empty() {
-                let max_wait = if self.is_sweeping {
-                    Duration::ZERO
-                } else {
-                    MAINTENANCE_INTERVAL
+                let max_wait = match self.state {
+                    State::Sweeping => Duration::ZERO,
+                    State::Idle | State::Frozen { .. } => MAINTENANCE_INTERVAL,
                 };
                 match queue.recv_timeout(max_wait) {
                     Ok(command) => backlog.push_back(command),
@@ -229,8 +167,8 @@ impl Writer {
                 last_maintenance = Instant::now();
             }
 
-            // A failed commit or a panic drops the batch's reply channels. Their receiver,
-            // `EmbeddedBackend::wait_for`, turns a closed channel into `Indeterminate`.
+            // A failed commit or a panic drops the batch's reply channels. A caller whose channel
+            // closes without a reply reports `Indeterminate`.
             let result = catch_unwind(AssertUnwindSafe(|| self.run_batch(&mut backlog, queue)));
             match result {
                 Ok(Ok(())) => {}
@@ -246,20 +184,25 @@ impl Writer {
     fn maintain(&mut self) {
         self.space.refresh(&self.database.files.path);
         self.freeze_if_file_is_gone();
-        self.is_sweeping = self.frozen_because.is_none();
+        if !self.is_frozen() {
+            self.state = State::Sweeping;
+        }
     }
 
-    /// Closes the database cleanly, unless the writer is frozen.
-    fn close(mut self) {
-        self.freeze_if_file_is_gone();
-        if self.frozen_because.is_some() {
+    /// Freezes the writer if the store file or its write-ahead log was removed or replaced. Writes
+    /// would still succeed on the open file, but the next process would not see them.
+    fn freeze_if_file_is_gone(&mut self) {
+        if !self.database.files.has_database() {
+            self.freeze("the file was removed or replaced while it was open");
             return;
         }
 
-        if let Err(error) = self.database.close() {
-            tracing::error!(
-                "cannot close the embedded store: {error}; it will be recovered at the next start"
-            );
+        if !self.is_frozen() && !self.database.files.has_wal() {
+            // The log is still open, so `detach_wal` can copy its commits into the store file.
+            if let Err(error) = self.database.detach_wal() {
+                tracing::error!("cannot copy the write-ahead log into the store file: {error}");
+            }
+            self.freeze("the write-ahead log was removed or replaced while it was open");
         }
     }
 
@@ -296,8 +239,7 @@ impl Writer {
         self.commit(batch)
     }
 
-    /// Adds the request's change to `batch`, and records its tombstone, if any. Replies at once if
-    /// the write conflicts or fails. Drops a claim whose caller has gone.
+    /// Adds the write to `batch` if it can be applied, and otherwise replies at once.
     fn stage_write(&mut self, request: WriteRequest, batch: &mut Batch) {
         // A claim whose caller has gone would only expire into an unknown outcome. Other writes are
         // still useful.
@@ -308,9 +250,7 @@ impl Writer {
         }
 
         let now = self.database.clock.now();
-        let result = self
-            .read_for_write(&request.id, now)
-            .and_then(|current| self.evaluate(&request, current));
+        let result = self.evaluate(&request, now);
         let written = match result {
             Ok(written @ (Written::Created | Written::Changed)) => written,
             unchanged @ (Ok(Written::Conflict(_)) | Err(_)) => {
@@ -322,40 +262,23 @@ impl Writer {
         if let Some(token) = request.tombstone {
             self.tombstones.add(&request.id, token);
         }
-
-        let change = StagedChange {
-            row: request.row,
-            time: now,
-        };
-        batch.bytes += change.row.as_ref().map_or(0, Bytes::len);
-        batch.changes.insert(request.id, change);
-        batch.replies.push(PendingReply {
-            reply_to: request.reply_to,
-            written,
-        });
+        batch.stage(request, written, now);
     }
 
-    /// Returns the head of the row that a write would replace. A failure freezes the writer.
-    fn read_for_write(&mut self, id: &RecordId, now: StoreTime) -> Result<Option<Row>, StoreError> {
-        match tables::get(&self.database.connection, id, Load::Head, now) {
-            Ok(current) => Ok(current),
+    /// Returns the result that the write would have at `now`, without applying it. Freezes the
+    /// writer if the current row cannot be read.
+    fn evaluate(&mut self, request: &WriteRequest, now: StoreTime) -> Result<Written, StoreError> {
+        let current = match tables::get(&self.database.connection, &request.id, Load::Head, now) {
+            Ok(current) => current,
             Err(error) => {
                 // The write has not been staged, so it certainly is not applied. The error is
                 // therefore `Frozen`, and not `Indeterminate`.
                 let message = format!("cannot read the store file: {error}");
                 self.freeze(&message);
-                Err(StoreError::Frozen(message))
+                return Err(StoreError::Frozen(message));
             }
-        }
-    }
+        };
 
-    /// Returns the result that the write to the row `current` would have, without applying it.
-    /// Fails if it is a claim that [`Self::admit_claim`] rejects.
-    fn evaluate(
-        &self,
-        request: &WriteRequest,
-        current: Option<Row>,
-    ) -> Result<Written, StoreError> {
         let written = request
             .when()
             .evaluate(&request.id, current, &self.tombstones);
@@ -383,26 +306,21 @@ impl Writer {
 
     /// Commits the batch along with some deletions of expired records, then sends its replies.
     /// Afterwards, it copies the write-ahead log into the store file (a checkpoint) if that is due.
-    /// A frozen writer commits nothing, and rejects every staged write.
+    ///
+    /// A frozen writer rejects its writes here and not while staging them, because it can freeze in
+    /// the middle of a batch.
     fn commit(&mut self, batch: Batch) -> rusqlite::Result<()> {
         let Batch {
             changes, replies, ..
         } = batch;
-        if let Some(reason) = &self.frozen_because {
+        if let State::Frozen { reason } = &self.state {
             for reply in replies {
                 let _ = reply.reply_to.send(Err(frozen_error(reason)));
             }
             return Ok(());
         }
 
-        // A sweep continues, batch after batch, until it finds no expired record.
-        let mut expired = Vec::new();
-        if self.is_sweeping {
-            let now = self.database.clock.now();
-            let limit = SWEPT_PER_BATCH + changes.len();
-            expired = tables::expired(&self.database.connection, now, limit)?;
-            self.is_sweeping = !expired.is_empty();
-        }
+        let expired = self.find_expired(SWEPT_PER_BATCH + changes.len())?;
         if changes.is_empty() && expired.is_empty() {
             return Ok(());
         }
@@ -429,109 +347,39 @@ impl Writer {
         self.database.checkpoint_if_due()
     }
 
-    /// Returns the row for `id`, unless it has expired.
-    pub(super) fn read(&mut self, id: &RecordId, load: Load) -> Result<Option<Row>, StoreError> {
+    /// Returns up to `limit` expired records during a sweep, and none otherwise. Ends the sweep if
+    /// there are none left.
+    fn find_expired(&mut self, limit: usize) -> rusqlite::Result<Vec<RecordId>> {
+        match self.state {
+            State::Sweeping => {}
+            State::Idle | State::Frozen { .. } => return Ok(Vec::new()),
+        }
+
         let now = self.database.clock.now();
-        tables::get(&self.database.connection, id, load, now)
-            .map_err(|error| self.freeze_after("read", &error))
+        let expired = tables::expired(&self.database.connection, now, limit)?;
+        if expired.is_empty() {
+            self.state = State::Idle;
+        }
+        Ok(expired)
     }
 
-    /// Returns up to `limit` records with IDs greater than `after`. Expired rows are omitted but
-    /// count towards the limit, which bounds the work.
-    pub(super) fn list(
-        &mut self,
-        which: Selection,
-        after: Option<RecordId>,
-        limit: usize,
-    ) -> Result<ListStep, StoreError> {
-        let now = self.database.clock.now();
-        // One extra row is requested, which shows whether more follow.
-        let mut entries = tables::list(&self.database.connection, which, after, limit + 1, now)
-            .map_err(|error| self.freeze_after("read", &error))?;
-
-        let mut continue_after = None;
-        if entries.len() > limit {
-            entries.truncate(limit);
-            continue_after = entries.last().map(|entry| entry.id);
-        }
-
-        let mut records = Vec::new();
-        for entry in entries {
-            // An expired entry has no row.
-            if let Some(row) = entry.row {
-                records.push((entry.id, row));
-            }
-        }
-        Ok(ListStep {
-            records,
-            continue_after,
-        })
-    }
-
-    /// Stores the ID settings `new`, if given, provided that the stored ones equal `expected`.
-    /// Returns those that are stored afterwards. The change is committed at once, not in a batch.
-    pub(super) fn swap_settings(
-        &mut self,
-        expected: Option<Bytes>,
-        new: Option<Bytes>,
-    ) -> Result<Option<Bytes>, StoreError> {
-        if let Some(new) = new
-            && self.database.settings == expected
-        {
-            self.check_writable()?;
-            self.database
-                .set_settings(new)
-                .map_err(|error| self.freeze_after("update", &error))?;
-        }
-        Ok(self.database.settings.clone())
-    }
-
-    pub(super) fn health(&self) -> Health {
-        let used = self.database.used_bytes;
-        Health {
-            low_capacity: self.space.low_capacity(used),
-            space: Some(self.space.measure(used)),
-            ..Health::default()
-        }
-    }
-
-    /// Fails if the writer is frozen.
-    pub(super) fn check_writable(&self) -> Result<(), StoreError> {
-        match &self.frozen_because {
-            Some(reason) => Err(frozen_error(reason)),
-            None => Ok(()),
-        }
-    }
-
-    /// Freezes the writer if the store file or its write-ahead log was removed or replaced. Writes
-    /// would still succeed on the open file, but the next process would not see them.
-    fn freeze_if_file_is_gone(&mut self) {
-        if !self.database.files.has_database() {
-            self.freeze("the file was removed or replaced while it was open");
+    /// Closes the database cleanly, unless the writer is frozen.
+    fn close(mut self) {
+        self.freeze_if_file_is_gone();
+        if self.is_frozen() {
             return;
         }
 
-        if self.frozen_because.is_none() && !self.database.files.has_wal() {
-            // The log is still open, so `detach_wal` can copy its commits into the store file.
-            if let Err(error) = self.database.detach_wal() {
-                tracing::error!("cannot copy the write-ahead log into the store file: {error}");
-            }
-            self.freeze("the write-ahead log was removed or replaced while it was open");
+        if let Err(error) = self.database.close() {
+            tracing::error!(
+                "cannot close the embedded store: {error}; it will be recovered at the next start"
+            );
         }
-    }
-
-    /// Freezes the writer after the failure of an immediate command, and returns that command's
-    /// error. It is [`StoreError::Indeterminate`] even for a read, because the command was
-    /// attempted and has no usable result. `action` is a verb for the message.
-    fn freeze_after(&mut self, action: &str, error: &rusqlite::Error) -> StoreError {
-        let message = format!("cannot {action} the store file: {error}");
-        self.freeze(&message);
-        StoreError::Indeterminate(message.into())
     }
 
     /// Stops all writes until the process restarts. Only the first failure is logged and kept.
     fn freeze(&mut self, reason: &str) {
-        if self.frozen_because.is_some() {
+        if self.is_frozen() {
             return;
         }
 
@@ -540,8 +388,16 @@ impl Writer {
             "the store cannot be written: {reason}. New keys are rejected, but stored responses \
              are still replayed. Free disk space or replace the disk, then restart oncegate"
         );
-        self.frozen_because = Some(reason.to_owned());
-        self.is_sweeping = false;
+        self.state = State::Frozen {
+            reason: reason.to_owned(),
+        };
+    }
+
+    fn is_frozen(&self) -> bool {
+        match self.state {
+            State::Frozen { .. } => true,
+            State::Idle | State::Sweeping => false,
+        }
     }
 }
 

@@ -12,42 +12,46 @@
 //! Each write has its own result, unless the statement or the commit fails.
 
 mod queue;
+mod statement;
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
-use oncegate_core::idempotency::{ClaimToken, RecordId, RouteName, State, WriteKind};
+use oncegate_core::idempotency::RecordId;
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, oneshot},
     task::JoinSet,
     time::{Instant, sleep, sleep_until, timeout_at},
 };
-use tokio_postgres::{Row, types::Type};
 use tokio_util::task::AbortOnDropHandle;
 
-use self::queue::{MAX_WRITES, Queue, ReplySender, Ticket};
-use super::{
-    column, decode_row, millis,
-    pool::{Params, Pool, Session},
-    unexpected_reply,
+use self::{
+    queue::{MAX_WRITES, Queue, ReplySender, Ticket},
+    statement::Write,
 };
+use super::pool::Pool;
 use crate::{
     store::{
         StoreError,
-        backend::{Change, NewRow, When, Written},
+        backend::{Change, When, Written},
     },
     telemetry::log::with_sources,
 };
-
-const WRITE: &str = "SELECT * FROM oncegate.write($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, \
-     $12, $13, $14, $15)";
 
 /// How long a running batch delays the next one, unless the next one is full.
 const MAX_DELAY: Duration = Duration::from_millis(5);
 
 /// The pause before a write is queued again because another transaction has locked its row.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
+
+/// The state that the callers share with the tasks that send batches.
+struct Shared {
+    pool: Pool,
+    namespace: String,
+    queue: Mutex<Queue>,
+    /// Wakes the task that starts batches.
+    write_queued: Notify,
+}
 
 /// Sends the writes of one namespace.
 pub(super) struct Batcher {
@@ -72,8 +76,10 @@ impl Batcher {
         }
     }
 
-    /// Performs a write as part of a batch. Waits up to `store.timeout` for its turn and for the
-    /// row's lock, and then for the commit.
+    /// Performs a write as part of a batch.
+    ///
+    /// The write may wait in the queue until `store.timeout` has passed since this call. Once it
+    /// has been sent, its result is awaited even after that, because the batch has its own timeout.
     pub(super) async fn write(
         &self,
         id: &RecordId,
@@ -89,37 +95,31 @@ impl Batcher {
 
             let received = match timeout_at(deadline, &mut reply).await {
                 Ok(received) => received,
-                Err(_) => {
+                Err(_deadline_passed) => {
                     let was_queued = shared.queue.lock().remove(ticket).is_some();
                     if was_queued {
                         // The write was never sent, so it certainly is not applied. It is
                         // reported like any operation that got no connection in time.
                         return Err(shared.pool.no_connection_error());
                     }
-                    // The write has been sent, and its batch has a timeout of its own.
                     reply.await
                 }
             };
 
-            match received {
-                // Nothing was written, for example because the row was locked, so the write is
-                // queued again.
-                Ok(Err(StoreError::Busy)) if Instant::now() + RETRY_DELAY < deadline => {}
-                Ok(written) => return written,
+            let written = match received {
+                Ok(written) => written,
                 Err(no_reply) => return Err(StoreError::Indeterminate(no_reply.into())),
+            };
+
+            // `Busy` means that nothing was written, for example because the row was locked, so the
+            // write can be queued again.
+            let is_busy = matches!(written, Err(StoreError::Busy));
+            if !is_busy || Instant::now() + RETRY_DELAY >= deadline {
+                return written;
             }
             sleep(RETRY_DELAY).await;
         }
     }
-}
-
-/// The state that the callers share with the tasks that send batches.
-struct Shared {
-    pool: Pool,
-    namespace: String,
-    queue: Mutex<Queue>,
-    /// Wakes the task that starts batches.
-    write_queued: Notify,
 }
 
 impl Shared {
@@ -147,6 +147,7 @@ impl Shared {
                 next_start = Instant::now() + MAX_DELAY;
             }
 
+            // The decision can change only with a new write, a finished batch or the delay's end.
             tokio::select! {
                 () = self.write_queued.notified() => {}
                 Some(_) = running.join_next() => {}
@@ -157,8 +158,8 @@ impl Shared {
 
     /// Takes a batch from the queue, sends it, and passes each result to its caller.
     async fn run_batch(self: Arc<Self>) {
-        // The writes are chosen only once there is a connection, so that another batch can send
-        // them in the meantime.
+        // The writes are taken only after this wait, so that another batch can send them in the
+        // meantime. If there is no connection, the writes that are taken fail with that error.
         let session = self.pool.get().await;
         let (writes, callers): (Vec<Write>, Vec<ReplySender>) = self
             .queue
@@ -172,171 +173,21 @@ impl Shared {
         }
 
         let rows = match session {
-            Ok(session) => self.send(session, &writes).await,
+            Ok(session) => statement::send(session, &self.namespace, &writes).await,
             Err(error) => Err(error),
         };
-        // The bytes of a large record hold a permit that other large writes wait for (see
-        // `NewRow::bytes`). Dropping them releases it.
+        // The bytes of a large record own a permit of the limit on large writes. They are dropped
+        // before the replies are sent, so that the next large write can start.
         drop(writes);
 
         // The statement returns one row for each write, in the same order.
         for (index, caller) in callers.into_iter().enumerate() {
             let written = match &rows {
-                Ok(rows) => self.handle_result(rows.get(index)),
+                Ok(rows) => statement::handle_result(&self.pool, rows.get(index)),
                 Err(error) => Err(copy_error(error)),
             };
             // This fails only if the caller has been cancelled.
             let _ = caller.send(written);
-        }
-    }
-
-    /// Calls `oncegate.write`. Each of its array arguments has one element per write.
-    async fn send(&self, session: Session, writes: &[Write]) -> Result<Vec<Row>, StoreError> {
-        let ids = per_write(writes, |write| write.id.0.as_slice());
-        let if_phases = per_write(writes, |write| &write.if_phases);
-        let if_token = per_write(writes, |write| {
-            write.if_token.as_ref().map(|token| token.0.as_slice())
-        });
-        let if_unknown_ms = per_write(writes, |write| millis(write.if_unknown_for));
-        let if_head = per_write(writes, |write| &write.if_head);
-
-        let new_state = per_new_row(writes, |row| row.state);
-        let new_route = per_new_row(writes, |row| &*row.route.0);
-        let new_token = per_new_row(writes, |row| row.token.0.as_slice());
-        let new_started_ms = per_new_row(writes, |row| millis(row.started_at));
-        let new_lease_ms = per_new_row(writes, |row| millis(row.lease));
-        let new_retention_ms = per_new_row(writes, |row| millis(row.retention));
-        let new_record = per_new_row(writes, |row| &row.record[..]);
-
-        let replicate = per_write(writes, |write| write.kind.needs_replication());
-        let tombstone = per_write(writes, |write| write.kind.leaves_tombstone());
-
-        let params: &Params<'_> = &[
-            (&self.namespace, Type::TEXT),
-            (&ids, Type::BYTEA_ARRAY),
-            (&if_phases, Type::TEXT_ARRAY),
-            (&if_token, Type::BYTEA_ARRAY),
-            (&if_unknown_ms, Type::INT8_ARRAY),
-            (&if_head, Type::BYTEA_ARRAY),
-            (&new_state, Type::TEXT_ARRAY),
-            (&new_route, Type::TEXT_ARRAY),
-            (&new_token, Type::BYTEA_ARRAY),
-            (&new_started_ms, Type::INT8_ARRAY),
-            (&new_lease_ms, Type::INT8_ARRAY),
-            (&new_retention_ms, Type::INT8_ARRAY),
-            (&new_record, Type::BYTEA_ARRAY),
-            (&replicate, Type::BOOL_ARRAY),
-            (&tombstone, Type::BOOL_ARRAY),
-        ];
-
-        // A large batch is allowed more time.
-        let size = writes.iter().map(Write::size).sum();
-        session.query_sized(WRITE, params, size).await
-    }
-
-    /// Decodes the row that `oncegate.write` returned for one write, and reports an error in it to
-    /// the pool.
-    fn handle_result(&self, row: Option<&Row>) -> Result<Written, StoreError> {
-        let row = row.ok_or_else(unexpected_reply)?;
-        match column(row, "result")? {
-            "created" => Ok(Written::Created),
-            "changed" => Ok(Written::Changed),
-            "conflict" => Ok(Written::Conflict(decode_row(row)?)),
-            // Any other result is the SQLSTATE code of an error that undid only this write.
-            sql_state => {
-                let message = column(row, "message")?;
-                Err(self.pool.handle_error_code(sql_state, message))
-            }
-        }
-    }
-}
-
-/// Returns an array argument with one value of each write.
-fn per_write<'w, T>(writes: &'w [Write], value: impl Fn(&'w Write) -> T) -> Vec<T> {
-    writes.iter().map(value).collect()
-}
-
-/// Returns an array argument with one value of each write's new row, or `NULL` for a deletion.
-fn per_new_row<'w, T>(writes: &'w [Write], value: impl Fn(&'w Columns) -> T) -> Vec<Option<T>> {
-    per_write(writes, |write| write.new_row.as_ref().map(&value))
-}
-
-/// The arguments of `oncegate.write` for one write. The `if_` fields are its precondition.
-struct Write {
-    id: RecordId,
-    kind: WriteKind,
-    /// The phases that the record may be in, such as absent or completed, separated by spaces.
-    if_phases: String,
-    /// The token that an existing record must have, or `None` for any.
-    if_token: Option<ClaimToken>,
-    /// The least time for which the outcome must have been unknown. Zero sets no minimum.
-    if_unknown_for: Duration,
-    /// The first bytes that the record must have. This replaces the other conditions when an
-    /// unreadable record is deleted, because its phase and token cannot be trusted.
-    if_head: Option<Vec<u8>>,
-    /// `None` deletes the record.
-    new_row: Option<Columns>,
-}
-
-impl Write {
-    fn new(id: &RecordId, when: When<'_>, change: &Change<'_>) -> Self {
-        let mut write = Self {
-            id: *id,
-            kind: change.kind,
-            if_phases: String::new(),
-            if_token: when.token(),
-            if_unknown_for: Duration::ZERO,
-            if_head: None,
-            new_row: change.row.as_ref().map(Columns::new),
-        };
-
-        match when {
-            When::Matches(predicate) => {
-                let phases: Vec<&str> = predicate.phases.iter().map(Into::into).collect();
-                write.if_phases = phases.join(" ");
-                write.if_unknown_for = predicate.min_unknown_for;
-            }
-            When::HasHead(head) => write.if_head = Some(head.to_vec()),
-        }
-        write
-    }
-
-    /// Returns the size of the new record in bytes.
-    fn size(&self) -> usize {
-        self.new_row.as_ref().map_or(0, |row| row.record.len())
-    }
-}
-
-/// The values of a row to store.
-struct Columns {
-    state: &'static str,
-    route: RouteName,
-    token: ClaimToken,
-    /// When the execution started, as the time since the Unix epoch.
-    started_at: Duration,
-    lease: Duration,
-    retention: Duration,
-    /// The encoded record.
-    record: Bytes,
-}
-
-impl Columns {
-    fn new(row: &NewRow<'_>) -> Self {
-        let record = row.record;
-        let state = match record.state {
-            State::Claimed => "claimed",
-            State::Unknown { .. } => "unknown",
-            State::Completed(_) => "completed",
-        };
-
-        Self {
-            state,
-            route: record.route.clone(),
-            token: record.token,
-            started_at: Duration::from_millis(record.started_at.0),
-            lease: record.lease,
-            retention: record.retention,
-            record: row.bytes.clone(),
         }
     }
 }
@@ -352,6 +203,7 @@ fn copy_error(error: &StoreError) -> StoreError {
         StoreError::Indeterminate(source) => {
             StoreError::Indeterminate(with_sources(&**source).into())
         }
+        // A PostgreSQL statement never fails with one of these.
         StoreError::Frozen(_)
         | StoreError::UnsafeClaim(_)
         | StoreError::NotLoaded(_)

@@ -1,47 +1,37 @@
 //! Opens a connection to the primary.
 //!
-//! There are three nested levels of attempts, each of which stops at its first success:
+//! Each host in `store.url` is tried in turn, starting with the one that worked last. On a host,
+//! these steps must all succeed:
 //!
-//! 1. Each host in `store.url`, starting with the one that worked last. After the login, the server
-//!    and its schema must pass their checks.
-//! 2. On that host, each known password, for as long as the server rejects them.
-//! 3. With that password, each transport (TLS or plain text) that `sslmode` allows.
+//! 1. Log in, with each known password in turn for as long as the server rejects them.
+//! 2. Check the server's version and settings.
+//! 3. Create the schema if it is missing, and check it. Diagnostics skip this step.
+
+mod login;
 
 use std::{
-    future::poll_fn,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     time::Duration,
 };
 
-use parking_lot::Mutex;
 use tokio::time::timeout;
-use tokio_postgres::{
-    AsyncMessage, Client, Config, Error,
-    config::{self, SslMode as Negotiation},
-    error::{Severity, SqlState},
-};
+use tokio_postgres::Client;
 use tokio_util::task::AbortOnDropHandle;
 
+use self::login::{LatestWarning, Login};
 use super::{
     connect_error::{Cause, ConnectError, classify, describe_error},
     server::{self, GUIDE, Server},
     tls_connector::Tls,
 };
 use crate::{
-    store::{ChannelBinding, CredentialSource, Credentials, PostgresAddress, Settings, SslMode},
+    store::{CredentialSource, Credentials, PostgresAddress, Settings},
     telemetry::log::with_sources,
-    tls,
 };
 
 /// The default `connect_timeout`, unless `store.timeout` is longer. A login takes many round trips
 /// and a new process.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The idle time before a TCP keepalive is sent, so that firewalls do not drop the connection.
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 
 /// How a new connection treats the schema `oncegate`, which holds the store's tables.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -59,17 +49,6 @@ pub(super) struct Connection {
     pub(super) server: Server,
     warning: LatestWarning,
     _task: AbortOnDropHandle<()>,
-}
-
-/// The latest `WARNING` notice from the server. The task that drives the connection writes it.
-type LatestWarning = Arc<Mutex<Option<String>>>;
-
-/// A connection whose server has accepted the login, but has not been checked.
-struct Login {
-    client: Client,
-    warning: LatestWarning,
-    /// The task that drives the connection and saves the server's warnings.
-    task: AbortOnDropHandle<()>,
 }
 
 impl Connection {
@@ -203,99 +182,9 @@ impl Connector {
         Err(rejection)
     }
 
-    /// Logs in with `credentials`. As in libpq, `sslmode=allow` and `sslmode=prefer` try the other
-    /// transport if TLS fails, or if the server's `pg_hba.conf` rejects their first choice.
-    async fn log_in(
-        &self,
-        host: &str,
-        port: u16,
-        credentials: &Credentials,
-    ) -> Result<Login, ConnectError> {
-        let transports = Transports::new(host, self.address.ssl_mode);
-        let mut config = self.config(host, port, credentials);
-
-        config.ssl_mode(transports.first);
-        let first_error = match self.open(&config).await {
-            Ok(login) => return Ok(login),
-            Err(error) => error,
-        };
-
-        let Some(fallback) = transports.fallback else {
-            return Err(classify(&first_error));
-        };
-        if !is_transport_error(&first_error, transports.first) {
-            return Err(classify(&first_error));
-        }
-
-        config.ssl_mode(fallback);
-        let second_error = match self.open(&config).await {
-            Ok(login) => return Ok(login),
-            Err(error) => error,
-        };
-
-        // Reporting that the server also rejects plain text would hide why TLS failed.
-        let tried_tls_first = transports.first == Negotiation::Prefer;
-        if tried_tls_first && is_rejected_by_pg_hba(&second_error) {
-            return Err(classify(&first_error));
-        }
-        Err(classify(&second_error))
-    }
-
-    fn config(&self, host: &str, port: u16, credentials: &Credentials) -> Config {
-        let mut config = Config::new();
-        config
-            .host(host)
-            .port(port)
-            .application_name(&self.address.application_name)
-            .keepalives_idle(KEEPALIVE_IDLE);
-
-        let channel_binding = match self.address.channel_binding {
-            ChannelBinding::Disable => config::ChannelBinding::Disable,
-            ChannelBinding::Prefer => config::ChannelBinding::Prefer,
-            ChannelBinding::Require => config::ChannelBinding::Require,
-        };
-        config.channel_binding(channel_binding);
-
-        if let Some(database) = &self.address.database {
-            config.dbname(database);
-        }
-        if let Some(user) = &credentials.username {
-            config.user(user);
-        }
-        if let Some(password) = &credentials.password {
-            config.password(password);
-        }
-        config
-    }
-
-    /// Makes one attempt to log in, and spawns the task that drives the connection.
-    async fn open(&self, config: &Config) -> Result<Login, Error> {
-        let (client, mut connection) = config.connect(self.tls.clone()).await?;
-
-        let warning = LatestWarning::default();
-        let task_warning = Arc::clone(&warning);
-        let task = tokio::spawn(async move {
-            while let Some(Ok(message)) = poll_fn(|context| connection.poll_message(context)).await
-            {
-                if let AsyncMessage::Notice(notice) = message
-                    && notice.parsed_severity() == Some(Severity::Warning)
-                {
-                    *task_warning.lock() = Some(notice.message().to_owned());
-                }
-            }
-        });
-
-        Ok(Login {
-            client,
-            warning,
-            task: AbortOnDropHandle::new(task),
-        })
-    }
-
     /// Fails if the server cannot be used, whatever its schema contains.
     fn check_server(&self, server: &Server) -> Result<(), ConnectError> {
-        // A refusal is a reason not to use the server at all: it is too old, is a standby, or does
-        // not sync its commits.
+        // This rejects a server that is too old, is a standby, or does not sync its commits.
         if let Some(refusal) = server.refusal(self.assume_durable) {
             return Err(ConnectError::new(Cause::Unusable, refusal));
         }
@@ -358,57 +247,4 @@ async fn create_schema(client: &Client, before: &Server) -> Result<Server, Conne
         return Err(ConnectError::new(Cause::Unusable, message));
     }
     Ok(after)
-}
-
-/// Whether the first attempt to log in uses TLS, and what a second attempt would use.
-///
-/// `SslMode` is the `sslmode` in `store.url`. `Negotiation` is what the client library does in one
-/// attempt: `Disable` uses no TLS, `Prefer` uses TLS if the server offers it, and `Require` fails
-/// without it. Certificates are verified by [`Tls`], so the verifying modes need no negotiation of
-/// their own.
-struct Transports {
-    first: Negotiation,
-    fallback: Option<Negotiation>,
-}
-
-impl Transports {
-    fn new(host: &str, ssl_mode: Option<SslMode>) -> Self {
-        let is_unix_socket = host.starts_with('/');
-        let ssl_mode = if is_unix_socket {
-            SslMode::Disable
-        } else {
-            ssl_mode.unwrap_or(SslMode::Prefer)
-        };
-
-        match ssl_mode {
-            SslMode::Disable => Self {
-                first: Negotiation::Disable,
-                fallback: None,
-            },
-            SslMode::Allow => Self {
-                first: Negotiation::Disable,
-                fallback: Some(Negotiation::Prefer),
-            },
-            SslMode::Prefer => Self {
-                first: Negotiation::Prefer,
-                fallback: Some(Negotiation::Disable),
-            },
-            SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull => Self {
-                first: Negotiation::Require,
-                fallback: None,
-            },
-        }
-    }
-}
-
-/// Returns whether a login that failed with `transport` might succeed with the other one.
-fn is_transport_error(error: &Error, transport: Negotiation) -> bool {
-    // A connection pooler, such as PgBouncer, that insists on TLS reports a protocol violation.
-    let pooler_requires_tls =
-        transport == Negotiation::Disable && error.code() == Some(&SqlState::PROTOCOL_VIOLATION);
-    tls::find_tls_error(error).is_some() || is_rejected_by_pg_hba(error) || pooler_requires_tls
-}
-
-fn is_rejected_by_pg_hba(error: &Error) -> bool {
-    error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
 }

@@ -1,9 +1,10 @@
-//! The pool of connections to the primary, and the errors for a statement that got no connection or
-//! that the server rejected.
+//! The pool of connections to the primary.
 //!
-//! A [`Session`] is one use of a pooled connection. A *pooler* is an external proxy such as
-//! PgBouncer, and not the pool in this file.
+//! The `deadpool` crate holds the connections, and calls [`Manager`] to open one or to check it
+//! before it is used again. [`Pool`] hands out each connection as a [`Session`], which returns it
+//! when it is dropped.
 
+mod error_code;
 mod session;
 
 use std::{
@@ -20,7 +21,6 @@ use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::timeout};
 use tokio_postgres::{
     Row,
-    error::SqlState,
     types::{ToSql, Type},
 };
 
@@ -30,204 +30,41 @@ use super::{
     connect_error::{Cause, ConnectError},
     server::{FAILOVER_REMEDY, FAILOVER_RISK},
 };
-use crate::{
-    store::{StoreError, checks::suspension::SuspendReason},
-    telemetry::LogLimiter,
-};
+use crate::{store::StoreError, telemetry::LogLimiter};
 
 /// The parameters of a statement. Giving their types saves the round trip that would prepare it.
 pub(super) type Params<'a> = [(&'a (dyn ToSql + Sync), Type)];
 
-/// The connections to the primary. Clones share the same connections.
-#[derive(Clone)]
-pub(super) struct Pool {
-    connections: managed::Pool<Manager>,
+/// The latest problems, kept to explain why there is no connection, and so that they are not logged
+/// again for every connection or request.
+#[derive(Default)]
+struct Problems {
+    /// The error of the latest attempt to connect, or `None` if it succeeded.
+    connect_error: Option<ConnectError>,
+    /// Whether the server of the latest connection could lose records in a failover.
+    has_failover_risk: bool,
+    /// Limits the warnings about failed statements to one in 10 seconds.
+    failure_log: LogLimiter<10>,
 }
 
-impl Pool {
-    /// Returns an empty pool, which opens connections when they are needed.
-    pub(super) fn new(connector: Connector) -> Self {
-        let max_connections = connector.address.max_connections;
-        let wait_timeout = connector.timeout;
-        let manager = Manager {
-            connector,
-            readers: Semaphore::new(max_connections.div_ceil(2)),
-            generation: AtomicU64::new(0),
-            problems: Mutex::default(),
-        };
-
-        let connections = managed::Pool::builder(manager)
-            .max_size(max_connections)
-            .queue_mode(QueueMode::Lifo)
-            .runtime(Runtime::Tokio1)
-            .wait_timeout(Some(wait_timeout))
-            .build()
-            .expect("invariant: a runtime is set");
-        Self { connections }
-    }
-
-    /// Opens the first connection.
-    pub(super) async fn connect(&self) -> Result<(), ConnectError> {
-        // Only an error from connecting matters. On success, the connection stays in the pool.
-        let connection = self.connections.get().await;
-        if let Err(PoolError::Backend(error)) = connection {
-            return Err(error);
-        }
-        Ok(())
-    }
-
-    /// Runs a statement that transfers little data. The wait for a connection and the statement may
-    /// each take `store.timeout`.
-    pub(super) async fn query(
-        &self,
-        sql: &str,
-        params: &Params<'_>,
-    ) -> Result<Vec<Row>, StoreError> {
-        let session = self.get().await?;
-        session.query_within(sql, params, self.timeout()).await
-    }
-
-    /// Runs a read like [`query`](Self::query), but on at most half of the connections. Any number
-    /// of duplicate requests can read at once, and writes must not queue behind them.
-    pub(super) async fn limited_read(
-        &self,
-        sql: &str,
-        params: &Params<'_>,
-    ) -> Result<Vec<Row>, StoreError> {
-        let wait_for_turn = timeout(self.timeout(), async {
-            let permit = self.manager().readers.acquire().await;
-            let session = self.get().await;
-            (permit, session)
-        });
-        let (_permit, session) = wait_for_turn
-            .await
-            .map_err(|_| self.no_connection_error())?;
-
-        let session = session?;
-        session.query_within(sql, params, self.timeout()).await
-    }
-
-    /// Waits up to `store.timeout` for a connection.
-    pub(super) async fn get(&self) -> Result<Session, StoreError> {
-        let connections = self.connections.clone();
-        // The error is dropped here, because `Manager::create` has saved any failure to connect,
-        // and `no_connection_error` reports it.
-        let mut checkout = Box::pin(async move { connections.get().await.ok() });
-
-        // An idle connection is ready at the first poll, which saves spawning a task.
-        let connection = match checkout.as_mut().now_or_never() {
-            Some(connection) => connection,
-            None => {
-                // In its own task, a slow login can finish after this request has timed out. Later
-                // requests then use that connection.
-                let task = tokio::spawn(checkout);
-                match timeout(self.timeout(), task).await {
-                    Ok(Ok(connection)) => connection,
-                    Ok(Err(_)) | Err(_) => None,
-                }
+impl Problems {
+    /// Records the `error` of an attempt to connect, or its success, and logs any change.
+    fn record_connect(&mut self, error: Option<&ConnectError>) {
+        let previous_message = self.connect_error.as_ref().map(|error| &error.message);
+        let message = error.map(|error| &error.message);
+        if message != previous_message {
+            match message {
+                Some(message) => tracing::warn!("cannot connect to the store: {message}"),
+                None => tracing::info!("connected to the store again"),
             }
-        };
-        let Some(connection) = connection else {
-            return Err(self.no_connection_error());
-        };
-
-        Ok(Session::new(self.clone(), connection))
-    }
-
-    /// Returns the error for a statement that got no connection.
-    pub(super) fn no_connection_error(&self) -> StoreError {
-        let problems = self.manager().problems.lock();
-        let Some(connect_error) = &problems.connect_error else {
-            // Every connection is in use, or a login is slow.
-            return StoreError::Busy;
-        };
-
-        // While other connections are open, the failure to open one more counts as overload. It
-        // must not be reported as `Unreachable`, which could let a request bypass the store.
-        let has_open_connections = self.connections.status().size > 0;
-        if has_open_connections {
-            StoreError::Busy
-        } else if connect_error.cause == Cause::Unreachable {
-            StoreError::Unreachable(connect_error.message.clone().into())
-        } else {
-            StoreError::Refused(connect_error.message.clone().into())
-        }
-    }
-
-    /// Converts an error that the server reported with this SQLSTATE `code`. Logs it, unless it
-    /// only calls for a retry, and closes the connections if they can no longer write.
-    ///
-    /// The codes are listed at <https://www.postgresql.org/docs/current/errcodes-appendix.html>.
-    pub(super) fn handle_error_code(&self, code: &str, message: &str) -> StoreError {
-        const INVALID_TRANSACTION_STATE: &str = "25";
-        const INVALID_SCHEMA_NAME: &str = "3F";
-        const SERIALIZATION_FAILURE_OR_DEADLOCK: &str = "40";
-        const MISSING_OBJECT_OR_PRIVILEGE: &str = "42";
-        const INSUFFICIENT_RESOURCES: &str = "53";
-
-        let state = SqlState::from_code(code);
-        // The first two characters of a code are its class.
-        let class = code.get(..2);
-
-        if class == Some(SERIALIZATION_FAILURE_OR_DEADLOCK) || state == SqlState::LOCK_NOT_AVAILABLE
-        {
-            // Another writer has the row, so a retry may succeed.
-            return StoreError::Busy;
-        }
-        if state == SqlState::READ_ONLY_SQL_TRANSACTION {
-            // A new connection may be able to write, because the server may have been demoted, or
-            // only this session may be read-only.
-            self.close_connections();
-            self.log_failure(message);
-            return StoreError::ReadOnly(message.to_owned());
         }
 
-        self.log_failure(message);
-        if state == SqlState::DISK_FULL {
-            return StoreError::Suspended(SuspendReason::Full);
-        }
-        // `Refused` says that the statement had no effect. `Indeterminate` leaves that open.
-        match class {
-            Some(
-                INVALID_TRANSACTION_STATE
-                | INVALID_SCHEMA_NAME
-                | MISSING_OBJECT_OR_PRIVILEGE
-                | INSUFFICIENT_RESOURCES,
-            ) => StoreError::Refused(message.into()),
-            // This includes class 08, with which a pooler reports a lost server connection.
-            Some(_) | None => StoreError::Indeterminate(message.into()),
-        }
-    }
-
-    /// Closes the idle connections, and keeps those in use from being used again.
-    pub(super) fn close_connections(&self) {
-        self.manager().generation.fetch_add(1, Relaxed);
-        let removed = self.connections.retain(|_, _| false);
-        drop(removed);
-    }
-
-    pub(super) fn connector(&self) -> &Connector {
-        &self.manager().connector
-    }
-
-    /// Returns `store.timeout`.
-    pub(super) fn timeout(&self) -> Duration {
-        self.connector().timeout
-    }
-
-    fn manager(&self) -> &Manager {
-        self.connections.manager()
-    }
-
-    fn log_failure(&self, message: &str) {
-        let should_log = self.manager().problems.lock().failure_log.allow();
-        if should_log {
-            tracing::warn!("a PostgreSQL statement failed: {message}");
-        }
+        self.connect_error = error.cloned();
     }
 }
 
-/// Opens connections for the pool, and decides whether one can be used again.
+/// Opens connections for the pool, and decides whether one can be used again. It also holds
+/// the state that all clones of a [`Pool`] share.
 struct Manager {
     connector: Connector,
     /// Limits the number of connections that [`Pool::limited_read`] uses.
@@ -281,29 +118,164 @@ impl managed::Manager for Manager {
     }
 }
 
-/// The latest problems, kept so that they are not logged again for every connection or request.
-#[derive(Default)]
-struct Problems {
-    /// The error of the latest attempt to connect, or `None` if it succeeded.
-    connect_error: Option<ConnectError>,
-    /// Whether the server of the latest connection could lose records in a failover.
-    has_failover_risk: bool,
-    /// Limits the warnings about failed statements to one in 10 seconds.
-    failure_log: LogLimiter<10>,
+/// The connections to the primary. Clones share the same connections.
+#[derive(Clone)]
+pub(super) struct Pool {
+    connections: managed::Pool<Manager>,
 }
 
-impl Problems {
-    /// Records the `error` of an attempt to connect, or its success, and logs any change.
-    fn record_connect(&mut self, error: Option<&ConnectError>) {
-        let previous_message = self.connect_error.as_ref().map(|error| &error.message);
-        let message = error.map(|error| &error.message);
-        if message != previous_message {
-            match message {
-                Some(message) => tracing::warn!("cannot connect to the store: {message}"),
-                None => tracing::info!("connected to the store again"),
+impl Pool {
+    /// Returns an empty pool, which opens connections when they are needed.
+    pub(super) fn new(connector: Connector) -> Self {
+        let max_connections = connector.address.max_connections;
+        let wait_timeout = connector.timeout;
+        let manager = Manager {
+            connector,
+            readers: Semaphore::new(max_connections.div_ceil(2)),
+            generation: AtomicU64::new(0),
+            problems: Mutex::default(),
+        };
+
+        let connections = managed::Pool::builder(manager)
+            .max_size(max_connections)
+            .queue_mode(QueueMode::Lifo)
+            .runtime(Runtime::Tokio1)
+            .wait_timeout(Some(wait_timeout))
+            .build()
+            .expect("invariant: a runtime is set");
+        Self { connections }
+    }
+
+    /// Opens the first connection.
+    pub(super) async fn connect(&self) -> Result<(), ConnectError> {
+        // Only an error from connecting matters. On success, the connection stays in the pool.
+        let connection = self.connections.get().await;
+        if let Err(PoolError::Backend(error)) = connection {
+            return Err(error);
+        }
+        Ok(())
+    }
+
+    /// Waits up to `store.timeout` for a connection.
+    pub(super) async fn get(&self) -> Result<Session, StoreError> {
+        let connections = self.connections.clone();
+        // `Manager::create` has saved any failure to connect in `Problems`, so it is dropped here.
+        let mut checkout = Box::pin(async move { connections.get().await.ok() });
+
+        // An idle connection is ready at the first poll, which saves spawning a task.
+        let connection = match checkout.as_mut().now_or_never() {
+            Some(checked_out) => checked_out,
+            None => {
+                // In its own task, a slow login can finish after this request has timed out. Later
+                // requests then use that connection.
+                let task = tokio::spawn(checkout);
+                match timeout(self.timeout(), task).await {
+                    Ok(Ok(checked_out)) => checked_out,
+                    // The task failed, or the time is up.
+                    Ok(Err(_)) | Err(_) => None,
+                }
             }
+        };
+        let Some(connection) = connection else {
+            return Err(self.no_connection_error());
+        };
+
+        Ok(Session::new(self.clone(), connection))
+    }
+
+    /// Returns the error for a statement that got no connection.
+    pub(super) fn no_connection_error(&self) -> StoreError {
+        let problems = self.manager().problems.lock();
+        let Some(connect_error) = &problems.connect_error else {
+            // Every connection is in use, or a login is slow.
+            return StoreError::Busy;
+        };
+
+        // While other connections are open, the failure to open one more counts as overload. It
+        // must not be reported as `Unreachable`, which could let a request bypass the store.
+        let has_open_connections = self.connections.status().size > 0;
+        if has_open_connections {
+            StoreError::Busy
+        } else if connect_error.cause == Cause::Unreachable {
+            StoreError::Unreachable(connect_error.message.clone().into())
+        } else {
+            StoreError::Refused(connect_error.message.clone().into())
+        }
+    }
+
+    /// Runs a statement that transfers little data. The wait for a connection and the statement may
+    /// each take `store.timeout`.
+    pub(super) async fn query(
+        &self,
+        sql: &str,
+        params: &Params<'_>,
+    ) -> Result<Vec<Row>, StoreError> {
+        let session = self.get().await?;
+        session.query_within(sql, params, self.timeout()).await
+    }
+
+    /// Runs a read like [`query`](Self::query), but on at most half of the connections. Any number
+    /// of duplicate requests can read at once, and writes must not queue behind them.
+    pub(super) async fn limited_read(
+        &self,
+        sql: &str,
+        params: &Params<'_>,
+    ) -> Result<Vec<Row>, StoreError> {
+        // One timeout covers both waits. The permit is held until the statement has ended.
+        let wait_for_turn = timeout(self.timeout(), async {
+            let permit = self.manager().readers.acquire().await;
+            let session = self.get().await;
+            (permit, session)
+        });
+        let (_permit, session) = wait_for_turn
+            .await
+            .map_err(|_| self.no_connection_error())?;
+
+        let session = session?;
+        session.query_within(sql, params, self.timeout()).await
+    }
+
+    /// Converts an error that the server reported with this SQLSTATE `code`. Logs it, unless it
+    /// only calls for a retry, and closes the connections if they can no longer write.
+    pub(super) fn handle_error_code(&self, code: &str, message: &str) -> StoreError {
+        let error = error_code::to_store_error(code, message);
+        if let StoreError::Busy = error {
+            return error;
         }
 
-        self.connect_error = error.cloned();
+        if let StoreError::ReadOnly(_) = error {
+            // A new connection may be able to write, because the server may have been demoted, or
+            // only this session may be read-only.
+            self.close_connections();
+        }
+        self.log_failure(message);
+        error
+    }
+
+    /// Closes the idle connections, and keeps those in use from being used again.
+    pub(super) fn close_connections(&self) {
+        self.manager().generation.fetch_add(1, Relaxed);
+        let removed = self.connections.retain(|_, _| false);
+        drop(removed);
+    }
+
+    pub(super) fn connector(&self) -> &Connector {
+        &self.manager().connector
+    }
+
+    /// Returns `store.timeout`.
+    pub(super) fn timeout(&self) -> Duration {
+        self.connector().timeout
+    }
+
+    fn manager(&self) -> &Manager {
+        self.connections.manager()
+    }
+
+    fn log_failure(&self, message: &str) {
+        let should_log = self.manager().problems.lock().failure_log.allow();
+        if should_log {
+            tracing::warn!("a PostgreSQL statement failed: {message}");
+        }
     }
 }

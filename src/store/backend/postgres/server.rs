@@ -8,11 +8,56 @@
 //! PostgreSQL's catalogs, and the names here, call a *namespace*. It is unrelated to
 //! `store.namespace`.
 
+mod standbys;
+
 use serde::Deserialize;
 use tokio_postgres::SimpleQueryMessage;
 
+use self::standbys::SynchronousStandbys;
 use super::unexpected_reply;
 use crate::store::StoreError;
+
+/// The oldest supported major version of PostgreSQL.
+const MIN_VERSION: i32 = 14;
+
+/// The version in `schema.sql`.
+const SCHEMA_VERSION: u32 = 1;
+
+/// The guide that explains how to create the schema for a role that may not create it itself.
+pub(super) const GUIDE: &str = "docs/guides/postgresql.md";
+
+pub(super) const FAILOVER_RISK: &str = "PostgreSQL has no synchronous standby: a failover can lose \
+     records, and their retries would execute again";
+pub(super) const FAILOVER_REMEDY: &str =
+    "set `synchronous_standby_names`, and promote only a synchronous standby";
+
+/// What the server reports about itself and the schema, in reply to [`QUERY`].
+#[derive(Default, Deserialize)]
+pub(super) struct Server {
+    /// The major version.
+    pub(super) version: i32,
+    is_standby: bool,
+    pub(super) is_read_only: bool,
+    has_fsync: bool,
+    /// The setting `synchronous_standby_names`.
+    standby_names: String,
+    /// The names of the connected replication clients, including standbys.
+    subscribers: Vec<String>,
+    /// How many of `subscribers` use logical replication, and so cannot be promoted.
+    logical_subscribers: usize,
+    /// Whether the SQL schema `oncegate` exists, even if it is empty.
+    has_namespace: bool,
+    /// Whether the role may create the tables, and the SQL schema if that is missing too.
+    pub(super) may_create: bool,
+    /// The comment on `oncegate.records`, or `None` if there is no such table.
+    comment: Option<String>,
+    /// Whether the table `oncegate.settings` and all functions exist.
+    is_complete: bool,
+    /// Whether either table is unlogged, so that a crash would empty it.
+    is_unlogged: bool,
+    /// Whether the role may use the tables and functions.
+    has_privileges: bool,
+}
 
 /// Describes the server and the schema as one JSON object, with the fields of [`Server`].
 ///
@@ -77,48 +122,6 @@ pub(super) const QUERY: &str = "
                 )
         ) f
     ) server";
-
-/// The oldest supported major version of PostgreSQL.
-const MIN_VERSION: i32 = 14;
-
-/// The version in `schema.sql`.
-const SCHEMA_VERSION: u32 = 1;
-
-/// The guide that explains how to create the schema for a role that may not create it itself.
-pub(super) const GUIDE: &str = "docs/guides/postgresql.md";
-
-pub(super) const FAILOVER_RISK: &str = "PostgreSQL has no synchronous standby: a failover can lose \
-     records, and their retries would execute again";
-pub(super) const FAILOVER_REMEDY: &str =
-    "set `synchronous_standby_names`, and promote only a synchronous standby";
-
-/// The result of [`QUERY`].
-#[derive(Default, Deserialize)]
-pub(super) struct Server {
-    /// The major version.
-    pub(super) version: i32,
-    is_standby: bool,
-    pub(super) is_read_only: bool,
-    has_fsync: bool,
-    /// The setting `synchronous_standby_names`.
-    standby_names: String,
-    /// The names of the connected replication clients, including standbys.
-    subscribers: Vec<String>,
-    /// How many of `subscribers` use logical replication, and so cannot be promoted.
-    logical_subscribers: usize,
-    /// Whether the SQL schema `oncegate` exists, even if it is empty.
-    has_namespace: bool,
-    /// Whether the role may create the tables, and the SQL schema if that is missing too.
-    pub(super) may_create: bool,
-    /// The comment on `oncegate.records`, or `None` if there is no such table.
-    comment: Option<String>,
-    /// Whether the table `oncegate.settings` and all functions exist.
-    is_complete: bool,
-    /// Whether either table is unlogged, so that a crash would empty it.
-    is_unlogged: bool,
-    /// Whether the role may use the tables and functions.
-    has_privileges: bool,
-}
 
 /// The versions in the comment on `oncegate.records`.
 #[derive(Clone, Copy, Default)]
@@ -241,15 +244,11 @@ impl Server {
         }
     }
 
-    /// Returns whether commits wait for a standby.
-    pub(super) fn is_synchronous(&self) -> bool {
-        !self.standby_names.trim().is_empty()
-    }
-
     /// Returns a message if fewer standbys are connected than commits wait for. It compares their
     /// names, because only a privileged role can see their `sync_state`.
     pub(super) fn missing_standby(&self) -> Option<String> {
-        let standbys = self.synchronous_standbys()?;
+        // If the setting cannot be parsed, no standby is reported as missing.
+        let standbys = SynchronousStandbys::parse(&self.standby_names)?;
         let required = standbys.required;
         let connected = self
             .subscribers
@@ -266,24 +265,9 @@ impl Server {
         ))
     }
 
-    /// Parses `synchronous_standby_names`, or returns `None` if that fails. Its syntax is either
-    /// `[FIRST | ANY] COUNT (NAME, …)` or `NAME, …`, and a name may be quoted.
-    fn synchronous_standbys(&self) -> Option<SynchronousStandbys<'_>> {
-        // A parenthesis after a quotation mark is part of a name.
-        if let Some((prefix, rest)) = self.standby_names.split_once('(')
-            && !prefix.contains('"')
-        {
-            let count = prefix.split_whitespace().last()?;
-            return Some(SynchronousStandbys {
-                required: count.parse().ok()?,
-                names: rest.trim().strip_suffix(')')?,
-            });
-        }
-
-        Some(SynchronousStandbys {
-            required: if self.is_synchronous() { 1 } else { 0 },
-            names: &self.standby_names,
-        })
+    /// Returns whether commits wait for a standby.
+    pub(super) fn is_synchronous(&self) -> bool {
+        !self.standby_names.trim().is_empty()
     }
 
     /// Returns whether there is a standby but commits do not wait for it. `host_count` is the
@@ -307,30 +291,6 @@ impl Server {
         // This commit need not wait for a standby. Replication is ordered, so a standby that
         // confirms the first claim has the schema too.
         format!("SET LOCAL synchronous_commit = local; {create_namespace} {create_objects}")
-    }
-}
-
-/// The standbys that commits wait for.
-struct SynchronousStandbys<'a> {
-    /// How many of them must confirm a commit.
-    required: usize,
-    /// Their names, separated by commas. The name `*` matches any standby.
-    names: &'a str,
-}
-
-impl SynchronousStandbys<'_> {
-    fn includes(&self, subscriber: &str) -> bool {
-        // The code below splits at commas and strips quotes, so it would never find a name that
-        // contains either. Such a name is assumed to be listed, so that a connected standby is not
-        // reported as missing.
-        if subscriber.contains([',', '"']) {
-            return true;
-        }
-
-        self.names
-            .split(',')
-            .map(|name| name.trim().trim_matches('"'))
-            .any(|name| name == "*" || name.eq_ignore_ascii_case(subscriber))
     }
 }
 

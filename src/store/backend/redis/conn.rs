@@ -1,5 +1,4 @@
-//! The connections to one Redis node. The submodules open them, batch writes, classify errors and
-//! wait for replicas.
+//! The connections to one Redis node.
 //!
 //! | Connection | Carries |
 //! |---|---|
@@ -19,34 +18,29 @@
 
 mod batching;
 pub(super) mod connect;
+mod deadline;
 pub(super) mod errors;
+mod per_worker;
 pub(super) mod replica_wait;
 
 use std::{
-    future::poll_fn,
     io,
-    pin::{Pin, pin},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    task::Poll,
     time::Duration,
 };
 
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use redis::{Pipeline, RedisError, Value, aio::MultiplexedConnection, cmd};
-use tokio::{
-    runtime::Handle,
-    task::{JoinSet, yield_now},
-    time::{Instant, sleep, timeout, timeout_at},
-};
 
+pub(super) use self::deadline::with_deadline;
 use self::{
     batching::WriteBatcher,
     connect::{ConnectOptions, Drivers, open, open_batched, query},
     errors::to_store_error,
+    per_worker::connect_workers,
     replica_wait::ReplicaWaitQueue,
 };
 use super::info::info_field;
@@ -55,14 +49,11 @@ use crate::{
     store::{RedisEndpoint, StoreError, refusal::Refusal},
 };
 
+/// The time between two heartbeats on a connection that is in use.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A node's connections are replaced after this many consecutive timeouts on one of them.
 pub(super) const MAX_MISSED_HEARTBEATS: u32 = 3;
-
-/// An unused worker connection is pinged only this often, because some providers charge for each
-/// command.
-const IDLE_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The next [`NodeConnections::id`].
 static NEXT_ID: AtomicU64 = AtomicU64::new(0);
@@ -73,6 +64,37 @@ pub(super) enum Size {
     Small,
     /// A transfer that would delay small commands.
     Large,
+}
+
+/// A connection that combines the socket writes of concurrent commands, to save system calls.
+#[derive(Clone, Debug)]
+struct BatchedConnection {
+    connection: MultiplexedConnection,
+    batcher: WriteBatcher,
+    /// Whether a command was sent in this heartbeat interval. It is read only for a worker's
+    /// connection, which is pinged less often while it is unused.
+    is_used: Arc<AtomicBool>,
+}
+
+impl BatchedConnection {
+    async fn open(
+        endpoint: &RedisEndpoint,
+        options: &ConnectOptions,
+        drivers: &mut Drivers,
+    ) -> Result<Self, RedisError> {
+        let batcher = WriteBatcher::default();
+        let connection = open_batched(&batcher, endpoint, options, drivers).await?;
+        Ok(Self {
+            connection,
+            batcher,
+            is_used: Arc::default(),
+        })
+    }
+
+    async fn ping(&self) -> Result<(), RedisError> {
+        let mut connection = self.connection.clone();
+        cmd("PING").query_async(&mut connection).await
+    }
 }
 
 /// All connections to one node.
@@ -91,8 +113,8 @@ pub(super) struct NodeConnections {
     per_worker: Vec<Option<BatchedConnection>>,
     /// `None` unless `store.wait_replicas` is set.
     replicas: Option<ReplicaWaitQueue>,
-    /// The error with which Redis rejects writes, or `None` if it accepts them. The periodic checks
-    /// in the `preflight` module find it out.
+    /// The error with which Redis rejected writes when it was last checked, or `None` if it
+    /// accepted them. [`Self::set_write_error`] stores the result of each check.
     write_error: Mutex<Option<String>>,
 }
 
@@ -112,6 +134,11 @@ impl NodeConnections {
         check_run_id(&large.connection, run_id, options).await?;
 
         let per_worker = connect_workers(endpoint, options, run_id, &mut drivers).await;
+        if per_worker.iter().any(Option::is_none) {
+            tracing::info!(
+                "a worker thread has no dedicated Redis connection and is using the shared one"
+            );
+        }
 
         let mut replicas = None;
         if options.wait_replicas > 0 {
@@ -221,154 +248,6 @@ impl NodeConnections {
     }
 }
 
-/// A connection that combines the socket writes of concurrent commands, to save system calls.
-#[derive(Clone, Debug)]
-struct BatchedConnection {
-    connection: MultiplexedConnection,
-    batcher: WriteBatcher,
-    /// Whether a command was sent in this heartbeat interval. It is read only for a worker's
-    /// connection, which is pinged less often while it is unused.
-    is_used: Arc<AtomicBool>,
-}
-
-impl BatchedConnection {
-    async fn open(
-        endpoint: &RedisEndpoint,
-        options: &ConnectOptions,
-        drivers: &mut Drivers,
-    ) -> Result<Self, RedisError> {
-        let batcher = WriteBatcher::default();
-        let connection = open_batched(&batcher, endpoint, options, drivers).await?;
-        Ok(Self {
-            connection,
-            batcher,
-            is_used: Arc::default(),
-        })
-    }
-
-    async fn ping(&self) -> Result<(), RedisError> {
-        let mut connection = self.connection.clone();
-        cmd("PING").query_async(&mut connection).await
-    }
-
-    /// Sends heartbeats, and returns after [`MAX_MISSED_HEARTBEATS`] of them have timed out in a
-    /// row.
-    async fn wait_until_unresponsive(self, store_timeout: Duration) {
-        let mut missed = 0;
-        let mut pinged_at = Instant::now();
-
-        while missed < MAX_MISSED_HEARTBEATS {
-            sleep(HEARTBEAT_INTERVAL).await;
-
-            let was_used = self.is_used.swap(false, Ordering::Relaxed);
-            let is_idle = !was_used && missed == 0;
-            if is_idle && pinged_at.elapsed() < IDLE_HEARTBEAT_INTERVAL {
-                continue;
-            }
-
-            pinged_at = Instant::now();
-            let deadline = pinged_at + store_timeout;
-            match with_deadline(deadline, pin!(self.ping())).await {
-                // Even an error shows that the connection does not hang.
-                Some(_) => missed = 0,
-                None => missed += 1,
-            }
-        }
-    }
-}
-
-/// A connection whose drivers run on a worker thread.
-struct WorkerConnection {
-    batched: BatchedConnection,
-    drivers: Drivers,
-}
-
-impl WorkerConnection {
-    /// Opens a connection on `worker`'s runtime.
-    ///
-    /// Returns `None` if the worker is blocked, connecting fails, or the server's `run_id` differs.
-    async fn open_on(
-        worker: &Handle,
-        endpoint: &RedisEndpoint,
-        options: &ConnectOptions,
-        run_id: &str,
-    ) -> Option<Self> {
-        // A worker that cannot run even an empty task in time is blocked. Skipping it here keeps it
-        // from delaying the whole node for the much longer `limit` below.
-        let empty_task = worker.spawn(async {});
-        let Ok(Ok(())) = timeout(options.timeout / 2, empty_task).await else {
-            return None;
-        };
-
-        // The `JoinSet` aborts the task if this future is dropped.
-        let mut opening = JoinSet::new();
-        let task = Self::open(endpoint.clone(), options.clone(), run_id.to_owned());
-        opening.spawn_on(task, worker);
-
-        // Each step of connecting has its own timeout, and a TLS handshake alone may take four
-        // times `options.timeout`. This outer limit leaves room for several slow steps.
-        let limit = options.timeout * 8;
-        let Ok(Some(Ok(opened))) = timeout(limit, opening.join_next()).await else {
-            return None;
-        };
-        opened.ok()
-    }
-
-    /// Opens a connection on the current runtime, and starts its heartbeats.
-    async fn open(
-        endpoint: RedisEndpoint,
-        options: ConnectOptions,
-        run_id: String,
-    ) -> Result<Self, RedisError> {
-        let mut drivers = Drivers::new();
-        let batched = BatchedConnection::open(&endpoint, &options, &mut drivers).await?;
-        check_run_id(&batched.connection, &run_id, &options).await?;
-
-        // This task exits if the connection hangs, so that the node's connections are replaced.
-        drivers.spawn(batched.clone().wait_until_unresponsive(options.timeout));
-        Ok(Self { batched, drivers })
-    }
-}
-
-/// Opens a connection on each worker's runtime. The entry of a worker that fails is `None`.
-async fn connect_workers(
-    endpoint: &RedisEndpoint,
-    options: &ConnectOptions,
-    run_id: &str,
-    node_drivers: &mut Drivers,
-) -> Vec<Option<BatchedConnection>> {
-    let attempts = options
-        .workers
-        .iter()
-        .map(|worker| WorkerConnection::open_on(worker, endpoint, options, run_id));
-
-    let mut per_worker = Vec::new();
-    for opened in join_all(attempts).await {
-        let Some(WorkerConnection {
-            batched,
-            drivers: mut worker_drivers,
-        }) = opened
-        else {
-            per_worker.push(None);
-            continue;
-        };
-
-        // This task owns the worker's drivers and exits when one of them does, so all of the
-        // node's connections close together.
-        node_drivers.spawn(async move {
-            worker_drivers.join_next().await;
-        });
-        per_worker.push(Some(batched));
-    }
-
-    if per_worker.iter().any(Option::is_none) {
-        tracing::info!(
-            "a worker thread has no dedicated Redis connection and is using the shared one"
-        );
-    }
-    per_worker
-}
-
 /// Fails unless `connection` leads to the server process `run_id`.
 async fn check_run_id(
     connection: &MultiplexedConnection,
@@ -384,51 +263,4 @@ async fn check_run_id(
     let text = "connections to this address reached different Redis processes; \
                 a failover may be in progress";
     Err(io::Error::other(text).into())
-}
-
-/// Runs `operation` until `deadline`, and returns `None` if it has not finished by then.
-///
-/// On a stalled thread, the timer can fire before a reply that arrived in time has been read. This
-/// function therefore lets the other tasks run after the deadline, and polls `operation` once more.
-pub(super) async fn with_deadline<T>(
-    deadline: Instant,
-    mut operation: Pin<&mut impl Future<Output = T>>,
-) -> Option<T> {
-    if let Ok(result) = timeout_at(deadline, operation.as_mut()).await {
-        return Some(result);
-    }
-
-    yield_now().await;
-    poll_fn(|cx| match operation.as_mut().poll(cx) {
-        Poll::Ready(result) => Poll::Ready(Some(result)),
-        Poll::Pending => Poll::Ready(None),
-    })
-    .await
-}
-
-#[cfg(test)]
-mod tests {
-    use tokio::sync::oneshot;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn reply_ready_at_deadline_is_used() {
-        let (sender, receiver) = oneshot::channel();
-        // This task is runnable but has not been polled when the deadline passes.
-        tokio::spawn(async move { sender.send("done") });
-
-        let reply = with_deadline(Instant::now(), pin!(receiver)).await;
-
-        assert_eq!(reply, Some(Ok("done")));
-    }
-
-    #[tokio::test]
-    async fn pending_operation_times_out() {
-        let (_sender, receiver) = oneshot::channel::<()>();
-
-        let reply = with_deadline(Instant::now(), pin!(receiver)).await;
-
-        assert_eq!(reply, None);
-    }
 }

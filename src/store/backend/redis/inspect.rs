@@ -23,6 +23,36 @@ use super::{
 };
 use crate::store::{Location, RedisEndpoint, SentinelAddress, Settings, backend::finding::Finding};
 
+/// The result of looking for the primaries.
+#[derive(Default)]
+struct Discovered {
+    /// Empty if discovery failed.
+    primaries: Vec<RedisEndpoint>,
+    /// The health of the Sentinels or the cluster, or the reason why discovery failed.
+    finding: Option<Finding>,
+}
+
+impl Discovered {
+    fn failed(check: &str, error: NodeError) -> Self {
+        Self {
+            primaries: Vec::new(),
+            finding: Some(unreachable_finding(check, error)),
+        }
+    }
+}
+
+/// Returns the finding for a node that could not be inspected.
+fn unreachable_finding(check: &str, error: NodeError) -> Finding {
+    let remedy = match error {
+        NodeError::Unreachable(_) | NodeError::NotReady(_) => {
+            "check store.url, the network, and that Redis is running and replies within \
+             store.timeout"
+        }
+        NodeError::Unusable(_) => "check store.url",
+    };
+    Finding::unreachable(check, error.to_string(), remedy)
+}
+
 /// Inspects every primary, and every replica that a failover could promote.
 pub(in crate::store) async fn inspect(settings: &Settings) -> Vec<Finding> {
     let options = ConnectOptions::for_redis(settings);
@@ -76,24 +106,6 @@ async fn connect_and_ping(
     let mut drivers = Drivers::new();
     let connection = open(endpoint, options, &mut drivers).await?;
     query(&connection, &cmd("PING"), options).await
-}
-
-/// The result of looking for the primaries.
-#[derive(Default)]
-struct Discovered {
-    /// Empty if discovery failed.
-    primaries: Vec<RedisEndpoint>,
-    /// The health of the Sentinels or the cluster, or the reason why discovery failed.
-    finding: Option<Finding>,
-}
-
-impl Discovered {
-    fn failed(check: &str, error: NodeError) -> Self {
-        Self {
-            primaries: Vec::new(),
-            finding: Some(unreachable_finding(check, error)),
-        }
-    }
 }
 
 async fn discover(settings: &Settings) -> Discovered {
@@ -223,16 +235,4 @@ fn first_view(
         }
     }
     Err(last_error)
-}
-
-/// Returns the finding for a node that could not be inspected.
-fn unreachable_finding(check: &str, error: NodeError) -> Finding {
-    let remedy = match error {
-        NodeError::Unreachable(_) | NodeError::NotReady(_) => {
-            "check store.url, the network, and that Redis is running and replies within \
-             store.timeout"
-        }
-        NodeError::Unusable(_) => "check store.url",
-    };
-    Finding::unreachable(check, error.to_string(), remedy)
 }

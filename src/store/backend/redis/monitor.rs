@@ -11,7 +11,8 @@
 //! - [`poll`] runs a poll. Among its steps, [`epoch`] compares the epochs, [`counter`] raises a
 //!   number in Redis that reveals a return to older data, and [`capacity`] checks the free memory.
 //! - [`replies`] parses what a poll reads, and [`primary_log`] logs what it has found.
-//! - [`claims`] checks and tracks the claims that this instance writes.
+//! - [`claims`] handles a loss that a request's own write reveals.
+//! - [`tracked_claims`] checks that this instance's latest claims have survived a reconnect.
 //! - [`migration`] looks for interrupted slot migrations in a cluster.
 //! - [`new_store`] sets up an empty store, before the first poll.
 
@@ -25,6 +26,7 @@ mod new_store;
 mod poll;
 mod primary_log;
 mod replies;
+mod tracked_claims;
 
 use std::{
     collections::HashMap,
@@ -43,21 +45,19 @@ use oncegate_core::data_loss::{
 };
 use parking_lot::{Mutex, MutexGuard};
 
-use self::{migration::Migrations, poll::PrimaryState};
+use self::{capacity::Capacity, migration::Migrations, poll::PrimaryState};
 use super::{
     conn::{errors, with_deadline},
     partition::{PARTITIONS, Partition},
     router::{Primary, Route, Router},
 };
-use crate::store::{
-    Health, StoreError,
-    checks::{suspension::SuspendReason, usage::Space},
-};
+use crate::store::{Health, StoreError, checks::suspension::SuspendReason};
 
 /// Polls the primaries, and admits claims based on the results.
 ///
 /// The monitor is *started* by the first [`check`](Self::check) that reaches Redis. Until then, it
-/// refuses no claim.
+/// refuses no claim. That is safe in a proxy, whose `Store` suspends all claims until a check has
+/// succeeded.
 pub(super) struct Monitor {
     router: Arc<Router>,
     /// When the store was opened. It is the origin of [`now`](Self::now).
@@ -77,7 +77,9 @@ pub(super) struct Monitor {
     primary_states: Mutex<HashMap<String, Arc<PrimaryState>>>,
     /// This instance's latest claims. After a reconnect, a missing one reveals a loss.
     recent_claims: Mutex<RecentClaims>,
+    /// Counts the losses since startup, for [`Health`].
     losses: Mutex<LossCounter>,
+    /// What is known of a cluster's slot migrations. The lock is held while the nodes are asked.
     migrations: tokio::sync::Mutex<Migrations>,
 }
 
@@ -113,28 +115,78 @@ impl Monitor {
         primaries.retain(|primary| !primary.partitions.is_empty());
         self.forget_primaries_except(&primaries);
 
-        let polls = join_all(
-            primaries
-                .iter()
-                .map(|primary| self.run_periodic_poll(primary)),
-        );
-        let (results, ()) = join(polls, self.refresh_migrations()).await;
-        if results.iter().all(Result::is_err) {
-            let first_error = results.into_iter().find_map(Result::err);
-            return Err(
-                first_error.unwrap_or_else(|| StoreError::Unreachable("no node is known".into()))
-            );
-        }
+        let capacities = self.poll_all(&primaries).await?;
+        let spaces = capacities.into_iter().filter_map(|capacity| capacity.space);
+        let fullest = spaces.max_by(|one, other| one.ratio().total_cmp(&other.ratio()));
 
-        let capacities = results.into_iter().filter_map(Result::ok);
         Ok(Health {
             grace_period: grace_until.saturating_duration_since(Instant::now()),
-            space: fullest(capacities.filter_map(|capacity| capacity.space)),
+            space: fullest,
             data_losses: self.update_loss_count(),
             // Setting this would suspend claims in the whole store. A full primary suspends only
             // its own partitions, because its poll sets their `is_full`.
             low_capacity: None,
         })
+    }
+
+    /// Starts the monitor unless it has started, and returns the end of the grace period.
+    async fn start(&self) -> Result<Instant, StoreError> {
+        if let Some(grace_until) = self.grace_until.get() {
+            return Ok(*grace_until);
+        }
+
+        let grace_period = self.set_up_if_new().await?;
+        let grace_until = self
+            .grace_until
+            .get_or_init(|| Instant::now() + grace_period);
+        Ok(*grace_until)
+    }
+
+    /// Drops the state of each primary that is not among `primaries`.
+    fn forget_primaries_except(&self, primaries: &[Primary<'_>]) {
+        self.primary_states.lock().retain(|description, _| {
+            primaries
+                .iter()
+                .any(|primary| primary.node.description == *description)
+        });
+    }
+
+    /// Polls all `primaries` at once, and returns the capacities from the polls that succeeded. In
+    /// a cluster, it also looks for interrupted slot migrations.
+    ///
+    /// # Errors
+    /// Fails with the first error if no poll succeeds.
+    async fn poll_all(&self, primaries: &[Primary<'_>]) -> Result<Vec<Capacity>, StoreError> {
+        let polls = primaries
+            .iter()
+            .map(|primary| self.run_periodic_poll(primary));
+        let (results, ()) = join(join_all(polls), self.refresh_migrations()).await;
+
+        let has_successful_poll = results.iter().any(Result::is_ok);
+        if has_successful_poll {
+            return Ok(results.into_iter().filter_map(Result::ok).collect());
+        }
+
+        let first_error = results.into_iter().find_map(Result::err);
+        Err(first_error.unwrap_or_else(|| StoreError::Unreachable("no node is known".into())))
+    }
+
+    /// Counts the latest quarantine as a loss if it is a new one, and returns the number of losses
+    /// since startup.
+    fn update_loss_count(&self) -> u64 {
+        let latest = self
+            .partitions
+            .iter()
+            .filter_map(|state| state.lock().quarantine)
+            .max_by_key(|quarantine| quarantine.until);
+
+        let mut losses = self.losses.lock();
+        if let Some(latest) = latest {
+            // One loss can be detected many times, and each detection extends the quarantine.
+            // `observe` counts detections that are close together as one loss.
+            losses.observe(latest, self.router.settings.quarantine);
+        }
+        losses.count()
     }
 
     /// Returns what a claim in `partition` must satisfy: the connection that it must use, and the
@@ -147,7 +199,8 @@ impl Monitor {
         &self,
         partition: &Partition,
     ) -> Result<Option<Preconditions>, SuspendReason> {
-        if self.grace_until.get().is_none() {
+        let has_started = self.grace_until.get().is_some();
+        if !has_started {
             return Ok(None);
         }
 
@@ -192,45 +245,6 @@ impl Monitor {
         self.state(partition).is_full = true;
     }
 
-    /// Starts the monitor unless it has started, and returns the end of the grace period.
-    async fn start(&self) -> Result<Instant, StoreError> {
-        if let Some(grace_until) = self.grace_until.get() {
-            return Ok(*grace_until);
-        }
-
-        let grace_period = self.set_up_if_new().await?;
-        let grace_until = self
-            .grace_until
-            .get_or_init(|| Instant::now() + grace_period);
-        Ok(*grace_until)
-    }
-
-    fn forget_primaries_except(&self, primaries: &[Primary<'_>]) {
-        self.primary_states.lock().retain(|description, _| {
-            primaries
-                .iter()
-                .any(|primary| primary.node.description == *description)
-        });
-    }
-
-    /// Counts the latest quarantine as a loss if it is a new one, and returns the number of losses
-    /// since startup.
-    fn update_loss_count(&self) -> u64 {
-        let latest = self
-            .partitions
-            .iter()
-            .filter_map(|state| state.lock().quarantine)
-            .max_by_key(|quarantine| quarantine.until);
-
-        let mut losses = self.losses.lock();
-        if let Some(latest) = latest {
-            // One loss can be detected many times, and each detection extends the quarantine.
-            // `observe` counts detections that are close together as one loss.
-            losses.observe(latest, self.router.settings.quarantine);
-        }
-        losses.count()
-    }
-
     /// Quarantines `partitions` in this instance. The next poll reports the loss to the others.
     fn quarantine_locally(&self, partitions: &[&Partition], cause: LossCause) {
         let length = self.router.settings.quarantine;
@@ -270,8 +284,4 @@ impl Monitor {
             Eviction::Forbidden
         }
     }
-}
-
-fn fullest(spaces: impl Iterator<Item = Space>) -> Option<Space> {
-    spaces.max_by(|one, other| one.ratio().total_cmp(&other.ratio()))
 }

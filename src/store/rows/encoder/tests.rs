@@ -1,15 +1,16 @@
 //! Tests for the encryption of responses and references: format stability, authentication, key
 //! rotation and malformed input.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Method, StatusCode};
 use oncegate_core::idempotency::{
-    Keyring, RouteName, Stamp, State, StoreKey, StoredBody, StoredResponse, UnknownReason,
+    KeyId, Keyring, RequestDetails, RouteName, Stamp, State, StoreKey, StoredBody, StoredResponse,
+    UnknownReason,
     record::{
         codec,
-        details::{MAX_REFERENCES, MAX_SOURCE_LEN, MAX_VALUE_LEN, Reference},
+        details::{MAX_REFERENCES, MAX_SOURCE_LEN, MAX_VALUE_LEN, Reference, References},
     },
     samples::record,
 };

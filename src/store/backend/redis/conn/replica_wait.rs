@@ -16,49 +16,33 @@
 //!
 //! After a wait has failed, new claims on this node are refused until a later wait succeeds.
 
+mod watermark;
+
 use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use redis::{
-    Cmd, FromRedisValue, Pipeline, RedisError, Value, aio::MultiplexedConnection, cmd,
-    from_redis_value,
+    FromRedisValue, Pipeline, RedisError, Value, aio::MultiplexedConnection, from_redis_value,
 };
 use tokio::{
     sync::{mpsc, oneshot},
     time::{Instant, timeout},
 };
 
+use self::watermark::Watermark;
 use super::{MAX_MISSED_HEARTBEATS, connect::ConnectOptions, errors};
 use crate::{
-    store::{
-        StoreError,
-        backend::redis::{
-            info::info_field,
-            partition::{PARTITIONS, Partition},
-        },
-        refusal::Refusal,
-    },
+    store::{StoreError, backend::redis::info::info_field, refusal::Refusal},
     telemetry::LogLimiter,
 };
-
-/// The TTL of the watermark, which is longer than any wait.
-const WATERMARK_TTL_MS: u64 = 60_000;
 
 /// How often to check whether missing replicas have returned.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How many names to try for the watermark, since a cluster node accepts only keys in its own
-/// slots.
-const WATERMARK_NAMES: usize = 8192;
-
-/// Writes the watermark. `allow-oom` lets replication be confirmed even when Redis is full.
-const WATERMARK_SCRIPT: &str =
-    "#!lua flags=allow-oom\nreturn redis.call('SET', KEYS[1], '', 'PX', ARGV[1])";
-
 /// Why a write is not known to be replicated.
 #[derive(Clone, Debug, thiserror::Error)]
 enum WaitError {
-    /// Too few replicas acknowledged in time, or the wait failed.
+    /// Too few replicas acknowledged in time, the connection failed, or a reply was malformed.
     #[error("{0}")]
     Unconfirmed(String),
     /// The Redis user lacks a required permission.
@@ -73,6 +57,7 @@ enum WaitError {
     /// The watermark's name hashes to a slot that another cluster node has, or that is moving.
     #[error("found no writable slot on this node")]
     WrongNode,
+    /// Redis sent no reply in time. A `WAIT` that reaches its own timeout still has a reply.
     #[error("Redis did not reply")]
     TimedOut,
 }
@@ -100,6 +85,41 @@ impl From<WaitError> for StoreError {
             | WaitError::TimedOut => Self::Indeterminate(error.into()),
         }
     }
+}
+
+/// Waits at most `limit` for the reply to `send`.
+async fn round_trip<T>(
+    limit: Duration,
+    send: impl Future<Output = Result<T, RedisError>>,
+) -> Result<T, WaitError> {
+    match timeout(limit, send).await {
+        Ok(Ok(reply)) => Ok(reply),
+        Ok(Err(error)) => Err(WaitError::Unconfirmed(error.to_string())),
+        Err(_) => Err(WaitError::TimedOut),
+    }
+}
+
+/// Converts an error reply into a [`WaitError`].
+fn check_reply(reply: Value) -> Result<Value, WaitError> {
+    let error = match reply.extract_error() {
+        Ok(value) => return Ok(value),
+        Err(error) => error,
+    };
+
+    let refusal = errors::to_refusal(&error).unwrap_or_else(|| error.to_string().into());
+    match error.code() {
+        Some("MOVED" | "ASK" | "TRYAGAIN") => Err(WaitError::WrongNode),
+        Some("NOPERM") => Err(WaitError::Forbidden(refusal)),
+        // `UNBLOCKED` means that the role changed during `WAIT`.
+        Some("READONLY" | "MASTERDOWN" | "UNBLOCKED") => Err(WaitError::RoleChanged),
+        Some(_) | None => Err(WaitError::ErrorReply(refusal)),
+    }
+}
+
+/// Converts a reply to `T`, and fails if it is an error or has another type.
+fn parse_reply<T: FromRedisValue>(reply: Value) -> Result<T, WaitError> {
+    let value = check_reply(reply)?;
+    from_redis_value(value).map_err(|error| WaitError::Unconfirmed(error.to_string()))
 }
 
 type Confirmation = Result<(), WaitError>;
@@ -135,6 +155,19 @@ impl ReplicaWaitQueue {
     }
 }
 
+/// The state of the task that serves a [`ReplicaWaitQueue`].
+struct Waiter {
+    connection: MultiplexedConnection,
+    options: ConnectOptions,
+    /// `master_replid`, which changes whenever the server changes role.
+    replication_id: String,
+    watermark: Watermark,
+    /// This is shared with the [`ReplicaWaitQueue`].
+    last_error: Arc<Mutex<Option<Refusal>>>,
+    /// Allows one line about a failure every 60 seconds.
+    error_log: LogLimiter<60>,
+}
+
 /// Returns a queue and the task that serves it. The task exits if the server changes role or stops
 /// replying.
 pub(crate) fn waiter(
@@ -149,27 +182,11 @@ pub(crate) fn waiter(
         connection,
         options: options.clone(),
         replication_id,
-        name_index: 0,
-        name_is_local: false,
+        watermark: Watermark::default(),
         last_error: Arc::clone(&last_error),
         error_log: LogLimiter::new(),
     };
     (ReplicaWaitQueue { queue, last_error }, waiter.run(requests))
-}
-
-/// The state of the task that serves a [`ReplicaWaitQueue`].
-struct Waiter {
-    connection: MultiplexedConnection,
-    options: ConnectOptions,
-    /// `master_replid`, which changes whenever the server changes role.
-    replication_id: String,
-    /// Selects the name of the watermark. See [`watermark_name`](Self::watermark_name).
-    name_index: usize,
-    /// Whether that name is known to be in one of this node's slots.
-    name_is_local: bool,
-    last_error: Arc<Mutex<Option<Refusal>>>,
-    /// Allows one line about a failure every 60 seconds.
-    error_log: LogLimiter<60>,
 }
 
 impl Waiter {
@@ -181,6 +198,8 @@ impl Waiter {
         while let Some(batch) = self.next_batch(&mut requests).await {
             let confirmation = self.replicate_watermark().await;
             if let Err(error @ WaitError::RoleChanged) = confirmation {
+                // Only a new connection has the new replication ID. Dropping `batch` makes its
+                // operations fail as `Indeterminate`.
                 tracing::warn!("{error}; reconnecting");
                 return;
             }
@@ -191,8 +210,8 @@ impl Waiter {
                 let _ = request.send(confirmation.clone());
             }
 
-            // A firewall may have dropped just this connection without closing it. It is given up
-            // after as many timeouts as any other connection, although it sends no heartbeats.
+            // A firewall may have dropped just this connection without closing it. The connection
+            // sends no heartbeats, so a wait without a reply counts as a missed one.
             if let Err(WaitError::TimedOut) = confirmation {
                 consecutive_timeouts += 1;
             } else {
@@ -240,8 +259,7 @@ impl Waiter {
         loop {
             match self.attempt().await {
                 Err(WaitError::WrongNode) if Instant::now() < deadline => {
-                    self.name_index = (self.name_index + 1) % WATERMARK_NAMES;
-                    self.name_is_local = false;
+                    self.watermark.use_next_name();
                 }
                 result => return result,
             }
@@ -252,14 +270,14 @@ impl Waiter {
     /// server is still the primary.
     async fn attempt(&mut self) -> Confirmation {
         let store_timeout = self.options.timeout;
-        let write_watermark = self.watermark_command();
+        let write_watermark = self.watermark.write_command(&self.options.namespace);
 
         // A new name is first tested on its own, to avoid a pointless `WAIT` if it is redirected.
-        if !self.name_is_local {
+        if !self.watermark.is_name_accepted {
             let send = self.connection.send_packed_command(&write_watermark);
             let reply = round_trip(store_timeout, send).await?;
             check_reply(reply)?;
-            self.name_is_local = true;
+            self.watermark.is_name_accepted = true;
         }
 
         // With a timeout of zero, `WAIT` would block forever.
@@ -278,36 +296,6 @@ impl Waiter {
         // `WAIT` itself may block for one `store_timeout`, and the round trip gets another.
         let replies = round_trip(store_timeout * 2, send).await?;
         self.evaluate(replies)
-    }
-
-    fn watermark_command(&self) -> Cmd {
-        let key_count = 1;
-        let mut command = cmd("EVAL");
-        command
-            .arg(WATERMARK_SCRIPT)
-            .arg(key_count)
-            .arg(self.watermark_name())
-            .arg(WATERMARK_TTL_MS);
-        command
-    }
-
-    /// Returns the name that `name_index` selects.
-    ///
-    /// The name must hash to one of this node's slots, which this task does not know. The names
-    /// alternate between two kinds, because each kind alone fails on some nodes:
-    ///
-    /// - An even index gives a name in an arbitrary slot. It rarely hits a node with a single slot.
-    /// - An odd index gives a name in a partition's slot. It never hits a node whose first
-    ///   partition is still being moved to it.
-    fn watermark_name(&self) -> String {
-        let namespace = &self.options.namespace;
-        let number = self.name_index / 2;
-
-        if self.name_index.is_multiple_of(2) {
-            format!("{namespace}:watermark:{number}")
-        } else {
-            Partition::new(namespace, number % PARTITIONS).key("watermark")
-        }
     }
 
     /// Decides whether the replies to the write, `WAIT` and `INFO` prove replication.
@@ -376,40 +364,5 @@ impl Waiter {
         } else {
             tracing::error!("new keys are rejected: {error}. Check the Redis replicas");
         }
-    }
-}
-
-/// Waits at most `limit` for the reply to `send`.
-async fn round_trip<T>(
-    limit: Duration,
-    send: impl Future<Output = Result<T, RedisError>>,
-) -> Result<T, WaitError> {
-    match timeout(limit, send).await {
-        Ok(Ok(reply)) => Ok(reply),
-        Ok(Err(error)) => Err(WaitError::Unconfirmed(error.to_string())),
-        Err(_) => Err(WaitError::TimedOut),
-    }
-}
-
-/// Converts a reply to `T`, and fails if it is an error or has another type.
-fn parse_reply<T: FromRedisValue>(reply: Value) -> Result<T, WaitError> {
-    let value = check_reply(reply)?;
-    from_redis_value(value).map_err(|error| WaitError::Unconfirmed(error.to_string()))
-}
-
-/// Converts an error reply into a [`WaitError`].
-fn check_reply(reply: Value) -> Result<Value, WaitError> {
-    let error = match reply.extract_error() {
-        Ok(value) => return Ok(value),
-        Err(error) => error,
-    };
-
-    let refusal = errors::to_refusal(&error).unwrap_or_else(|| error.to_string().into());
-    match error.code() {
-        Some("MOVED" | "ASK" | "TRYAGAIN") => Err(WaitError::WrongNode),
-        Some("NOPERM") => Err(WaitError::Forbidden(refusal)),
-        // `UNBLOCKED` means that the role changed during `WAIT`.
-        Some("READONLY" | "MASTERDOWN" | "UNBLOCKED") => Err(WaitError::RoleChanged),
-        Some(_) | None => Err(WaitError::ErrorReply(refusal)),
     }
 }

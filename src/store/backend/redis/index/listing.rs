@@ -22,8 +22,10 @@ use oncegate_core::idempotency::RecordId;
 use redis::{Cmd, ToRedisArgs, pipe};
 
 use super::{
-    COMPLETE, Index, RawMembers, RowState, is_complete_marker, member::StoredMember, read_marker,
-    zrange,
+    Index,
+    member::StoredMember,
+    row_state::RowState,
+    sets::{COMPLETE, RawMembers, is_complete_marker, read_marker, zrange},
 };
 use crate::store::{
     StoreError,
@@ -46,6 +48,21 @@ struct Found {
     is_complete: bool,
 }
 
+impl Found {
+    /// Drops the members that belong on later pages, and returns the cursor of the next page if
+    /// there are more than `limit` members.
+    fn cut_off_at(&mut self, limit: usize) -> Option<Cursor> {
+        if self.members.len() <= limit {
+            return None;
+        }
+
+        // All members of the last record stay, because the next page starts after that record.
+        let last_id = self.members[limit - 1].id;
+        self.members.retain(|member| member.id <= last_id);
+        Some(Cursor::After(last_id))
+    }
+}
+
 /// What one round trip has read from a set.
 struct SetContents {
     /// The requested range of members, which has not been validated.
@@ -62,40 +79,31 @@ impl Index {
     pub(crate) async fn page(&self, after: Option<RecordId>, limit: usize) -> RowPage {
         // If this instance has failed to add a claim's member, even a set with the marker lacks it.
         let has_missed_claim = self.has_missed_claim.load(Relaxed);
-        let found = self.find_members(after, limit).await;
-        let mut is_complete = found.is_complete && !has_missed_claim;
-        let mut members = found.members;
+        let mut found = self.find_members(after, limit).await;
+        let is_index_complete = found.is_complete && !has_missed_claim;
 
-        // The page ends with the record of the `limit`th member, and keeps all members of that
-        // record, because the next page starts after them.
-        let mut next = None;
-        if members.len() > limit {
-            let last_id = members[limit - 1].id;
-            members.retain(|member| member.id <= last_id);
-            next = Some(Cursor::After(last_id));
-        }
-
-        // `find_members` uses this to choose how it reads the next listing.
+        let next = found.cut_off_at(limit);
         let is_only_page = after.is_none() && next.is_none();
         self.was_last_listing_small
-            .store(is_complete && is_only_page, Relaxed);
+            .store(is_index_complete && is_only_page, Relaxed);
 
-        let by_partition = members.chunk_by(|one, other| {
+        let by_partition = found.members.chunk_by(|one, other| {
             Partition::number_of(&one.id) == Partition::number_of(&other.id)
         });
         let reads = by_partition.map(|members| self.read_and_prune(members));
         let mut records = Vec::new();
+        let mut has_failed_read = false;
         for read in join_all(reads).await {
             match read {
                 Ok(unresolved) => records.extend(unresolved),
-                Err(_) => is_complete = false,
+                Err(_) => has_failed_read = true,
             }
         }
 
         Page {
             records,
             next,
-            is_complete,
+            is_complete: is_index_complete && !has_failed_read,
         }
     }
 
@@ -105,13 +113,40 @@ impl Index {
         // One command can read all sets, but its reply has no limit. It is therefore used only if
         // the previous listing was complete and fit on one page.
         let may_read_all = after.is_none() && self.was_last_listing_small.load(Relaxed);
-        if may_read_all && let Some(members) = self.read_all_members().await {
+        if may_read_all && let Some(members) = self.read_all_sets_at_once().await {
             return Found {
                 members,
                 is_complete: true,
             };
         }
 
+        self.read_sets_in_order(after, limit).await
+    }
+
+    /// Returns the members of all sets with one `ZUNION`. Returns `None` if that fails, as it does
+    /// in a cluster, or if a set is incomplete or has an invalid member.
+    async fn read_all_sets_at_once(&self) -> Option<Vec<StoredMember>> {
+        if !self.are_all_complete().await {
+            return None;
+        }
+
+        let mut members = self.combine_sets("ZUNION").await?;
+        let marker = COMPLETE.as_bytes();
+        members.retain(|member| member != marker);
+        members.sort_unstable();
+
+        // A set that was deleted since the first check would have contributed no members.
+        if !self.are_all_complete().await {
+            return None;
+        }
+        members
+            .iter()
+            .map(|member| StoredMember::parse(member))
+            .collect()
+    }
+
+    /// Reads the sets from the partition of `after` on, until it has more than `limit` members.
+    async fn read_sets_in_order(&self, after: Option<RecordId>, limit: usize) -> Found {
         let mut members = Vec::new();
         let mut is_complete = true;
         let first_partition = after.as_ref().map_or(0, Partition::number_of);
@@ -119,7 +154,7 @@ impl Index {
         for partitions in self.router.partitions[first_partition..].chunks(PARTITIONS_PER_READ) {
             let reads = partitions
                 .iter()
-                .map(|partition| self.read_members(partition, after, limit + 1));
+                .map(|partition| self.read_valid_members(partition, after, limit + 1));
             for read in join_all(reads).await {
                 match read {
                     Ok(found) => {
@@ -143,32 +178,10 @@ impl Index {
         }
     }
 
-    /// Returns the members of all sets with one `ZUNION`. Returns `None` if that fails, as it does
-    /// in a cluster, or if a set is incomplete or has an invalid member.
-    async fn read_all_members(&self) -> Option<Vec<StoredMember>> {
-        if !self.are_all_complete().await {
-            return None;
-        }
-
-        let mut members = self.combine_sets("ZUNION").await?;
-        let marker = COMPLETE.as_bytes();
-        members.retain(|member| member != marker);
-        members.sort_unstable();
-
-        // A set that was deleted since the first check would have contributed no members.
-        if !self.are_all_complete().await {
-            return None;
-        }
-        members
-            .iter()
-            .map(|member| StoredMember::parse(member))
-            .collect()
-    }
-
     /// Returns up to `limit` of the partition's members that follow the record `after`. Deletes the
     /// set if it is *corrupt*: a member is malformed, belongs to another partition, or has a score
     /// other than 0.
-    async fn read_members(
+    async fn read_valid_members(
         &self,
         partition: &Partition,
         after: Option<RecordId>,
@@ -177,7 +190,7 @@ impl Index {
         // To save round trips, a write only queues the removal of its stale member. Removing those
         // members first keeps them from filling the page.
         let queued = mem::take(&mut *self.removals[partition.number].lock());
-        self.remove(partition, &queued).await;
+        self.remove_stale_members(partition, &queued).await;
 
         let contents = self.read_set(partition, after, limit).await?;
         let members: Vec<_> = contents
@@ -188,18 +201,34 @@ impl Index {
             .collect();
 
         let has_invalid_member = members.len() != contents.raw_members.len();
-        if has_invalid_member || contents.has_other_score {
+        let is_corrupt = has_invalid_member || contents.has_other_score;
+        if is_corrupt {
             self.delete_corrupt_set(partition).await?;
-            return Ok(Found {
-                members,
-                is_complete: false,
-            });
         }
 
         Ok(Found {
             members,
-            is_complete: contents.is_complete,
+            is_complete: contents.is_complete && !is_corrupt,
         })
+    }
+
+    /// Removes `members` and ignores a failure, because listing must work while Redis rejects
+    /// writes. If the failure is a missing permission, it deletes the whole set instead.
+    async fn remove_stale_members(&self, partition: &Partition, members: &[impl ToRedisArgs]) {
+        if members.is_empty() {
+            return;
+        }
+
+        let route = self.route(partition);
+        let removal = Cmd::zrem(&partition.index_key, members);
+        let removed = route.command::<()>(removal).await;
+
+        if let Err(StoreError::Refused(refusal)) = removed
+            && refusal.is_permission_error()
+        {
+            // Without the permission to remove members, the set would grow without limit.
+            let _ = route.command::<()>(Cmd::del(&partition.index_key)).await;
+        }
     }
 
     /// Reads up to `limit` members that follow the record `after`, and the state of their set.
@@ -209,18 +238,19 @@ impl Index {
         after: Option<RecordId>,
         limit: usize,
     ) -> Result<SetContents, StoreError> {
-        // A member is an ID followed by more hex digits, and `~` sorts after every hex digit. The
-        // range therefore starts after all members of the record `after`. It ends before `~`, which
-        // excludes the marker. For Redis, `(` makes a bound exclusive, and `-` is the lowest bound.
+        // For Redis, `(` makes a bound exclusive, and `-` is the lowest bound. `~` sorts after
+        // every hex digit, so `{id}~` follows all members of the record `id`.
         let from = match after {
             Some(id) => format!("({id}~"),
             None => "-".to_owned(),
         };
+        let before_marker = "(~";
+
         let mut commands = pipe();
         // The marker is read twice, because the set may be deleted, or its rebuild may finish,
         // between these commands.
         commands.add_command(read_marker(partition));
-        commands.add_command(zrange(partition, "BYLEX", &from, "(~", limit));
+        commands.add_command(zrange(partition, "BYLEX", &from, before_marker, limit));
         commands.add_command(read_marker(partition));
         // oncegate gives every member the score 0, and `BYLEX` can omit members unless all scores
         // are equal. These commands look for one member with a lower or a higher score.
@@ -273,28 +303,10 @@ impl Index {
         }
         // All IDs are in one partition, so any of them identifies it.
         if let Some(id) = ids.first() {
-            self.remove(self.router.partition_of(id), &stale).await;
+            self.remove_stale_members(self.router.partition_of(id), &stale)
+                .await;
         }
 
         Ok(records)
-    }
-
-    /// Removes `members` and ignores a failure, because listing must work while Redis rejects
-    /// writes. If the failure is a missing permission, it deletes the whole set instead.
-    async fn remove(&self, partition: &Partition, members: &[impl ToRedisArgs]) {
-        if members.is_empty() {
-            return;
-        }
-
-        let route = self.route(partition);
-        let removal = Cmd::zrem(&partition.index_key, members);
-        let removed = route.command::<()>(removal).await;
-
-        if let Err(StoreError::Refused(refusal)) = removed
-            && refusal.is_permission_error()
-        {
-            // Without the permission to remove members, the set would grow without limit.
-            let _ = route.command::<()>(Cmd::del(&partition.index_key)).await;
-        }
     }
 }

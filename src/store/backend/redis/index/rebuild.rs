@@ -8,35 +8,27 @@
 //! 2. A scan of the whole store adds the unresolved records, one page in each step.
 //! 3. Each set that is still marked [`BUILDING`] is marked [`COMPLETE`].
 //!
-//! All instances share one scan. Its *position* is stored in Redis, and each step advances it by
+//! All instances share one scan, and each step advances its [`Position`] in Redis by
 //! compare-and-swap. If two instances take the same step, the one that loses the swap pauses. If an
 //! instance stops, another continues from the stored position.
-//!
-//! The position is empty between rebuilds, and otherwise has the form `{layout}{cursor} {nonce}`:
-//!
-//! - `layout` is a hash of which Redis server has which partitions. The scan restarts if that
-//!   changes, because it could otherwise miss records.
-//! - `cursor` identifies the next page of the scan.
-//! - `nonce` is a random number. It makes the values of two instances differ even if they have
-//!   reached the same page, so that each can tell whether its own value was stored.
+
+mod position;
 
 use std::sync::{LazyLock, atomic::Ordering::Relaxed};
 
 use futures_util::future::{join_all, try_join_all};
-use redis::Cmd;
 
+use self::position::{Position, SwapResult};
 use super::{
-    BUILDING, COMPLETE, Index, RawMembers, RowState, add_member, is_complete_marker, read_marker,
+    Index, add_member,
+    row_state::RowState,
+    sets::{BUILDING, COMPLETE, RawMembers, is_complete_marker, read_marker},
 };
 use crate::store::{
     StoreError,
     backend::{
         listing::{Cursor, IndexProgress},
-        redis::{
-            partition::Partition,
-            scan,
-            scripts::{self, Expiry, Script},
-        },
+        redis::{partition::Partition, scan, scripts::Script},
     },
 };
 
@@ -65,44 +57,25 @@ impl Index {
             return Ok(IndexProgress::Idle);
         }
 
-        // There is one position for the whole store, which the first partition holds.
-        let layout = self.router.layout().await?;
-        let first_partition = &self.router.partitions[0];
-        let key = first_partition.key("reindex");
-        let stored: Option<Vec<u8>> = self.route(first_partition).command(Cmd::get(&key)).await?;
-
-        let next_position = match Position::parse(stored.as_deref(), &layout) {
-            Position::At(cursor) => self.index_page(&cursor).await?,
-            Position::NotScanning => {
+        let position = Position::read(self).await?;
+        let swap = match position.cursor() {
+            None => {
                 let needs_rebuild = self.mark_incomplete_sets().await?;
                 if !needs_rebuild {
                     return Ok(IndexProgress::Idle);
                 }
-                Position::At(Cursor::Start)
+                position.move_to(&Cursor::Start).await?
             }
+            Some(cursor) => match self.index_page(&cursor).await? {
+                Some(next_page) => position.move_to(&next_page).await?,
+                None => self.finish_rebuild(&position).await?,
+            },
         };
 
-        // The swap replaces the position only if it is still the one that was read above. It
-        // returns the value that Redis holds afterwards.
-        let encoded = next_position.encode(&layout).into_bytes();
-        let route = self.route(first_partition);
-        let swapped =
-            scripts::swap(route, &key, stored.as_deref(), &encoded, Expiry::Never).await?;
-        let has_won_swap = swapped.stored == Some(encoded);
-        if !has_won_swap {
-            return Ok(IndexProgress::Idle);
+        match swap {
+            SwapResult::Won => Ok(IndexProgress::Rebuilding),
+            SwapResult::Lost => Ok(IndexProgress::Idle),
         }
-
-        // Only `index_page` can have led to `NotScanning` here, by indexing the last page.
-        let has_scan_ended = next_position == Position::NotScanning;
-        if has_scan_ended {
-            // A set that was deleted during the scan may lack records of earlier pages. It has lost
-            // its `BUILDING` marker too, so it stays incomplete until the next rebuild.
-            self.swap_markers(&self.router.partitions, BUILDING, COMPLETE)
-                .await?;
-            tracing::info!("built the index of unresolved records");
-        }
-        Ok(IndexProgress::Rebuilding)
     }
 
     /// Removes every marker, which causes a rebuild. The other members stay, so their records are
@@ -143,11 +116,12 @@ impl Index {
         Ok(true)
     }
 
-    /// Adds the unresolved records on one page of a scan, and returns the position after it.
-    async fn index_page(&self, cursor: &Cursor) -> Result<Position, StoreError> {
+    /// Adds the unresolved records on one page of a scan, and returns the page to scan next, or
+    /// `None` if this one was the last.
+    async fn index_page(&self, cursor: &Cursor) -> Result<Option<Cursor>, StoreError> {
         let Some(page) = scan::page(&self.router, cursor, RECORDS_PER_STEP).await? else {
-            // The cursor is not from this store.
-            return Ok(Position::At(Cursor::Start));
+            // The cursor is not from this store, so the scan starts again.
+            return Ok(Some(Cursor::Start));
         };
 
         let mut additions = Vec::new();
@@ -159,7 +133,20 @@ impl Index {
         }
         try_join_all(additions).await?;
 
-        Ok(page.next.map_or(Position::NotScanning, Position::At))
+        Ok(page.next)
+    }
+
+    /// Ends the scan and marks the sets as complete, unless another instance has moved `position`.
+    async fn finish_rebuild(&self, position: &Position<'_>) -> Result<SwapResult, StoreError> {
+        let swap = position.clear().await?;
+        if swap == SwapResult::Won {
+            // A set that was deleted during the scan may lack records of earlier pages. It has lost
+            // its `BUILDING` marker too, so it stays incomplete until the next rebuild.
+            self.swap_markers(&self.router.partitions, BUILDING, COMPLETE)
+                .await?;
+            tracing::info!("built the index of unresolved records");
+        }
+        Ok(swap)
     }
 
     /// Sets the marker to `new` in each of the `partitions` whose marker matches `expected`.
@@ -180,40 +167,4 @@ impl Index {
         }
         Ok(())
     }
-}
-
-/// How far the scan of a rebuild has got.
-#[derive(Debug, PartialEq, Eq)]
-enum Position {
-    /// No scan is running, or the scan has just ended.
-    NotScanning,
-    /// The scan continues at this page.
-    At(Cursor),
-}
-
-impl Position {
-    /// Parses the `stored` position. One that is malformed, or from another `layout`, counts as
-    /// `NotScanning`.
-    fn parse(stored: Option<&[u8]>, layout: &str) -> Self {
-        let cursor = stored.and_then(|bytes| parse_cursor(bytes, layout));
-        cursor.map_or(Self::NotScanning, Self::At)
-    }
-
-    /// Returns the value to store, with a new nonce.
-    fn encode(&self, layout: &str) -> String {
-        let Self::At(cursor) = self else {
-            return String::new();
-        };
-
-        // A missing random number is harmless. At worst, two instances both believe that they have
-        // won a swap, and scan the same page.
-        let nonce = getrandom::u32().unwrap_or_default();
-        format!("{layout}{cursor} {nonce}")
-    }
-}
-
-fn parse_cursor(position: &[u8], layout: &str) -> Option<Cursor> {
-    let position = str::from_utf8(position).ok()?;
-    let (cursor, _nonce) = position.strip_prefix(layout)?.split_once(' ')?;
-    cursor.parse().ok()
 }

@@ -51,13 +51,45 @@ pub(super) enum Role {
     Replica,
 }
 
-/// Runs the diagnostics for one node.
-pub(super) struct NodeInspector<'a> {
-    /// The start of the name of each check.
-    name: String,
-    endpoint: RedisEndpoint,
-    role: Role,
-    options: &'a ConnectOptions,
+/// A `slaveN` line from a primary's `INFO` output.
+struct ReplicaInfo<'a> {
+    /// For example `ip=10.0.0.8,port=6380,state=online,offset=14,lag=1`.
+    fields: &'a str,
+}
+
+impl<'a> ReplicaInfo<'a> {
+    fn all(info: &'a str) -> Vec<Self> {
+        let count = info_number(info, "connected_slaves").unwrap_or_default();
+        (0..count)
+            .filter_map(|index| Self::find(info, index))
+            .collect()
+    }
+
+    fn find(info: &'a str, index: u64) -> Option<Self> {
+        let fields = info_field(info, &format!("slave{index}"))?;
+        Some(Self { fields })
+    }
+
+    fn get(&self, name: &str) -> Option<&'a str> {
+        self.fields
+            .split(',')
+            .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
+    }
+
+    /// Returns the replica's host and port.
+    fn address(&self) -> Option<(String, u16)> {
+        let host = self.get("ip")?;
+        let port = self.get("port")?.parse().ok()?;
+        Some((host.to_owned(), port))
+    }
+
+    fn is_online(&self) -> bool {
+        self.get("state") == Some("online")
+    }
+
+    fn lag_seconds(&self) -> Option<u64> {
+        self.get("lag")?.parse().ok()
+    }
 }
 
 /// A connection to the node, and the output of `INFO` on it.
@@ -66,6 +98,15 @@ struct Connected {
     info: String,
     /// The estimated local time at which the server ran `INFO`.
     info_ran_at: SystemTime,
+}
+
+/// Runs the diagnostics for one node.
+pub(super) struct NodeInspector<'a> {
+    /// The start of the name of each check.
+    name: String,
+    endpoint: RedisEndpoint,
+    role: Role,
+    options: &'a ConnectOptions,
 }
 
 impl<'a> NodeInspector<'a> {
@@ -392,47 +433,6 @@ impl<'a> NodeInspector<'a> {
         } else {
             Finding::error(check, message, remedy)
         }
-    }
-}
-
-/// A `slaveN` line from a primary's `INFO` output.
-struct ReplicaInfo<'a> {
-    /// For example `ip=10.0.0.8,port=6380,state=online,offset=14,lag=1`.
-    fields: &'a str,
-}
-
-impl<'a> ReplicaInfo<'a> {
-    fn all(info: &'a str) -> Vec<Self> {
-        let count = info_number(info, "connected_slaves").unwrap_or_default();
-        (0..count)
-            .filter_map(|index| Self::find(info, index))
-            .collect()
-    }
-
-    fn find(info: &'a str, index: u64) -> Option<Self> {
-        let fields = info_field(info, &format!("slave{index}"))?;
-        Some(Self { fields })
-    }
-
-    fn get(&self, name: &str) -> Option<&'a str> {
-        self.fields
-            .split(',')
-            .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
-    }
-
-    /// Returns the replica's host and port.
-    fn address(&self) -> Option<(String, u16)> {
-        let host = self.get("ip")?;
-        let port = self.get("port")?.parse().ok()?;
-        Some((host.to_owned(), port))
-    }
-
-    fn is_online(&self) -> bool {
-        self.get("state") == Some("online")
-    }
-
-    fn lag_seconds(&self) -> Option<u64> {
-        self.get("lag")?.parse().ok()
     }
 }
 

@@ -1,42 +1,22 @@
-//! Checks the claims that this instance writes, and looks for those that Redis has lost.
-//!
-//! There are two checks:
+//! Starts a quarantine if a request's own write shows that Redis has lost data. That happens in two
+//! ways:
 //!
 //! - Each claim reads its partition's epoch after it is written. If that is not the epoch that the
-//!   last poll found, the partition has lost data in between.
-//! - The monitor *tracks* (remembers) this instance's latest claims. After a reconnect, a poll
-//!   looks for the newest one, and its absence shows that Redis has rolled back.
-//!   [`oncegate_core::data_loss::recent_claims`] has the details.
-//!
-//! A tracked claim is *verified* on a connection once that connection's server is known to have
-//! received it. At first, it is verified on the connection on which it was written.
+//!   monitor's last poll found, the partition has lost data in between.
+//! - The holder of a claim finds its record missing in a later write.
 
-use std::time::Duration;
-
-use oncegate_core::{
-    data_loss::{
-        ConnectionId, Eviction,
-        cause::LossCause,
-        epoch::EpochReply,
-        partition::{ClaimVerdict, Preconditions},
-    },
-    idempotency::RecordId,
+use oncegate_core::data_loss::{
+    Eviction,
+    cause::LossCause,
+    epoch::EpochReply,
+    partition::{ClaimVerdict, Preconditions},
 };
 use redis::{Cmd, Value};
 
 use super::{Monitor, replies::parse_epoch};
 use crate::store::{
-    StoreError,
-    backend::redis::{
-        partition::Partition,
-        record::{PTTL_MISSING, RecordKey},
-    },
-    checks::suspension::SuspendReason,
+    StoreError, backend::redis::partition::Partition, checks::suspension::SuspendReason,
 };
-
-/// The most claims that one poll looks up. It needs several only if the newest ones are missing for
-/// a harmless reason, such as an operator's deletion.
-const MAX_CLAIMS_PER_POLL: usize = 24;
 
 impl Monitor {
     /// Compares the `epoch` that a claim read after it was written with the one in `preconditions`,
@@ -57,6 +37,8 @@ impl Monitor {
         match preconditions.check(epoch) {
             ClaimVerdict::Safe => Ok(()),
             ClaimVerdict::Unsafe(cause) => {
+                // Unlike `quarantine_locally`, this does not make the next poll report the loss to
+                // other instances, because one of them may have replaced the epoch to report it.
                 let duration = self.router.settings.quarantine;
                 self.state(partition)
                     .record_unsafe_claim(cause, duration, self.now());
@@ -66,36 +48,6 @@ impl Monitor {
                 "failed to read the epoch after the claim".into(),
             )),
         }
-    }
-
-    /// Tracks a claim that `connection` and the required replicas have acknowledged. From now on, a
-    /// primary that lacks it has lost data.
-    pub(crate) fn track_claim(&self, id: &RecordId, connection: ConnectionId, retention: Duration) {
-        self.recent_claims
-            .lock()
-            .add(id, connection, retention, self.now());
-    }
-
-    /// Notes that this instance is about to complete a record with this `retention`. With
-    /// `key.window`, that is shorter than the claim's. The earlier expiry is then not taken for a
-    /// loss.
-    pub(crate) fn expect_completion(&self, id: &RecordId, retention: Duration) {
-        self.recent_claims
-            .lock()
-            .complete(id, retention, self.now());
-    }
-
-    /// Stops tracking a record that this instance is about to delete, so that its absence is not
-    /// taken for a loss.
-    pub(crate) fn expect_deletion(&self, id: &RecordId) {
-        self.recent_claims.lock().forget(id);
-    }
-
-    /// Returns whether the record may have expired under the shorter retention that was given to
-    /// [`Self::expect_completion`]. A completion whose reply was lost is sent again, and can then
-    /// find no record although Redis has lost nothing.
-    pub(crate) fn may_have_expired(&self, id: &RecordId) -> bool {
-        self.recent_claims.lock().may_have_expired(id, self.now())
     }
 
     /// Starts a quarantine, because the holder of a claim has found its record missing.
@@ -124,68 +76,5 @@ impl Monitor {
 
         let stored = reply.as_ref().ok().map(parse_epoch);
         self.state(partition).is_lost(stored, self.now())
-    }
-
-    /// Returns whether Redis has lost a tracked claim in `partitions` that is not yet verified on
-    /// `connection`. The search starts at the newest claim, and ends at the first one that exists
-    /// or is lost.
-    ///
-    /// With `store.allow_eviction`, the result is always `false`, because a missing claim may have
-    /// been evicted.
-    pub(super) async fn search_for_lost_claim(
-        &self,
-        partitions: &[&Partition],
-        connection: ConnectionId,
-    ) -> Result<bool, StoreError> {
-        if self.eviction() == Eviction::Allowed {
-            return Ok(false);
-        }
-
-        let newest_first = self.unverified_claims(partitions, connection);
-        for (index, id) in newest_first.iter().enumerate().take(MAX_CLAIMS_PER_POLL) {
-            let key = RecordKey::new(&self.router, id);
-            // A command on this route fails if the partition is no longer served by `connection`.
-            let route = || self.route_on(key.partition, connection);
-
-            let pttl: i64 = route().command(Cmd::pttl(&key.name)).await?;
-            let exists = pttl != PTTL_MISSING;
-            if exists {
-                // Redis loses the newest writes first, so the older claims exist too.
-                let this_and_older = &newest_first[index..];
-                self.recent_claims
-                    .lock()
-                    .set_verified(this_and_older, connection);
-                return Ok(false);
-            }
-
-            // A missing record is not lost if an operator has deleted it, which leaves evidence in
-            // Redis. Nor is it if this instance has just released it, or if it may have expired.
-            let deletion_evidence = key.read_deletion(route()).await?;
-            let mut claims = self.recent_claims.lock();
-            if claims.is_lost(id, connection, deletion_evidence, self.now()) {
-                return Ok(true);
-            }
-
-            // This claim shows nothing about the older ones, so the search continues.
-            claims.forget(id);
-        }
-
-        Ok(false)
-    }
-
-    /// Returns the claims in `partitions` that are not verified on `connection`, newest first.
-    fn unverified_claims(
-        &self,
-        partitions: &[&Partition],
-        connection: ConnectionId,
-    ) -> Vec<RecordId> {
-        let mut ids = self.recent_claims.lock().unverified(connection, self.now());
-        ids.retain(|id| {
-            let number = Partition::number_of(id);
-            partitions
-                .iter()
-                .any(|partition| partition.number == number)
-        });
-        ids
     }
 }

@@ -1,4 +1,5 @@
-//! The step of a poll that looks for data loss in a partition, and shares it between instances.
+//! Looks for data loss in a partition, and shares it between instances. This is one step of a
+//! *poll*, the monitor's check of a primary.
 //!
 //! It reads three Redis keys of the partition:
 //!
@@ -86,12 +87,28 @@ impl Monitor {
             // because a partition that has moved can be polled on its old and new node at once.
             let before = *self.state(partition);
             let reply = self.read_keys(partition, connection).await?;
-            let stored = reply.keys.epochs.as_ref();
+            let stored_epochs = reply.keys.epochs.as_ref();
 
             match before.next_step(&reply.keys) {
-                NextStep::Adopt(epoch) => return Ok(self.adopt(partition, epoch, &before, &reply)),
+                NextStep::Adopt(epoch) => {
+                    if before.epoch != Some(epoch) {
+                        self.forget_tracked_claims(partition);
+                    }
+                    self.state(partition)
+                        .adopt(epoch, reply.keys.quarantine, self.now());
+
+                    let counter = CounterReading {
+                        epoch,
+                        count: reply.count,
+                    };
+                    return Ok(PartitionReading {
+                        partition_number: partition.number,
+                        counter,
+                        is_rolled_back: self.shows_rollback(counter, &before),
+                    });
+                }
                 NextStep::StartFirstEpoch => {
-                    self.start_epoch(partition, connection, stored, before.epoch)
+                    self.start_epoch(partition, connection, stored_epochs, before.epoch)
                         .await?;
                 }
                 NextStep::ReportLoss(cause) => {
@@ -99,14 +116,15 @@ impl Monitor {
                     self.quarantine_locally(&[partition], cause);
 
                     self.store_quarantine(partition, connection, cause).await?;
-                    let epochs = self
-                        .start_epoch(partition, connection, stored, before.epoch)
+                    let epochs_after = self
+                        .start_epoch(partition, connection, stored_epochs, before.epoch)
                         .await?;
 
-                    // Another instance that knew of no loss may have written `epoch` first. The
-                    // loss therefore counts as reported only if `epochs` lists the known epoch.
+                    // Another instance may have written `epoch` first. If it knew of no loss, its
+                    // list lacks the lost epoch, `before.epoch`. This call then leaves the loss
+                    // unreported, and the next iteration reports it again.
                     self.state(partition)
-                        .confirm_report(cause, before.epoch, &epochs);
+                        .confirm_report(cause, before.epoch, &epochs_after);
                 }
             }
         }
@@ -138,40 +156,24 @@ impl Monitor {
         PartitionReply::parse(values)
     }
 
-    /// Adopts `epoch` and the quarantine in `reply`, and checks the counter in `reply` for a
-    /// rollback. `before` is the state before the read that gave `reply`.
-    fn adopt(
-        &self,
-        partition: &Partition,
-        epoch: Epoch,
-        before: &PartitionState,
-        reply: &PartitionReply,
-    ) -> PartitionReading {
-        // After a reconnect, the monitor looks for the record of a recent claim, and takes its
-        // absence for a loss. A new epoch means that a loss has been reported already, so the
-        // claims from before it are forgotten. They would cause a second report of that loss.
-        if before.epoch != Some(epoch) {
-            self.recent_claims
-                .lock()
-                .forget_where(|id| Partition::number_of(id) == partition.number);
-        }
-        self.state(partition)
-            .adopt(epoch, reply.keys.quarantine, self.now());
+    /// Stops tracking this instance's claims in a partition whose epoch has changed.
+    ///
+    /// After a reconnect, the monitor takes the absence of a tracked claim for a loss. A new epoch
+    /// means that the loss has been reported already, so those claims would cause a second report.
+    fn forget_tracked_claims(&self, partition: &Partition) {
+        self.recent_claims
+            .lock()
+            .forget_where(|id| Partition::number_of(id) == partition.number);
+    }
 
-        let counter = CounterReading {
-            epoch,
-            count: reply.count,
+    /// Returns whether `counter` is missing, or lower than this instance had written it `before`
+    /// the read. That does not count if the epoch has changed, or if the key may have expired or
+    /// been evicted.
+    fn shows_rollback(&self, counter: CounterReading, before: &PartitionState) -> bool {
+        let Some(last_written) = before.counter else {
+            return false;
         };
-        // A counter that is missing or lower than it was last written shows a rollback, unless the
-        // epoch has changed, or the key may have expired or been evicted.
-        let last_written = before.counter;
-        let is_rolled_back = last_written
-            .is_some_and(|written| written.is_rolled_back(counter, since_boot(), self.eviction()));
-        PartitionReading {
-            partition_number: partition.number,
-            counter,
-            is_rolled_back,
-        }
+        last_written.is_rolled_back(counter, since_boot(), self.eviction())
     }
 
     async fn store_quarantine(

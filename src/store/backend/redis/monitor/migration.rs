@@ -54,6 +54,11 @@ struct Round {
     listed_primaries: HashMap<NodeId, RedisEndpoint>,
 }
 
+/// Returns the slot of all keys in `partition`, whose prefix contains its hash tag.
+fn slot_of(partition: &Partition) -> Slot {
+    slot(&partition.prefix)
+}
+
 impl Monitor {
     /// Updates which partitions of a cluster are split. Callers that wait at the same time share
     /// one check. Does nothing unless Redis is a cluster.
@@ -127,20 +132,6 @@ impl Migrations {
         split
     }
 
-    fn log_split_slots(&self, slots: &[Slot]) {
-        if slots.is_empty() {
-            self.log.log_inactive(SuspendReason::DataLoss);
-            return;
-        }
-
-        let message = format!(
-            "the migration of slots {slots:?} was interrupted, so records may be on a node that \
-             requests do not reach: once all primaries are up, run `redis-cli --cluster fix \
-             HOST:PORT --cluster-replace`; see the Redis guide"
-        );
-        self.log.log_active(SuspendReason::DataLoss, &message);
-    }
-
     /// Selects the nodes to ask: those to which the router is connected, and the listed primaries.
     fn select_nodes_to_ask(&mut self, router: &Router) {
         let connected = router
@@ -176,9 +167,18 @@ impl Migrations {
             listed_primaries,
         }
     }
-}
 
-/// Returns the slot of all keys in `partition`, whose prefix contains its hash tag.
-fn slot_of(partition: &Partition) -> Slot {
-    slot(&partition.prefix)
+    fn log_split_slots(&self, slots: &[Slot]) {
+        if slots.is_empty() {
+            self.log.log_inactive(SuspendReason::DataLoss);
+            return;
+        }
+
+        let message = format!(
+            "the migration of slots {slots:?} was interrupted, so records may be on a node that \
+             requests do not reach: once all primaries are up, run `redis-cli --cluster fix \
+             HOST:PORT --cluster-replace`; see the Redis guide"
+        );
+        self.log.log_active(SuspendReason::DataLoss, &message);
+    }
 }

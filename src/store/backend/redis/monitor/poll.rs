@@ -5,7 +5,7 @@
 //! restarted or promoted server. When it completes, the partitions are *verified* on that
 //! connection. Only then does the connection carry their claims.
 //!
-//! A poll starts by reading `INFO` and two kinds of key:
+//! A poll starts by reading `INFO` and two kinds of Redis key:
 //!
 //! - Each partition's epoch, a random ID that is replaced after each loss. The *known* epoch is the
 //!   one that this instance has in memory.
@@ -24,7 +24,9 @@
 //! step, and because stage 1 is done before the poll sends anything more. The loss is thus
 //! remembered, and a later poll reports it.
 
-use std::iter;
+mod changes;
+
+use std::{iter, time::Duration};
 
 use oncegate_core::data_loss::{
     ConnectionId,
@@ -36,10 +38,10 @@ use oncegate_core::data_loss::{
 };
 use redis::{Pipeline, cmd, pipe};
 
+use self::changes::{Reconciled, counter_in};
 use super::{
     Monitor,
     capacity::{self, Capacity},
-    epoch::PartitionReading,
     primary_log::PrimaryLog,
     replies::{self, PollReply},
 };
@@ -55,15 +57,6 @@ use crate::{
     },
 };
 
-/// The monitor's state for one primary.
-#[derive(Debug, Default)]
-pub(super) struct PrimaryState {
-    /// This is locked for the whole of a poll. Claims that wait for the lock then find their
-    /// partitions verified, and need no poll of their own.
-    history: tokio::sync::Mutex<History>,
-    log: PrimaryLog,
-}
-
 /// What a poll needs to know from the previous one.
 #[derive(Debug, Default)]
 struct History {
@@ -72,20 +65,13 @@ struct History {
     capacity: Capacity,
 }
 
-/// How a [`PollReply`] differs from what this instance has in memory.
-struct Changes<'a> {
-    /// The partitions that must be reconciled.
-    partitions: Vec<&'a Partition>,
-    counter_source: CounterSource,
-}
-
-/// Where a poll gets the counter's current value, which is needed to raise it.
-#[derive(Clone, Copy)]
-enum CounterSource {
-    /// The counter and its partition are unchanged, so the value in the [`PollReply`] is used.
-    PollReply(CounterReading),
-    /// The counter's partition must be reconciled, which reads the counter again.
-    Reconciliation,
+/// The monitor's state for one primary.
+#[derive(Debug, Default)]
+pub(super) struct PrimaryState {
+    /// This is locked for the whole of a poll. Claims that wait for the lock then find their
+    /// partitions verified, and need no poll of their own.
+    history: tokio::sync::Mutex<History>,
+    log: PrimaryLog,
 }
 
 impl Monitor {
@@ -138,7 +124,8 @@ impl Monitor {
         }
     }
 
-    /// Runs every check once, and returns the reading of the primary's counter.
+    /// Runs every check once, and then marks the primary's partitions as verified. Returns the
+    /// current value of the counter, which is needed to raise it.
     async fn poll(
         &self,
         primary: &Primary<'_>,
@@ -147,8 +134,8 @@ impl Monitor {
         let partitions = &primary.partitions[..];
         let counter_partition = counter_partition(primary)?;
 
-        // 1. Read `INFO`, the counter and all epochs. On an idle primary, this is normally the only
-        //    round trip.
+        // Read `INFO`, the counter and all epochs. On an idle primary, this is normally the only
+        // round trip.
         let sent_at = since_boot();
         let commands = self.poll_commands(counter_partition, partitions);
         let Replies { values, conns, .. } = self
@@ -159,15 +146,8 @@ impl Monitor {
         let connection = conns.id;
         let reply = PollReply::parse(values, partitions.len())?;
 
-        // 2. Look for an eviction or a clock jump, and for losses during a slot migration.
-        let info = replies::parse_server_info(&reply.info);
-        let loss = history.earlier_info.observe(info, sent_at, self.eviction());
-        if let Some(cause) = loss {
-            self.quarantine_locally(partitions, cause);
-        }
-        self.quarantine_lost_exports(partitions, &reply.epochs);
+        self.detect_losses_in_reply(partitions, &reply, sent_at, &mut history.earlier_info);
 
-        // 3. Check the free memory.
         history.capacity = capacity::check(
             &self.router,
             counter_partition,
@@ -179,63 +159,30 @@ impl Monitor {
             self.state(partition).is_full = history.capacity.low.is_some();
         }
 
-        // 4. Reconcile the partitions in which Redis and the memory may disagree. This reports the
-        //    losses from step 2, and any that a missing epoch reveals.
-        let changes = self.find_changes(partitions, counter_partition, &reply, connection);
-        let readings = self
-            .reconcile_partitions(&changes.partitions, connection)
+        // This reports the losses that were detected above, and any that a missing epoch reveals.
+        let reconciled = self
+            .reconcile_changes(partitions, counter_partition, &reply, connection)
             .await?;
-        let mut counter = match changes.counter_source {
-            CounterSource::PollReply(reading) => reading,
-            CounterSource::Reconciliation => counter_in(counter_partition, &readings)?,
+
+        let has_rolled_back = self
+            .detect_rollback(partitions, &reconciled, connection)
+            .await?;
+        let counter = if has_rolled_back {
+            self.quarantine_locally(partitions, LossCause::RolledBack);
+            // The report starts new epochs, so the counter is taken from the reads that follow it.
+            let readings = self.reconcile_partitions(partitions, connection).await?;
+            counter_in(counter_partition, &readings)?
+        } else {
+            reconciled.counter
         };
 
-        // 5. Look for a rollback, and report it in all partitions.
-        let has_rolled_back = self
-            .detect_rollback(partitions, &readings, connection)
-            .await?;
-        if has_rolled_back {
-            self.quarantine_locally(partitions, LossCause::RolledBack);
-            let after_report = self.reconcile_partitions(partitions, connection).await?;
-            counter = counter_in(counter_partition, &after_report)?;
-        }
+        self.check_migrations_if_reconnected(partitions, connection)
+            .await;
 
-        // 6. Look for a slot migration that a failover has interrupted. A new connection may lead
-        //    to a promoted replica that does not know of the migration. That server would report
-        //    the records that have already moved to the other node as absent.
-        let is_new_connection = partitions
-            .iter()
-            .any(|partition| !self.is_verified_on(partition, connection));
-        if is_new_connection {
-            // This check cannot fail. If it gets no reply from a primary, it suspends claims in
-            // every partition that is known to be migrating.
-            self.refresh_migrations().await;
-        }
-
-        // 7. Mark the partitions as verified on this connection.
         for partition in partitions {
             self.state(partition).verified_on = Some(connection);
         }
         Ok(counter)
-    }
-
-    /// Returns whether the primary has rolled back: its counter is lower than this instance left
-    /// it, or the latest claim that this instance wrote on an earlier connection is missing.
-    ///
-    /// The changed partitions must have been reconciled, with `readings` as the result. A partition
-    /// with a new epoch has a loss that is already reported. Reconciling makes this instance forget
-    /// its claims there, so that they are not taken as evidence of a second loss.
-    async fn detect_rollback(
-        &self,
-        partitions: &[&Partition],
-        readings: &[PartitionReading],
-        connection: ConnectionId,
-    ) -> Result<bool, StoreError> {
-        let is_counter_lower = readings.iter().any(|reading| reading.is_rolled_back);
-        if is_counter_lower {
-            return Ok(true);
-        }
-        self.search_for_lost_claim(partitions, connection).await
     }
 
     /// Returns the commands whose replies are a [`PollReply`].
@@ -259,6 +206,25 @@ impl Monitor {
         commands
     }
 
+    /// Quarantines locally the partitions in which `reply` shows a loss. `sent_at` is the time
+    /// since boot at which its commands were sent.
+    fn detect_losses_in_reply(
+        &self,
+        partitions: &[&Partition],
+        reply: &PollReply,
+        sent_at: Duration,
+        earlier_info: &mut ServerHistory,
+    ) {
+        // An eviction or a jump of the server's clock affects all partitions.
+        let info = replies::parse_server_info(&reply.info);
+        let loss = earlier_info.observe(info, sent_at, self.eviction());
+        if let Some(cause) = loss {
+            self.quarantine_locally(partitions, cause);
+        }
+
+        self.quarantine_lost_exports(partitions, &reply.epochs);
+    }
+
     /// Quarantines the partitions that the primary is *exporting*, if it has lost the epoch of any
     /// other. `epochs` has the reply for each of `partitions`.
     ///
@@ -280,40 +246,39 @@ impl Monitor {
         }
     }
 
-    /// Compares `reply` with this instance's state of each of `partitions`.
+    /// Returns whether the primary has rolled back: its counter is lower than this instance left
+    /// it, or the latest claim that this instance wrote on an earlier connection is missing.
     ///
-    /// A partition is unchanged if it has the known epoch, is verified on this connection, and has
-    /// no loss to report. For `counter_partition`, the counter must also have the value that this
-    /// instance wrote last.
-    fn find_changes<'a>(
+    /// This must follow the reconciliation, which makes this instance forget its claims in a
+    /// partition with a new epoch. That loss is already reported, and must not count a second time.
+    async fn detect_rollback(
         &self,
-        partitions: &[&'a Partition],
-        counter_partition: &Partition,
-        reply: &PollReply,
+        partitions: &[&Partition],
+        reconciled: &Reconciled,
         connection: ConnectionId,
-    ) -> Changes<'a> {
-        let mut changed = Vec::new();
-        let mut counter_source = CounterSource::Reconciliation;
-
-        for (&partition, &stored_epoch) in iter::zip(partitions, &reply.epochs) {
-            let state = self.state(partition);
-            let has_changed = !state.is_unchanged(connection, stored_epoch);
-            if has_changed {
-                changed.push(partition);
-                continue;
-            }
-
-            if partition == counter_partition {
-                match state.unchanged_counter(reply.count) {
-                    Some(reading) => counter_source = CounterSource::PollReply(reading),
-                    None => changed.push(partition),
-                }
-            }
+    ) -> Result<bool, StoreError> {
+        if reconciled.is_counter_lower {
+            return Ok(true);
         }
+        self.search_for_lost_claim(partitions, connection).await
+    }
 
-        Changes {
-            partitions: changed,
-            counter_source,
+    /// Looks for a slot migration that a failover has interrupted, if `connection` is new.
+    ///
+    /// A new connection may lead to a promoted replica that does not know of the migration. That
+    /// server would report the records that have already moved to the other node as absent.
+    async fn check_migrations_if_reconnected(
+        &self,
+        partitions: &[&Partition],
+        connection: ConnectionId,
+    ) {
+        let is_new_connection = partitions
+            .iter()
+            .any(|partition| !self.is_verified_on(partition, connection));
+        if is_new_connection {
+            // This check cannot fail. If it gets no reply from a primary, it suspends claims in
+            // every partition that is known to be migrating.
+            self.refresh_migrations().await;
         }
     }
 
@@ -334,16 +299,4 @@ impl Monitor {
 fn counter_partition<'a>(primary: &Primary<'a>) -> Result<&'a Partition, StoreError> {
     let first = primary.partitions.first().copied();
     first.ok_or_else(errors::unexpected_reply)
-}
-
-/// Returns the counter that was read in `partition`. Fails if `readings` has none for it.
-fn counter_in(
-    partition: &Partition,
-    readings: &[PartitionReading],
-) -> Result<CounterReading, StoreError> {
-    let reading = readings
-        .iter()
-        .find(|reading| reading.partition_number == partition.number)
-        .ok_or_else(errors::unexpected_reply)?;
-    Ok(reading.counter)
 }

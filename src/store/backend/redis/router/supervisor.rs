@@ -17,6 +17,13 @@
 //!
 //! An operation waits only until its own deadline. `Reconnecting` lasts for one attempt to connect.
 //! If that fails, the task keeps trying, and the state stays `Down` until it succeeds.
+//!
+//! A [`NodeError`] says why a node has failed. `Unreachable` and `NotReady` are *transient*, and
+//! `Unusable` means that the node cannot be used as it is configured.
+
+mod connect_error;
+mod state;
+mod target;
 
 use std::{
     sync::{
@@ -26,21 +33,21 @@ use std::{
     time::Duration,
 };
 
-use redis::RedisError;
 use tokio::{
     sync::watch,
     time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout_at},
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use super::sentinel::Sentinels;
+use self::state::ConnectionState;
+pub(crate) use self::target::Target;
 use crate::{
     store::{
         RedisEndpoint, StoreError,
         backend::redis::{
             conn::{
                 HEARTBEAT_INTERVAL, MAX_MISSED_HEARTBEATS, NodeConnections,
-                connect::{self, ConnectOptions, Drivers},
+                connect::{ConnectOptions, Drivers},
                 errors::TopologyKind,
             },
             preflight::{self, NodeError, SettingWarning},
@@ -67,36 +74,14 @@ const HEARTBEATS_PER_PREFLIGHT: u32 = 10;
 pub(crate) struct SupervisedNode {
     /// Names the node in messages.
     pub(crate) description: String,
+    /// Shared with the task. This handle only adds refusals, and the task makes all other changes.
     state: Arc<watch::Sender<ConnectionState>>,
-    /// Makes the next heartbeat run the preflight checks.
+    /// Shared with the task. This handle sets it, and the next heartbeat clears it and runs the
+    /// preflight checks.
     recheck_requested: Arc<AtomicBool>,
     /// Allows one line per minute about blocked writes.
     write_error_log: LogLimiter<60>,
     _task: AbortOnDropHandle<()>,
-}
-
-#[derive(Clone, Debug)]
-enum ConnectionState {
-    /// The node is connected and has passed the preflight checks.
-    Up(Arc<NodeConnections>),
-    /// Redis refused a command because of permissions or its role. Claims wait until both are
-    /// verified again, because a request could otherwise execute and then fail to store its
-    /// response.
-    Rechecking(Arc<NodeConnections>, Refusals),
-    /// The first connection attempt after startup or a disconnect is in progress.
-    Reconnecting,
-    /// The last connection attempt failed, or the node has become unusable.
-    Down(NodeError),
-}
-
-/// The refusals that have been reported since the state left `Up`.
-#[derive(Clone, Debug)]
-struct Refusals {
-    /// A claim fails with this error if its deadline passes in `Rechecking`.
-    first: Refusal,
-    /// If this grows while the preflight checks run, their result may be outdated, so they run
-    /// again.
-    count: u64,
 }
 
 impl SupervisedNode {
@@ -169,10 +154,7 @@ impl SupervisedNode {
         let state = self
             .wait_while(deadline, ConnectionState::is_connecting)
             .await;
-        if let ConnectionState::Rechecking(conns, _) = state {
-            return Ok(conns);
-        }
-        state.into_connections_if_up()
+        state.into_connections()
     }
 
     /// Returns the connections for a claim. Waits until `deadline` while the state is
@@ -202,10 +184,13 @@ impl SupervisedNode {
     /// Schedules the preflight checks after Redis has refused a command.
     pub(super) fn report_refusal(&self, refusal: &Refusal) {
         match refusal.kind {
-            // The node may have lost a permission or its role, so claims wait for the checks.
+            // The node may have lost a permission or its role. The state becomes `Rechecking`,
+            // which makes claims wait, and wakes the supervisor to run the checks at once.
             RefusalKind::DeniedByAcl | RefusalKind::NotAllowed | RefusalKind::Demoted => {
-                self.recheck_now(refusal);
+                self.state
+                    .send_if_modified(|state| state.add_refusal(refusal));
             }
+            // These refusals leave the state as it is.
             RefusalKind::OutOfMemory
             | RefusalKind::WritesBlocked
             | RefusalKind::UnknownScript
@@ -222,61 +207,6 @@ impl SupervisedNode {
 
         if refusal.kind == RefusalKind::WritesBlocked && self.write_error_log.allow() {
             tracing::error!("the store is rejecting new keys: {refusal}");
-        }
-    }
-
-    fn recheck_now(&self, refusal: &Refusal) {
-        // The closure returns whether it changed the state, which wakes the supervisor.
-        self.state.send_if_modified(|state| {
-            match state {
-                ConnectionState::Up(conns) => {
-                    let refusals = Refusals {
-                        first: refusal.clone(),
-                        count: 1,
-                    };
-                    *state = ConnectionState::Rechecking(Arc::clone(conns), refusals);
-                }
-                ConnectionState::Rechecking(_, refusals) => refusals.count += 1,
-                // Reconnecting runs the preflight checks anyway.
-                ConnectionState::Reconnecting | ConnectionState::Down(_) => return false,
-            }
-            true
-        });
-    }
-}
-
-impl ConnectionState {
-    fn is_connecting(&self) -> bool {
-        match self {
-            Self::Reconnecting => true,
-            Self::Up(_) | Self::Rechecking(..) | Self::Down(_) => false,
-        }
-    }
-
-    /// Returns whether the preflight checks are due or running, so that a claim must wait.
-    fn awaits_preflight(&self) -> bool {
-        match self {
-            Self::Reconnecting | Self::Rechecking(..) => true,
-            Self::Up(_) | Self::Down(_) => false,
-        }
-    }
-
-    fn into_connections_if_up(self) -> Result<Arc<NodeConnections>, StoreError> {
-        match self {
-            Self::Up(conns) => Ok(conns),
-            Self::Rechecking(_, refusals) => Err(StoreError::Refused(refusals.first)),
-            Self::Down(error) => Err(error.into()),
-            // With `store_down = "bypass"`, `Unreachable` lets a request execute unprotected. That
-            // error would be premature here, because the attempt to connect may still succeed.
-            Self::Reconnecting => Err(StoreError::Refused("reconnecting to Redis".into())),
-        }
-    }
-
-    /// Returns how many refusals have been reported since the state left `Up`.
-    fn refusal_count(&self) -> u64 {
-        match self {
-            Self::Rechecking(_, refusals) => refusals.count,
-            Self::Up(_) | Self::Reconnecting | Self::Down(_) => 0,
         }
     }
 }
@@ -320,8 +250,8 @@ impl Supervisor {
             };
             self.state.send_replace(next_state);
 
-            // The drivers are the tasks that do the connections' I/O. Dropping them closes the
-            // connections, which fails all pending commands.
+            // Dropping the tasks that do the I/O closes the connections, which fails all pending
+            // commands.
             drop(drivers);
         }
     }
@@ -347,54 +277,19 @@ impl Supervisor {
         }
     }
 
-    /// Connects and runs the preflight checks.
+    /// Connects and runs the preflight checks. The [`Drivers`] are the tasks that do the
+    /// connections' I/O.
     async fn connect(&mut self) -> Result<(NodeConnections, Drivers), NodeError> {
         let endpoint = self.target.endpoint(self.options.timeout).await?;
         self.last_endpoint = Some(endpoint.clone());
 
         let (conns, drivers) = match NodeConnections::connect(&endpoint, &self.options).await {
             Ok(established) => established,
-            Err(error) => return Err(self.explain_connect_error(&endpoint, error).await),
+            Err(error) => return Err(connect_error::explain(error, &endpoint, &self.options).await),
         };
 
         self.run_preflight(&conns).await?;
         Ok((conns, drivers))
-    }
-
-    /// Finds the cause of a connection error, and classifies it.
-    async fn explain_connect_error(
-        &self,
-        endpoint: &RedisEndpoint,
-        mut error: RedisError,
-    ) -> NodeError {
-        // Redis sends its reason, such as `maxclients`, before it drops a connection. `error` does
-        // not contain that reason, so a second connection is opened just to read it.
-        if was_dropped(&error)
-            && let Some(reason) = connect::read_rejection(endpoint, &self.options).await
-        {
-            error = reason;
-        }
-
-        match preflight::classify_error(&error, &self.options) {
-            NodeError::Unreachable(text) => NodeError::Unreachable(text + self.hint_for(&error)),
-            failure @ (NodeError::NotReady(_) | NodeError::Unusable(_)) => failure,
-        }
-    }
-
-    /// Returns the likely causes of a connection error as a suffix for its message, which may be
-    /// empty.
-    fn hint_for(&self, error: &RedisError) -> &'static str {
-        let uses_tls = self.options.tls.is_some();
-
-        if uses_tls && error.is_timeout() {
-            " (TLS is enabled: check that this is the TLS port)"
-        } else if uses_tls && was_dropped(error) {
-            " (Redis may have reached maxclients)"
-        } else if was_dropped(error) {
-            " (Redis may have reached maxclients, or may require TLS: use rediss:// or store.tls)"
-        } else {
-            ""
-        }
     }
 
     /// Checks the server's settings and permissions, and logs the risky settings.
@@ -469,7 +364,7 @@ impl Supervisor {
                 }
                 _ = heartbeat.tick() => {
                     heartbeat_count += 1;
-                    self.start_heartbeat(heartbeat_count, conns)
+                    self.choose_heartbeat_check(heartbeat_count, conns)
                 }
             };
 
@@ -489,7 +384,7 @@ impl Supervisor {
     }
 
     /// Chooses the check for the heartbeat with this number, and clears `recheck_requested`.
-    fn start_heartbeat(&self, number: u32, conns: &NodeConnections) -> Check {
+    fn choose_heartbeat_check(&self, number: u32, conns: &NodeConnections) -> Check {
         let was_requested = self.recheck_requested.swap(false, Ordering::Relaxed);
         let has_refusals = self.state.borrow().refusal_count() > 0;
         let is_due = number.is_multiple_of(HEARTBEATS_PER_PREFLIGHT);
@@ -531,18 +426,9 @@ impl Supervisor {
         let refusals_before = self.state.borrow().refusal_count();
         self.run_preflight(conns).await?;
 
-        // The closure returns whether it changed the state, which wakes the waiting claims.
-        self.state.send_if_modified(|state| {
-            let ConnectionState::Rechecking(rechecked, refusals) = state else {
-                return false;
-            };
-            if refusals.count != refusals_before {
-                return false;
-            }
-
-            *state = ConnectionState::Up(Arc::clone(rechecked));
-            true
-        });
+        // A change of the state wakes the waiting claims.
+        self.state
+            .send_if_modified(|state| state.end_recheck(refusals_before));
         Ok(())
     }
 
@@ -578,11 +464,6 @@ impl Supervisor {
     }
 }
 
-/// Returns whether the server accepted the connection and then closed it.
-fn was_dropped(error: &RedisError) -> bool {
-    error.is_connection_dropped() && !error.is_connection_refusal()
-}
-
 fn timed_out() -> NodeError {
     NodeError::Unreachable("no reply within store.timeout".to_owned())
 }
@@ -595,45 +476,4 @@ fn jittered(delay: Duration) -> Duration {
     let step = getrandom::u32().unwrap_or_default() % STEPS;
     let jitter = delay * step / (2 * STEPS);
     delay / 2 + jitter
-}
-
-/// The source of a node's address.
-pub(crate) enum Target {
-    Fixed(RedisEndpoint),
-    /// The primary currently reported by the Sentinels.
-    Sentinels(Sentinels),
-}
-
-impl Target {
-    /// Resolves the current address.
-    pub(crate) async fn endpoint(
-        &self,
-        store_timeout: Duration,
-    ) -> Result<RedisEndpoint, NodeError> {
-        match self {
-            Self::Fixed(endpoint) => Ok(endpoint.clone()),
-            Self::Sentinels(sentinels) => sentinels.find_primary(store_timeout).await,
-        }
-    }
-
-    /// Waits until the primary differs from `current`, and returns the reason to reconnect. Never
-    /// completes for a fixed address.
-    async fn wait_for_new_address(&self, current: &RedisEndpoint) -> NodeError {
-        let Self::Sentinels(sentinels) = self else {
-            return std::future::pending().await;
-        };
-
-        let primary = sentinels.wait_for_new_primary(current).await;
-        NodeError::Unreachable(format!("the Sentinels report a new primary: {primary}"))
-    }
-
-    /// Returns a description for messages, without resolving the address.
-    pub(crate) fn describe(&self) -> String {
-        match self {
-            Self::Fixed(endpoint) => format!("Redis at {endpoint}"),
-            Self::Sentinels(sentinels) => {
-                format!("Redis primary {} (via Sentinel)", sentinels.master)
-            }
-        }
-    }
 }

@@ -1,0 +1,144 @@
+//! Parses the values that are parts of HTTP: methods, requests, header names and statuses.
+
+use http::{HeaderName, Method, StatusCode, uri::PathAndQuery};
+use oncegate_core::idempotency::policy::{AuthorizeRequest, ParseStatusError, StatusPattern};
+use schemars::{Schema, json_schema};
+
+use super::BoundedInt;
+use crate::config::value::{FromText, ParseError};
+
+impl FromText for Method {
+    const EXPECTED: &'static str = "a method like \"POST\"";
+    const PATTERN: &'static str = "^[A-Z][A-Z0-9-]*$";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        let Ok(method) = Self::from_bytes(text.as_bytes()) else {
+            let hint = "use an HTTP method such as `POST`";
+            return Err(ParseError::new(format!("`{text}` is not a method")).hint(hint));
+        };
+
+        let uppercase = text.to_ascii_uppercase();
+        if uppercase != text {
+            let hint = format!("did you mean `{uppercase}`?");
+            return Err(ParseError::new(format!("method `{text}` must be uppercase")).hint(hint));
+        }
+
+        if matches!(method, Self::CONNECT | Self::TRACE) {
+            let message =
+                format!("`{text}` cannot be protected: oncegate never forwards this method");
+            return Err(ParseError::new(message));
+        }
+
+        Ok(method)
+    }
+}
+
+impl FromText for AuthorizeRequest {
+    const EXPECTED: &'static str = "a request like \"GET /me\"";
+    // The setting is optional, and the empty string clears it.
+    const PATTERN: &'static str = "^$|^(GET|HEAD) /";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        let invalid = |message: &str| ParseError::new(message).hint("for example `GET /me`");
+
+        let Some((method_name, path)) = text.split_once(' ') else {
+            return Err(invalid("expected a method and a path"));
+        };
+        let method = match method_name {
+            "GET" => Method::GET,
+            "HEAD" => Method::HEAD,
+            _ => return Err(invalid("the authorization request must use GET or HEAD")),
+        };
+
+        // The parser silently drops a fragment, which the comparison with `path` detects.
+        if let Ok(target) = path.parse::<PathAndQuery>()
+            && path.starts_with('/')
+            && target.as_str() == path
+        {
+            return Ok(Self { method, target });
+        }
+
+        let message = "the request target must be a percent-encoded path starting with `/`";
+        Err(invalid(message))
+    }
+}
+
+/// Framing, routing and hop-by-hop headers (RFC 9110 §7.6.1). Proxies may change them, so the
+/// configuration cannot refer to them.
+const FRAMING_HEADERS: [&str; 11] = [
+    "connection",
+    "content-length",
+    "expect",
+    "host",
+    "keep-alive",
+    "proxy-connection",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+    "via",
+];
+
+/// Rejects [`FRAMING_HEADERS`].
+impl FromText for HeaderName {
+    const EXPECTED: &'static str = "a header name";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        let name = Self::from_bytes(text.as_bytes())
+            .map_err(|_| ParseError::new(format!("`{text}` is not a valid header name")))?;
+
+        if FRAMING_HEADERS.contains(&name.as_str()) {
+            let hint =
+                "framing, routing and hop-by-hop headers can change in transit; use another header";
+            return Err(ParseError::new(format!("`{text}` cannot be used here")).hint(hint));
+        }
+
+        Ok(name)
+    }
+}
+
+/// The status returned when a key is reused for a different request: 422 or 409.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::config) struct MismatchStatus(pub(in crate::config) StatusCode);
+
+impl FromText for MismatchStatus {
+    const EXPECTED: &'static str = "422 or 409";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        match text {
+            "422" => Ok(Self(StatusCode::UNPROCESSABLE_ENTITY)),
+            "409" => Ok(Self(StatusCode::CONFLICT)),
+            _ => Err(ParseError::new("`mismatch_status` must be 422 or 409")),
+        }
+    }
+
+    fn schema() -> Schema {
+        json_schema!({ "type": "integer", "enum": [422, 409] })
+    }
+}
+
+/// The status of a final response, which excludes 1xx.
+type StatusNumber = BoundedInt<200, 999>;
+
+impl FromText for StatusPattern {
+    const EXPECTED: &'static str = "a status like 404, \"4xx\" or \"411-415\"";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        // A number outside the range gets the error that names the range, which is more helpful
+        // than one about the syntax. `i128` also covers negative and very large numbers.
+        if text.parse::<i128>().is_ok() {
+            StatusNumber::parse(text)?;
+        }
+
+        text.parse()
+            .map_err(|error: ParseStatusError| ParseError::new(error.message).hint(error.hint))
+    }
+
+    fn schema() -> Schema {
+        let class_or_range = json_schema!({
+            "type": "string",
+            "pattern": "^([2-9]xx|[2-9][0-9]{2}-[2-9][0-9]{2})$",
+        });
+        json_schema!({ "anyOf": [StatusNumber::schema(), class_or_range], "x-type": "status" })
+    }
+}

@@ -1,0 +1,70 @@
+//! Parses an entry of `key.sources`, which says where a request carries its idempotency key.
+//!
+//! An entry is one source, such as `"json:/id"`, or a nested list of fields that form a *combined*
+//! key, such as `["json:/shop", "json:/id"]`. A nested list arrives as text in which [`LIST_MARK`]
+//! precedes each element.
+
+use http::HeaderName;
+use oncegate_core::idempotency::policy::KeySource;
+use schemars::{Schema, json_schema};
+
+use crate::config::value::{FromText, LIST_MARK, ParseError};
+
+impl FromText for KeySource {
+    const EXPECTED: &'static str = "a source like \"header:Idempotency-Key\" or \"json:/id\"";
+    const PATTERN: &'static str = "^(request-hash|(header|json|xml|form|query):.+)$";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        if let Some(list) = text.strip_prefix(LIST_MARK) {
+            return parse_combined_key(list);
+        }
+
+        let source = text.parse::<Self>().map_err(|error| {
+            let mut hint = error.to_string();
+            if !text.contains(':') {
+                hint.push_str(", or `request-hash`");
+            }
+            ParseError::new(format!("`{text}` is not a key source")).hint(hint)
+        })?;
+
+        // A key source accepts any header name, but a setting must not name a framing, routing or
+        // hop-by-hop header.
+        if let Some(name) = source.as_header() {
+            HeaderName::parse(name.as_str())?;
+        }
+
+        Ok(source)
+    }
+
+    fn schema() -> Schema {
+        let single = json_schema!({ "type": "string" });
+        let combined = json_schema!({
+            "type": "array",
+            "items": { "type": "string", "title": Self::EXPECTED },
+        });
+        json_schema!({ "anyOf": [single, combined], "x-type": "source" })
+    }
+}
+
+/// Parses the fields of a combined key, which have [`LIST_MARK`] between them.
+fn parse_combined_key(list: &str) -> Result<KeySource, ParseError> {
+    // The error quotes no element, because one may be a secret from `${…}`.
+    let invalid = || {
+        let hint = "use `header:NAME`, `json:/POINTER`, `xml:/PATH`, `form:NAME` or `query:NAME` \
+                    for each";
+        ParseError::new("a combined key must list two or more fields").hint(hint)
+    };
+
+    let mut fields = Vec::new();
+    for element in list.split(LIST_MARK) {
+        let Ok(KeySource::Field(field)) = KeySource::parse(element) else {
+            return Err(invalid());
+        };
+        fields.push(field);
+    }
+
+    if fields.len() < 2 {
+        return Err(invalid());
+    }
+    Ok(KeySource::Combined(fields))
+}

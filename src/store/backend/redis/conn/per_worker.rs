@@ -1,0 +1,134 @@
+//! Opens a connection for each worker thread. Its driver and its heartbeats run on that thread.
+//!
+//! These connections only save time, so a worker that gets none uses the node's small connection.
+
+use std::{pin::pin, sync::atomic::Ordering, time::Duration};
+
+use futures_util::future::join_all;
+use redis::RedisError;
+use tokio::{
+    runtime::Handle,
+    task::JoinSet,
+    time::{Instant, sleep, timeout},
+};
+
+use super::{
+    BatchedConnection, HEARTBEAT_INTERVAL, MAX_MISSED_HEARTBEATS, check_run_id,
+    connect::{ConnectOptions, Drivers},
+    with_deadline,
+};
+use crate::store::RedisEndpoint;
+
+/// An unused worker connection is pinged only this often, because some providers charge for each
+/// command.
+const IDLE_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
+
+/// A connection whose drivers run on a worker thread.
+struct WorkerConnection {
+    batched: BatchedConnection,
+    drivers: Drivers,
+}
+
+/// Opens a connection on each worker's runtime. The entry of a worker that fails is `None`.
+pub(super) async fn connect_workers(
+    endpoint: &RedisEndpoint,
+    options: &ConnectOptions,
+    run_id: &str,
+    node_drivers: &mut Drivers,
+) -> Vec<Option<BatchedConnection>> {
+    let attempts = options
+        .workers
+        .iter()
+        .map(|worker| WorkerConnection::open_on(worker, endpoint, options, run_id));
+
+    let mut per_worker = Vec::new();
+    for opened in join_all(attempts).await {
+        let Some(WorkerConnection {
+            batched,
+            drivers: mut worker_drivers,
+        }) = opened
+        else {
+            per_worker.push(None);
+            continue;
+        };
+
+        // This task owns the worker's drivers and exits when one of them does, so all of the
+        // node's connections close together.
+        node_drivers.spawn(async move {
+            worker_drivers.join_next().await;
+        });
+        per_worker.push(Some(batched));
+    }
+    per_worker
+}
+
+impl WorkerConnection {
+    /// Opens a connection on `worker`'s runtime.
+    ///
+    /// Returns `None` if the worker is blocked, connecting fails, or the server's `run_id` differs.
+    async fn open_on(
+        worker: &Handle,
+        endpoint: &RedisEndpoint,
+        options: &ConnectOptions,
+        run_id: &str,
+    ) -> Option<Self> {
+        // A worker that cannot run even an empty task in time is blocked. Skipping it here keeps it
+        // from delaying the whole node for the much longer `limit` below.
+        let empty_task = worker.spawn(async {});
+        let Ok(Ok(())) = timeout(options.timeout / 2, empty_task).await else {
+            return None;
+        };
+
+        // The `JoinSet` aborts the task if this future is dropped.
+        let mut opening = JoinSet::new();
+        let task = Self::open(endpoint.clone(), options.clone(), run_id.to_owned());
+        opening.spawn_on(task, worker);
+
+        // Each step of connecting has its own timeout, and a TLS handshake alone may take four
+        // times `options.timeout`. This outer limit leaves room for several slow steps.
+        let limit = options.timeout * 8;
+        let Ok(Some(Ok(opened))) = timeout(limit, opening.join_next()).await else {
+            return None;
+        };
+        opened.ok()
+    }
+
+    /// Opens a connection on the current runtime, and starts its heartbeats.
+    async fn open(
+        endpoint: RedisEndpoint,
+        options: ConnectOptions,
+        run_id: String,
+    ) -> Result<Self, RedisError> {
+        let mut drivers = Drivers::new();
+        let batched = BatchedConnection::open(&endpoint, &options, &mut drivers).await?;
+        check_run_id(&batched.connection, &run_id, &options).await?;
+
+        // This task exits if the connection hangs, so that the node's connections are replaced.
+        drivers.spawn(wait_until_unresponsive(batched.clone(), options.timeout));
+        Ok(Self { batched, drivers })
+    }
+}
+
+/// Sends heartbeats, and returns after [`MAX_MISSED_HEARTBEATS`] of them have timed out in a row.
+async fn wait_until_unresponsive(batched: BatchedConnection, store_timeout: Duration) {
+    let mut missed = 0;
+    let mut pinged_at = Instant::now();
+
+    while missed < MAX_MISSED_HEARTBEATS {
+        sleep(HEARTBEAT_INTERVAL).await;
+
+        let was_used = batched.is_used.swap(false, Ordering::Relaxed);
+        let is_idle = !was_used && missed == 0;
+        if is_idle && pinged_at.elapsed() < IDLE_HEARTBEAT_INTERVAL {
+            continue;
+        }
+
+        pinged_at = Instant::now();
+        let deadline = pinged_at + store_timeout;
+        match with_deadline(deadline, pin!(batched.ping())).await {
+            // Even an error shows that the connection does not hang.
+            Some(_) => missed = 0,
+            None => missed += 1,
+        }
+    }
+}

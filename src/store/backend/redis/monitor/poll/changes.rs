@@ -1,0 +1,118 @@
+//! Selects the partitions that a poll must *reconcile*, which makes their keys in Redis agree with
+//! this instance's state in memory. That takes more commands, so unchanged partitions are skipped.
+//!
+//! One partition of each primary also holds this instance's *counter*, a number that it keeps
+//! raising so that it can notice a return to older data.
+
+use std::iter;
+
+use oncegate_core::data_loss::{ConnectionId, counter::CounterReading};
+
+use crate::store::{
+    StoreError,
+    backend::redis::{
+        conn::errors,
+        monitor::{Monitor, epoch::PartitionReading, replies::PollReply},
+        partition::Partition,
+    },
+};
+
+/// What is known about the counter after the changed partitions have been reconciled.
+pub(super) struct Reconciled {
+    /// The counter's latest reading.
+    pub(super) counter: CounterReading,
+    /// Whether any reconciled partition had a lower counter than this instance left in it.
+    pub(super) is_counter_lower: bool,
+}
+
+/// Where a poll gets the counter's current value, which is needed to raise it.
+#[derive(Clone, Copy)]
+enum CounterSource {
+    /// The counter and its partition are unchanged, so the value in the [`PollReply`] is used.
+    PollReply(CounterReading),
+    /// The counter's partition must be reconciled, which reads the counter again.
+    Reconciliation,
+}
+
+/// How a [`PollReply`] differs from what this instance has in memory.
+struct Changes<'a> {
+    /// The partitions that must be reconciled.
+    partitions: Vec<&'a Partition>,
+    counter_source: CounterSource,
+}
+
+impl Monitor {
+    /// Reconciles those of `partitions` that have changed according to `reply`, the poll's first
+    /// read.
+    pub(super) async fn reconcile_changes(
+        &self,
+        partitions: &[&Partition],
+        counter_partition: &Partition,
+        reply: &PollReply,
+        connection: ConnectionId,
+    ) -> Result<Reconciled, StoreError> {
+        let changes = self.find_changes(partitions, counter_partition, reply, connection);
+        let readings = self
+            .reconcile_partitions(&changes.partitions, connection)
+            .await?;
+
+        let counter = match changes.counter_source {
+            CounterSource::PollReply(reading) => reading,
+            CounterSource::Reconciliation => counter_in(counter_partition, &readings)?,
+        };
+        let is_counter_lower = readings.iter().any(|reading| reading.is_rolled_back);
+        Ok(Reconciled {
+            counter,
+            is_counter_lower,
+        })
+    }
+
+    /// Compares `reply` with this instance's state of each of `partitions`.
+    ///
+    /// A partition is unchanged if it has the known epoch, is verified on this connection, and has
+    /// no loss to report. For `counter_partition`, the counter must also have the value that this
+    /// instance wrote last.
+    fn find_changes<'a>(
+        &self,
+        partitions: &[&'a Partition],
+        counter_partition: &Partition,
+        reply: &PollReply,
+        connection: ConnectionId,
+    ) -> Changes<'a> {
+        let mut changed = Vec::new();
+        let mut counter_source = CounterSource::Reconciliation;
+
+        for (&partition, &stored_epoch) in iter::zip(partitions, &reply.epochs) {
+            let state = self.state(partition);
+            let has_changed = !state.is_unchanged(connection, stored_epoch);
+            if has_changed {
+                changed.push(partition);
+                continue;
+            }
+
+            if partition == counter_partition {
+                match state.unchanged_counter(reply.count) {
+                    Some(reading) => counter_source = CounterSource::PollReply(reading),
+                    None => changed.push(partition),
+                }
+            }
+        }
+
+        Changes {
+            partitions: changed,
+            counter_source,
+        }
+    }
+}
+
+/// Returns the counter that was read in `partition`. Fails if `readings` has none for it.
+pub(super) fn counter_in(
+    partition: &Partition,
+    readings: &[PartitionReading],
+) -> Result<CounterReading, StoreError> {
+    let reading = readings
+        .iter()
+        .find(|reading| reading.partition_number == partition.number)
+        .ok_or_else(errors::unexpected_reply)?;
+    Ok(reading.counter)
+}

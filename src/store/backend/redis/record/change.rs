@@ -1,0 +1,216 @@
+//! Changes or deletes a record with a Lua script, which checks a condition and writes atomically.
+//!
+//! | Script | Condition | Effect |
+//! |---|---|---|
+//! | `replace_claim.lua` | The record is a claim with a given token. | Overwrites it. |
+//! | `write.lua` | Any [`Predicate`]. | Any [`Change`]. |
+//! | `delete_unreadable.lua` | The value has a given head. | Deletes it. |
+//!
+//! A record's *tombstone* is a second Redis key. It lists the tokens of claims that someone other
+//! than their holder has ended, and shows that a deletion was not data loss.
+//!
+//! Futures on rare paths are boxed, so that they do not enlarge the future of every request.
+
+use std::sync::LazyLock;
+
+use oncegate_core::idempotency::{
+    ClaimToken, RecordId, RecordPhase, protocol::swap::Predicate, record::codec,
+};
+use redis::{ToRedisArgs, Value};
+
+use super::{RecordKey, WrittenOn, to_row};
+use crate::store::{
+    StoreError,
+    backend::{
+        Change, HEAD_LEN, Written,
+        redis::{
+            conn::{Size, errors},
+            router::Route,
+            scripts::Script,
+        },
+    },
+};
+
+/// The length of a record's state and token, which follow the version byte of its header.
+const STATE_AND_TOKEN_LEN: usize = 1 + size_of::<ClaimToken>();
+
+static WRITE: LazyLock<Script> =
+    LazyLock::new(|| Script::new(include_str!("../scripts/write.lua")));
+static REPLACE_CLAIM: LazyLock<Script> =
+    LazyLock::new(|| Script::new(include_str!("../scripts/replace_claim.lua")));
+static DELETE_UNREADABLE: LazyLock<Script> =
+    LazyLock::new(|| Script::new(include_str!("../scripts/delete_unreadable.lua")));
+
+impl RecordKey<'_> {
+    /// Applies `change` if `when` holds.
+    ///
+    /// Most writes replace the writer's own claim, so the cheap `replace_claim.lua` is tried first
+    /// if it can make the write. If it does not find that claim, it writes nothing, and the general
+    /// `write.lua` decides.
+    pub(crate) async fn write(
+        &self,
+        route: Route<'_>,
+        when: &Predicate,
+        change: &Change<'_>,
+    ) -> Result<WrittenOn, StoreError> {
+        // For the scripts, an empty row is a deletion.
+        let (row, retention_ms) = match &change.row {
+            Some(row) => (&row.bytes[..], codec::millis(row.record.retention)),
+            None => (&[][..], 0),
+        };
+        // A long row is sent on a separate connection, so that it does not delay claims.
+        let size = if row.len() > HEAD_LEN {
+            Size::Large
+        } else {
+            Size::Small
+        };
+        let route = Route { size, ..route };
+
+        if let Some(token) = replaceable_claim(when, change) {
+            let expected = claimed_state_and_token(token);
+            let arguments = (&expected[..], row, retention_ms);
+
+            let replies = REPLACE_CLAIM.run(route, &self.name, &arguments).await?;
+            let is_replaced = replies.values == [Value::Int(1)];
+            if is_replaced {
+                return Ok(WrittenOn {
+                    written: Written::Changed,
+                    conns: replies.conns,
+                });
+            }
+        }
+
+        let leaves_tombstone = change.kind.leaves_tombstone();
+        let arguments = (
+            self.predicate_arguments(when),
+            row,
+            retention_ms,
+            self.tombstone_key(),
+            leaves_tombstone,
+        );
+        let mut replies = Box::pin(WRITE.run(route, &self.name, &arguments)).await?;
+        let written = parse_written(&self.id, replies.take_last()?)?;
+
+        // `write.lua` normally writes the tombstone itself, but cannot during a slot migration.
+        // The reply does not say whether it did, so a missing tombstone is created here.
+        if leaves_tombstone && written == Written::Changed {
+            Box::pin(self.ensure_tombstone(token_bytes(when))).await;
+        }
+        Ok(WrittenOn {
+            written,
+            conns: replies.conns,
+        })
+    }
+
+    /// Returns the first four arguments of `write.lua`, which are the condition of the write.
+    fn predicate_arguments(&self, when: &Predicate) -> impl ToRedisArgs {
+        let phase_names: Vec<&str> = when.phases.iter().map(<&str>::from).collect();
+
+        // The write may require that the outcome has been unknown for some time. For the script, 0
+        // means no such minimum, but `millis` would round a zero duration up to 1.
+        let min_unknown_ms = if when.min_unknown_for.is_zero() {
+            0
+        } else {
+            codec::millis(when.min_unknown_for)
+        };
+
+        let phases = phase_names.join(",");
+        let token = token_bytes(when);
+        // A row holds the start of its record's ID. The script refuses a row with another.
+        let id_prefix = codec::id_prefix(&self.id);
+        (phases, token, id_prefix, min_unknown_ms)
+    }
+
+    /// Deletes the value if it still has `expected_head`.
+    pub(crate) async fn delete_unreadable(
+        &self,
+        expected_head: &[u8],
+    ) -> Result<Written, StoreError> {
+        // The value is unreadable, so its token is unknown. A tombstone without a token still shows
+        // that the deletion was deliberate.
+        let no_token = &[];
+        self.ensure_tombstone(no_token).await;
+
+        let mut replies = DELETE_UNREADABLE
+            .run(self.route(), &self.name, &expected_head)
+            .await?;
+        parse_written(&self.id, replies.take_last()?)
+    }
+}
+
+/// Returns the token of the claim to replace, or `None` if this write needs `write.lua`.
+///
+/// `replace_claim.lua` only checks that the record is a claim with a given token, and overwrites
+/// it. It cannot check the lease or the idle time, delete a record, or leave a tombstone.
+fn replaceable_claim(when: &Predicate, change: &Change<'_>) -> Option<ClaimToken> {
+    let ignores_idle_time = when.phases.contains(&RecordPhase::Running)
+        && when.phases.contains(&RecordPhase::LeaseExpired)
+        && when.min_unknown_for.is_zero();
+    let only_replaces = change.row.is_some() && !change.kind.leaves_tombstone();
+
+    if ignores_idle_time && only_replaces {
+        when.token
+    } else {
+        None
+    }
+}
+
+/// Returns the bytes by which `replace_claim.lua` recognizes the header of the claim `token`.
+fn claimed_state_and_token(token: ClaimToken) -> [u8; STATE_AND_TOKEN_LEN] {
+    let mut bytes = [0; STATE_AND_TOKEN_LEN];
+    bytes[0] = codec::STATE_CLAIMED;
+    bytes[1..].copy_from_slice(&token.0);
+    bytes
+}
+
+/// Returns the token that a record must have, or an empty string for any.
+fn token_bytes(when: &Predicate) -> &[u8] {
+    match &when.token {
+        Some(token) => &token.0,
+        None => &[],
+    }
+}
+
+/// Parses the reply of `write.lua` or `delete_unreadable.lua`. It is a status word or, after a
+/// conflict with a record, that record's head, TTL and length.
+fn parse_written(id: &RecordId, reply: Value) -> Result<Written, StoreError> {
+    if let Value::BulkString(status) = &reply {
+        return match status.as_slice() {
+            b"changed" => Ok(Written::Changed),
+            b"created" => Ok(Written::Created),
+            b"absent" => Ok(Written::Conflict(None)),
+            _ => Err(errors::unexpected_reply()),
+        };
+    }
+
+    let (head, pttl, strlen) = errors::convert(reply)?;
+    let current = to_row(id, head, pttl, strlen);
+    Ok(Written::Conflict(Some(current)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unexpected_replies_are_indeterminate() {
+        let text = |text: &str| Value::BulkString(text.into());
+
+        for reply in [
+            Value::Okay,
+            Value::Nil,
+            Value::Int(1),
+            text("done"),
+            Value::Array(Vec::new()),
+            Value::Array(vec![text("changed")]),
+            Value::Array(vec![text("head"), text("pttl"), Value::Int(4)]),
+        ] {
+            let parsed = parse_written(&RecordId([1; 32]), reply.clone());
+
+            assert!(
+                matches!(parsed, Err(StoreError::Indeterminate(_))),
+                "{reply:?}: {parsed:?}"
+            );
+        }
+    }
+}
