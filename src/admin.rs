@@ -98,7 +98,7 @@ pub(crate) struct Admin {
     readiness_check: ReadinessCheck,
     store: Arc<Store>,
     shutdown: Shutdown,
-    /// Each `POST /drain` notifies this.
+    /// Each `POST /drain`, which asks for a graceful shutdown, notifies this.
     pub(crate) drain: Notify,
     reloads: mpsc::Sender<ReloadRequest>,
     metrics: Arc<Metrics>,
@@ -191,7 +191,8 @@ impl Admin {
             .layer(require_token);
 
         // These endpoints need no token. Every other path does, even one that does not exist. The
-        // console redirects `GET /`, and passes other methods on `/` to `authenticated`.
+        // console's router has the path `/`, which it redirects to the console. It needs
+        // `authenticated` for the methods on `/` other than GET and HEAD.
         Router::new()
             .merge(console::router(authenticated.clone()))
             .route("/livez", get(async || "ok\n"))
@@ -285,7 +286,8 @@ async fn reload(
 ) -> Result<Json<Reloaded>, ApiError> {
     audit::requested(peer, "reload", "reload requested");
 
-    // If nothing receives requests, the failed send drops `request`, which ends the wait below.
+    // `request` is dropped unanswered if the reload is skipped or interrupted, or if the send fails
+    // because this instance never reloads. `reply` then yields an error.
     let (request, reply) = oneshot::channel();
     let _ = admin.reloads.send(request).await;
 

@@ -82,7 +82,8 @@ struct Resources {
     proxy_listener: Listener,
     admin_listener: Option<TcpListener>,
     admin_address: Option<SocketAddr>,
-    /// Compares the ID settings with the store's.
+    /// The comparison of the ID settings with the store's. It is still pending if the store was
+    /// unreachable.
     id_check: IdCheck,
 }
 
@@ -207,7 +208,8 @@ impl App {
         let (reloads, _) = mpsc::channel(1);
         let revision = Revision::default();
 
-        // The ID settings must equal the store's current ones, or its previous ones (a rollback).
+        // The store keeps its current ID settings and the ones before them, so that a deploy can be
+        // rolled back. This instance may start with either.
         let permission = ChangePermission::RollbackOnly;
         let (app, _id_check) =
             Self::start_on(settings, revision, permission, reloads, &workers).await?;
@@ -241,7 +243,8 @@ impl App {
         let shutdown = Shutdown::default();
         let upstream = Arc::new(Upstream::new(settings.upstream.clone()));
         let verifier = settings.jwt.clone().map(Verifier::new);
-        // A tracer continues the counters of its predecessor, which exists only on a reload.
+        // After a reload, a new tracer continues the counters of the previous one. At startup there
+        // is none.
         let no_previous_tracer = Tracer::default();
         let tracer = Tracer::start(&settings.telemetry, &no_previous_tracer);
         let snapshot = ConfigSnapshot::new(
@@ -332,9 +335,9 @@ impl App {
         tracing::info!(address = self.address, "listening");
         self.log_admin_startup();
 
-        let routes = self.settings.routes.routes.len();
+        let route_count = self.settings.routes.routes.len();
         if !has_enforcing_route(&self.settings) {
-            tracing::info!(routes, "ready: no routes are protected");
+            tracing::info!(routes = route_count, "ready: no routes are protected");
             return;
         }
 
@@ -343,7 +346,7 @@ impl App {
             Arc::clone(&self.store),
             self.verifier.clone(),
             self.shutdown.clone(),
-            routes,
+            route_count,
         ));
     }
 
@@ -372,12 +375,12 @@ impl App {
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Logs "ready" once the store and the JWT signing keys are available, unless shutdown starts
-/// first. `routes` is the number of routes.
+/// first.
 async fn log_when_ready(
     store: Arc<Store>,
     verifier: Option<Arc<Verifier>>,
     shutdown: Shutdown,
-    routes: usize,
+    route_count: usize,
 ) {
     let mut has_warned = false;
     while shutdown.phase() == Phase::Running {
@@ -388,7 +391,7 @@ async fn log_when_ready(
                     .as_ref()
                     .is_none_or(|verifier| verifier.readiness().is_ok());
                 if has_signing_keys {
-                    tracing::info!(routes, "ready");
+                    tracing::info!(routes = route_count, "ready");
                     return;
                 }
             }
@@ -429,10 +432,9 @@ fn log_diagnostics(diagnostics: &[Diagnostic]) {
 
 /// How long to wait for the proxy task once `server.shutdown_grace` has expired.
 ///
-/// The task may need 400 ms to store the last outcomes and send the last responses
-/// (`FINAL_WRITES_TIMEOUT` plus `FINAL_RESPONSES_TIMEOUT` in `server.rs`). The rest of the one
-/// second in which the process must exit (`control_loop::EXIT_MARGIN`) is left for stopping the
-/// admin API, closing the store and flushing the log.
+/// The process must then exit within one second (`control_loop::EXIT_MARGIN`). The proxy task takes
+/// up to 400 ms of that to store the last outcomes and send the last responses. This timeout is
+/// slightly longer, and leaves time to stop the admin API, close the store and flush the log.
 const PROXY_STOP_TIMEOUT: Duration = Duration::from_millis(450);
 
 impl App {
@@ -504,9 +506,8 @@ impl App {
 
     /// Ends the grace period and stops the admin API. Call this after the proxy has stopped.
     async fn shut_down_admin(mut self) {
-        // The grace period may still be running, because the proxy stops as soon as its requests
-        // have finished, or if it fails. `GraceExpired` is the last phase, so this wakes every task
-        // that still waits for a phase, such as the one that `begin_shutdown` has spawned.
+        // The proxy may have stopped before the end of the grace period. Advancing to the last
+        // phase wakes every task that still waits for a phase, such as that of `begin_shutdown`.
         self.shutdown.advance(Phase::GraceExpired);
 
         self.stop_admin.cancel();

@@ -1,16 +1,16 @@
 //! Loads and validates the TOML configuration, producing [`Settings`].
 //!
-//! [`ConfigSource::load`] takes these steps:
+//! [`ConfigSource::load`] takes these steps, with the help of the submodules in parentheses:
 //!
 //! 1. Parse the TOML into a tree, recovering from syntax errors (`syntax_errors`).
-//! 2. Merge flags and `ONCEGATE_*` variables into the tree (`layers`).
-//! 3. Save the store's credentials unexpanded, so that secret files can be reread after a change
-//!    (`rotation`).
-//! 4. Expand `${…}` references (`interpolate`).
+//! 2. Merge the other *layers*, the flags and `ONCEGATE_*` variables, into the tree (`layers`).
+//! 3. Copy any `${file:…}` references in the store's credentials, so that the store can read those
+//!    files again when it connects, and a changed password needs no restart (`rotation`).
+//! 4. Replace each reference, such as `${VAR}` or `${file:PATH}`, by its value (`interpolate`).
 //! 5. Check the tree for unknown keys and wrong types (`structure`).
 //! 6. Split comma-separated strings into lists (`comma_list`).
 //! 7. Apply defaults and deserialize (`de`) into the structs declared in `file`.
-//! 8. Check for missing keys (`required`), and add the routes of `--require` (`layers`).
+//! 8. Check for missing keys (`required`), and add a route for each `--require` flag (`layers`).
 //! 9. Check constraints between keys and collect warnings (`validate`).
 //!
 //! Each step continues after an error, so one run reports many [`Diagnostic`]s, each with its line
@@ -86,7 +86,7 @@ pub struct LoadedConfig {
     pub settings: Settings,
     /// The warnings, in file order.
     pub warnings: Vec<Diagnostic>,
-    /// Identifies the content, for comparison at a reload.
+    /// Hashes of the content, with which a reload finds what has changed.
     pub revision: Revision,
     /// Whether the file, a variable or a flag sets `store.url`.
     pub has_store_url: bool,
@@ -174,6 +174,7 @@ impl ConfigSource {
 
     /// Returns an error that applies to the whole file.
     fn file_error(&self, message: &str, hint: Option<String>) -> Diagnostics {
+        // There is no text for the diagnostic to quote.
         let source = Arc::new(redact::source(self.name(), ""));
         let error = Diagnostic::new(&source, Severity::Error, None, message, hint);
         Diagnostics(vec![error])
@@ -181,7 +182,7 @@ impl ConfigSource {
 
     /// Returns the error for a file whose `bytes` stop being UTF-8 at `offset`.
     fn encoding_error(&self, bytes: &[u8], offset: usize) -> Diagnostics {
-        // The quoted text has a replacement character in place of the invalid bytes.
+        // The diagnostic quotes `text`, which has a replacement character for the invalid bytes.
         let text = String::from_utf8_lossy(bytes);
         let source = Arc::new(redact::source(self.name(), &text));
         let span = offset..offset + char::REPLACEMENT_CHARACTER.len_utf8();
@@ -245,8 +246,8 @@ fn parse_with_layers(
         mut report,
     } = parse_tree(text, name, layers);
 
-    // Step 3 must come before steps 4 to 7, which expand the references in place.
-    let credentials = CredentialTemplates::find(root.get_ref(), context);
+    // Step 3 must come before `deserialize` (steps 4 to 7), which overwrites the references.
+    let credential_templates = CredentialTemplates::find(root.get_ref(), context);
     let file = deserialize(&mut root, context, &mut report);
 
     // After a syntax error, validation would report the keys that were not parsed as missing.
@@ -261,21 +262,25 @@ fn parse_with_layers(
     // Steps 8 and 9 check the deserialized file.
     required::check(root.get_ref(), &mut report);
     layers.add_required_routes(&mut file, &mut report);
-    let rotation = credentials.into_rotation(&file.store);
+    // `rotation` is what the store calls to read the files of step 3 again.
+    let rotation = credential_templates.into_rotation(&file.store);
     let (settings, warnings) =
         validate::validate(&file, rotation, context.base_dir, context.env, report)?;
 
+    // A default is not written anywhere, so it has no span.
+    let has_store_url = file.store.url.span.is_some();
     Ok(LoadedConfig {
         settings,
         warnings,
         revision: Revision::new(text, root.get_ref()),
-        has_store_url: file.store.url.span.is_some(),
+        has_store_url,
     })
 }
 
 /// Parses `text` and merges the other `layers` into it (steps 1 and 2).
 fn parse_tree<'i>(text: &'i str, name: &str, layers: &ConfigSource) -> ParsedTree<'i> {
     let text = without_byte_order_mark(text);
+    // Diagnostics quote the file, and `redact` hides the secrets in it.
     let mut report = Report::new(redact::source(name, text));
     let (mut table, syntax_errors) = DeTable::parse_recoverable(text);
 

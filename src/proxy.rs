@@ -9,6 +9,9 @@
 //! 2. `acquire` claims the record, or finds that the request must be replayed or rejected.
 //! 3. `execute` calls the upstream and stores the outcome, in a task that the client cannot cancel.
 //!
+//! A *duplicate* is a request whose key is in use by a running execution. Depending on the route,
+//! it is rejected or waits for the outcome.
+//!
 //! `request` holds what the client sent, and `reply` builds what it receives. This file defines
 //! what requests share: the long-lived [`Proxy`], and the [`ConfigSnapshot`] that a reload
 //! replaces.
@@ -80,7 +83,7 @@ pub struct Settings {
     /// Headers listed as `trusted-header:NAME` in any route's `scope`. They are removed unless the
     /// peer is a trusted proxy.
     pub trusted_headers: Vec<http::HeaderName>,
-    /// Headers that carry the key on any route.
+    /// Headers that carry the idempotency key on any route.
     pub key_headers: Vec<http::HeaderName>,
     /// Headers that carry the key or identify the caller on any route, and `Idempotency-Cancel`.
     /// They are removed from request trailers.
@@ -118,7 +121,7 @@ pub struct Settings {
     pub waiters_per_key: usize,
     /// Maximum new keys per caller per second, or 0 for no limit.
     pub new_keys_per_caller: u32,
-    /// Timeout for one store command. A claim attempt is retried for four times this long.
+    /// Timeout for one store command (`store.timeout`).
     pub store_timeout: Duration,
 }
 
@@ -140,14 +143,13 @@ pub struct ConfigSnapshot {
     pub tracer: Tracer,
     /// Metrics for each route, indexed by its position in `routes`.
     route_metrics: Vec<Arc<RouteMetrics>>,
-    /// For the report: what traffic has shown about each route, such as whether a request with a
-    /// key has succeeded. Indexed like `route_metrics`.
+    /// What traffic has shown about each route, such as whether a request with a key has succeeded.
+    /// `report` uses it to tell operators whether the route works. Indexed like `route_metrics`.
     evidence: Vec<Arc<report::Evidence>>,
     /// The callers that the upstream has identified for the scope `forward-auth`. A reload discards
     /// them, because the upstream may have changed.
     identities: protect::forward_auth::IdentityCache,
-    /// The warning about forwarding headers from an untrusted peer. It is logged again after a
-    /// reload.
+    /// Limits the warning about forwarding headers from an untrusted peer to once per snapshot.
     untrusted_peer_warning: Once,
 }
 
@@ -198,9 +200,12 @@ impl ConfigSnapshot {
         &self.upstream
     }
 
-    /// Returns `route` if it is limited to a share of `upstream.max_connections`, so that some
-    /// remain for other routes. Returns `None` if the configuration has no `[[route]]`, because
-    /// `[defaults]` may then use them all. The result is for [`Upstream::acquire_permit`].
+    /// Returns the route whose share of `upstream.max_connections` a request on `route` counts
+    /// against, for [`Upstream::acquire_permit`].
+    ///
+    /// Normally that is `route` itself: each route may use only part of the connections, so that
+    /// some remain for the others. It is `None` if the configuration has no `[[route]]`, because
+    /// `[defaults]` may then use them all.
     fn permit_share<'r>(&self, route: &'r RouteName) -> Option<&'r RouteName> {
         if self.routes.routes.is_empty() {
             None
@@ -249,9 +254,9 @@ pub struct Proxy {
     in_flight: Arc<protect::inflight::InFlightTable>,
     /// The running probes, so that each record has only one at a time.
     probes: protect::probe::ProbeTable,
-    /// Tests of each route's probe: it must find an operation that has just succeeded.
+    /// Tests each route's probe on operations that have just succeeded, which it must find.
     probe_checks: protect::probe::check::ProbeChecks,
-    /// Tests of responses that release their key: the probe must not find their operation.
+    /// Tests whether a response was right to release its key: a probe must not find the operation.
     release_checks: protect::probe::release_check::ReleaseChecks,
     /// Notices a retry that executed again because its credential had changed.
     recent_executions: suspected_duplicates::RecentExecutions,
@@ -269,6 +274,7 @@ pub struct Proxy {
     /// `when` condition. It is separate, so that they cannot take memory from protected requests or
     /// from shadow mode.
     routing_memory: MemoryBudget,
+    /// The state of shadow mode.
     shadow: shadow::ShadowState,
     /// Running requests and upgraded connections. Shutdown waits for them until the grace period
     /// expires.
@@ -276,8 +282,8 @@ pub struct Proxy {
     /// Tasks that still have to store an outcome or release a claim. Shutdown gives them a short
     /// time beyond the grace period.
     pub(crate) outcome_tasks: TaskTracker,
-    /// This process's name in `Via`. It is random so that a chain of two instances is not mistaken
-    /// for a loop.
+    /// This process's name in the `Via` header. A request that arrives with it has looped. The name
+    /// is random, so that a chain of two instances is not mistaken for a loop.
     pseudonym: Pseudonym,
 }
 

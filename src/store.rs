@@ -81,9 +81,10 @@ pub struct Store {
     usage: UsageEstimate,
     /// Set by [`start_health_checks`](Self::start_health_checks).
     metrics: OnceLock<StoreMetrics>,
-    /// Triggers an immediate health check. A write notifies it, in `swap`.
+    /// Triggers an immediate health check. A write notifies it if the usage must be measured again,
+    /// or the backend may have lost data.
     recheck: Arc<Notify>,
-    /// The latest [`Health::data_losses`].
+    /// The count of data losses, from the latest [`Health::data_losses`].
     data_losses: AtomicU64,
 }
 
@@ -201,16 +202,18 @@ impl Store {
         }))
     }
 
-    /// See [`Backend::rebuild_index`].
+    /// Continues to rebuild the index of unresolved records. See [`Backend::rebuild_index`].
     pub async fn rebuild_index(&self) -> Result<IndexProgress, StoreError> {
         self.backend()?.rebuild_index().await
     }
 
-    /// See [`Backend::invalidate_index`].
+    /// Makes the rebuild of the index start over. See [`Backend::invalidate_index`].
     pub async fn invalidate_index(&self) -> Result<IndexProgress, StoreError> {
         self.backend()?.invalidate_index().await
     }
 
+    /// Reads or conditionally replaces the stored ID settings.
+    ///
     /// See [`Backend::swap_settings`] and [`checks::id_settings`].
     pub async fn swap_settings(
         &self,
@@ -249,7 +252,8 @@ impl Store {
     ///
     /// Runs one check before returning, then checks in the background until the store is dropped.
     pub async fn start_health_checks(self: &Arc<Self>, metrics: StoreMetrics) {
-        // Claims wait until a successful check lifts this suspension, in `HealthTracker::apply`.
+        // The store may have lost data, so new claims are refused until a health check has ruled
+        // that out. `HealthTracker::apply` then lifts the suspension.
         self.suspensions
             .suspend_silently(SuspendReason::DataUnverified);
         self.metrics.get_or_init(|| metrics);

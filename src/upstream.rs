@@ -9,10 +9,12 @@
 //! with its own pools. [`headers`] rewrites messages for forwarding. The calling code is
 //! responsible for resending a request, and for all timeouts except `connect_timeout`.
 //!
+//! An address is *down* while it is unreachable or its requests keep failing. It is then skipped,
+//! except for an occasional checkout, the *recovery test*.
+//!
 //! A *head* is the request line or status line with the headers. A *permit* ([`UpstreamPermit`]) is
-//! one of the `upstream.max_connections` places for concurrent protected requests. An address is
-//! *down* while it is unreachable or keeps failing. It is then skipped, except that an occasional
-//! checkout tests whether it has recovered.
+//! one of the `upstream.max_connections` places. Protected requests take one, and so do the proxy's
+//! own, such as probes. A client's unprotected request needs none.
 
 mod body;
 mod connect;
@@ -66,7 +68,7 @@ pub(crate) type RequestBody = UnsyncBoxBody<Bytes, BoxError>;
 /// Which idle connections a checkout may reuse before it opens a new one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
-    /// Reuse any connection that the pool offers.
+    /// Reuse any pooled connection. The HTTP/1.1 pool always applies `upstream.idle_reuse` itself.
     Any,
     /// Like `Any`, but an HTTP/2 connection must have received data within `upstream.idle_reuse`.
     /// The upstream may be about to close a connection that has been idle for longer, so use this
@@ -81,13 +83,14 @@ pub enum Freshness {
 pub enum Purpose {
     /// A request that has claimed its idempotency key.
     Protected,
-    /// An unprotected request, whose body may be streamed. It is not a protocol upgrade.
-    Streamed,
-    /// An `Upgrade` request. Uses HTTP/1.1 unless the configuration requires HTTP/2.
+    /// A request without a claim and without `Upgrade`.
+    Unprotected,
+    /// An unprotected `Upgrade` request. Uses HTTP/1.1 unless the configuration requires HTTP/2.
     Upgrade,
 }
 
-/// Whether a checkout may use a connection that existed before it began.
+/// Whether a checkout may use a connection that existed before it began. This is a [`Freshness`]
+/// with its time limit looked up in the settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reuse {
     Allowed {
@@ -143,8 +146,8 @@ impl Connection {
     }
 
     /// Attaches a clone of `permit`, so that its place stays taken while the request occupies the
-    /// connection. The clone is dropped once the response has ended and the connection is given up,
-    /// when the connection closes, or by [`UpstreamBody::release_permit`].
+    /// connection. The clone is dropped once the response has ended, or the connection closes.
+    /// [`UpstreamBody::release_permit`] drops it earlier.
     pub fn with_permit(mut self, permit: &UpstreamPermit) -> Self {
         match &mut self.inner {
             ConnectionKind::Http1(checkout) => checkout.tracker().hold_permit(permit.clone()),
@@ -180,9 +183,9 @@ impl Connection {
         } = self;
         let mut request = request.into();
 
-        // The request was built for the first URL in `upstream.url`, before an address was chosen.
-        // If each URL has its own `Host`, it must be replaced.
-        if let Some(host) = &endpoint.host
+        // The request was built before an address was chosen, so its `Host` may name another URL
+        // in `upstream.url` than the one that this address belongs to.
+        if let Some(host) = &endpoint.host_override
             && let Some(value) = request.headers_mut().get_mut(header::HOST)
         {
             value.clone_from(host);
@@ -224,7 +227,7 @@ impl Upstream {
         &self.settings
     }
 
-    /// Acquires a permit for a protected request, or returns `None` after `connect_timeout`.
+    /// Waits for a permit, or returns `None` after `connect_timeout`.
     ///
     /// A `route` can take only its share of the permits, so that some remain for other routes.
     /// Without a route, any free permit will do.
@@ -243,7 +246,8 @@ impl Upstream {
     /// Returns a pooled or new connection, within `connect_timeout`.
     ///
     /// The addresses are chosen round-robin. One that is down is skipped, unless it is due for a
-    /// recovery test. If the chosen address is unreachable, or none is chosen, the rest are tried.
+    /// recovery test. If the chosen address is unreachable, the others are tried. If every address
+    /// is skipped, all of them are tried anyway.
     ///
     /// # Errors
     /// Fails if no address provides a connection in time.
@@ -252,8 +256,8 @@ impl Upstream {
         freshness: Freshness,
         purpose: Purpose,
     ) -> Result<Connection, ConnectError> {
-        // Most requests reuse a connection, so this future is kept small: the block ends its locals
-        // before the await, and the large future that connects is boxed.
+        // Most requests reuse a connection, and should not pay for a large future. The block drops
+        // its variables before the `await`, and the future that connects is boxed.
         let connecting = {
             let requirements = Requirements {
                 purpose,
@@ -283,12 +287,8 @@ impl Upstream {
         Reuse::Allowed { max_http2_idle }
     }
 
-    /// Tries each address until one provides a connection. It starts with the address that the
-    /// round-robin has `chosen`, if any, and continues with the healthiest. For each address, it
-    ///
-    /// 1. takes a pooled connection, if there is one and reuse is allowed;
-    /// 2. otherwise connects, which sends no request bytes;
-    /// 3. records in the address's health whether that succeeded.
+    /// Tries each address until one provides a pooled or a new connection. It starts with the
+    /// address that the round-robin has `chosen`, if any, and continues with the healthiest.
     async fn connect_to_any(
         &self,
         chosen: Option<Arc<Endpoint>>,
@@ -325,8 +325,9 @@ impl Upstream {
 
             match result {
                 Ok(connection) => return Ok(connection),
-                // A host name may also have an address on which the upstream does not listen, often
-                // an IPv6 one. Its refusal must not replace an earlier, more informative error.
+                // The last error is reported, except that a failure to open the socket replaces no
+                // earlier one. A host name often has an IPv6 address on which nothing listens, and
+                // its "connection refused" would hide, for example, a TLS error.
                 Err(ConnectError::Connect(_)) if failure.is_some() => {}
                 Err(error) => failure = Some(error),
             }
@@ -354,7 +355,8 @@ impl Upstream {
         })
     }
 
-    /// Opens a new connection to `endpoint` only, for a request that may already have reached it.
+    /// Opens a new connection to `endpoint`, and tries no other address. Use it to resend a request
+    /// that may already have reached `endpoint`.
     ///
     /// # Errors
     /// Fails if `endpoint` provides no connection within `connect_timeout`.
@@ -402,8 +404,8 @@ impl Upstream {
 
 /// Returns how long connecting to `endpoint` may take.
 ///
-/// Half of `time_left` is kept for the `next` address, unless that one is less likely to work: it
-/// is down while `endpoint` is up.
+/// Half of `time_left` is kept for the `next` address, if there is one. The exception is a `next`
+/// that is down while `endpoint` is up, because it is less likely to work.
 fn time_for_attempt(
     endpoint: &Endpoint,
     next: Option<&Arc<Endpoint>>,
@@ -419,8 +421,9 @@ fn time_for_attempt(
 
 /// Records in the health of `endpoint` whether connecting to it succeeded.
 ///
-/// An only address is never marked as down, because no other could take its requests. It can still
-/// be down from a time when there were several, and its results are then recorded until it is up.
+/// If the upstream has only one address, that does not go down, because no other could take its
+/// requests. It may already be down, from when DNS listed several. Its results are then recorded,
+/// so that it can come up again.
 fn record_reachability(
     endpoint: &Endpoint,
     result: &Result<Connection, ConnectError>,
@@ -453,7 +456,9 @@ fn is_gateway_error(response: &Response<UpstreamBody>) -> bool {
 /// Returns the reason the connection failed.
 pub(crate) async fn check_connectivity(settings: &Settings) -> Result<(), ConnectError> {
     let upstream = Upstream::new(settings.clone());
-    let connection = upstream.checkout(Freshness::New, Purpose::Streamed).await?;
+    let connection = upstream
+        .checkout(Freshness::New, Purpose::Unprotected)
+        .await?;
     drop(connection);
     Ok(())
 }

@@ -56,8 +56,8 @@ struct Drain {
 
 /// A started [`App`] and the sources of the events that control it.
 ///
-/// The order of the fields is their drop order: the event sources, from `certificates` on, are
-/// dropped in the reverse order of their creation.
+/// The fields from `certificates` on are declared, and so dropped, in the reverse order of their
+/// creation.
 struct ControlLoop {
     app: App,
     /// The drain, once it has started.
@@ -267,8 +267,8 @@ impl ControlLoop {
             None => Duration::ZERO,
         };
         tokio::select! {
-            // A stop signal ends the wait for the trace collector.
             () = self.app.flush_traces(remaining) => {}
+            // A stop signal ends the wait for the trace collector.
             () = self.signals.wait_for_stop() => {}
         }
         self.app.shut_down_admin().await;

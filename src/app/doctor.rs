@@ -103,8 +103,8 @@ async fn check_lookup_service(url: &str, service: &upstream::Settings) -> Findin
     Finding::unreachable(check, message, remedy)
 }
 
-/// Returns the message of `error`. Two of its messages name the setting `upstream.url`, but the
-/// address of a lookup service is in `probe.upstream`.
+/// Describes a failed connection to a lookup service, whose address is in `probe.upstream`. The
+/// errors' own messages for `Resolve` and `Connect` would name `upstream.url` instead.
 fn describe_lookup_error(error: &ConnectError) -> String {
     match error {
         ConnectError::Resolve(cause) => {
@@ -222,7 +222,8 @@ pub(crate) async fn check_unknown_in_store(settings: &store::Settings) -> Option
     Some(describe_unknown_count(counted))
 }
 
-/// Returns the finding about the unknown records, which is a warning if there are any.
+/// Returns the finding about the unknown records, which is a warning if there are any. They are
+/// counted in the store's index, so the count is only a lower bound unless `is_complete` is set.
 pub(crate) fn describe_unknown_count(counted: UnknownCount) -> Finding {
     let check = "unknown outcomes";
     let UnknownCount {

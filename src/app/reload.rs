@@ -6,8 +6,8 @@
 //! 2. Check its leases against the `store.timeout` in use.
 //! 3. Load its JWT signing keys.
 //! 4. Log in to the store, if the credentials have changed.
-//! 5. Check that no record ID changes, and adopt the new ID settings. This can write them to the
-//!    store, so it comes after every other step that can fail.
+//! 5. Adopt its ID settings, unless they would give an operation another record ID. This can write
+//!    them to the store, so it comes after every other step that can fail.
 //! 6. Apply the settings.
 //!
 //! | Setting | A change takes effect |
@@ -72,7 +72,7 @@ impl App {
         id_check: &mut IdCheck,
     ) -> Result<Reloaded, ReloadError> {
         let loaded = load_config(source.clone()).await?;
-        // This fails in a container if `store.url` is not set.
+        // In a container or in Kubernetes, `store.url` must be set explicitly.
         source
             .check_store_is_set(loaded.has_store_url)
             .map_err(ReloadError::NoStore)?;
@@ -153,8 +153,15 @@ impl App {
         Ok(())
     }
 
-    /// Makes `id_check` use the ID settings of `new`. Fails if they would change record IDs, or if
-    /// that cannot be ruled out.
+    /// Passes the ID settings of `new` to `id_check`, which keeps those of the running instance.
+    ///
+    /// ID settings come from the routes, `store.namespace` and `store.hash_key`. A reload applies
+    /// only the routes, so `new` is checked twice: as it runs after the reload, and as it would
+    /// start. Otherwise a reload could accept a file with which the next start fails.
+    ///
+    /// # Errors
+    /// Fails if record IDs would change, or if that cannot be ruled out. For example, they change
+    /// with the `scope` of a route that enforces.
     async fn adopt_id_settings(
         &self,
         new: &Settings,
@@ -162,15 +169,14 @@ impl App {
     ) -> Result<(), ReloadError> {
         let in_use = &self.settings.store;
 
-        // The next restart also applies the `namespace` and `hash_key` of `new`. They are checked
-        // now, so that a reload does not accept a file with which oncegate then refuses to start.
-        // Where a change would not stop that start, the value in use is checked instead.
+        // A start compares its ID settings with those in the store. Where it would find none to
+        // conflict with, a change is allowed: the value in use is passed, so no change is seen.
         let (namespace, hash_key) = match in_use.location {
-            // A memory store starts empty, so both may change.
+            // A memory store starts empty, so `namespace` and `hash_key` may change.
             Location::Memory => (&in_use.namespace, &in_use.hash_key),
-            // The embedded store has one set of ID settings for its file, so neither may change.
+            // The embedded store has one set of ID settings for all namespaces. Neither may change.
             Location::File(_) => (&new.store.namespace, &new.store.hash_key),
-            // On a server, each namespace has its own ID settings, so the namespace may change.
+            // These stores have separate ID settings for each namespace, so `namespace` may change.
             Location::Postgres(_)
             | Location::Redis(_)
             | Location::Sentinel(_)
@@ -178,7 +184,7 @@ impl App {
         };
         let after_restart = IdSettings::new(&new.routes, namespace, hash_key);
 
-        // Until that restart, the new routes run with the namespace and hash key in use.
+        // Until a restart, the new routes run with the namespace and hash key in use.
         let after_reload = IdSettings::new(&new.routes, &in_use.namespace, &in_use.hash_key);
 
         id_check
@@ -208,6 +214,7 @@ impl App {
             );
         }
 
+        // A revision has hashes of the file and of its settings, which show what was edited.
         let changed_keys = old_revision.changed_keys(&self.revision);
         let warnings = loaded
             .warnings
@@ -231,8 +238,8 @@ impl App {
     ) -> Vec<&'static str> {
         self.verifier = verifier;
 
-        // This changes the credentials in `self.settings.store`, so that they no longer differ from
-        // those in `new`. Any difference that remains in `[store]` needs a restart.
+        // The credentials are the only part of `[store]` that a reload applies. They are copied
+        // first, so that the comparison on the next line does not count them as needing a restart.
         self.settings.store.reload_credentials(&new.store);
         let needs_restart = revert_restart_only_changes(&self.settings, &mut new);
 

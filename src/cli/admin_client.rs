@@ -73,7 +73,7 @@ impl AdminClient {
 
         match (status, json) {
             (StatusCode::OK, Some(json)) => from_json(json).map(Some),
-            // A 404 without JSON comes from some other server, and says nothing about the record.
+            // Only a 404 with JSON counts. One without JSON comes from some other server.
             (StatusCode::NOT_FOUND, Some(_)) => Ok(None),
             (status, json) => Err(status_error(&self.address, status, json.as_ref())),
         }
@@ -193,8 +193,8 @@ fn status_error(address: &str, status: StatusCode, problem: Option<&Value>) -> C
         .unwrap_or(UNEXPECTED_RESPONSE);
 
     let exit = match status {
-        // The token was rejected, the store is unavailable, or some other server has sent a 200
-        // without JSON.
+        // The token was rejected, or the store is unavailable. A 200 is an error only if it has no
+        // JSON body, which means that it comes from some other server.
         StatusCode::UNAUTHORIZED
         | StatusCode::FORBIDDEN
         | StatusCode::SERVICE_UNAVAILABLE

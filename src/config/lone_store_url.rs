@@ -5,8 +5,8 @@ use std::path::Path;
 use super::{Diagnostics, Severity, parse};
 use crate::store;
 
-/// Returns the settings of a store that has only a `store.url`, so that no other credentials can
-/// reach it.
+/// Returns the settings of the store at `url`. Nothing comes from the configuration file, so its
+/// `store.password`, which is for another store, is never sent to this one.
 ///
 /// # Errors
 /// Returns a message of one line, which does not quote the URL.

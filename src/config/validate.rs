@@ -48,7 +48,8 @@ use crate::{
 };
 
 /// Returns the settings and warnings of `file`. Fails if there is any error, including one that is
-/// already in `report`. `rotation` is how the store rereads its credentials from files.
+/// already in `report`. `rotation` is how the store rereads its credentials from files, and
+/// relative paths are resolved against `base_dir`.
 pub(super) fn validate(
     file: &ConfigFile,
     rotation: Rotation,
@@ -80,8 +81,8 @@ fn build_settings(
     let defaults = routes::resolve_defaults(file, report);
     let routes = routes::resolve(file, report);
     if let Some(routes) = &routes {
-        // `replay.echo` names a field that may differ in each retry. If a route's `when` read that
-        // field, a retry could get another route than the first attempt.
+        // `replay.echo` names a field that may differ in each retry, such as the `id` of JSON-RPC.
+        // No route's `when` condition may read it, or a retry could match another route.
         echo::check_when(file, routes, &defaults, report);
     }
 
@@ -90,7 +91,7 @@ fn build_settings(
     // A lookup service is a separate server that answers probes. It takes its limits from the
     // upstream.
     let lookup_services = match &upstream {
-        Some(api) => lookup_services::resolve(file, api, &listen, base_dir, report),
+        Some(upstream) => lookup_services::resolve(file, upstream, &listen, base_dir, report),
         None => BTreeMap::new(),
     };
 

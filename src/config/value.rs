@@ -7,7 +7,7 @@
 //!
 //! A value is deserialized in these steps:
 //!
-//! 1. The TOML string, integer, boolean or nested list is converted to [`Text`].
+//! 1. The TOML string, integer or boolean is converted to [`Text`]. So is a list within a [`List`].
 //! 2. [`FromText::parse`] parses that text, or returns a [`ParseError`].
 //! 3. Such an error gets its span, and passes through serde as a [`ValueError`].
 

@@ -1,5 +1,8 @@
 //! The failpoint implementation, compiled only with the `failpoints` feature and in unit tests.
 //!
+//! A *failpoint* is a place in the code that calls [`hit`] with its [`Point`]. Tests select one
+//! with an environment variable, so that the process crashes or panics there.
+//!
 //! `ONCEGATE_CRASH_AT` and `ONCEGATE_PANIC_AT` accept a point (`dispatched`), its nth occurrence
 //! (`dispatched:2`), or a sequence (`dispatched,before-commit:3`). With a sequence, the crash or
 //! panic happens at the last point, after the others have been reached in order.
@@ -152,7 +155,7 @@ fn named_points() -> Vec<(String, Point)> {
         points.push((format!("after-{name}"), at(Stage::After)));
     }
 
-    // `Point::iter` omits `Point::Store`.
+    // `Point::iter` yields all variants except `Point::Store`, which is covered above.
     for point in Point::iter() {
         let name: &str = point.into();
         points.push((name.to_owned(), point));
@@ -188,7 +191,7 @@ impl Plan {
 }
 
 impl Trigger {
-    /// Parses `text`, the value of the environment variable that errors name as `variable`.
+    /// Parses `text`, the value of the environment variable `variable`. The name is for errors.
     fn parse(variable: &str, text: &str) -> Result<Self, String> {
         let mut trigger = Self::default();
         for step in text.split(',') {

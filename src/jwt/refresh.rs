@@ -171,7 +171,7 @@ impl Shared {
     async fn load_on_demand(&self, previous: &Arc<CachedKeys>) {
         let mut state = self.state.lock().await;
 
-        // Another load may have finished while this one waited for the lock.
+        // Another load may have replaced the keys while this one waited for the lock.
         if let Some(current) = self.cached.load().as_ref()
             && !Arc::ptr_eq(current, previous)
         {
@@ -190,7 +190,7 @@ impl Shared {
         self.load(&mut state).await;
     }
 
-    /// Loads the JWKS once and returns the delay until the next load.
+    /// Loads the JWKS once and returns the delay until the next periodic load.
     async fn load(&self, state: &mut RefreshState) -> Duration {
         let refresh_after = match self.update_keys(state).await {
             Ok(ttl) => ttl,

@@ -4,6 +4,10 @@
 //! too, so unless `log.path` is set, the line has the route's template instead, such as
 //! `/orders/{id}`. Some clients use their idempotency key as a request ID or trace ID too, so those
 //! IDs are logged only if they do not reveal the key.
+//!
+//! Here an *outcome* is how the request ended for its client, and not what its record stores. The
+//! metrics label it with a [`RequestOutcome`]. The log line and the span mostly use the response's
+//! `Idempotency-Status` instead. In all three, `abandoned` means that the client has disconnected.
 
 mod client_ids;
 
@@ -36,7 +40,7 @@ const MAX_PATH_LENGTH: usize = 1024;
 pub(super) struct Timings {
     /// Waiting for the request body.
     pub(super) upload: Duration,
-    /// Waiting for another request with the same key.
+    /// Waiting for another request with the same key. It is logged as `waited_ms`.
     pub(super) waited: Duration,
     /// Waiting for the upstream.
     pub(super) upstream: Duration,
@@ -45,12 +49,12 @@ pub(super) struct Timings {
 }
 
 impl Timings {
-    /// Returns the time spent outside the proxy and its store.
+    /// Returns the time spent waiting for anything but the store, which counts as part of oncegate.
     pub(super) fn external(&self) -> Duration {
         self.upload + self.waited + self.upstream
     }
 
-    /// Returns the part of `total` spent in the proxy and its store.
+    /// Returns the part of `total` that oncegate has added: its own work and that of its store.
     fn overhead(&self, total: Duration) -> Duration {
         total.saturating_sub(self.external())
     }
@@ -77,12 +81,12 @@ pub(crate) struct AccessLog {
     pub(super) record_id: Option<RecordId>,
     /// Whether the request has an `Idempotency-Cancel` header.
     pub(super) is_cancellation: bool,
-    /// The `outcome` label of the request metrics. It starts as `Abandoned`, which means that the
-    /// client has disconnected, and every other ending overwrites it.
+    /// The `outcome` label of the request metrics. It starts as `Abandoned`, because a disconnect
+    /// can drop the request at any point. Every other ending overwrites it.
     pub(super) outcome: RequestOutcome,
     /// The value for the response's `Idempotency-Status` header, such as `replayed`.
     idempotency_status: Option<IdempotencyStatus>,
-    /// The problem type, if the response is a problem document.
+    /// The problem type, if the response is one of oncegate's own errors (RFC 9457).
     problem: Option<&'static str>,
     /// Time since the request's existing record was last written.
     pub(super) age: Option<Duration>,
@@ -185,8 +189,8 @@ impl AccessLog {
         self.problem
     }
 
-    /// Records the upstream call of an unprotected request. That of a protected request can outlive
-    /// this entry, so its own task records it.
+    /// Records the duration of an unprotected request's upstream call. A protected request does not
+    /// use this: its call can outlive this entry, so the execution's task records the metric.
     pub(super) fn record_upstream_call(&mut self, status: Option<StatusCode>, elapsed: Duration) {
         self.timings.upstream += elapsed;
 
@@ -205,7 +209,8 @@ impl AccessLog {
             .is_some_and(|status| status != IdempotencyStatus::Unprotected)
     }
 
-    /// Records the status and the proxy's overhead, just before the response head is sent.
+    /// Records the status, and counts the request's outcome and overhead in the metrics. It is
+    /// called just before the response head is sent.
     pub(crate) fn record_response(&mut self, status: StatusCode) {
         self.status = Some(status);
 
@@ -217,8 +222,8 @@ impl AccessLog {
         self.bytes = self.bytes.saturating_add(bytes as u64);
     }
 
-    /// Returns the `outcome` field of the log line and the span. Unlike the metric label of that
-    /// name, it is the `Idempotency-Status`, unless the client has disconnected or there is none.
+    /// Returns the `outcome` field of the log line and the span, which is usually the response's
+    /// `Idempotency-Status`.
     fn logged_outcome(&self) -> Option<&'static str> {
         if self.outcome == RequestOutcome::Abandoned {
             return Some("abandoned");
@@ -271,7 +276,7 @@ impl Drop for AccessLog {
     fn drop(&mut self) {
         let total = self.started.elapsed();
 
-        // Without a status, the client has disconnected before `record_response`.
+        // If the client has disconnected before `record_response`, the request is not counted yet.
         if self.status.is_none() {
             self.outcome = RequestOutcome::Abandoned;
             let overhead = self.timings.overhead(total);

@@ -37,11 +37,12 @@ pub(super) enum ProxyError {
     /// The client disconnected while waiting for another request with its key. `started_at` is when
     /// that other request started.
     ClientDisconnected { started_at: WallMillis },
-    /// The outcome is unknown, and the upstream may still be processing the first request.
+    /// The outcome is unknown, and the upstream may still be processing the first request. A probe
+    /// that finds nothing allows a new execution only once the outcome has been unknown for
+    /// `probe.settle`.
     Settling {
         rejection: Rejection,
-        /// What remains of `probe.settle`, which is how long an outcome must be unknown before a
-        /// probe that finds nothing allows a new execution.
+        /// What remains of `probe.settle`. The client is told to retry after this time.
         remaining: Duration,
     },
     /// The request provably was not sent.
@@ -53,7 +54,7 @@ pub(super) enum ProxyError {
     /// The upstream responded, but its body was truncated.
     ResponseTruncated {
         original_status: StatusCode,
-        /// How the claim has ended.
+        /// The value for the `Idempotency-Status` header, which says how the claim has ended.
         idempotency_status: IdempotencyStatus,
     },
     /// The `replay.authorize` request, which checks that the caller may get a stored response,

@@ -22,8 +22,8 @@ use crate::telemetry::{metrics::RouteMetrics, timestamp};
 
 /// A request that is being followed.
 ///
-/// The client's request and its execution can end in either order, so they share this value. It
-/// records what they have found when the last of them drops it.
+/// The client's request and its execution can end in either order, so they share this value. Each
+/// fills in its part of `conclusion`, which is written to the route's list when both have ended.
 pub(super) struct FollowedRequest {
     metrics: Arc<RouteMetrics>,
     request: KeyedRequest,
@@ -31,8 +31,8 @@ pub(super) struct FollowedRequest {
 }
 
 impl FollowedRequest {
-    /// Records the arrival of a request. Returns `None` if it cannot show a retry with a new key,
-    /// if its key is already in the route's list, or if that list is full.
+    /// Records the arrival of a request. Returns `None` if a retry of it with a new key could not
+    /// be recognized, if its key is already in the route's list, or if that list is full.
     pub(super) fn begin(
         config: &ConfigSnapshot,
         route: &Route,

@@ -5,7 +5,7 @@
 //!
 //! 1. [`forward`] rewrites the request head, and starts a tunnel after a protocol upgrade.
 //! 2. [`call_upstream`] starts the span, and tracks the progress of the request body, the *upload*.
-//!    A request that is forwarded because of `store_down = "bypass"` enters here.
+//!    A request that is forwarded because of `store_down = "bypass"` skips step 1.
 //! 3. [`await_response`] sends the request, enforces `response_timeout`, and turns a failure into a
 //!    problem response.
 
@@ -184,7 +184,8 @@ pub(super) fn call_upstream<'a>(
 
 /// Why an unprotected request got no upstream response.
 enum NoResponse {
-    /// The connection to the upstream failed, or the client's upload did.
+    /// The connection to the upstream failed, or the client's upload did. Only
+    /// [`UploadProgress::has_upload_failed`] tells the two apart.
     Failed(ForwardError),
     /// `response_timeout` passed without progress.
     TimedOut,
@@ -215,7 +216,7 @@ impl NoResponse {
 
     /// Logs a failed request, counts the failure if the upstream caused it, and returns the problem
     /// for the client.
-    fn report(self, proxy: &Proxy, progress: &UploadProgress) -> Problem {
+    fn report_as_problem(self, proxy: &Proxy, progress: &UploadProgress) -> Problem {
         match self {
             Self::TimedOut => {
                 proxy.metrics.upstream_failures.inc(UpstreamPhase::Headers);
@@ -263,7 +264,7 @@ async fn await_response(
     let started = Instant::now();
     let sender = Sender {
         upstream: &context.config.upstream,
-        // Forwarded client requests do not count towards `upstream.max_connections`.
+        // Unprotected client requests do not count towards `upstream.max_connections`.
         permit: None,
         progress: &progress,
     };
@@ -338,7 +339,7 @@ fn problem_response(
         NoResponse::ClientDisconnected => RequestOutcome::Abandoned,
         NoResponse::Failed(_) | NoResponse::TimedOut => RequestOutcome::Passthrough,
     };
-    let problem = reason.report(&context.proxy, progress);
+    let problem = reason.report_as_problem(&context.proxy, progress);
     access.set_problem(problem.kind, logged_outcome);
 
     // HTTP/2 does not allow a `Connection` header (RFC 9113 §8.2.2).

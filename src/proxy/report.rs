@@ -1,15 +1,19 @@
 //! Works out what each route guarantees, and its problems, from its settings and this instance's
 //! traffic.
 //!
-//! `Proxy::route_report` builds a route's report from three kinds of [`Finding`]:
+//! A [`Finding`] is one statement in a report: a kind, a message and perhaps a remedy. A route's
+//! report has findings in these places:
 //!
 //! - A *problem* makes the route count as unhealthy.
 //! - A *note* only informs.
 //! - `lost_response` says what happens to a retry after the first attempt's response was lost.
+//! - `causes` explains why the route has had no *success* yet: no request with a key has got a
+//!   stored or replayed 2xx or 3xx.
 //!
-//! A response is *doubtful* if it may be either a success or a refusal, as a redirect to a login
-//! page may. Anyone can cause a refusal, for example with invented credentials, so a finding that
-//! rests on doubtful responses is only a note.
+//! A response is *doubtful* if it does not show whether the upstream accepted the request. For
+//! example, a redirect may lead to the new order or to a login page. Anyone can send requests that
+//! the upstream refuses, and they must not make a route unhealthy. A finding that rests on doubtful
+//! responses is therefore only a note.
 
 mod evidence;
 mod probe;
@@ -58,7 +62,8 @@ impl Proxy {
         }
 
         let notes = self.general_notes(&config);
-        // These are the most frequent methods and paths that matched no route.
+        // These are the most frequent methods and paths that matched no route. They are kept with
+        // shadow mode's counts, but are counted in every mode.
         let unmatched = self.shadow.report.unmatched().busiest();
         Report {
             since: Some(timestamp::rfc3339(self.metrics.started_at)),
@@ -89,6 +94,7 @@ impl Proxy {
             notes.push(Finding::new("unparsable-requests", message).remedy(remedy));
         }
 
+        // Every report states the limits of its detection of duplicates.
         let coverage = "an instance cannot see every duplicate that has no key, or has another key \
              or body; it sees one under another credential only if it handled both attempts";
         notes.push(Finding::new("coverage", coverage));
@@ -96,7 +102,7 @@ impl Proxy {
         notes
     }
 
-    /// Returns the counts and findings of `route`, with the verdict that follows from them.
+    /// Returns the counts and findings of `route`, and the conclusion whether it is protected.
     fn route_report(&self, config: &ConfigSnapshot, route: &Arc<Route>) -> RouteReport {
         let policy = &route.policy;
         let metrics = config.route_metrics(route);
@@ -115,7 +121,8 @@ impl Proxy {
         }
 
         // A suspected duplicate is a request that executed again with the same key and fingerprint,
-        // because its credential had changed.
+        // because a changed credential gave it another record ID. The cases with a doubtful
+        // response have their own counter.
         report.add_suspected_duplicates(tally.suspected_duplicates.get());
         add_doubtful_duplicates(&mut report, tally.doubtful_duplicates.get());
 
@@ -139,13 +146,11 @@ impl Proxy {
             report.lost_response = Some(Finding::new("unprotected", message));
         }
 
-        // The evidence holds the keys that the route has ignored, and whether it has had a success.
         let evidence = config.evidence(route);
-        evidence.add_key_findings(&mut report);
+        evidence.add_unprotected_keys(&mut report);
 
-        // `conclude` derives the verdict from the problems, so it must come last.
-        let success_or_causes = evidence.shown(route);
-        report.conclude(policy.mode, success_or_causes);
+        // `conclude` reads the problems, so it must come last.
+        report.conclude(policy.mode, evidence.success_or_causes(route));
         report
     }
 
@@ -162,14 +167,18 @@ impl Proxy {
                 Finding::new("executes-again", message)
             }
             OnUnknown::Probe(plan) => {
-                // The proxy tests the probe on live traffic. It must find an operation that has
-                // just succeeded, and must not find one whose response has released the key.
+                // `history` has the results of the checks and controls that have tested the probe.
                 let history = self.probe_checks.history(route);
                 let now = BootTime::now();
-
                 probe::add_failed_tests(report, &history, now);
+
+                // After a lost response, a retry may get a response that the probe has fetched.
+                // This reports how such a response differs from the original one.
                 probe::add_replay_difference(report, plan, &history);
+
+                // A release was wrong if a probe then found that the operation had been executed.
                 probe::add_wrong_releases(report, &self.release_checks.wrong_causes(route));
+
                 probe::lost_response(plan, &history, now)
             }
         };
@@ -193,7 +202,8 @@ fn add_doubtful_duplicates(report: &mut RouteReport, count: u64) {
     report.notes.push(note);
 }
 
-/// Adds the executions that seem to have been retried with a new key, if there are any.
+/// Adds a finding about the executions that seem to have been retried with a new key, if there are
+/// any. `cases` counts them.
 fn add_new_key_retries(report: &mut RouteReport, cases: Cases) {
     if cases.total == 0 {
         return;
@@ -203,7 +213,8 @@ fn add_new_key_retries(report: &mut RouteReport, cases: Cases) {
         "{} whose result did not reach the client seemed to execute again with a new key",
         requests(cases.total)
     );
-    // Some client of the route has been seen to retry correctly, with the same key.
+    // Some client of the route has retried correctly, with the same key. That makes a faulty client
+    // less likely, so `is_problem` below is then false.
     if cases.has_repeated_key {
         message += "; keys do get repeated, so the real retry may have reached another instance";
     }
@@ -218,8 +229,8 @@ fn add_new_key_retries(report: &mut RouteReport, cases: Cases) {
     }
 }
 
-/// Adds the requests that could not be tested against a route's `when` condition, which selects
-/// requests by their content, if there are any.
+/// Adds a note about the *undecided* requests, if there are any. Their route is not certain,
+/// because a `when` condition, such as `json:/op=pay`, names a field that could not be read.
 fn add_undecided_requests(report: &mut RouteReport, count: u64) {
     if count == 0 {
         return;
@@ -237,6 +248,7 @@ fn add_undecided_requests(report: &mut RouteReport, count: u64) {
 
 /// Adds a finding for each of the route's `reference` and `stamp` fields that no request has had.
 fn add_missing_fields(report: &mut RouteReport, route: &Route, metrics: &RouteMetrics) {
+    // `own_fields` omits the fields inherited from `[defaults]`, which may be for other routes.
     for field in &route.own_fields.references {
         if let Some(misses) = metrics.tally.references.misses_if_never_present(field) {
             add_missing_field(report, "reference", field, misses);
@@ -264,8 +276,8 @@ fn add_missing_field(report: &mut RouteReport, setting: &str, field: &str, misse
     let remedy = "correct the setting, and try it on a real request with `oncegate explain`";
     let finding = Finding::new(&kind, message).remedy(remedy);
 
-    let without_doubtful_responses = misses.accepted;
-    if without_doubtful_responses >= MISSING_FIELD_REQUESTS {
+    // `accepted` counts only the requests whose response was not doubtful.
+    if misses.accepted >= MISSING_FIELD_REQUESTS {
         report.problems.push(finding);
     } else {
         report.notes.push(finding);

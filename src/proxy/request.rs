@@ -192,7 +192,7 @@ impl InboundHead {
     /// Returns whether trailers may follow the body that is sent with `outbound`.
     fn may_forward_trailers(&self, outbound: &Parts, kind: RequestKind) -> bool {
         match kind {
-            // A protected request is sent with a buffered body and without its trailers.
+            // This kind, which also covers probes and authorization requests, has no trailers.
             RequestKind::Protected => false,
             // Only HTTP/2 and chunked bodies can have trailers.
             RequestKind::Streamed { .. } => {
@@ -225,8 +225,9 @@ pub(super) fn is_trusted(config: &ConfigSnapshot, peer: Option<IpAddr>) -> bool 
     networks.iter().any(|network| network.contains(&address))
 }
 
-/// Warns once that a forwarding header, such as `X-Forwarded-Proto`, is dropped. If the peer is a
-/// load balancer that ends TLS, the upstream then sees plain HTTP, and may redirect in a loop.
+/// Warns once that an untrusted peer's forwarding header, such as `X-Forwarded-Proto`, is dropped.
+/// If the peer is a load balancer that ends TLS, the upstream then sees plain HTTP, and may
+/// redirect in a loop.
 fn warn_about_untrusted_peer(config: &ConfigSnapshot, peer: IpAddr, request_headers: &HeaderMap) {
     let Some(header) = request_headers.keys().find(|name| needs_trust(name)) else {
         return;

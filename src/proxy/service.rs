@@ -56,6 +56,7 @@ pub(crate) struct ValidRequest<U> {
     upgrade: Option<OnUpgrade>,
 }
 
+/// A request that will be rejected. Its `upload` is kept so that it can be read and discarded.
 pub(crate) struct MalformedRequest<U> {
     config: Arc<ConfigSnapshot>,
     parts: Parts,
@@ -149,18 +150,19 @@ pub(crate) async fn respond(
     } = admit(&context, &mut upload, is_draining, access).await;
     context.set_route(&route);
 
-    // Both calls count the request for `oncegate report`. The second returns a header that seems to
-    // hold a key, if the request is passed through because its route does not read that header.
     count_unmatched_path(&context, &route);
+
+    // `unread_key_header` is set if the request is passed through for lack of a key, but has a
+    // header such as `X-Idempotency-Key` in which the route did not look for one.
     let unread_key_header = report::count_request(&context, &route, &admission);
 
-    // A rejection gets an `Idempotency-Status` even if it is not enforced. A route in any mode can
-    // reject a request, for example a cancellation, which must never be forwarded.
+    // A rejected request gets an `Idempotency-Status` in every mode. Even a route that is off
+    // rejects some requests, such as a cancellation.
     let is_rejected = matches!(admission, Admission::Reject(_));
     let needs_idempotency_status = is_rejected || is_enforced(&route, &admission);
 
-    // During shutdown, every other request gets a 503. That changes neither how it was counted nor
-    // whether it needs an `Idempotency-Status`.
+    // During shutdown, a request gets a 503 unless it is already rejected. This comes after the
+    // steps above, which must see the admission that the request would normally have.
     if is_draining && !is_rejected {
         admission = Admission::Reject(Rejection::Draining);
     }
@@ -234,7 +236,7 @@ async fn reject_malformed(
     finish_unrouted(reply, config, parts, access)
 }
 
-/// Returns the proxy's own, empty response to an `OPTIONS` request.
+/// Returns the proxy's own, empty response to an `OPTIONS` request with `Max-Forwards: 0`.
 fn final_recipient_reply() -> Reply {
     let mut response = Response::new(body::full(Bytes::new()));
     *response.status_mut() = StatusCode::NO_CONTENT;
@@ -294,6 +296,7 @@ fn count_unmatched_path(context: &RequestContext, route: &Route) {
     // Only `[defaults]`, which gets the requests that match no route, has no path template.
     let is_unmatched = route.template().is_none();
     if context.config.settings.log_path && is_unmatched {
+        // The paths are kept with shadow mode's counts, but are counted in every mode.
         let request = &context.inbound.parts;
         let mut unmatched = context.proxy.shadow.report.unmatched();
         unmatched.add(request.method.as_str(), request.uri.path());

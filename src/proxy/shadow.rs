@@ -2,8 +2,9 @@
 //!
 //! Observation must not change or delay the traffic. [`ObservedUpload`] hashes the body as it
 //! streams. A detached [`Observer`] task then claims a *shadow record*, which is separate from the
-//! real one and keeps only a status, and reports its prediction: execute, replay or reject.
-//! Requests that cannot be observed are counted separately.
+//! real one and keeps only a status, and reports its prediction: to execute the request, replay a
+//! response, block it while an earlier one runs, or reject it. Requests that cannot be observed are
+//! counted separately.
 
 mod observer;
 mod pending;
@@ -91,7 +92,7 @@ impl From<Result<IdempotencyKey, Rejection>> for AdmittedKey {
 struct Forwarded {
     /// The upstream's status, or `None` if it did not respond.
     status: Option<StatusCode>,
-    /// What enforcement would have recorded.
+    /// Whether enforcement would have completed the record, released it or marked it unknown.
     disposition: Disposition,
     /// Whether the upstream's response goes to a client that is still connected.
     is_delivered: bool,
@@ -99,7 +100,7 @@ struct Forwarded {
 
 impl Forwarded {
     /// The result that is assumed if [`forward`] is dropped before it has one.
-    const ABANDONED: Self = Self {
+    const DROPPED: Self = Self {
         status: None,
         disposition: Disposition::Unknown {
             reason: UnknownReason::ResponseLost,
@@ -167,7 +168,7 @@ fn start_observer(
         return upload.boxed_unsync();
     };
 
-    // The body of a request that would be rejected is not needed.
+    // If the head alone would be rejected, the observer needs no body, so it is not wrapped.
     let (upload, request) = match PendingIdentity::from_head(context, &route, key) {
         Ok(identity) => {
             let (observed_upload, body) = ObservedUpload::new(upload, context, &route);

@@ -1,17 +1,20 @@
 //! Notices a retry that executed again because its credential had changed.
 //!
-//! A refreshed token or session cookie makes a retry a new caller, with its own record. It cannot
-//! be blocked, because two callers may really send the same key and request. A wrong `scope` causes
-//! this again and again, so it is enough that each instance compares its own recent executions, in
-//! memory.
+//! If a route's `scope` identifies callers by a token or session cookie, a retry with a refreshed
+//! one gets another record ID, and executes again. oncegate cannot block it, because two callers
+//! may really send the same key and request. It only counts and logs the second execution as a
+//! *suspected duplicate*, so that the operator can correct the `scope`.
+//!
+//! Each instance compares only its own recent executions, in memory. That misses some duplicates,
+//! but a wrong `scope` keeps causing new ones.
 //!
 //! Two executions form a *pair* if they have the same key and request but different record IDs, and
-//! the second looks like a retry of the first. A pair is counted and logged as a *suspected
-//! duplicate*. Nothing here affects how a request is handled.
+//! both may have had an effect. Each execution and each pair has an [`Acceptance`]:
 //!
-//! A pair is *doubtful* if either response may have been a refusal without an error status, such as
-//! a redirect to a login page. The route's report shows a doubtful pair only as a note, because
-//! anyone can cause a refusal.
+//! - `Doubtful`: a response has no error status, but may still be a refusal, such as a redirect to
+//!   a login page. Anyone can cause refusals, so the route's report shows such a pair only as a
+//!   note.
+//! - `Presumed`: nothing suggests that the upstream refused a request.
 
 mod ending;
 
@@ -38,7 +41,8 @@ use crate::{
     telemetry::{LogLimiter, metrics::RouteEvent, timestamp},
 };
 
-/// The number of buckets. Together they take 1.5 MiB, and hold 98% of the last 50,000 executions.
+/// The number of buckets in the hash table of executions. Together they take 1.5 MiB, and hold 98%
+/// of the last 50,000 executions.
 const BUCKETS: usize = 1024;
 
 /// Each bucket keeps this many of its latest executions.
@@ -56,14 +60,13 @@ struct Execution {
     record_id_prefix: [u8; 4],
     ended_at: WallMillis,
     ending: Ending,
-    /// `Doubtful` if the response may have been a refusal, and otherwise `Presumed`.
     acceptance: Acceptance,
 }
 
 impl Execution {
-    /// Returns whether this execution, which began at `started_at`, seems to repeat `old` under
-    /// another record ID.
-    fn repeats(&self, old: &Self, started_at: WallMillis, retention: Duration) -> bool {
+    /// Returns whether this execution, which began at `started_at`, forms a pair with `old`, which
+    /// ended before it.
+    fn pairs_with(&self, old: &Self, started_at: WallMillis, retention: Duration) -> bool {
         if old.request != self.request || old.record_id_prefix == self.record_id_prefix {
             return false;
         }
@@ -74,11 +77,11 @@ impl Execution {
             return false;
         }
 
-        // `old` ended first, so it is usually the first attempt. But an attempt that hangs often
-        // ends after its retry. That is possible only if it started before the retry ended.
-        let may_be_first_attempt = started_at.0 < old.ended_at.0;
-        let may_have_hung = self.ending == Ending::Unknown && may_be_first_attempt;
-        if may_have_hung {
+        // `old` is usually the original request. But an original that hangs can end after its
+        // retry. So if the two overlapped and this one's outcome is unknown, `old` is the retry.
+        let overlaps_old = started_at.0 < old.ended_at.0;
+        let old_is_retry = overlaps_old && self.ending == Ending::Unknown;
+        if old_is_retry {
             is_suspected(self.ending, old.ending)
         } else {
             is_suspected(old.ending, self.ending)
@@ -86,13 +89,14 @@ impl Execution {
     }
 }
 
-/// Returns whether a `first` attempt and its `retry` may both have had an effect.
-fn is_suspected(first: Ending, retry: Ending) -> bool {
+/// Returns whether an `original` request and its `retry` seem both to have had an effect.
+fn is_suspected(original: Ending, retry: Ending) -> bool {
     use Ending::{Succeeded, Unconfirmed, Unknown};
 
-    match (first, retry) {
+    match (original, retry) {
         (Succeeded | Unknown, Succeeded | Unconfirmed) => true,
-        // The first attempt may have been an error, after which a retry is expected.
+        // The unread body of an `Unconfirmed` response may have reported an error, after which a
+        // retry is correct.
         (Unconfirmed, Succeeded | Unconfirmed) => false,
         // Nothing shows that the retry has executed.
         (Succeeded | Unconfirmed | Unknown, Unknown) => false,
@@ -105,6 +109,7 @@ pub(super) struct RecentExecutions {
     /// several times as much.
     hasher: RandomState,
     buckets: Vec<Mutex<VecDeque<Execution>>>,
+    /// Allows one warning per 60 seconds.
     warnings: LogLimiter<60>,
 }
 
@@ -143,8 +148,10 @@ impl RecentExecutions {
     }
 
     /// Remembers how the execution under `claim` has ended. Counts and logs it if it is a suspected
-    /// duplicate. `check` says whether the response was tested against all of the route's
-    /// `outcome` conditions.
+    /// duplicate.
+    ///
+    /// `disposition` is what becomes of the record. `check` says whether the response could be
+    /// tested against the route's `outcome.release_if` and `outcome.unknown_if`.
     pub(super) fn record(
         &self,
         config: &ConfigSnapshot,
@@ -172,8 +179,8 @@ impl RecentExecutions {
         }
     }
 
-    /// Adds `new`. Returns `None` if it forms no pair with an earlier execution, `Doubtful` if all
-    /// of its pairs are doubtful, and otherwise `Presumed`.
+    /// Adds `new`, which began at `started_at`. Returns `None` if it forms no pair with an earlier
+    /// execution, `Doubtful` if all of its pairs are doubtful, and otherwise `Presumed`.
     fn insert(
         &self,
         new: Execution,
@@ -183,10 +190,11 @@ impl RecentExecutions {
         let index = new.request.0 as usize % BUCKETS;
         let mut bucket = self.buckets[index].lock();
 
-        // `Doubtful` is less than `Presumed`, so a pair is doubtful if either execution is.
+        // `Doubtful` is less than `Presumed`. So `min` makes a pair doubtful if either execution
+        // is, and `max` prefers a pair that is not doubtful.
         let pair_acceptance = bucket
             .iter()
-            .filter(|old| new.repeats(old, started_at, retention))
+            .filter(|old| new.pairs_with(old, started_at, retention))
             .map(|old| old.acceptance.min(new.acceptance))
             .max();
 
@@ -214,8 +222,8 @@ impl RecentExecutions {
         };
         let earlier_count = tally.inc();
 
-        // A route's first pair of each kind is always logged, so that `oncegate report --log` finds
-        // every affected route.
+        // A route's first doubtful pair and its first presumed one are always logged, so that
+        // `oncegate report --log` finds every affected route.
         let is_within_limit = self.warnings.allow();
         if is_within_limit || earlier_count == 0 {
             tracing::warn!(

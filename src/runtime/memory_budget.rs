@@ -6,12 +6,17 @@
 //! task and connection buffers.
 //!
 //! To make room, the budget *sheds* transfers that are waiting for their clients: it aborts them,
-//! which frees their memory. It can shed [`uploads`], whose clients have yet to send the rest of a
-//! request body, and waiting [`responses`], whose clients have yet to read them. Such a transfer is
-//! *stalled* once it has made no progress for two seconds.
+//! which frees their memory. There are two kinds:
+//!
+//! - An *upload* waits for its client to send the rest of a request body.
+//! - A *waiting response* waits for its client to read it.
+//!
+//! Either is *stalled* once it has made no progress for two seconds.
 //!
 //! A *share* is the part of the limit that one kind of use may take. For example, waiting responses
 //! may together hold 3/4 of it. [`shares`] calculates them all.
+//!
+//! The budget is under *pressure* while more than half of the limit is in use.
 
 mod guarded_bytes;
 mod reservation;
@@ -50,7 +55,7 @@ struct Counters {
     large: AtomicU64,
     uploads: WaitingUploads,
     responses: WaitingResponses,
-    /// Notified when a reservation tries to grow while more than half of the limit is in use.
+    /// Notified when a reservation has tried to grow, and the budget is under pressure.
     pressure: Notify,
 }
 
@@ -73,14 +78,14 @@ impl Counters {
         self.used() > self.shares().pressure_threshold()
     }
 
-    /// Sheds waiting responses if they hold more than their share. The share is less than the
-    /// limit, because a shed response frees its memory only when its task next runs.
+    /// Sheds waiting responses if they hold more than their share. This starts before the budget is
+    /// full, because a shed response frees its memory only when its task next runs.
     fn shed_excess_responses(&self) {
         let used = self.used();
         let share = self.shares().waiting_responses(used);
 
-        // The responses' own total is too high if several replays send the same buffer, which
-        // `used` counts only once. They cannot really exceed their share unless `used` does too.
+        // If several replays send the same buffer, `shed_above` counts it for each of them, but
+        // `used` counts it once. So while `used` is within the share, the responses are too.
         if used > share {
             self.responses.shed_above(share);
         }
@@ -134,9 +139,9 @@ impl MemoryBudget {
         overhead.min(usize::try_from(max_overhead).unwrap_or(usize::MAX))
     }
 
-    /// Reserves the overhead of a store write that continues in the background, plus the
-    /// `unreserved_bytes` of its response. The write cannot be refused, so this may exceed the
-    /// limit.
+    /// Reserves memory for a store write that continues in the background. `unreserved_bytes` is
+    /// the part of the response to be stored that no other reservation covers. The write cannot be
+    /// refused, so this may exceed the limit.
     pub(crate) fn reserve_for_background_write(&self, unreserved_bytes: usize) -> Reservation {
         let mut reservation = self.reserve();
         let overhead = self.cap_overhead(BACKGROUND_WRITE_OVERHEAD);
@@ -144,10 +149,10 @@ impl MemoryBudget {
         reservation
     }
 
-    /// Completes once more than half of the budget is in use, which is called *pressure*.
+    /// Completes once the budget is under pressure.
     ///
-    /// A request that waits for another one with the same key awaits this too. It then gives up,
-    /// which frees its body. That happens only when its task next runs, so the signal comes early.
+    /// A duplicate request that waits for the original's outcome stops waiting when this completes,
+    /// which frees its body. Its task has to run for that, so pressure starts well below the limit.
     pub(crate) async fn pressure(&self) {
         loop {
             // This is created before the check, so that a notification just after the check is not
@@ -175,7 +180,8 @@ impl MemoryBudget {
     /// bytes. Meanwhile the budget owns the upload, so that any thread can shed it and free its
     /// data at once. The upload with the oldest `last_progress` is shed first.
     ///
-    /// Returns the upload and the output of `input`, or `None` if the upload is refused or shed.
+    /// Returns the upload and the output of `input`, or `None` if the upload is shed or may not
+    /// wait (see `admits_upload`).
     pub(crate) async fn wait_for_upload<F: Future>(
         &self,
         upload: PartialUpload,
@@ -196,9 +202,9 @@ impl MemoryBudget {
 
     /// Returns whether an upload that has received `body_length` bytes may wait for more.
     ///
-    /// A shed upload is *closing* until its task next runs, and still uses its overhead. During a
-    /// burst, thousands of other tasks can run first. To bound that memory, uploads are refused
-    /// while the closing ones hold more than their share.
+    /// Shedding an upload frees its data and its reservation at once. But its overhead stays in
+    /// memory until its task next runs, and in a burst thousands of other tasks can run first. To
+    /// bound that memory, no upload may wait while such *closing* uploads exceed their share.
     fn admits_upload(&self, body_length: usize) -> bool {
         let share = self.counters.shares().closing_uploads(body_length);
         self.counters.uploads.closing_bytes() <= share
@@ -237,6 +243,8 @@ impl Drop for WaitingResponse {
 impl MemoryBudget {
     /// Registers a response that waits for its client, and reserves its overhead. Sheds responses,
     /// possibly including this one, if together they hold more than their share.
+    ///
+    /// `response` is the handle through which the budget asks for its progress, and sheds it.
     pub(crate) fn add_waiting_response(
         &self,
         response: impl UnreadResponse + 'static,

@@ -53,7 +53,7 @@ enum Upload {
     /// The body still has a reader, which may outlive the response.
     Receiving,
     /// The reader was dropped before the end of the body.
-    Abandoned,
+    ReaderDropped,
 }
 
 /// The fields are in three groups: the whole connection, its input, and its output.
@@ -212,7 +212,7 @@ impl ActiveRequest {
         self.0.state().upload = Upload::Receiving;
         UploadGuard {
             activity: Arc::clone(&self.0),
-            state_on_drop: Upload::Abandoned,
+            state_on_drop: Upload::ReaderDropped,
         }
     }
 }
@@ -226,7 +226,7 @@ impl Drop for ActiveRequest {
 }
 
 /// Tracks the body of an HTTP/1 request. Dropping it without calling `finish` marks the body as
-/// [`Upload::Abandoned`].
+/// [`Upload::ReaderDropped`].
 #[derive(Debug)]
 #[must_use]
 pub(super) struct UploadGuard {
@@ -347,10 +347,11 @@ impl Activity {
         self.state().blocked_since
     }
 
-    /// Returns the current time while a write is blocked, and otherwise [`Self::blocked_since`].
+    /// Returns the latest time at which a write is known to have been blocked: now if one still is,
+    /// and otherwise [`Self::blocked_since`].
     ///
-    /// A blocked write delays all HTTP/2 streams of the connection. A stream is therefore reset as
-    /// stalled only if its timeout has also passed since this time.
+    /// A blocked write delays all HTTP/2 streams of the connection, even those that the client
+    /// wants to read. The `stall_timeout` module therefore resets no stream soon after this time.
     pub(super) fn last_blocked(&self) -> Instant {
         let state = self.state();
         if state.is_blocked {

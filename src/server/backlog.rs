@@ -9,15 +9,15 @@
 //!
 //! 1. The response's [`BacklogTracker`] creates it, and adds it to the connection's [`Backlogs`].
 //! 2. After each poll of hyper, [`Backlogs::monitor`] registers the backlogs that still exist with
-//!    the memory budget. Most are gone by then, and the budget never learns of them.
+//!    the memory budget. Most have been sent by then, and the budget never learns of them.
 //! 3. If memory is short, the budget sheds a backlog through its [`BacklogHandle`]. On HTTP/2, that
-//!    aborts the task of the response's stream, which normally frees the data.
-//! 4. If the data is still in memory, as on HTTP/1, `monitor` completes. The `listener` module then
-//!    closes the connection.
+//!    aborts the task of the response's stream, which frees the data unless the socket is blocked.
+//! 4. If the data is still in memory, as it is on HTTP/1, `monitor` completes. The `listener`
+//!    module then closes the connection.
 //!
-//! On HTTP/2, many response *heads* (status and headers) can be queued behind a blocked socket, so
-//! each head gets a backlog of its own. A head cannot hold an `Arc` as data does. The connection
-//! therefore holds these backlogs until the socket is no longer blocked.
+//! A socket is *blocked* while a write waits for the client to read. On HTTP/2, the *heads* (status
+//! and headers) of many responses can queue behind it, so each head gets a backlog too. No `Arc`
+//! can be attached to a head, so [`Backlogs`] keeps these alive until the socket is not blocked.
 
 mod tracker;
 
@@ -40,16 +40,17 @@ use crate::{
     telemetry::metrics::Limit,
 };
 
-/// The number of concurrent streams, and therefore of unsent responses, on an HTTP/2 connection.
+/// The limit on concurrent streams, and therefore on unsent responses, of an HTTP/2 connection.
 pub(super) const MAX_STREAMS: u16 = 200;
 
 /// The unsent data, or the unsent HTTP/2 head, of one response.
 struct Backlog {
+    /// How much memory the response holds while the backlog exists.
     memory: ResponseMemory,
     /// The HTTP/2 stream whose reset frees the backlog, or `None` if only closing the connection
     /// does.
     stream: Option<Arc<StreamProgress>>,
-    /// The registration with the budget, which ends when the backlog is dropped.
+    /// The registration with the budget, once `monitor` has made it. Dropping it ends it.
     registration: OnceLock<WaitingResponse>,
 }
 
@@ -81,10 +82,11 @@ struct Lists {
     shed: Vec<Weak<Backlog>>,
 }
 
-/// What the memory budget holds of a registered backlog. Its references to backlogs are weak, so
-/// that the budget does not keep them alive.
+/// Lets the memory budget see a backlog's progress, and shed it. The references are weak, so that
+/// the budget keeps no backlog alive.
 struct BacklogHandle {
     backlog: Weak<Backlog>,
+    /// The backlogs of the connection, whose `monitor` must learn of the shedding.
     backlogs: Weak<Backlogs>,
     /// A copy of the backlog's `stream`.
     stream: Option<Arc<StreamProgress>>,
@@ -96,6 +98,7 @@ impl UnreadResponse for BacklogHandle {
     fn last_progress(&self) -> Instant {
         match &self.stream {
             Some(stream) => stream.last_chunk(),
+            // The backlog waits for the socket, which has accepted nothing since it was blocked.
             None => self.activity.blocked_since(),
         }
     }
@@ -119,7 +122,8 @@ impl Backlogs {
         let weak = Arc::downgrade(backlog);
         self.lists.lock().unregistered.push(weak);
 
-        // HTTP/1 needs no wake-up, because the connection's own task polls the body.
+        // `monitor` must run to register the backlog. On HTTP/1, this is already the connection's
+        // task, which polls it next. On HTTP/2, this is the stream's task.
         let is_h2 = backlog.stream.is_some();
         if is_h2 {
             self.connection_task.wake();
@@ -131,7 +135,8 @@ impl Backlogs {
         // Only closing the connection frees a queued head, so its backlog has no stream.
         let backlog = Backlog::new(memory, None);
 
-        // At most `MAX_STREAMS` responses can be unsent, so a full list drops its oldest head.
+        // At most `MAX_STREAMS` responses can be unsent, including this one. If the list is full,
+        // its oldest head is therefore assumed to have been sent.
         let mut lists = self.lists.lock();
         if lists.heads.len() == usize::from(MAX_STREAMS) {
             lists.heads.pop_front();
@@ -149,11 +154,12 @@ impl Backlogs {
         poll_fn(|cx| {
             self.connection_task.register(cx.waker());
 
-            // tokio limits how much work a task does in one poll. If this task has reached that
-            // limit, hyper may have stopped writing although the client is reading. A remaining
-            // backlog then says nothing about the client, so wait for the next poll.
-            // Dropping the returned guard gives back the unit of work that this check took.
-            drop(ready!(coop::poll_proceed(cx)));
+            // tokio makes a task yield after a certain amount of work, so hyper may have stopped
+            // writing although the client is reading. Its data must not be registered as unread
+            // then. In that case `poll_proceed` returns `Pending`, and schedules another poll.
+            let unit_of_work = ready!(coop::poll_proceed(cx));
+            // Dropping this guard undoes the charge, so that the check itself counts as no work.
+            drop(unit_of_work);
 
             // HTTP/2 flow control does not apply to heads. Unless a write to the socket is blocked,
             // they have therefore all been sent.
@@ -200,8 +206,9 @@ impl Backlogs {
             .get_or_init(|| budget.add_waiting_response(handle, backlog.memory));
     }
 
-    /// Returns `Ready` if a shed backlog is still in memory and has no stream left to reset. This
-    /// happens on HTTP/1, which has no streams, and on HTTP/2 if the socket is blocked.
+    /// Returns `Ready` if the connection must close, because nothing else can free a shed backlog.
+    /// Such a backlog either has no stream (HTTP/1 data, or an HTTP/2 head), or has outlived its
+    /// stream's task because its data is queued behind a blocked socket.
     fn poll_must_close(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut lists = self.lists.lock();
         lists.shed.retain(|backlog| backlog.strong_count() > 0);

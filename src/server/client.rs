@@ -1,22 +1,15 @@
 //! The client connection as a request sees it, and the detection of a disconnect.
 //!
-//! hyper does not read beyond a request while serving it, so [`Client`] peeks at the socket. A TCP
-//! reset is certainly a disconnect. A *half-close* (a FIN) ends only the client's input, and the
-//! client may still be reading, so it counts only after a delay. Unread data, such as an upload,
-//! hides a half-close from a peek. The socket's *close flags*, which the runtime reports with its
-//! readiness, show it nevertheless.
+//! hyper does not read beyond a request while serving it, so [`Client`] peeks at the socket. It can
+//! find two kinds of close:
 //!
-//! A request waits with `disconnected` until its response starts, and with
-//! `disconnected_during_response` while the response streams. They complete as follows:
+//! - A TCP *reset*, or any other error, shows that the client has left.
+//! - A *half-close* (a FIN) shows only that the client will send nothing more. It may still be
+//!   reading, so this counts as a disconnect only after a delay.
 //!
-//! | The socket has | `disconnected` | `disconnected_during_response` |
-//! |---|---|---|
-//! | An error or a reset | When a peek fails | When a peek or the close flags show it |
-//! | A half-close | After [`HALF_CLOSE_GRACE`] | Likewise, or after `response_timeout` (*) |
-//! | A half-close behind unread data | Not until that is read | After `response_timeout` |
-//!
-//! (*) A protected request gets this longer delay. Its streamed response may never be stored, and a
-//! retry could then not get it.
+//! A peek cannot see a close behind unread data, such as the rest of an upload. tokio still reports
+//! that close in the socket's readiness, as the *close flags* `is_read_closed` and
+//! `is_write_closed`.
 
 use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
@@ -33,7 +26,7 @@ use crate::{
 /// How long a client that has closed its write side is assumed to be still reading.
 ///
 /// A FIN can mean either "no more requests" or a full close (RFC 9112 §9.6), and the socket cannot
-/// distinguish them. After this long without output, an unprotected request is cancelled.
+/// distinguish them.
 const HALF_CLOSE_GRACE: Duration = Duration::from_secs(2);
 
 /// How often to check for a disconnect while unread input hides it.
@@ -132,6 +125,10 @@ impl ClientConnection for Client {
         }
     }
 
+    /// Waits for a disconnect before the response starts. Completes on a reset, or
+    /// [`HALF_CLOSE_GRACE`] after a half-close.
+    ///
+    /// This only peeks, so it notices a close behind unread data only once that has been read.
     fn disconnected(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             loop {
@@ -146,6 +143,11 @@ impl ClientConnection for Client {
         })
     }
 
+    /// Waits for a disconnect while the response streams. Completes on a reset, or after a
+    /// half-close and the delay that `grace` selects.
+    ///
+    /// A protected request selects the long delay, `response_timeout`. Its response may never be
+    /// stored, so a client that is cut off by mistake might not get it with a retry either.
     fn disconnected_during_response(
         self: Arc<Self>,
         grace: HalfCloseGrace,
@@ -176,7 +178,7 @@ impl ClientConnection for Client {
                 }
                 if ready.is_read_closed() {
                     // The client has half-closed behind the unread data. That may be an upload
-                    // which the upstream is consuming slowly, so the delay is always the long one.
+                    // which the upstream is consuming slowly, so the long delay always applies.
                     break response_timeout;
                 }
 

@@ -110,7 +110,7 @@ impl Listener {
         socket.bind(path)?;
 
         // Clients on a Unix socket are trusted, so the umask must not decide who can connect.
-        // Nobody can connect before `listen`.
+        // Setting the mode after `bind` is safe, because nobody can connect before `listen`.
         fs::set_permissions(path, fs::Permissions::from_mode(UNIX_SOCKET_MODE))?;
         let listener = socket.listen(ACCEPT_QUEUE_LENGTH.unsigned_abs())?;
 
@@ -227,6 +227,7 @@ fn is_connection_error(error: &io::Error) -> bool {
 /// Serves a connection in a new task on the least loaded worker.
 fn spawn_connection(server: Arc<Server>, connection: NewConnection, workers: &Workers) {
     let NewConnection { socket, peer } = connection;
+    // The connection counts towards `server.max_connections` until this token is dropped.
     let connection_token = server.connections.token();
     // The connection counts towards the worker's load until `worker` is dropped.
     let worker = workers.assign();
@@ -267,7 +268,7 @@ async fn serve_connection(server: &Server, socket: Socket, peer: Option<IpAddr>)
     let settings = &config.settings;
     let socket = Arc::new(socket);
     let client = Client::new(Arc::clone(&socket), peer);
-    // This tracks the connection's traffic, to enforce the two timeouts.
+    // This tracks the connection's traffic, to enforce its header and idle timeouts.
     let activity = Activity::start(settings.header_timeout, settings.idle_timeout);
 
     let negotiation = Box::pin(timeout(

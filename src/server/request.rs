@@ -45,6 +45,7 @@ use crate::{
 struct RequestGuard {
     access: AccessLog,
     active: ActiveRequest,
+    /// Makes a graceful shutdown wait for the request.
     _running: TaskTrackerToken,
 }
 
@@ -70,6 +71,7 @@ pub(super) fn handle(
     };
 
     let (parts, body) = request.into_parts();
+    // This wrapper notes how the body ends, which decides whether the connection can be reused.
     let body = KeepAliveBody::new(body, version, upload_guard);
     let delivery = Delivery::new(&parts, &proxy, &client, body.keep_alive());
     let body = CheckedBody::for_request(body, &parts);
@@ -174,7 +176,8 @@ impl Delivery {
             return false;
         }
 
-        // A load balancer moves only new connections away from an instance that is shutting down.
+        // During shutdown, closing makes the client reconnect. A load balancer can then send it to
+        // another instance.
         if self.shutdown.phase() > Phase::Running {
             return true;
         }

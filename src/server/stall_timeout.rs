@@ -165,7 +165,8 @@ impl StreamExecutor {
         }
 
         // The client may be reading other streams while this one is queued behind them on a full
-        // socket. A whole timeout must therefore also pass after the socket was last blocked.
+        // socket. A whole timeout must therefore also pass after the socket was last blocked. If
+        // that was long ago, this deadline is in the past, and the stream is reset now.
         self.activity.last_blocked() + self.timeout
     }
 }

@@ -85,9 +85,9 @@ pub enum Written {
 pub enum When<'a> {
     /// The predicate holds for the row, or for its absence.
     ///
-    /// A predicate reads only the [fixed-size fields](codec::decode_header) that start a row, and
-    /// does not hold if they are invalid. A backend may still accept the write if it can tell that
-    /// such a row has the predicate's token.
+    /// A predicate reads only the [fixed-size fields](codec::decode_header) that start a row. If
+    /// they are invalid, the backend refuses the write, unless it can still tell that the row has
+    /// the predicate's token. In that case it may accept or refuse it.
     Matches(&'a Predicate),
     /// The row exists, and [`Part::Head`] would return these bytes. Used only to delete an
     /// unreadable row.
@@ -99,8 +99,9 @@ impl When<'_> {
     /// evaluates the precondition in this process. The backend must keep `current` from changing
     /// until it has written.
     ///
-    /// A *tombstone* is the token of a claim that was ended by a takeover or an operator. If the
-    /// row is absent, it shows that the store has not simply lost the row.
+    /// A *tombstone* is the token of a claim that someone other than its holder has ended. A holder
+    /// that finds its row absent may recreate it, because the store may have lost it. With a
+    /// tombstone, it may do so only to store a response.
     fn evaluate(self, id: &RecordId, current: Option<Row>, tombstones: &Tombstones) -> Written {
         if !self.holds(id, current.as_ref(), tombstones) {
             return Written::Conflict(current);

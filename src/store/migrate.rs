@@ -107,8 +107,8 @@ impl<'a> Migration<'a> {
         let result = self.transfer(&mut checked).await;
 
         // A move that did not finish leaves the source marked and its instances stopped, so the
-        // operator is warned. `MarkLost` is the exception: the mark may no longer be the one that
-        // this run set, and the error has its own advice.
+        // operator is warned. After `MarkLost`, the source may no longer have the mark that this
+        // run set, so the warning could be wrong. That error has its own advice.
         let is_finished = result.as_ref().is_ok_and(|tally| tally.conflicts == 0);
         let has_lost_mark = matches!(result, Err(MigrateError::MarkLost(_)));
         let is_marked_by_this_run = checked.source.has_own_mark;
@@ -120,8 +120,8 @@ impl<'a> Migration<'a> {
 
     /// Takes step 2: marks the source, and waits until no instance can use a new claim.
     ///
-    /// The result's `has_own_mark` says whether this run has set a mark. It has not if the source
-    /// already has a final one, or is read-only, which causes a warning.
+    /// No mark is set if the source already has a final one, or is read-only. `has_own_mark` is
+    /// then false in the result.
     async fn mark_source(&self, source: Side) -> Result<Side, MigrateError> {
         // An earlier run has succeeded, so this one only confirms its result.
         if source.identity().moved.is_some_and(|mark| mark.is_final()) {
@@ -139,7 +139,8 @@ impl<'a> Migration<'a> {
             }
         };
 
-        // The mark is stored within the ID settings, so a source that has none gets these.
+        // The mark is stored within the ID settings, so a source that has none gets the
+        // configuration's.
         let fallback_settings = encode_first(self.id_settings);
         match mark::set(&mut source, &fallback_settings).await {
             Ok(()) => {}

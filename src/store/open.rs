@@ -80,7 +80,7 @@ pub(super) async fn open_read_only(settings: &Settings) -> Result<Box<dyn Backen
         return Ok(Box::new(MemoryBackend::default()));
     }
 
-    // A wait for replicas would write a dummy key to Redis.
+    // With `wait_replicas`, the Redis backend would write a dummy key to wait for its replication.
     let without_wait = Settings {
         wait_replicas: 0,
         ..settings.clone()

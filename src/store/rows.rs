@@ -1,11 +1,14 @@
 //! Converts between records and a backend's rows.
 //!
-//! A large response is the only part of a record that can exhaust memory or a slow link. This file
-//! therefore limits how many bytes of large responses are written at once, and loads such a
-//! response only if it is needed.
+//! A backend first returns only a row's head: at most [`HEAD_LEN`] bytes from its start. A longer
+//! row needs a *second read*, which returns all of it.
 //!
-//! A backend first returns only a row's head: at most [`HEAD_LEN`] bytes from its start. A response
-//! is *large* if it has more than `HEAD_LEN` bytes before compression.
+//! A response is *large* if it has more than `HEAD_LEN` bytes before compression, even if its
+//! compressed row fits into the head. Nothing else in a record can exhaust memory or a slow link.
+//! This file therefore limits how many bytes of large responses are written at once, and loads such
+//! a response only if it is needed.
+//!
+//! The futures that only large responses need are boxed, to keep that of every request small.
 
 mod body_memory;
 mod compress;
@@ -31,16 +34,16 @@ use super::{
 };
 use crate::runtime::memory_budget::{MemoryBudget, with_guard};
 
-/// The most concurrent reads of rows that are longer than their head. This many saturate a
-/// connection, while each round trip still meets its timeout.
-const MAX_LARGE_READS: usize = 4;
+/// The most second reads that run at once. This many saturate a connection, while each round trip
+/// still meets its timeout.
+const MAX_SECOND_READS: usize = 4;
 
 /// The most bytes of large responses that are written at once. Each write makes several copies of
-/// its record, which are outside `limits.body_memory`. On an 8 MB/s link, this much arrives within
-/// the default `store.timeout`.
+/// its record, which `limits.body_memory` does not count. On an 8 MB/s link, this much arrives
+/// within the default `store.timeout`.
 const MAX_LARGE_WRITE_BYTES: u32 = 2 << 20;
 
-/// What a row from the backend holds, which determines the cost of its response.
+/// What the first read of a row has returned.
 #[derive(Clone, Copy)]
 enum Contents {
     /// The whole record, which is cheap enough to decode at once.
@@ -69,11 +72,11 @@ pub(super) struct RowCodec {
     budget: MemoryBudget,
     /// `store.timeout`, which limits the wait for `write_permits`.
     timeout: Duration,
-    /// One permit per read of a row that is longer than its head.
+    /// Each running second read holds one permit.
     read_permits: Semaphore,
     /// One permit per byte of a large response that is being written.
     write_permits: Arc<Semaphore>,
-    /// The reads of such rows that concurrent readers of one record can join.
+    /// Lets concurrent readers of one completed record share a single second read.
     shared_reads: SharedReads,
 }
 
@@ -83,7 +86,7 @@ impl RowCodec {
             encoder: Arc::new(RecordEncoder::new(&settings.keys)),
             budget: budget.clone(),
             timeout: settings.timeout,
-            read_permits: Semaphore::new(MAX_LARGE_READS),
+            read_permits: Semaphore::new(MAX_SECOND_READS),
             write_permits: Arc::new(Semaphore::new(MAX_LARGE_WRITE_BYTES as usize)),
             shared_reads: SharedReads::default(),
         }
@@ -92,8 +95,8 @@ impl RowCodec {
     /// Encodes a record whose response has `response_size` bytes.
     ///
     /// A large response first waits for write permits, and fails with [`StoreError::Busy`] if that
-    /// takes longer than `store.timeout`. Waiting here leaves the write itself its whole timeout,
-    /// which matters because a write that times out has to be sent again.
+    /// takes longer than `store.timeout`. The write's own timeout starts only afterwards. If large
+    /// writes queued on the connection instead, they could time out and have to be sent again.
     pub(super) async fn encode<'a>(
         &self,
         id: &RecordId,
@@ -137,11 +140,14 @@ impl RowCodec {
         self.encoder.decode_summary(id, &row.bytes, row.idle?)
     }
 
-    /// Decodes `row`. A large response is read and decoded only if `needs_response` returns true,
-    /// which it must decide from the rest of the record. Returns `None` if the record changed or
-    /// expired before its response could be read.
+    /// Decodes `row`, the result of a first read. Returns `None` if a second read was needed, and
+    /// the record changed or expired before it.
     ///
-    /// A response that is needed counts against the memory budget until its body is dropped.
+    /// A large response is loaded only if `needs_response` returns true. That function must not
+    /// depend on the response, which may be missing from the record that it receives.
+    ///
+    /// `attach_reservation` counts a needed response against the memory budget, until its body is
+    /// dropped.
     ///
     /// # Errors
     /// Returns `NotLoaded`, `Corrupt` or `Indeterminate`. Never returns `Unreachable`, which could

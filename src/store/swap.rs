@@ -3,6 +3,9 @@
 //! Most writes are simply sent to the backend. A claim needs more care, because it lets a request
 //! execute. A claim that was stored but must not be used fails with [`StoreError::UnsafeClaim`],
 //! which tells its holder to release it.
+//!
+//! If the reply to a claim is lost, its holder sends the claim again with the same token. A record
+//! with that token is therefore the holder's own claim, stored by an earlier call.
 
 mod delete;
 mod send;
@@ -17,7 +20,7 @@ impl Store {
     /// Atomically applies `write` if the record matches `expect`, as specified by
     /// [`Transition::new`](oncegate_core::idempotency::protocol::swap::Transition::new).
     ///
-    /// Makes one attempt. On success the write is as durable as the backend allows. If the record
+    /// Makes one try. On success the write is as durable as the backend allows. If the record
     /// does not match, the result is a *conflict*. It has the existing record, but omits a large
     /// response unless [`Write::needs_response`] is true.
     pub async fn swap(
@@ -51,7 +54,8 @@ impl Store {
 
                 self.check_new_suspension(*token, swapped)
             }
-            // The store takes no new keys but still answers reads, so a replay remains possible.
+            // The store takes no new keys but still answers reads, so a replay remains possible. A
+            // takeover expects an existing record, which its request has already read.
             Err(refusal) if expect == Expect::Absent && refusal.allows_read_instead() => {
                 Box::pin(self.read_instead_of_claim(id, *token, refusal))
                     .await
@@ -78,12 +82,13 @@ impl Store {
         }
 
         if is_claim_stored(token, &swapped) {
-            // The store may have missed an earlier record of this key, so the caller must release
+            // The store may have missed an earlier record of this key, so the holder must release
             // the claim unused.
             return Err(StoreError::UnsafeClaim(reason));
         }
 
-        // The claim found another record, which some suspensions do not allow to be used.
+        // The claim was not stored. A record that it found must not be replayed if the store has
+        // been moved, or if the ID settings are unverified.
         if reason.allows_replay() {
             Ok(swapped)
         } else {
@@ -132,7 +137,7 @@ impl Store {
 fn is_claim_stored(token: ClaimToken, swapped: &SwapResult) -> bool {
     match swapped {
         SwapResult::Applied | SwapResult::Recreated => true,
-        // A conflict with the same token means that an earlier attempt stored this claim.
+        // A conflict with the same token means that an earlier call stored this claim.
         SwapResult::Conflict { current } => current
             .as_ref()
             .is_some_and(|found| found.record.token == token),
@@ -147,7 +152,7 @@ fn result_during_suspension(
     reason: SuspendReason,
 ) -> Result<SwapResult, StoreError> {
     match read {
-        // An earlier attempt wrote this claim. It must not be used, because a read does not check
+        // An earlier call stored this claim. It must not be used, because a read does not check
         // for data loss or wait for replication, as a successful write does.
         Ok(Some(found)) if found.record.token == token => Err(StoreError::UnsafeClaim(reason)),
         // The store is down as well as suspended. The suspension cannot end until the store is
@@ -168,7 +173,7 @@ fn result_after_backend_refusal(
     refusal: StoreError,
 ) -> Result<SwapResult, StoreError> {
     match read {
-        // An earlier attempt wrote this claim, and here too a read does not make it usable. The
+        // An earlier call stored this claim, but only a successful write makes a claim usable. The
         // refusal would say that nothing is stored, so it becomes `Indeterminate`.
         Ok(Some(found)) if found.record.token == token => Err(refusal.for_existing_record()),
         Ok(_) | Err(_) => conflict_or_refusal(read, refusal),

@@ -52,7 +52,8 @@ pub(crate) const NO_ROUTE: &str = "_none";
 /// The content type of the OpenMetrics format.
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// A route has separate series in each mode.
+/// Identifies a [`RouteMetrics`]. A route has one for each mode, because its request counters have
+/// a `mode` label. Its other series are shared by all modes.
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct RouteKey {
     name: RouteName,
@@ -213,7 +214,8 @@ impl Metrics {
         metrics.resolved.inc(ResolvedBy::Operator);
     }
 
-    /// Returns the metrics of the route `name` in any of the modes that it has had.
+    /// Returns the metrics of the route `name` in any of the modes that it has had. Use the result
+    /// only for series without a `mode` label, which are the same in every mode.
     fn find_route(&self, name: &str) -> Option<Arc<RouteMetrics>> {
         let routes = self.routes.lock();
         let (_, metrics) = routes.iter().find(|(key, _)| &*key.name.0 == name)?;
@@ -225,8 +227,8 @@ impl Metrics {
         StoreMetrics::register(&mut self.registry.lock(), backend)
     }
 
-    /// Counts a request whose key was ignored. Returns its `method` label if it is the first with
-    /// that label, so that the caller can warn once per method.
+    /// Counts a request that has a key but is forwarded unprotected. Returns its `method` label if
+    /// it is the first with that label, so that a warning can be logged once per method.
     pub fn record_ignored_key(&self, method: &http::Method) -> Option<&'static str> {
         let other = METHODS.len() - 1;
         let index = METHODS
@@ -251,8 +253,8 @@ impl Metrics {
         }
     }
 
-    /// Replaces all certificate expiry gauges. An item is a section, such as `server.tls`, and a
-    /// Unix time.
+    /// Replaces all certificate expiry gauges. Each item has the section of the configuration that
+    /// names a certificate, such as `server.tls`, and that certificate's expiry in Unix seconds.
     pub fn set_certificate_expiry<'a>(&self, expiry_times: impl Iterator<Item = (&'a str, i64)>) {
         self.certificate_expiry.clear();
         for (section, expires_at) in expiry_times {
@@ -260,7 +262,8 @@ impl Metrics {
         }
     }
 
-    /// Registers a callback that provides samples on each scrape.
+    /// Registers a callback that is called on each scrape, and returns the current values of
+    /// metrics that are kept outside this registry.
     pub fn register_sampler(&self, sample: impl Fn() -> Vec<Sample> + Send + Sync + 'static) {
         self.registry
             .lock()

@@ -151,7 +151,7 @@ impl Client {
             let wait = acceptance_timeout(started.elapsed());
             let answer = timeout(wait, wait_for_acceptance(&mut stream)).await;
 
-            // A timeout is not an error, because only a rejection is certain to be sent.
+            // A timeout is not an error, because a server that accepts may send nothing.
             if let Ok(Err(rejection)) = answer {
                 return Err(rejection);
             }

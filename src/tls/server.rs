@@ -97,6 +97,7 @@ impl ServerSettings {
         let pem = match setting {
             Setting::Ca => self.client_ca.as_ref(),
             Setting::Key => Some(&self.key),
+            // Only a client has `ServerName`, so it does not occur here.
             Setting::Cert | Setting::ServerName => Some(&self.cert),
         };
         if let Some(pem) = pem

@@ -1,17 +1,19 @@
-//! Verifies server certificates by other rules than those of the web, for
-//! `upstream.tls.verify = false` and for PostgreSQL's `sslmode`.
+//! Verifies server certificates for `upstream.tls.verify = false` and for PostgreSQL's `sslmode`,
+//! where the *standard rules*, those that rustls applies by default, are too strict.
 //!
 //! The commands in PostgreSQL's manual create certificates that OpenSSL accepts and rustls does
 //! not: X.509 v1, self-signed and marked as a CA, or with the host only in the common name. This
 //! module accepts them if they are *trusted directly*: the certificate is itself in the CA file, or
 //! a CA in that file without name constraints has signed it.
 //!
-//! The *leaf* is the server's own certificate, and `der` is its encoding. Unless verification is
-//! off, the leaf must pass these checks:
+//! The *leaf* is the server's own certificate. Unless verification is off, it must pass two checks:
 //!
-//! 1. Its issuer: it is trusted directly, or its chain is valid by the rules of the web.
-//! 2. With [`Verification::IssuerAndName`], its name: an alternative name matches the host. If it
-//!    is trusted directly, its common name may match instead.
+//! 1. The leaf is trusted directly, or its chain is valid by the standard rules.
+//! 2. One of its alternative names (`subjectAltName`) matches the host. If the leaf is trusted
+//!    directly, its common name may match instead. [`Verification::Issuer`] skips this check.
+//!
+//! The code has the leaf in two forms. `leaf_der` is its encoding, which rustls takes. `leaf` is
+//! parsed by `x509_parser`, which also reads the certificates that rustls rejects.
 //!
 //! The handshake's signatures are verified with the leaf's raw public key, because the usual
 //! functions of rustls would reject a v1 certificate.
@@ -39,7 +41,7 @@ use super::{Setting, SettingsError, certificates, provider, roots};
 /// holds the key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Verification {
-    /// The issuer and the host name, by the rules of the web.
+    /// The issuer and the host name, by the rules that rustls applies by default.
     #[default]
     Standard,
     /// Only the issuer, like PostgreSQL's `sslmode=verify-ca`. It requires
@@ -86,31 +88,31 @@ impl Verifier {
         Ok(verifier)
     }
 
-    /// Verifies by the rules of the web that `chain` leads from `leaf` to a trusted certificate.
+    /// Verifies by the standard rules that `intermediates` lead from the leaf to the CA file.
     fn verify_chain(
         &self,
-        leaf: &CertificateDer<'_>,
-        chain: &[CertificateDer<'_>],
+        leaf_der: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
-        let leaf = ParsedCertificate::try_from(leaf)?;
+        let parsed = ParsedCertificate::try_from(leaf_der)?;
         verify_server_cert_signed_by_trust_anchor(
-            &leaf,
+            &parsed,
             &self.roots,
-            chain,
+            intermediates,
             now,
             self.algorithms.all,
         )
     }
 
-    /// Returns whether `leaf` is itself trusted, or was signed by a trusted CA that has no name
-    /// constraints. It must also be valid at `now`.
+    /// Returns whether the leaf is valid at `now`, and either is in the CA file or was signed by a
+    /// CA in that file that has no name constraints.
     ///
     /// A CA's name constraints limit the names for which it may issue certificates. Such a CA is
     /// excluded, because nothing here would check a common name or a v1 certificate against them.
     fn is_trusted_directly(
         &self,
-        der: &CertificateDer<'_>,
+        leaf_der: &CertificateDer<'_>,
         leaf: &X509Certificate<'_>,
         now: UnixTime,
     ) -> bool {
@@ -121,16 +123,17 @@ impl Verifier {
             return false;
         }
 
-        self.trusted
-            .iter()
-            .any(|trusted| trusted == der || self.is_unconstrained_issuer(trusted, der, leaf, now))
+        self.trusted.iter().any(|trusted| {
+            trusted == leaf_der || self.is_unconstrained_issuer(trusted, leaf_der, leaf, now)
+        })
     }
 
-    /// Returns whether `ca` has no name constraints and has signed `leaf`, whose encoding is `der`.
+    /// Returns whether `ca` has no name constraints and has signed the leaf. A leaf other than v1
+    /// must also have a valid chain by the standard rules.
     fn is_unconstrained_issuer(
         &self,
         ca: &CertificateDer<'_>,
-        der: &CertificateDer<'_>,
+        leaf_der: &CertificateDer<'_>,
         leaf: &X509Certificate<'_>,
         now: UnixTime,
     ) -> bool {
@@ -141,9 +144,10 @@ impl Verifier {
             return false;
         };
 
-        // A v1 certificate has no extensions, so there is nothing to check but its signature. Any
-        // other must pass the rules of the web, without intermediate certificates.
-        if leaf.version() != X509Version::V1 && self.verify_chain(der, &[], now).is_err() {
+        // Extensions can restrict what a certificate is for, and `verify_chain` checks them. A v1
+        // certificate has none, and `verify_chain` would reject it for its version.
+        let is_v1 = leaf.version() == X509Version::V1;
+        if !is_v1 && self.verify_chain(leaf_der, &[], now).is_err() {
             return false;
         }
 
@@ -157,8 +161,8 @@ impl Verifier {
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
-        der: &CertificateDer<'_>,
-        chain: &[CertificateDer<'_>],
+        leaf_der: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         host: &ServerName<'_>,
         _ocsp_response: &[u8],
         now: UnixTime,
@@ -168,16 +172,16 @@ impl ServerCertVerifier for Verifier {
             return Ok(ServerCertVerified::assertion());
         }
 
-        let leaf = parse(der)?;
-        let is_trusted_directly = self.is_trusted_directly(der, &leaf, now);
+        let leaf = parse(leaf_der)?;
+        let is_trusted_directly = self.is_trusted_directly(leaf_der, &leaf, now);
         if !is_trusted_directly {
-            self.verify_chain(der, chain, now)?;
+            self.verify_chain(leaf_der, intermediates, now)?;
         }
         if self.verification == Verification::Issuer {
             return Ok(ServerCertVerified::assertion());
         }
 
-        let has_name = has_alternative_name(der, host)
+        let has_name = has_alternative_name(leaf_der, host)
             || (is_trusted_directly && has_common_name(&leaf, &host.to_str()));
         if has_name {
             Ok(ServerCertVerified::assertion())
@@ -195,6 +199,8 @@ impl ServerCertVerifier for Verifier {
         let signer = parse(certificate)?;
         let signature = signed.signature();
 
+        // rustls verifies with a raw key only for TLS 1.3. In TLS 1.2, one signature scheme can
+        // stand for several algorithms, so each of them is tried.
         for (scheme, algorithms) in self.algorithms.mapping {
             if *scheme == signed.scheme && is_signed_by(&signer, algorithms, message, signature) {
                 return Ok(HandshakeSignatureValid::assertion());
@@ -239,16 +245,16 @@ fn is_signed_by(
         .any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
 }
 
-/// Returns whether a `subjectAltName` matches `host`, by the rules of the web.
-fn has_alternative_name(der: &CertificateDer<'_>, host: &ServerName<'_>) -> bool {
-    let Ok(leaf) = ParsedCertificate::try_from(der) else {
+/// Returns whether a `subjectAltName` matches `host`, by the standard rules.
+fn has_alternative_name(leaf_der: &CertificateDer<'_>, host: &ServerName<'_>) -> bool {
+    let Ok(parsed) = ParsedCertificate::try_from(leaf_der) else {
         return false;
     };
-    verify_server_name(&leaf, host).is_ok()
+    verify_server_name(&parsed, host).is_ok()
 }
 
-/// Returns whether the common name matches `host`, and no alternative name of the host's type
-/// overrides it (RFC 6125 §6.4.4).
+/// Returns whether the common name matches `host`. Any alternative name of the host's type, IP
+/// address or DNS name, overrides the common name, which then never matches (RFC 6125 §6.4.4).
 fn has_common_name(leaf: &X509Certificate<'_>, host: &str) -> bool {
     let Some(common_name) = first_common_name(leaf) else {
         return false;

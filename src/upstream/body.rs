@@ -28,7 +28,8 @@ pub(super) struct TrackedBody {
 }
 
 /// Reports the end of the body on drop. Once hyper has read `Content-Length` bytes, it drops the
-/// body without polling it to the end.
+/// body without polling it to the end. This is a separate type because `into_inner` could not move
+/// out of a `TrackedBody` that implemented `Drop`.
 #[derive(Debug)]
 struct EndGuard(Arc<WriteTracker>);
 
@@ -168,8 +169,8 @@ impl UpstreamBody {
 
     /// Gives up the connection after the body has been read to its end.
     fn finish(&mut self) {
-        // `finish` returns an HTTP/1.1 connection to its pool if it can be reused. An HTTP/2
-        // connection never left its pool, so dropping the stream is enough.
+        // An HTTP/1.1 connection returns to its pool if it can be reused. An HTTP/2 connection
+        // never left its pool, so dropping the stream is enough.
         if let Some(ConnectionKind::Http1(checkout)) = self.connection.take() {
             checkout.finish();
         }

@@ -39,7 +39,7 @@ pub struct Endpoint {
     /// A replacement for the request's `Host` header. It is set if `Host` must name the upstream,
     /// and `upstream.url` has several entries. A request is built before its address is chosen, so
     /// until then its `Host` names the first entry.
-    pub(super) host: Option<HeaderValue>,
+    pub(super) host_override: Option<HeaderValue>,
     http: HttpVersion,
     /// The idle HTTP/1.1 connections. The pool also has the address as text, for log messages.
     pub(super) pool: Arc<Pool>,
@@ -49,7 +49,8 @@ pub struct Endpoint {
     http2_protected: Http2Pool,
     /// HTTP/2 connections for all other requests.
     http2_unprotected: Http2Pool,
-    /// Whether the upstream chose HTTP/1.1 when it was last offered both versions.
+    /// Whether the upstream chose HTTP/1.1 when it was last offered both versions. It predicts the
+    /// version of the next connection, but does not change what is offered.
     prefers_http1: AtomicBool,
     pub(super) health: HealthTracker,
 }
@@ -61,7 +62,7 @@ impl Endpoint {
         settings: &Settings,
     ) -> Arc<Self> {
         let has_own_host = settings.host == HostPolicy::Upstream && settings.targets.len() > 1;
-        let host = if has_own_host {
+        let host_override = if has_own_host {
             HeaderValue::try_from(target.authority()).ok()
         } else {
             None
@@ -72,7 +73,7 @@ impl Endpoint {
         Arc::new(Self {
             target: target.clone(),
             address,
-            host,
+            host_override,
             http: settings.http,
             pool,
             http2_protected: Http2Pool::default(),
@@ -85,7 +86,7 @@ impl Endpoint {
     fn http2_pool(&self, purpose: Purpose) -> &Http2Pool {
         match purpose {
             Purpose::Protected => &self.http2_protected,
-            Purpose::Streamed | Purpose::Upgrade => &self.http2_unprotected,
+            Purpose::Unprotected | Purpose::Upgrade => &self.http2_unprotected,
         }
     }
 
@@ -149,7 +150,8 @@ impl Endpoint {
     ) -> Result<ConnectionKind, ConnectError> {
         let purpose = requirements.purpose;
 
-        // When HTTP/2 is expected, tasks connect one at a time, so that they share a connection.
+        // When HTTP/2 is expected, tasks connect one at a time. A task that has waited for the lock
+        // can then take a stream on the connection that the previous one opened.
         let mut _connect_guard = None;
         if self.expects_http2(purpose) {
             let guard = self.http2_pool(purpose).connect_lock.lock().await;
@@ -160,8 +162,8 @@ impl Endpoint {
                 return Ok(ConnectionKind::Http2(stream));
             }
 
-            // The previous holder of the lock may have negotiated HTTP/1.1. The lock is then
-            // released, so that the other tasks connect in parallel.
+            // The previous task may have negotiated HTTP/1.1, whose connections are not shared. The
+            // lock is then released here, so that the other tasks connect in parallel.
             if self.expects_http2(purpose) {
                 _connect_guard = Some(guard);
             }

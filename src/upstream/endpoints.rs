@@ -11,11 +11,14 @@
 //! - `Failing`: it accepts connections, but keeps losing responses or returning gateway errors. It
 //!   is up again once the application responds.
 //!
-//! An address that is down is skipped. From time to time it is due for a *retry*: one request tries
-//! it, to test whether it has recovered.
+//! An address that is down is skipped. From time to time it is due for a *recovery test*, in which
+//! one request is allowed to try it.
 //!
-//! A request first gets one address from [`Endpoints::take_turn`]. Unless it can reuse a connection
-//! to that address, it then tries all [`Endpoints::candidates`] in order.
+//! A request first gets one address from [`Endpoints::take_turn`]. If it cannot reuse a connection
+//! to that address, it tries the [`Endpoints::candidates`] in order, until one provides a
+//! connection.
+//!
+//! A [`Target`] is one URL in `upstream.url`. With a host name, it can have several addresses.
 
 use std::{
     io,
@@ -44,8 +47,8 @@ const LOOKUP_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// cannot be told apart from a deleted name.
 const MAX_ADDRESS_AGE: Duration = Duration::from_secs(30);
 
-/// An address can become `Failing` after this many consecutive lost responses or gateway errors.
-/// Fewer can be caused by a restart or by one request.
+/// An address can become `Failing` after this many consecutive lost responses or gateway errors
+/// (502, 504, or 503 without `Retry-After`). Fewer can be caused by a restart or by one request.
 const MAX_FAILURES: u32 = 3;
 
 /// All addresses of the upstream. Dropping it stops the DNS lookups.
@@ -65,7 +68,7 @@ struct Table {
     /// One entry for each name that has been looked up.
     last_lookups: watch::Sender<Vec<LastLookup>>,
     /// Held while deciding whether one more address may become `Failing`, so that concurrent
-    /// failures cannot exceed the limit on such addresses.
+    /// failures cannot exceed the limit in [`Endpoints::record_failure`].
     failing_limit_lock: Mutex<()>,
 }
 
@@ -116,8 +119,8 @@ impl Endpoints {
         }
     }
 
-    /// Returns the next address in round-robin order that is up or due for a retry, or `None` if
-    /// there is none. If the upstream has only one address, it is returned even if it is down.
+    /// Returns the next address in round-robin order that is up or due for a recovery test, if any.
+    /// If the upstream has only one address, it is returned even if it is down.
     pub(super) fn take_turn(&self, now: Instant) -> Option<Arc<Endpoint>> {
         let endpoints = self.table.endpoints.load();
         if let [only] = endpoints.as_slice() {
@@ -127,8 +130,8 @@ impl Endpoints {
         for _ in 0..endpoints.len() {
             let turn = self.turn.fetch_add(1, Relaxed);
             let endpoint = &endpoints[turn % endpoints.len()];
-            // `claim_retry` succeeds for only one caller each time that a retry is due.
-            let may_try = !endpoint.health.is_down() || endpoint.health.claim_retry(now);
+            // Each time a recovery test is due, only one request can claim it.
+            let may_try = !endpoint.health.is_down() || endpoint.health.claim_recovery_test(now);
             if may_try {
                 return Some(Arc::clone(endpoint));
             }
@@ -136,9 +139,12 @@ impl Endpoints {
         None
     }
 
-    /// Returns all addresses in the order to try them. `first` is the result of
-    /// [`Self::take_turn`]. It is followed by the addresses that are `Up`, then `Failing`, then
-    /// `Unreachable`. If there is no address yet, this waits for the first DNS lookups.
+    /// Returns all addresses in the order to try them: `first`, which [`Self::take_turn`] has
+    /// returned, then those that are `Up`, then `Failing`, then `Unreachable`. If there is no
+    /// address yet, this waits for the first DNS lookups.
+    ///
+    /// # Errors
+    /// Fails if those lookups leave the upstream without an address.
     pub(super) async fn candidates(
         &self,
         first: Option<&Arc<Endpoint>>,
@@ -154,8 +160,8 @@ impl Endpoints {
         let start = self.turn.load(Relaxed) % candidates.len();
         candidates.rotate_left(start);
 
-        // `first` sorts before all others. The sort keys are cached because the health can change
-        // during the sort.
+        // `first` sorts before all others, and `Health` sorts from best to worst. The sort keys are
+        // cached because the health can change during the sort.
         candidates.sort_by_cached_key(|endpoint| {
             let is_first = first.is_some_and(|first| Arc::ptr_eq(first, endpoint));
             let rank = if is_first { 0 } else { 1 };
@@ -224,7 +230,7 @@ impl Table {
         Addresses: Iterator<Item = SocketAddr>,
     {
         let mut resolved_at = tokio::time::Instant::now();
-        let mut is_failing = false;
+        let mut has_lookup_failed = false;
 
         loop {
             let error = match lookup().await {
@@ -234,7 +240,8 @@ impl Table {
                     None
                 }
                 Err(error) => {
-                    if !is_failing {
+                    // Of consecutive failures, only the first is logged.
+                    if !has_lookup_failed {
                         tracing::warn!(
                             url = %target,
                             %error,
@@ -247,10 +254,10 @@ impl Table {
                     Some(error.to_string())
                 }
             };
-            is_failing = error.is_some();
+            has_lookup_failed = error.is_some();
             self.record_lookup(&target, error);
 
-            let delay = if is_failing {
+            let delay = if has_lookup_failed {
                 LOOKUP_RETRY_DELAY
             } else {
                 LOOKUP_INTERVAL
@@ -347,15 +354,15 @@ mod tests {
             .record_unreachable(&ConnectError::ConnectTimeout, start);
         assert_eq!(turns(&endpoints, start, 6), "232323");
 
-        let mut retry_seconds = Vec::new();
+        let mut tested_at_seconds = Vec::new();
         for second in 0..100 {
             let chosen = turns(&endpoints, start + Duration::from_secs(second), 6);
-            for _retry in chosen.matches('1') {
-                retry_seconds.push(second);
+            for _recovery_test in chosen.matches('1') {
+                tested_at_seconds.push(second);
             }
         }
         // The delay doubles until it reaches its maximum of 30 seconds.
-        assert_eq!(retry_seconds, [1, 2, 4, 8, 16, 32, 62, 92]);
+        assert_eq!(tested_at_seconds, [1, 2, 4, 8, 16, 32, 62, 92]);
 
         first.health.record_reachable();
         assert_eq!(turns(&endpoints, start, 6).matches('1').count(), 2);
@@ -381,17 +388,18 @@ mod tests {
         fail(first, MAX_FAILURES - 1);
         assert_eq!(turns(&endpoints, now, 5), "12345");
 
-        // All addresses fail, but only two are skipped. A successful connect is no recovery.
+        // All five fail, but only the first two become `Failing`. Connecting does not end that.
         for endpoint in all.iter() {
             fail(endpoint, MAX_FAILURES);
         }
         first.health.record_reachable();
         assert_eq!(turns(&endpoints, now, 3), "345");
 
-        // Each skipped address gets one retry after the delay.
+        // After a second, each of those two gets one recovery test.
         let after_delay = now + Duration::from_secs(1);
         assert_eq!(turns(&endpoints, after_delay, 8), "12345345");
 
+        // A response from the application makes the first address `Up` again.
         first.health.record_success();
         assert_eq!(turns(&endpoints, now, 4), "1345");
 

@@ -150,10 +150,10 @@ impl NominatedHeaders {
 /// Returns whether a `member` of `Connection` has no effect on which headers are removed. `close`
 /// names no header, and [`HOP_BY_HOP`] and [`FRAMING`] headers have their own rules.
 fn cannot_be_nominated(member: &[u8]) -> bool {
-    let is_member = |name: &str| member.eq_ignore_ascii_case(name.as_bytes());
-    is_member("close")
-        || HOP_BY_HOP.into_iter().any(is_member)
-        || FRAMING.into_iter().any(is_member)
+    let equals_member = |name: &str| member.eq_ignore_ascii_case(name.as_bytes());
+    equals_member("close")
+        || HOP_BY_HOP.into_iter().any(equals_member)
+        || FRAMING.into_iter().any(equals_member)
 }
 
 /// The hop-by-hop headers that the proxy itself sends to the upstream, on the client's behalf.
@@ -195,7 +195,8 @@ fn accepts_trailers(headers: &HeaderMap) -> bool {
     list(headers, header::TE).any(|coding| coding.eq_ignore_ascii_case(b"trailers"))
 }
 
-/// Returns the `Upgrade` value to forward, without `h2c`, or `None` if the request may not upgrade.
+/// Returns the `Upgrade` value to forward, or `None` if the request may not upgrade. `h2c` is left
+/// out, because the client could then send HTTP/2 requests that the proxy does not see.
 fn upgrade_header(
     headers: &HeaderMap,
     hop: &ClientHop<'_>,
@@ -291,7 +292,7 @@ fn must_remove_from_request(
     kind: RequestKind,
 ) -> bool {
     match *name {
-        // `set_host` replaces `Host`, and `Connection::send` the headers that delimit the body.
+        // `set_host` replaces `Host`, and `Connection::send` sets the other two.
         header::HOST | header::CONTENT_LENGTH | header::TRANSFER_ENCODING => false,
         // `Connection`, `TE` and `Upgrade` stay only if `own` will replace their values.
         header::CONNECTION => own.connection().is_none(),

@@ -1,7 +1,7 @@
 //! Tracks whether an upstream address takes requests.
 //!
-//! An address that is *down* is skipped, except for an occasional retry. There are two kinds of
-//! outage, and each has its own proof of recovery:
+//! An address that is *down* is skipped, except by an occasional request, the *recovery test*.
+//! There are two kinds of outage, and each has its own proof of recovery:
 //!
 //! | [`Health`] | It begins when | It ends with |
 //! |---|---|---|
@@ -20,11 +20,11 @@ use parking_lot::Mutex;
 
 use super::ConnectError;
 
-/// The bounds of the delay between two retries of an address that is down. The delay equals the
-/// time for which the address has been down, so it doubles: retries come 1, 2, 4, 8 seconds and so
-/// on after the outage began.
-const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// The bounds of the delay between two recovery tests. The delay equals the time for which the
+/// address has been down, so it doubles: the tests come 1, 2, 4, 8 seconds and so on after the
+/// outage began.
+const MIN_TEST_DELAY: Duration = Duration::from_secs(1);
+const MAX_TEST_DELAY: Duration = Duration::from_secs(30);
 
 /// Whether an address takes requests, from best to worst. One that is not `Up` is *down*, and is
 /// skipped.
@@ -44,7 +44,7 @@ struct Outage {
     health: Health,
     started: Instant,
     /// When one request may next try the address.
-    retry_at: Instant,
+    next_test: Instant,
 }
 
 /// The health of one address.
@@ -84,17 +84,17 @@ impl HealthTracker {
     /// Returns whether the caller should try this address although it is down. Only one caller gets
     /// `true` per delay.
     #[must_use]
-    pub(super) fn claim_retry(&self, now: Instant) -> bool {
+    pub(super) fn claim_recovery_test(&self, now: Instant) -> bool {
         let mut guard = self.outage.lock();
         let Some(outage) = guard.as_mut() else {
             return false;
         };
-        if now < outage.retry_at {
+        if now < outage.next_test {
             return false;
         }
 
         let down_for = now.duration_since(outage.started);
-        outage.retry_at = now + down_for.clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+        outage.next_test = now + down_for.clamp(MIN_TEST_DELAY, MAX_TEST_DELAY);
         true
     }
 
@@ -140,7 +140,7 @@ impl HealthTracker {
         *outage = Some(Outage {
             health,
             started: now,
-            retry_at: now + MIN_RETRY_DELAY,
+            next_test: now + MIN_TEST_DELAY,
         });
         self.is_down.store(true, Relaxed);
         true

@@ -14,17 +14,19 @@
 //! written.
 //!
 //! If the upstream closes an idle connection just as a request is sent on it, the outcome of that
-//! request is unknown. After one unannounced close, the [`Pool`] therefore *pauses* reuse: for a
-//! while, every request to that address gets a new connection.
+//! request is unknown. A close that the upstream has not announced, with `Connection: close` or a
+//! `Keep-Alive` timeout, is an *early close*. After one, the [`Pool`] *pauses* reuse: for a while,
+//! every request to that address gets a new connection.
 //!
 //! A failed send reports a [`SendState`], which says whether the upstream may have received the
-//! request. `NeverWritten` is safe to retry, and `ResponseLost` is an unknown outcome.
+//! request. `NeverWritten` is safe to retry. With `HeadIncomplete` or `ResponseLost`, the outcome
+//! is unknown.
 //!
 //! | Failure | State |
 //! |---|---|
-//! | hyper never got the request, or has returned it | `NeverWritten` |
+//! | hyper never got the request, or has given it back unsent | `NeverWritten` |
 //! | The response cannot be forwarded | `ResponseLost` |
-//! | Any other | What the tracker shows after the connection has been closed |
+//! | Any other | One of the three, by how much was written before the connection closed |
 
 mod connection;
 mod head_end;
@@ -56,10 +58,10 @@ use super::{
 };
 use crate::BoxError;
 
-/// When the pool is full, adding a connection evicts the one idle the longest.
+/// The capacity of a [`Pool`]. Adding a connection to a full one evicts the one idle the longest.
 const MAX_IDLE_CONNECTIONS: usize = 256;
 
-/// How long to wait for a failed connection's task to exit before aborting it.
+/// How long to wait for the task that drives a failed connection to exit, before aborting it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the error for a request of which nothing was written, and gives the request back.
@@ -71,14 +73,14 @@ fn unsent_error(request: Box<Request<RequestBody>>, reason: impl Into<BoxError>)
     }
 }
 
-/// A connection checked out of the pool for one request.
+/// A new or pooled connection, reserved for one request.
 #[derive(Debug)]
 pub(super) struct Http1Checkout {
     connection: Http1Connection,
     pool: Weak<Pool>,
     is_reused: bool,
-    /// What [`Self::finish`] does with the connection. It is `Close` until a response head has
-    /// arrived, for which [`Self::choose_after_response`] decides.
+    /// What [`Self::finish`] does with the connection. It starts as `Close`, and is set by
+    /// [`Self::choose_after_response`] when the response head arrives.
     after_response: AfterResponse,
 }
 
@@ -123,14 +125,14 @@ impl Http1Checkout {
             return Err(unsent_error(request, reason));
         }
 
+        // This sets `Content-Length` or `Transfer-Encoding`, which fails if the header map is full.
         let Ok(()) = framing::set_framing(&mut request) else {
             return Err(unsent_error(request, "too many headers"));
         };
         let request_info = RequestInfo::new(&request);
 
-        // A future is as large as the values that it holds across an `await`, and every request
-        // pays for that. The block ends the scope of the unboxed request before the `await`. The
-        // rare error paths here and in `handle_response` are boxed to keep the future small too.
+        // To keep this future small, the block ends the scope of the unboxed request before the
+        // `await`, and the rare error paths here and in `handle_response` are boxed.
         let sending = {
             let request = self.start_tracking(*request);
             self.connection.sender.try_send_request(request)
@@ -166,7 +168,7 @@ impl Http1Checkout {
         // *parse* error. Any other error is taken for a close by the upstream.
         let has_upstream_closed = !error.is_user() && !error.is_parse();
         if has_upstream_closed {
-            // The pause and the warning need no final state. The returned error gets its own.
+            // hyper may still write more, but this state only decides whether to log a warning.
             let state_so_far = self.connection.tracker.send_state();
             self.record_upstream_close(state_so_far);
         }
@@ -177,8 +179,9 @@ impl Http1Checkout {
         }
     }
 
-    /// Pauses reuse if the upstream has closed a reused connection instead of responding. Also
-    /// warns if any of the request was written, because its outcome is then unknown.
+    /// Records that the upstream has closed the connection instead of responding. On a reused
+    /// connection that is an early close, which pauses reuse. It is logged as a warning if any of
+    /// the request was written, because the outcome is then unknown.
     fn record_upstream_close(&self, state: SendState) {
         if !self.is_reused {
             return;
@@ -266,35 +269,37 @@ impl Http1Checkout {
             return AfterResponse::Close;
         }
 
-        let has_upload_ended = self.tracker().is_sent();
+        let has_upload_ended = self.tracker().is_fully_sent();
         if !has_upload_ended {
             return self.choose_after_early_response(status);
         }
 
         // A body with neither a length nor chunks ends when the upstream closes the connection
-        // (RFC 9112 §6.3). The pool would take that close for an unannounced one, and pause reuse.
+        // (RFC 9112 §6.3). The pool would take that for an early close, and pause reuse.
         let is_framed = body.size_hint().exact().is_some() || response_info.has_transfer_encoding;
         if !is_framed {
             return AfterResponse::Close;
         }
 
-        // A connection that NTLM or Negotiate has authenticated must not serve another caller.
+        // NTLM and Negotiate authenticate the connection instead of the request, so it must not
+        // serve another caller.
         if request_info.uses_connection_auth || response_info.uses_connection_auth {
             return AfterResponse::Close;
         }
         AfterResponse::Reuse
     }
 
-    /// Decides whether the upload continues after a response that preceded its end.
+    /// Decides whether to finish an upload that was still running when the response head arrived.
     ///
-    /// An upstream may respond first and read the request body afterwards. Retries of a protected
-    /// request get a replay of its success, so the upstream must really receive the whole body.
-    /// Every protected request holds an `upstream.max_connections` permit, so the upload continues
-    /// if there is a permit and the response is no error. Any other upload is cut off.
+    /// An upstream may report success first and read the request body afterwards. If the request is
+    /// protected, its retries only get a replay of that success, so this upload is the upstream's
+    /// only chance to get the body. Other uploads are cut off when the response ends.
     fn choose_after_early_response(&self, status: StatusCode) -> AfterResponse {
-        let has_permit = self.tracker().has_permit();
+        // Every protected request holds an `upstream.max_connections` permit, and a client's
+        // unprotected request does not.
+        let may_be_protected = self.tracker().has_permit();
         let is_error = status.is_client_error() || status.is_server_error();
-        if has_permit && !is_error {
+        if may_be_protected && !is_error {
             AfterResponse::FinishUpload
         } else {
             AfterResponse::Close

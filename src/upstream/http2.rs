@@ -73,7 +73,7 @@ pub(super) struct Http2Connection {
 #[must_use]
 pub(super) struct Http2Stream {
     connection: Arc<Http2Connection>,
-    /// The request's share of `upstream.max_connections`, which is released with the stream.
+    /// The request's permit under `upstream.max_connections`, which is released with the stream.
     pub(super) permit: Option<UpstreamPermit>,
 }
 
@@ -131,12 +131,13 @@ impl Http2Connection {
         })
     }
 
-    /// Returns whether a checkout with `requirements` may use this connection.
+    /// Returns whether a request with `requirements` may use this connection.
     fn meets(&self, requirements: Requirements, now: Instant) -> bool {
         let idle_for = self.time_since_read(now);
         match requirements.reuse {
             Reuse::Allowed { max_http2_idle } => idle_for <= max_http2_idle,
-            // A connection that another task has opened since the checkout began counts as new.
+            // The request needs a new connection. One that another task has opened since the
+            // request asked for it counts as new.
             Reuse::Forbidden => idle_for <= IDLE_TIMEOUT && self.created() > requirements.started,
         }
     }

@@ -83,7 +83,7 @@ impl TcpFixture {
     /// Opens a connection and returns both ends.
     async fn connect(&self) -> (Connection, Peer<TcpStream>) {
         let (connection, peer) = tokio::join!(
-            self.upstream.checkout(Freshness::New, Purpose::Streamed),
+            self.upstream.checkout(Freshness::New, Purpose::Unprotected),
             self.accept()
         );
         (connection.unwrap(), peer)
@@ -102,7 +102,9 @@ impl TcpFixture {
 
 /// Checks out a pooled connection if there is one, and otherwise a new one.
 async fn checkout_any(upstream: &Upstream) -> Result<Connection, ConnectError> {
-    upstream.checkout(Freshness::Any, Purpose::Streamed).await
+    upstream
+        .checkout(Freshness::Any, Purpose::Unprotected)
+        .await
 }
 
 /// Sends `request`, and makes `peer` write `reply` as soon as it has read the request head.
@@ -155,7 +157,7 @@ impl UnixFixture {
 
     async fn connect(&self) -> (Connection, Peer<UnixStream>) {
         let (connection, accepted) = tokio::join!(
-            self.upstream.checkout(Freshness::New, Purpose::Streamed),
+            self.upstream.checkout(Freshness::New, Purpose::Unprotected),
             self.listener.accept()
         );
         let (stream, _address) = accepted.unwrap();
@@ -397,7 +399,7 @@ async fn reconnect_to_a_removed_socket_is_connect_error() {
 
     let reconnecting = fixture
         .upstream
-        .reconnect(connection.endpoint(), Purpose::Streamed);
+        .reconnect(connection.endpoint(), Purpose::Unprotected);
     let failure = reconnecting.await.unwrap_err();
 
     assert_connect_error(&failure, io::ErrorKind::NotFound);
@@ -409,7 +411,10 @@ async fn fill_backlog(upstream: &Upstream) -> (Vec<Connection>, ConnectError) {
     let mut queued = Vec::new();
     loop {
         assert!(queued.len() < 64, "the backlog never fills");
-        match upstream.checkout(Freshness::New, Purpose::Streamed).await {
+        match upstream
+            .checkout(Freshness::New, Purpose::Unprotected)
+            .await
+        {
             Ok(connection) => queued.push(connection),
             Err(failure) => return (queued, failure),
         }
@@ -450,7 +455,7 @@ async fn full_unix_socket_backlog_is_retried() {
     settings.connect_timeout = TEST_TIMEOUT;
     let long_timeout = Upstream::new(settings);
     let (connection, accepted) = tokio::join!(
-        long_timeout.checkout(Freshness::New, Purpose::Streamed),
+        long_timeout.checkout(Freshness::New, Purpose::Unprotected),
         listener.accept()
     );
     accepted.unwrap();

@@ -11,6 +11,14 @@
 //! 3. Write with compare-and-swap. If the record has changed since step 1, the operator gets 409
 //!    and the newer record is preserved.
 //! 4. Log the change or the failure in the audit log.
+//!
+//! A [`Change`] is the operator's validated request. It has one of these effects:
+//!
+//! | Request | Effect on the record |
+//! |---|---|
+//! | Resolve as executed | It is completed. |
+//! | Resolve as not executed, or release | It is deleted. |
+//! | Release a running request's claim, with `force` | It is marked unknown, and then deleted. |
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -34,8 +42,8 @@ use crate::{
     telemetry::metrics::Metrics,
 };
 
-/// [`swap_with_retry`] retries for four times this long. That must be less than the 10 seconds that
-/// an admin connection may last (`CONNECTION_TIMEOUT` in `admin/server.rs`).
+/// The timeout for [`swap_with_retry`], which keeps retrying for four times this long. The retries
+/// must end within the 10 seconds that an admin connection may last.
 const STORE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state in which an applied change leaves the record.
@@ -91,7 +99,7 @@ impl Change {
 
         let read = store.read(&record_id).await;
         let current = match read {
-            Ok(ref stored) => lookup(stored.as_ref()),
+            Ok(ref stored) => to_lookup(stored.as_ref()),
             Err(StoreError::Corrupt(_)) => Lookup::Unreadable,
             Err(error) => {
                 audit.failed("store error");
@@ -103,7 +111,8 @@ impl Change {
             audit.route = Some(&*stored.record.route.0);
         }
 
-        // A record that is resolved as executed gets this token in place of its claim token.
+        // If the change completes the record, this token replaces the claim token. The former
+        // holder can then no longer overwrite the record, and `check_applied` can recognize it.
         let operator_token = random_operator_token()?;
         let result = self
             .check_and_write(store, &record_id, current, operator_token)
@@ -159,8 +168,8 @@ impl Change {
         let (expect, write) =
             operator::decide(&self.action, current, operator_token).map_err(Failure::NotAllowed)?;
 
-        // `current` may be out of date by now. That is safe: a later attempt has another claim
-        // token, and the swap expects the one that was read.
+        // A new attempt may start after this check. It then has another claim token, so the swap,
+        // which expects the token of `current`, fails.
         if let Some(named_attempt) = self.attempt
             && let Lookup::Record(stored) = current
             && named_attempt != Attempt::new(stored.record.token, stored.record.started_at)
@@ -168,7 +177,7 @@ impl Change {
             return Err(Failure::OtherAttempt);
         }
 
-        // A change either completes the record or deletes it.
+        // Every write that does not complete the record leads to its deletion.
         let new_state = match write.record().map(|record| &record.state) {
             Some(State::Completed(response)) => NewState::Completed {
                 status: response.status,
@@ -176,7 +185,7 @@ impl Change {
             Some(State::Claimed | State::Unknown { .. }) | None => NewState::Free,
         };
 
-        // `decide` returns `MarkUnknown` only as the first step of deleting a live claim.
+        // `decide` returns `MarkUnknown` only for the forced release of a running request's claim.
         let last_swap = if let Write::MarkUnknown(claim) = &write {
             mark_unknown_and_delete(store, record_id, expect, &write, claim.token).await?
         } else {
@@ -244,8 +253,9 @@ fn check_applied(
         SwapResult::Conflict { current } => current,
     };
 
-    // If the store applied the write but its reply was lost, the repeated write conflicts with the
-    // result of the first. Such a conflict is a success.
+    // If the store applied the write but its reply was lost, the repeated write can conflict with
+    // the result of the first. Such a conflict is a success. `delayed_write` is set if the write
+    // was repeated after getting no reply.
     let was_reply_lost = last_swap.delayed_write;
     let was_applied_earlier = match &current {
         // The token is random, so only this change can have stored it.
@@ -257,11 +267,11 @@ fn check_applied(
         return Ok(());
     }
 
-    let current_state = state_label(lookup(current.as_ref()));
+    let current_state = state_label(to_lookup(current.as_ref()));
     Err(Failure::ChangedConcurrently { current_state })
 }
 
-fn lookup(stored: Option<&StoredRecord>) -> Lookup<'_> {
+fn to_lookup(stored: Option<&StoredRecord>) -> Lookup<'_> {
     match stored {
         Some(stored) => Lookup::Record(stored),
         None => Lookup::NotFound,

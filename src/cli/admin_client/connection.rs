@@ -55,7 +55,7 @@ pub(in crate::cli) fn parse_address(text: &str) -> Result<String, &'static str> 
 #[derive(Clone, Copy, PartialEq)]
 pub(in crate::cli) enum OnError {
     Fail,
-    /// Print the error and use the default. If `--config` names the file, fail nevertheless.
+    /// Print the error and use the default, unless the file was named with `--config`.
     ///
     /// This is for `oncegate healthcheck` and `oncegate drain`. After a bad edit of the file, the
     /// instance keeps running with its last valid configuration. If these commands failed, an

@@ -155,7 +155,7 @@ impl Demo<'_> {
 
         self.api.set_behavior(Behavior::Respond);
         let last_response = requests.try_next().await?;
-        let executed = last_response.unwrap_or_else(PaymentResponse::none);
+        let executed = last_response.unwrap_or_else(PaymentResponse::missing);
         self.check(&Step {
             action: "Send a new payment 50 times at once",
             response: format!("1 x {}, {conflicts} x 409 in-progress", executed.summary),
@@ -220,13 +220,13 @@ impl Demo<'_> {
     async fn lose_response(&mut self, payment: &PaymentRequest) -> Result<(), BoxError> {
         self.api.set_behavior(Behavior::Stall);
 
-        // The timeout also waits for the charge. Otherwise a slow machine could cancel the request
-        // before it reaches the API.
+        // The client gives up only once the API has also made the charge. Otherwise a slow machine
+        // could cancel the request before it reaches the API.
         let charged = self.api.wait_for_charges(self.charges_before + 1);
         let timeout = join(sleep(CLIENT_TIMEOUT), charged);
         let response = tokio::select! {
             response = payment.send() => response?,
-            _ = timeout => PaymentResponse::none(),
+            _ = timeout => PaymentResponse::missing(),
         };
 
         self.check(&Step {
@@ -312,7 +312,7 @@ impl PaymentRequest {
         match HttpClient::new(no_tls, LIMITS).send(request).await {
             Ok(response) => Ok(PaymentResponse::new(&response)),
             Err(RequestError::Timeout(_) | RequestError::Response(_)) => {
-                Ok(PaymentResponse::none())
+                Ok(PaymentResponse::missing())
             }
             Err(error) => Err(error.into()),
         }
@@ -347,7 +347,7 @@ impl PaymentResponse {
     }
 
     /// Stands for a response that never arrived.
-    fn none() -> Self {
+    fn missing() -> Self {
         Self {
             summary: NO_RESPONSE.to_owned(),
             replayed: false,

@@ -1,6 +1,6 @@
 //! Builds the output of `oncegate explain` by applying the proxy's checks in the proxy's order.
 //!
-//! Each line has a label and a text. The output has these parts, and may end early ([`EarlyEnd`]):
+//! Each line has a label and a text. The output has these parts:
 //!
 //! 1. The request.
 //! 2. Its route, and the `when` conditions (on the request's content) that ruled out other routes.
@@ -9,6 +9,9 @@
 //!    observes it in shadow mode.
 //! 5. The values that oncegate takes from the request or adds to it, such as references.
 //! 6. The key, the caller, the fingerprint and the record ID.
+//!
+//! If a check in parts 4 to 6 leaves the request without a record ID, an [`EarlyEnd`] says why, and
+//! replaces the remaining lines.
 //!
 //! ```text
 //! request      POST /api/payments/7
@@ -115,7 +118,7 @@ pub(super) fn explain<'s>(settings: &'s Settings, request: &ExplainRequest) -> E
 
     let result = report
         .add_admission(routed.admission)
-        .and_then(|key| report.add_protection(key));
+        .and_then(|key| report.add_operation(key));
     let protected = match result {
         Ok(protected) => Some(protected),
         Err(early_end) => {
@@ -147,9 +150,9 @@ fn route_request<'s>(settings: &'s Settings, request: &ExplainRequest) -> Routed
 /// Returns the most bytes of the body that the proxy would read in order to route the request
 /// again, or `None` if it does not need the body.
 fn limit_of_needed_body(routed: &Routed<'_>) -> Option<u64> {
-    // `body_limit` is set if a `when` condition reads the body.
-    if let Some(limit) = routed.body_limit {
-        return Some(limit);
+    // The body is needed to evaluate a `when` condition, or else to find the key.
+    if let Some(limit_for_conditions) = routed.body_limit {
+        return Some(limit_for_conditions);
     }
 
     let key_needs_body = routed.admission == Admission::NeedsBody;
@@ -172,8 +175,9 @@ impl<'s> Report<'s, '_> {
 
     /// Adds the selected route, and the `when` conditions that kept others from being selected.
     fn add_route(&mut self, routed: &Routed<'_>) {
-        // A condition is undecided if its field cannot be read. Several routes may then be
-        // possible, and `self.route` is the one whose metrics count the request.
+        // `failed` has the `when` conditions that did not hold. Each is false, or is undecided
+        // because its field cannot be read, for example from malformed JSON. An undecided condition
+        // leaves several routes possible, and the metrics count the request under `self.route`.
         let is_undecided = routed.failed.iter().any(|failure| failure.is_undecided());
         if is_undecided {
             self.line(
@@ -211,10 +215,11 @@ impl<'s> Report<'s, '_> {
         let policy = &self.route.policy;
         let head = self.request.head();
 
-        // A header such as `X-HTTP-Method-Override` is rejected if it would bypass `key.required`.
+        // After routing, the proxy has two more reasons to reject a request. The first is a header
+        // such as `X-HTTP-Method-Override` that names a method whose `key.required` it would evade.
         let admission = self.settings.routes.check_method_override(&head, admission);
-        // `Idempotency-Cancel` is rejected unless the request is protected, because a cancellation
-        // must never be forwarded.
+        // The second is `Idempotency-Cancel` on a request that is not protected, because a
+        // cancellation must never be forwarded.
         let admission = self.request.cancel.admit(policy, admission);
 
         match admission {
@@ -228,7 +233,8 @@ impl<'s> Report<'s, '_> {
                 self.line("shadow", SHADOW_NOTE);
                 Ok(key_or_rejection?)
             }
-            // The key depends on the body, which `route_request` has left out as too large.
+            // The key depends on the body. `route_request` has already routed again with any body
+            // that is small enough, so this one is too large.
             Admission::NeedsBody => {
                 if !self.route.is_enforcing() {
                     self.line("shadow", SHADOW_NOTE);
@@ -239,8 +245,8 @@ impl<'s> Report<'s, '_> {
         }
     }
 
-    /// Adds parts 5 and 6 of the output.
-    fn add_protection(&mut self, key: IdempotencyKey) -> Result<Protected<'s>, EarlyEnd> {
+    /// Adds parts 5 and 6 of the output, which describe the operation of a protected request.
+    fn add_operation(&mut self, key: IdempotencyKey) -> Result<Protected<'s>, EarlyEnd> {
         let request = self.request;
         let route = self.route;
         let scope = &route.policy.scope;
@@ -252,6 +258,7 @@ impl<'s> Report<'s, '_> {
         } = authenticate(self.settings, &route.policy, request)?;
         self.add_request_values(&key);
 
+        // `credentials.upstream` is the caller's ID that the user has passed with `--identity`.
         let has_identity_flag = request.credentials.upstream.is_some();
         if let Some(auth) = &scope.forward_auth
             && !has_identity_flag
@@ -261,7 +268,7 @@ impl<'s> Report<'s, '_> {
         }
         let operation = self.identify(&key, &credentials)?;
 
-        self.add_key();
+        self.add_protected_line();
         let caller = describe_caller(scope, &operation.caller, request, &credentials);
         self.add_caller(&caller);
         if let Some(note) = token_note {
@@ -326,8 +333,8 @@ impl<'s> Report<'s, '_> {
             credentials,
             key,
         );
-        // If the request has no credentials and is a cancellation, `on_unidentified` replaces the
-        // rejection with one that says that only a verified caller can cancel.
+        // A request without credentials is normally rejected as `caller-unknown`. If it is a
+        // cancellation, `on_unidentified` reports instead that only a verified caller can cancel.
         let (caller, record_id) =
             identified.map_err(|error| request.cancel.on_unidentified(error.into()))?;
 
@@ -344,8 +351,8 @@ impl<'s> Report<'s, '_> {
         })
     }
 
-    /// Adds the line that says that the request is protected, and where its key comes from.
-    fn add_key(&mut self) {
+    /// Adds the line `protected yes`, which says where the key comes from.
+    fn add_protected_line(&mut self) {
         let key = describe_key(&self.route.policy, self.request);
         self.line("protected", format!("yes: {key}"));
     }
@@ -354,8 +361,8 @@ impl<'s> Report<'s, '_> {
     fn add_caller(&mut self, description: &str) {
         self.line("caller", description);
 
-        // Some headers that `scope` does not list, such as `X-Tenant-Id`, are hashed into the
-        // caller tag. A retry with other values in them finds the record, but is refused.
+        // Tenant and credential headers that `scope` does not list, such as `X-Tenant-Id`, are not
+        // part of the record ID. A retry that changes one finds the record, but is refused.
         let compared = compared_headers(&self.route.policy.scope, &self.request.headers);
         if !compared.is_empty() {
             let names = list(&compared);
@@ -390,7 +397,7 @@ impl<'s> Report<'s, '_> {
     }
 
     fn add_missing_identity(&mut self, auth_request: &str) {
-        self.add_key();
+        self.add_protected_line();
         self.add_caller(&format!(
             "identified by forward-auth; `explain` does not send {auth_request}"
         ));

@@ -148,7 +148,7 @@ fn find_unresolved(client: &AdminClient, prefix: &str) -> Result<RecordId, CliEr
         };
         for page in client.record_pages(filters) {
             for record in page?.records {
-                // A search also finds references, which clients choose.
+                // `search` also matches a record's references, so the ID must be checked.
                 if record.id.starts_with(prefix) {
                     ids.insert(record.id);
                 }
@@ -169,8 +169,8 @@ fn find_unresolved(client: &AdminClient, prefix: &str) -> Result<RecordId, CliEr
     )))
 }
 
-/// Warns that the computed ID is wrong if this configuration differs from the running instance's.
-/// The operator must not take "not found" as proof that the request never ran.
+/// Prints that no record was found, and that this may be because the ID was computed from another
+/// configuration than the running instance's. It is no proof that the request never ran.
 fn print_not_found_note(settings: &Settings) {
     let namespace = &settings.store.namespace;
     let hash_key = if settings.store.hash_key.id().is_some() {

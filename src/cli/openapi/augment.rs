@@ -1,7 +1,8 @@
 //! Adds the idempotency key and oncegate's error responses to each protected operation of an
 //! OpenAPI document.
 //!
-//! An *operation* is one method of one path in the document. Each one takes these steps:
+//! In this file, an *operation* is one method of one path in the document, such as
+//! `POST /payments`. These steps extend it:
 //!
 //! 1. Choose the route that protects it ([`route_choice`]), and leave it unchanged if there is
 //!    none.
@@ -9,7 +10,7 @@
 //! 3. Add oncegate's error responses.
 //! 4. Add the `Idempotency-Status` header to every response.
 //!
-//! All lookups read the original document, and all changes are made to a copy of it. A *note* is a
+//! The original document is only read, and the changes are made to a copy of it. A *note* is a
 //! warning for the document's author.
 
 mod route_choice;
@@ -77,10 +78,10 @@ pub(super) fn augment(
     routes: &RouteTable,
     servers: &[Server],
 ) -> Result<Augmented, String> {
-    let mut root = document.root.clone();
+    let mut new_root = document.root.clone();
     let mut notes = Vec::new();
     let mut changed = 0;
-    // The key is the JSON pointer to an operation in the document.
+    // This has the operations seen so far, by JSON Pointer, such as `/paths/~1payments/post`.
     let mut protection_by_pointer: HashMap<String, Protection> = HashMap::new();
 
     for operation in document.operation_nodes()? {
@@ -102,7 +103,8 @@ pub(super) fn augment(
             protection = Protection::ByRoute(choice.route.name.to_string());
         }
 
-        // Through `$ref`, several paths can share one operation. It is extended only once.
+        // Through `$ref`, several paths can share one operation, which then has the same pointer
+        // for each. It is extended only once, so all of those paths must have the same route.
         if let Some(earlier) = protection_by_pointer.get(pointer) {
             if *earlier != protection {
                 let message = "paths that match different routes share this operation";
@@ -114,7 +116,7 @@ pub(super) fn augment(
         protection_by_pointer.insert(pointer.clone(), protection);
 
         let Some(choice) = choice else { continue };
-        let Some(copy) = root.pointer_mut(pointer) else {
+        let Some(copy) = new_root.pointer_mut(pointer) else {
             continue;
         };
         editor
@@ -130,16 +132,16 @@ pub(super) fn augment(
     }
 
     if changed > 0 {
-        add_components(&mut root).map_err(|WrongStructure| {
+        add_components(&mut new_root).map_err(|WrongStructure| {
             let hint = "remove empty members";
             document.message("/components", "expected a map of maps", hint)
         })?;
     }
 
     let text = if document.is_json {
-        yaml::to_json(&root)
+        yaml::to_json(&new_root)
     } else {
-        yaml::to_yaml(&root)
+        yaml::to_yaml(&new_root)
     };
     let protected = protection_by_pointer
         .values()
@@ -181,10 +183,11 @@ impl<'a> OperationEditor<'a> {
         for field in policy.key.fields() {
             self.add_key_parameter(copy, route, field)?;
         }
-        // `check_route` succeeds if the route honours at least some cancellations.
-        if cancel::check_route(policy).is_ok() && !self.declares_cancel_header() {
+        let route_allows_cancel = cancel::check_route(policy).is_ok();
+        if route_allows_cancel && !self.declares_cancel_header() {
             add_parameter(copy, additions::cancel_parameter())?;
         }
+        // `x-idempotency-key` describes what a parameter cannot, such as a key in the body.
         if let Some(extension) = additions::key_extension(policy) {
             get_or_insert(copy, &["x-idempotency-key"], extension)?;
         }
@@ -242,9 +245,9 @@ impl<'a> OperationEditor<'a> {
             return Some(*same);
         }
 
-        // If a parameter is a `$ref` that cannot be resolved, its name is guessed from the
-        // reference, such as `IdempotencyKey` for `Idempotency-Key`. Only such a name may differ in
-        // case and punctuation.
+        // An unresolved parameter, such as `$ref: "common.yaml#/IdempotencyKey"`, is named after
+        // the end of its reference. That name is only a guess, so it counts as `Idempotency-Key`
+        // although the spelling differs. The name of any other parameter must match as above.
         let similar = parameters
             .iter()
             .find(|parameter| names_are_similar(parameter.name, name))?;
@@ -313,7 +316,8 @@ impl<'a> OperationEditor<'a> {
                 self.notes.push(note);
                 continue;
             };
-            // A shared response is copied, because unprotected operations may refer to it too.
+            // A `$ref` is replaced by a copy of its target. The target itself must not change,
+            // because unprotected operations may refer to it too.
             *response = resolved.value.clone();
 
             let header = json!({ "$ref": format!("#/components/headers/{STATUS_HEADER}") });
@@ -374,8 +378,8 @@ fn add_components(root: &mut Value) -> Result<(), WrongStructure> {
     Ok(())
 }
 
-/// Returns the value at `path` below `value`, creating missing maps, and `default` at the end.
-/// Fails if a value on the way is not a map.
+/// Returns the value at `path` below `value`. If it is missing, inserts `default` there, along with
+/// any missing parent maps. Fails if a parent is not a map.
 fn get_or_insert<'v>(
     value: &'v mut Value,
     path: &[&str],

@@ -1,7 +1,7 @@
 //! Reads the version, servers, operations and parameters of an OpenAPI 3.0 to 3.2 document.
 //!
-//! The module `yaml` keeps numbers and booleans as strings with a marker in front. Every scalar is
-//! therefore read with `yaml::text`, which removes the marker.
+//! So that a scalar such as `1.10` or `true` is written back unchanged, the module `yaml` parses it
+//! into a string with a marker in front. `yaml::text` returns a scalar without that marker.
 
 use std::path::Path;
 

@@ -35,8 +35,8 @@ impl FromText for ResponseField {
             Ok(source @ (FieldSource::Header(_) | FieldSource::Json(_) | FieldSource::Xml(_))) => {
                 Ok(Self(source))
             }
+            // The prefix is allowed but what follows is not, and the parser's message says why.
             Err(
-                // The kind of field is allowed, so the parser's own message says what is wrong.
                 error @ (ParseSourceError::HeaderName
                 | ParseSourceError::Pointer
                 | ParseSourceError::XmlPath),

@@ -1,4 +1,6 @@
 //! Integers, durations and sizes whose allowed range is part of their type.
+//!
+//! In a schema, `x-type` is the name that the configuration reference shows for the type.
 
 use std::{ops::RangeInclusive, time::Duration};
 

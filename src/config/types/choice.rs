@@ -54,6 +54,7 @@ impl Choice for WhenInFlight {}
 impl Choice for WhenUnknown {}
 
 impl<T: Choice> FromText for T {
+    // An error reads "expected one of", followed by the `CHOICES`.
     const EXPECTED: &'static str = "one of";
     const CHOICES: &'static [&'static str] = T::VARIANTS;
 

@@ -65,7 +65,7 @@ impl FromText for AuthorizeRequest {
 
 /// Framing, routing and hop-by-hop headers (RFC 9110 §7.6.1). Proxies may change them, so the
 /// configuration cannot refer to them.
-const FRAMING_HEADERS: [&str; 11] = [
+const FORBIDDEN_HEADERS: [&str; 11] = [
     "connection",
     "content-length",
     "expect",
@@ -79,7 +79,7 @@ const FRAMING_HEADERS: [&str; 11] = [
     "via",
 ];
 
-/// Rejects [`FRAMING_HEADERS`].
+/// Rejects [`FORBIDDEN_HEADERS`].
 impl FromText for HeaderName {
     const EXPECTED: &'static str = "a header name";
 
@@ -87,7 +87,7 @@ impl FromText for HeaderName {
         let name = Self::from_bytes(text.as_bytes())
             .map_err(|_| ParseError::new(format!("`{text}` is not a valid header name")))?;
 
-        if FRAMING_HEADERS.contains(&name.as_str()) {
+        if FORBIDDEN_HEADERS.contains(&name.as_str()) {
             let hint =
                 "framing, routing and hop-by-hop headers can change in transit; use another header";
             return Err(ParseError::new(format!("`{text}` cannot be used here")).hint(hint));

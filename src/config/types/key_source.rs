@@ -1,8 +1,8 @@
 //! Parses an entry of `key.sources`, which says where a request carries its idempotency key.
 //!
 //! An entry is one source, such as `"json:/id"`, or a nested list of fields that form a *combined*
-//! key, such as `["json:/shop", "json:/id"]`. A nested list arrives as text in which [`LIST_MARK`]
-//! precedes each element.
+//! key, such as `["json:/shop", "json:/id"]`. [`FromText`] takes only text, so that list arrives as
+//! `"\njson:/shop\njson:/id"`, with a [`LIST_MARK`] before each element.
 
 use http::HeaderName;
 use oncegate_core::idempotency::policy::KeySource;

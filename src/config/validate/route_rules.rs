@@ -43,8 +43,8 @@ pub(super) fn check(rules: &Rules, file: &ConfigFile, report: &mut Report) {
 /// Returns the shortest `lease` that leaves time to renew it when each store command can take
 /// `timeout`.
 ///
-/// A lease is renewed three times per period. With the factor four, the time between two renewals
-/// is longer than one store command can take.
+/// Renewals are a third of the lease apart. If `timeout` is at most a quarter of the lease, each
+/// renewal therefore ends before the next is due.
 pub(crate) fn min_lease(timeout: Duration) -> Duration {
     timeout.saturating_mul(4)
 }
@@ -120,7 +120,7 @@ fn check_ignore(fingerprint: &Fingerprint, report: &mut Report) {
             BodyFormat::Xml => check_ignored_xml_path(&entry.value),
             BodyFormat::Form => check_ignored_form_field(&entry.value),
             BodyFormat::Auto | BodyFormat::Raw | BodyFormat::Multipart | BodyFormat::None => {
-                // The problem is the format and not this entry, so it is reported only once.
+                // These formats allow no entries at all, so one error covers the whole list.
                 let conflict_span = later_span(ignore.span.as_ref(), body.span.as_ref());
                 let span = conflict_span.or_else(|| entry.span.clone());
                 let message = "`ignore` requires `body = \"json\"`, `\"xml\"` or `\"form\"`";

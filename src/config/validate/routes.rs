@@ -1,7 +1,11 @@
-//! Builds the route and the policy of each `[[route]]` and of `[defaults]`.
+//! Builds a [`Route`] and its [`Policy`] from each `[[route]]` and from `[defaults]`.
 //!
-//! A route's `Rules` already include what it inherits from `[defaults]`. An inherited rule is
-//! therefore checked once per route, and `Report::finish` removes the duplicate diagnostics.
+//! [`Rules`] are the settings of one such section as they were parsed. Each has a `value` and a
+//! `span`, which is where it is written. Many values are wrapped in a type that validates them, so
+//! `.value.0` is the plain value. [`Report`] collects the errors and warnings.
+//!
+//! A route's `Rules` already include what it inherits from `[defaults]`. An inherited setting is
+//! therefore checked once per route, and `Report::finish` removes the duplicate errors.
 
 use std::collections::HashSet;
 
@@ -24,9 +28,9 @@ use crate::config::{
     types::{OrAuto, WhenInFlight},
 };
 
-/// The default `max_executions` of a `[[route]]`. It is large enough for a burst of 500 requests. A
-/// slow response reserves at least 64 KiB while it is recorded, so 512 of them reserve 32 MiB, an
-/// eighth of the default `limits.body_memory`.
+/// The default `max_executions` of a `[[route]]`. It admits a burst of 500 requests, and still
+/// leaves memory for other routes: 512 slow responses reserve at least 64 KiB each, or 32 MiB,
+/// which is an eighth of the default `limits.body_memory`.
 const ROUTE_MAX_EXECUTIONS: usize = 512;
 
 /// The default `max_executions` of `[defaults]`, which means no limit. Requests that match no route
@@ -55,10 +59,13 @@ pub(super) fn resolve(file: &ConfigFile, report: &mut Report) -> Option<Vec<Rout
     let mut routes = Vec::with_capacity(file.routes.len());
 
     for section in &file.routes {
+        // The selector has the route's name, and the settings that say which requests it matches.
         let selector = &section.selector;
         let path = selector.path.as_ref().map(|path| &path.value);
         conditions::check_when(section, report);
-        // The headers that `when` reads are added to the fingerprint.
+
+        // The headers that `when` reads are added to the fingerprint, so that a retry must repeat
+        // them. The policy is built even for a route that is skipped below, to report its errors.
         let rules = conditions::rules_with_when_headers(section);
         let policy = resolve_policy(&rules, path, file, report);
 
@@ -97,20 +104,21 @@ pub(super) fn resolve(file: &ConfigFile, report: &mut Report) -> Option<Vec<Rout
     Some(routes)
 }
 
-/// Returns the `reference` and `stamp` of `policy` that the route sets itself, and omits those that
-/// it inherits. The route's report warns if its requests never have one of these fields. An
-/// inherited field causes no warning, because it may be meant for other routes.
+/// Returns the request fields that the route names in its own `reference` and `stamp` settings, as
+/// opposed to inheriting them from `defaults`.
+///
+/// At run time, operators are warned if the route's requests never have such a field. An inherited
+/// field causes no warning, because it may be meant for other routes.
 fn own_fields(rules: &Rules, defaults: &Rules, policy: &Policy) -> OwnFields {
     let mut fields = OwnFields::default();
 
-    if rules
-        .reference
-        .span_if_overridden(&defaults.reference)
-        .is_some()
-    {
+    let own_reference = rules.reference.span_if_overridden(&defaults.reference);
+    if own_reference.is_some() {
         fields.references = policy.reference.iter().map(ToString::to_string).collect();
     }
-    if rules.stamp.span_if_overridden(&defaults.stamp).is_some() {
+
+    let own_stamp = rules.stamp.span_if_overridden(&defaults.stamp);
+    if own_stamp.is_some() {
         fields.stamp = policy.stamp.as_ref().map(ToString::to_string);
     }
 
@@ -127,15 +135,16 @@ fn resolve_policy(
     key_sources::check(rules, file, report);
     route_rules::check(rules, file, report);
 
-    // The classes say whether a status stores the response, releases the key or leaves the outcome
-    // unknown.
-    let outcome = rules.outcome.resolve_classes(report);
+    // The class of an upstream status says whether the response is stored, releases the key or
+    // leaves the outcome unknown.
+    let status_classes = rules.outcome.resolve_classes(report);
     let outcome_conditions = rules.outcome.conditions();
     conditions::check_outcome(&outcome_conditions, report);
 
-    let key = key_rules(rules, &outcome, file);
+    let key = key_rules(rules, &status_classes, file);
     let fingerprint = fingerprint_rules(rules, &key);
     let scope = scope::resolve(rules, &key, report);
+    // This says what a retry does if the outcome is unknown, and includes the route's probe.
     let unknown = probe::resolve(rules, path, file, report);
     let reference = reference::resolve(rules, file, report);
 
@@ -149,12 +158,14 @@ fn resolve_policy(
         Some(timeout) => timeout.0,
         None => file.upstream.response_timeout.value.0,
     };
-    // Only a `[[route]]` has a path.
+
+    let is_defaults = path.is_none();
     let max_executions = match rules.max_executions.value {
         OrAuto::Value(limit) => limit.as_usize(),
-        OrAuto::Auto if path.is_some() => ROUTE_MAX_EXECUTIONS,
-        OrAuto::Auto => DEFAULTS_MAX_EXECUTIONS,
+        OrAuto::Auto if is_defaults => DEFAULTS_MAX_EXECUTIONS,
+        OrAuto::Auto => ROUTE_MAX_EXECUTIONS,
     };
+
     // With `keep_path`, a record stores the request's path as one more reference. That is turned
     // off if the configured references leave no room for it.
     let keep_path = rules.keep_path.value && rules.reference.value.len() < MAX_REFERENCES;
@@ -171,7 +182,7 @@ fn resolve_policy(
         retention: rules.retention.value.0,
         unknown,
         stamp: rules.stamp.value.clone().map(|field| field.0),
-        outcome,
+        outcome: status_classes,
         release_if: values(outcome_conditions.release_if),
         unknown_if: values(outcome_conditions.unknown_if),
         mismatch_status: rules.mismatch_status.value.0,
@@ -188,17 +199,21 @@ fn resolve_policy(
         store_down: rules.store_down.value,
     };
 
+    // `replay.echo` names a field that may differ in each retry, so the key and the probe must not
+    // read it.
     echo::check(rules, &policy, report);
     policy
 }
 
-fn key_rules(rules: &Rules, outcome: &StatusClasses, file: &ConfigFile) -> KeyRules {
+fn key_rules(rules: &Rules, status_classes: &StatusClasses, file: &ConfigFile) -> KeyRules {
+    // The sources come from `key.sources` or from `key.header`, whichever takes precedence.
     let sources = key_sources::effective(rules, file);
-    // By default, only webhooks have separate keys for each path, so that two endpoints can receive
-    // the same event.
+
+    // By default, only a route with `outcome = "webhook"` has separate keys for each path. The key
+    // of a webhook identifies an event, and two endpoints can receive the same event.
     let per_path = match rules.key.per_path.value {
         OrAuto::Value(per_path) => per_path,
-        OrAuto::Auto => outcome.is_webhook(),
+        OrAuto::Auto => status_classes.is_webhook(),
     };
 
     KeyRules {
@@ -213,14 +228,16 @@ fn key_rules(rules: &Rules, outcome: &StatusClasses, file: &ConfigFile) -> KeyRu
 }
 
 fn fingerprint_rules(rules: &Rules, key: &KeyRules) -> FingerprintRules {
+    // With `detects_json`, `fingerprint.body = "auto"` normalizes a JSON body of up to 64 KiB, and
+    // hashes a longer one as it is. Reformatting can move a retry across that limit, and so change
+    // its fingerprint. With `request-hash` that would change the key, so the retry would execute.
+    let is_fingerprint_the_key = key.sources.contains(&KeySource::RequestHash);
+
     FingerprintRules {
         body: rules.fingerprint.body.value,
         ignore: distinct_values(&rules.fingerprint.ignore),
         headers: distinct_values(&rules.fingerprint.headers),
-        // `fingerprint.body = "auto"` normally detects JSON and normalizes it, but only up to a
-        // size limit. With `request-hash`, the fingerprint is the key, so a reformatted retry that
-        // crosses that limit would get another key. The detection is therefore off.
-        detects_json: !key.sources.contains(&KeySource::RequestHash),
+        detects_json: !is_fingerprint_the_key,
         echo: rules.replay.echo.value.clone().map(|field| field.0),
     }
 }

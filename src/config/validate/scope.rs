@@ -190,8 +190,10 @@ fn identifies_user(source: &ScopeSource) -> bool {
 }
 
 /// Chooses the headers outside `scope` that are hashed into the caller tag, so that a retry in
-/// which one differs is refused. Tenant and credential headers are recognized by name; `include`
-/// and `exclude` adjust that.
+/// which one differs is refused.
+///
+/// The tag covers each header whose name suggests a tenant or credential, such as `X-Tenant-Id`.
+/// The result lists only the exceptions to that rule.
 fn choose_caller_headers(rules: &Rules, key: &KeyRules) -> CallerHeaders {
     // Fingerprint headers and key headers are already compared as part of the request.
     let mut exclude = distinct_values(&rules.caller_headers.exclude);

@@ -1,7 +1,8 @@
 //! [`ValueError`], which carries a [`ParseError`] through serde to the diagnostics.
 //!
-//! A value from the environment or `${…}` may be a secret, and most parse errors quote their input.
-//! The error therefore also has a *redacted* message, which is shown for such a value.
+//! A value from the environment or from a `${…}` substitution may be a secret, and most parse
+//! errors quote their input. The error therefore also has a *redacted* message, which is shown for
+//! such a value.
 
 use serde::{Deserialize, Serialize, de::Error};
 

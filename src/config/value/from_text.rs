@@ -85,8 +85,8 @@ impl<T: FromText> FromText for Option<T> {
     fn schema() -> Schema {
         let mut schema = T::schema();
         schema.insert("default".to_owned(), "".into());
-        // `T::PATTERN` would refuse the empty string. A constant cannot extend it, so the pattern
-        // is set here, and `Self::PATTERN` stays empty.
+        // The pattern must also allow the empty string. That cannot be written as `Self::PATTERN`,
+        // because a constant cannot concatenate `T::PATTERN` with other text.
         if !T::PATTERN.is_empty() {
             schema.insert("pattern".to_owned(), format!("^$|{}", T::PATTERN).into());
         }

@@ -110,7 +110,7 @@ fn loggable_request_id(headers: &HeaderMap, keys: &[Vec<u8>]) -> Option<String> 
 
 /// Returns the client's trace context, unless logging it would reveal one of `keys`.
 fn loggable_trace(headers: &HeaderMap, keys: &[Vec<u8>]) -> Option<TraceContext> {
-    /// Shorter keys often occur in a random trace ID by chance.
+    /// A trace ID that contains a shorter key is still logged, as that often happens by chance.
     const MIN_KEY_LENGTH: usize = 8;
 
     let context = TraceContext::from_headers(headers)?;

@@ -18,8 +18,8 @@ use tokio::time::{Instant, sleep_until};
 use super::{MemoryBudget, Upload};
 use crate::BoxError;
 
-/// For this long after it starts, [`peek`] keeps waiting for data even under memory *pressure*,
-/// which means that more than half of the budget is in use.
+/// For this long after it starts, [`peek`] keeps waiting for data even under *pressure*, which
+/// means that more than half of its [`MemoryBudget`] is in use.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// The result of [`peek`].
@@ -62,8 +62,8 @@ pub(in crate::proxy) async fn peek(
             break PeekEnd::TooLarge;
         }
 
-        // Under pressure, a slow upload is forwarded as it is. That frees `bytes`, so that other
-        // requests can still be routed. It would not help while `bytes` is empty.
+        // Under pressure, reading a slow upload stops early. Forwarding it then frees `bytes`, so
+        // that other requests can still be routed. That would not help while `bytes` is empty.
         let memory_is_needed = async {
             sleep_until(started + GRACE_PERIOD).await;
             memory.pressure().await;

@@ -1,12 +1,16 @@
 //! Reads the whole body of a protected request, within limits on its size, time and memory.
 //!
-//! The memory budget (`limits.body_memory`) is charged for the body and for its *overhead*, an
-//! estimate of what the request and its connection use besides. When the budget is short of memory,
-//! it can *shed* an *upload*, a body that is still arriving: it frees the data, and the request is
-//! rejected.
+//! [`buffer_request`] is the entry point. It collects the data in a [`RequestBuffer`], and an
+//! [`UploadDeadline`] times out a client that is too slow. An *upload* is a body that is still
+//! arriving.
 //!
-//! The budget treats bodies by their length. A *small* one (up to 16 KiB) may exceed it slightly,
-//! and *large* ones (over 1 MiB) share at most half of it. `runtime::memory_budget` has the rules.
+//! Each request holds a [`Reservation`] in the memory budget (`limits.body_memory`). It covers the
+//! body and the *overhead*, an estimate of the other memory that the request and its connection
+//! use. A request whose reservation cannot grow is rejected.
+//!
+//! To make room, the budget can *shed* an upload that waits for its client: it frees the data, and
+//! that request is rejected too. Another thread must be able to do this at once, so an upload hands
+//! its data to the budget for the duration of each wait.
 
 mod overhead;
 
@@ -38,176 +42,12 @@ const TIME_PER_BYTE: Duration = Duration::from_nanos(1_000_000_000 / 1024);
 /// capacity.
 const BLOCK_BYTES: usize = 16 << 10;
 
-/// The time by which more of an upload must arrive.
-struct UploadDeadline {
-    at: Instant,
-    timeout: Duration,
-    /// How many bytes of the upload have already extended the deadline.
-    credited_bytes: u64,
-}
-
-impl UploadDeadline {
-    fn new(started: Instant, timeout: Duration) -> Self {
-        Self {
-            at: started + timeout,
-            timeout,
-            credited_bytes: 0,
-        }
-    }
-
-    /// Adds time for each new byte of an upload that now has `length` bytes.
-    fn extend(&mut self, length: u64) {
-        let new_bytes = u32::try_from(length - self.credited_bytes).unwrap_or(u32::MAX);
-        let extended = self.at + TIME_PER_BYTE * new_bytes;
-
-        // Without this bound, a fast start would allow a long stall.
-        let latest = Instant::now() + self.timeout;
-        self.at = extended.min(latest);
-        self.credited_bytes = length;
-    }
-}
-
-/// A request body that is being read.
-///
-/// One reservation covers the body and its overhead. The buffer owns it, lends it to the budget
-/// while waiting for more data, and finally attaches it to the returned bytes.
-struct RequestBuffer<'a> {
-    memory: &'a MemoryBudget,
-    reservation: Reservation,
-    /// The body, if it arrived as one chunk. It is then not copied into `blocks`.
-    whole: Option<Bytes>,
-    /// The body in every other case.
-    blocks: Vec<Vec<u8>>,
-    length: usize,
-    chunk_count: usize,
-    /// The size of the request's head, on which the overhead depends.
-    head_bytes: usize,
-    /// When the last block was started. The budget sheds the uploads with the oldest progress
-    /// first, and sending single bytes must not protect an upload from that.
-    last_progress: Instant,
-}
-
-impl<'a> RequestBuffer<'a> {
-    fn new(memory: &'a MemoryBudget, head_bytes: usize, now: Instant) -> Self {
-        Self {
-            memory,
-            reservation: memory.reserve(),
-            whole: None,
-            blocks: Vec::new(),
-            length: 0,
-            chunk_count: 0,
-            head_bytes,
-            last_progress: now,
-        }
-    }
-
-    fn length(&self) -> u64 {
-        self.length as u64
-    }
-
-    /// Appends a chunk of `body`. Fails if the budget has no room for it. A body that arrives in
-    /// one chunk is not checked here, but only by [`Self::finish`].
-    fn push(&mut self, chunk: Bytes, body: &impl Upload) -> Result<(), Rejection> {
-        self.length += chunk.len();
-        self.chunk_count += 1;
-
-        if self.chunk_count == 1 && body.is_end_stream() {
-            self.whole = Some(chunk);
-            return Ok(());
-        }
-
-        self.reserve_for_upload()?;
-        self.copy_to_blocks(&chunk);
-        Ok(())
-    }
-
-    fn copy_to_blocks(&mut self, mut data: &[u8]) {
-        while !data.is_empty() {
-            if let Some(block) = self.blocks.last_mut()
-                && block.len() < BLOCK_BYTES
-            {
-                let room = BLOCK_BYTES - block.len();
-                let (fitting, rest) = data.split_at(room.min(data.len()));
-                block.extend_from_slice(fitting);
-                data = rest;
-            } else {
-                self.blocks.push(Vec::with_capacity(BLOCK_BYTES));
-                self.last_progress = Instant::now();
-            }
-        }
-    }
-
-    /// Waits for `input`, and lends the blocks to the budget meanwhile, so that it can shed the
-    /// upload by freeing them.
-    ///
-    /// Fails if the budget has no room for the upload, or sheds it. The buffer is then unusable.
-    async fn lend_during<F: Future>(&mut self, input: F) -> Result<F::Output, Rejection> {
-        self.reserve_for_upload()?;
-
-        // An empty list and an empty reservation stay here until the budget returns the real ones.
-        let blocks = mem::take(&mut self.blocks);
-        let reservation = mem::replace(&mut self.reservation, self.memory.reserve());
-        let lent = PartialUpload {
-            blocks,
-            reservation,
-        };
-        let (returned, output) = self
-            .memory
-            .wait_for_upload(lent, self.length, self.last_progress, input)
-            .await
-            .ok_or(NO_MEMORY)?;
-
-        self.blocks = returned.blocks;
-        self.reservation = returned.reservation;
-        Ok(output)
-    }
-
-    /// Returns the body. Fails if the budget has no room to run the request.
-    ///
-    /// The reservation does not shrink. If the body needed more overhead while it was arriving,
-    /// that stays reserved, because the connection keeps its buffers.
-    async fn finish(mut self) -> Result<Bytes, Rejection> {
-        self.reserve_with_overhead(overhead::while_running(self.head_bytes))?;
-
-        if let Some(whole) = self.whole {
-            return Ok(self.reservation.attach_to(whole));
-        }
-
-        // Joining the blocks is slow for a long body, and briefly doubles its memory.
-        // `run_for_body` moves such work to another thread, and limits how much runs at once.
-        let join = move || self.reservation.attach_to(self.blocks.concat().into());
-        let joined = Box::pin(blocking::run_for_body(self.length, join)).await;
-
-        // Joining on another thread fails only if that task panics or the runtime shuts down.
-        joined.map_err(|_| NO_MEMORY)
-    }
-
-    /// Reserves memory for the data so far, and for the connection that is still receiving it.
-    fn reserve_for_upload(&mut self) -> Result<(), Rejection> {
-        let overhead = overhead::while_uploading(self.head_bytes, self.length, self.chunk_count);
-        self.reserve_with_overhead(overhead)
-    }
-
-    /// Grows the reservation, if necessary, to cover the data so far and `overhead` bytes.
-    fn reserve_with_overhead(&mut self, overhead: usize) -> Result<(), Rejection> {
-        // `cap_overhead` limits the overhead to 1/32 of the budget, so that a very small budget
-        // remains usable. The budgets of a few bytes in the tests below have no overhead.
-        let total_bytes = self.length + self.memory.cap_overhead(overhead);
-
-        let fits = self.reservation.cover(Need::Request {
-            body_length: self.length,
-            total_bytes,
-        });
-        if fits { Ok(()) } else { Err(NO_MEMORY) }
-    }
-}
-
 /// Reads the whole body of a protected request and discards its trailers. The result counts against
 /// `memory` until its last clone is dropped.
 ///
 /// # Errors
-/// Fails if the body exceeds `limit` or the memory budget, is truncated, falls `timeout` behind the
-/// minimum rate, or is shed to make room for other requests.
+/// Fails if the body exceeds `limit` bytes or the memory budget, is truncated, or is shed. Also
+/// fails if it stalls for `timeout`, or falls that far behind a rate of 1 KiB per second.
 pub(in crate::proxy) async fn buffer_request(
     body: &mut impl Upload,
     limit: u64,
@@ -245,7 +85,7 @@ pub(in crate::proxy) async fn buffer_request(
         if buffer.length() + data.len() as u64 > limit {
             return Err(Rejection::RequestTooLarge { limit });
         }
-        buffer.push(data, body)?;
+        buffer.push(data, body.is_end_stream())?;
     }
 
     buffer.finish().await
@@ -263,15 +103,189 @@ async fn wait_for_frame(
 
     let waiting = timeout_at(deadline, body.frame());
     let next = if may_shed {
-        buffer.lend_during(waiting).await?
+        buffer.wait_sheddable(waiting).await?
     } else {
         waiting.await
     };
     next.map_err(|_elapsed| Rejection::RequestTimeout)
 }
 
+/// The time by which more of an upload must arrive.
+///
+/// It starts `timeout` in the future, and each byte moves it by [`TIME_PER_BYTE`], but never to
+/// more than `timeout` from now.
+struct UploadDeadline {
+    at: Instant,
+    timeout: Duration,
+    /// How many bytes of the upload have already extended the deadline.
+    credited_bytes: u64,
+}
+
+impl UploadDeadline {
+    fn new(started: Instant, timeout: Duration) -> Self {
+        Self {
+            at: started + timeout,
+            timeout,
+            credited_bytes: 0,
+        }
+    }
+
+    /// Adds time for each new byte of an upload that now has `length` bytes.
+    fn extend(&mut self, length: u64) {
+        let new_bytes = u32::try_from(length - self.credited_bytes).unwrap_or(u32::MAX);
+        let extended = self.at + TIME_PER_BYTE * new_bytes;
+
+        // Without this bound, a fast start would allow a long stall.
+        let latest = Instant::now() + self.timeout;
+        self.at = extended.min(latest);
+        self.credited_bytes = length;
+    }
+}
+
+/// A request body that is being read.
+///
+/// The reservation grows with the body. In the end it is attached to the returned bytes, and so
+/// lasts as long as they do.
+struct RequestBuffer<'a> {
+    memory: &'a MemoryBudget,
+    reservation: Reservation,
+    /// The body, if it arrived as one chunk. It is then not copied into `blocks`.
+    whole: Option<Bytes>,
+    /// The body in every other case.
+    blocks: Vec<Vec<u8>>,
+    length: usize,
+    chunk_count: usize,
+    /// The size of the request's head, on which the overhead depends.
+    head_bytes: usize,
+    /// When the last block was started. The budget first sheds the upload for which this is oldest.
+    /// Only a new block counts, so that a client cannot avoid shedding by sending single bytes.
+    last_progress: Instant,
+}
+
+impl<'a> RequestBuffer<'a> {
+    fn new(memory: &'a MemoryBudget, head_bytes: usize, now: Instant) -> Self {
+        Self {
+            memory,
+            reservation: memory.reserve(),
+            whole: None,
+            blocks: Vec::new(),
+            length: 0,
+            chunk_count: 0,
+            head_bytes,
+            last_progress: now,
+        }
+    }
+
+    fn length(&self) -> u64 {
+        self.length as u64
+    }
+
+    /// Appends a chunk of the body. Fails if the budget has no room for it. If the chunk is the
+    /// whole body, its memory is reserved later, by [`Self::finish`].
+    fn push(&mut self, chunk: Bytes, is_last: bool) -> Result<(), Rejection> {
+        self.length += chunk.len();
+        self.chunk_count += 1;
+
+        if self.chunk_count == 1 && is_last {
+            self.whole = Some(chunk);
+            return Ok(());
+        }
+
+        self.reserve_for_upload()?;
+        self.copy_to_blocks(&chunk);
+        Ok(())
+    }
+
+    fn copy_to_blocks(&mut self, mut data: &[u8]) {
+        while !data.is_empty() {
+            if let Some(block) = self.blocks.last_mut()
+                && block.len() < BLOCK_BYTES
+            {
+                let room = BLOCK_BYTES - block.len();
+                let (fitting, rest) = data.split_at(room.min(data.len()));
+                block.extend_from_slice(fitting);
+                data = rest;
+            } else {
+                self.blocks.push(Vec::with_capacity(BLOCK_BYTES));
+                self.last_progress = Instant::now();
+            }
+        }
+    }
+
+    /// Waits for `input`. Meanwhile the budget owns the blocks and the reservation, so that it can
+    /// shed the upload by dropping them.
+    ///
+    /// Fails if the budget has no room for the upload, or sheds it. The buffer is then unusable.
+    async fn wait_sheddable<F: Future>(&mut self, input: F) -> Result<F::Output, Rejection> {
+        self.reserve_for_upload()?;
+
+        // An empty list and an empty reservation stay here until the budget returns the real ones.
+        let blocks = mem::take(&mut self.blocks);
+        let reservation = mem::replace(&mut self.reservation, self.memory.reserve());
+        let upload = PartialUpload {
+            blocks,
+            reservation,
+        };
+        let (returned, output) = self
+            .memory
+            .wait_for_upload(upload, self.length, self.last_progress, input)
+            .await
+            .ok_or(NO_MEMORY)?;
+
+        self.blocks = returned.blocks;
+        self.reservation = returned.reservation;
+        Ok(output)
+    }
+
+    /// Returns the body. Fails if the budget has no room to run the request.
+    ///
+    /// The reservation does not shrink. If the body needed more overhead while it was arriving,
+    /// that stays reserved, because the connection keeps its buffers.
+    async fn finish(mut self) -> Result<Bytes, Rejection> {
+        self.reserve_with_overhead(overhead::while_running(self.head_bytes))?;
+
+        if let Some(whole) = self.whole {
+            return Ok(self.reservation.attach_to(whole));
+        }
+
+        // Joining the blocks is slow for a long body, and briefly doubles its memory.
+        // `run_for_body` moves such work to another thread, and limits how much runs at once.
+        let join = move || self.reservation.attach_to(self.blocks.concat().into());
+        let joined = Box::pin(blocking::run_for_body(self.length, join)).await;
+
+        // Joining on another thread fails only if that task panics or the runtime shuts down.
+        joined.map_err(|_| NO_MEMORY)
+    }
+
+    /// Reserves memory for the data so far, and for the connection that is still receiving it.
+    fn reserve_for_upload(&mut self) -> Result<(), Rejection> {
+        let overhead = overhead::while_uploading(self.head_bytes, self.length, self.chunk_count);
+        self.reserve_with_overhead(overhead)
+    }
+
+    /// Grows the reservation, if necessary, to cover the data so far and `overhead` bytes.
+    fn reserve_with_overhead(&mut self, overhead: usize) -> Result<(), Rejection> {
+        // `cap_overhead` limits the overhead to 1/32 of the budget, so that a very small budget
+        // remains usable.
+        let total_bytes = self.length + self.memory.cap_overhead(overhead);
+
+        // The budget needs the body's length too, because it prefers small bodies to large ones.
+        let fits = self.reservation.cover(Need::Request {
+            body_length: self.length,
+            total_bytes,
+        });
+        if fits { Ok(()) } else { Err(NO_MEMORY) }
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    //! The tests rely on these rules of `runtime::memory_budget`:
+    //!
+    //! - *Small* bodies, of up to 16 KiB, may exceed the budget by 1/16.
+    //! - *Large* bodies, of over 1 MiB, may together use half of it. The others are *medium*.
+    //! - A request's overhead counts for at most 1/32 of it, so it is zero in a budget of 10 bytes.
+
     use futures_util::{StreamExt, future::BoxFuture, stream};
     use http::Version;
     use http_body_util::StreamBody;
@@ -311,10 +325,6 @@ mod tests {
         Box::pin(read_body(body, NO_LIMIT, memory))
     }
 
-    fn used_bytes(memory: &MemoryBudget) -> u64 {
-        memory.used_bytes()
-    }
-
     #[tokio::test]
     async fn request_body_is_buffered_up_to_limit() {
         let memory = MemoryBudget::new(100);
@@ -346,7 +356,8 @@ mod tests {
         let result = buffer_request(&mut http2, NO_LIMIT, SECOND, &memory).await;
         assert_eq!(result, Err(BROKEN));
 
-        // A chunked body ends in the same way when it is complete.
+        // A reset looks like a body that ends without having announced its end. In HTTP/1.1, that
+        // is how a complete chunked body ends.
         let mut chunked = CheckedBody::new(reset(), Version::HTTP_11);
         let result = buffer_request(&mut chunked, NO_LIMIT, SECOND, &memory).await;
         assert_eq!(result.unwrap(), "ab");
@@ -435,12 +446,12 @@ mod tests {
         assert_eq!(poll_immediate(&mut medium).await, None);
         assert_eq!(poll_immediate(&mut large).await, None);
 
-        // A large body that completes makes the budget shed only the other large one.
+        // Large bodies may use 4 MiB. To fit, this one sheds `large`, but not `medium`.
         let running = read(&mebibytes(4), &memory).await.unwrap();
         assert_eq!(poll_immediate(&mut medium).await, None);
         assert_eq!(poll_immediate(&mut large).await, Some(Err(NO_MEMORY)));
 
-        // The running body has all 4 MiB of the large share. A body of 1 MiB is not large.
+        // `running` is complete and cannot be shed, so no other large body fits. A medium one does.
         assert_eq!(read(&mebibytes(2), &memory).await, Err(NO_MEMORY));
         assert!(read(&mebibytes(1), &memory).await.is_ok());
 
@@ -486,10 +497,10 @@ mod tests {
 
         assert_eq!(poll_immediate(&mut older).await, Some(Err(NO_MEMORY)));
         assert_eq!(poll_immediate(&mut newer).await, None);
-        assert_eq!(used_bytes(&memory), 4);
+        assert_eq!(memory.used_bytes(), 4);
 
         drop(newer);
-        assert_eq!(used_bytes(&memory), 0);
+        assert_eq!(memory.used_bytes(), 0);
     }
 
     #[tokio::test]
@@ -501,7 +512,7 @@ mod tests {
         let _body = buffer.finish().await.unwrap();
 
         assert_eq!(
-            used_bytes(&memory),
+            memory.used_bytes(),
             (RUNNING_OVERHEAD + HEAD_BUFFER_FACTOR * head_bytes) as u64
         );
     }
@@ -530,8 +541,10 @@ mod tests {
         let memory = MemoryBudget::new(4 * MIB);
         let mut uploads: Vec<_> = (0..500).map(|_| read_stalled(&["ab"], &memory)).collect();
 
-        // Later uploads shed earlier ones. A shed upload's overhead is freed only when it is polled
-        // again, which does not happen here. That overhead adds up until new uploads are refused.
+        // The budget holds about 85 uploads with 48 KiB of overhead each, so later ones shed
+        // earlier ones. A shed upload *closes*, and frees its overhead, only when it is polled
+        // again, which does not happen here. Once about 256 of them hold 12 MiB, the budget refuses
+        // the remaining 160 or so.
         let mut refused = 0;
         for upload in &mut uploads {
             let result = poll_immediate(upload).await;

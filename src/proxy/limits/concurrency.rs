@@ -79,7 +79,7 @@ impl Drop for RoutePermit {
 /// ones, whose permits they would otherwise use up.
 #[derive(Debug, Default)]
 pub(in crate::proxy) struct AbandonedLimiter {
-    /// Responses whose body arrives too slowly to be buffered before it is forwarded.
+    /// Responses whose body was still incomplete 100 ms after their head.
     slow: Arc<RouteLimiter>,
     /// Responses whose body is too large to be buffered.
     large: Arc<RouteLimiter>,
@@ -87,7 +87,7 @@ pub(in crate::proxy) struct AbandonedLimiter {
 
 impl AbandonedLimiter {
     /// Returns a permit unless `route` already has `limit` abandoned responses of the same kind.
-    /// The `reason` is `Streamed` for a slow response, and any other counts as a large one.
+    /// `reason` selects the kind: `Streamed` means slow, and every other value means large.
     pub(in crate::proxy) fn try_acquire(
         &self,
         route: &RouteName,

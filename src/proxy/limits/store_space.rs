@@ -1,4 +1,4 @@
-//! Reserves the last part of the store for operations on configured routes.
+//! Reserves the last part of the store for the requests that match an enforcing `[[route]]`.
 //!
 //! Anyone can create records, because oncegate does not know which credentials the upstream
 //! accepts. Three rules therefore apply in stages before the store is full. None of them releases a
@@ -24,10 +24,10 @@ use crate::store::Store;
 /// Once this fraction of the store is in use, large error responses are stored as their status
 /// only.
 const OMIT_ERRORS_RATIO: f64 = 0.6;
-/// From this ratio, low-priority requests cannot claim new keys.
+/// From this fraction, low-priority requests cannot claim new keys.
 const REFUSE_LOW_PRIORITY_RATIO: f64 = 0.7;
-/// From this ratio, large responses to low-priority requests are stored as their status only.
-/// Thousands of them may already be running when [`REFUSE_LOW_PRIORITY_RATIO`] is reached.
+/// From this fraction, large responses to low-priority requests are stored as their status only.
+/// Refusing new keys is not enough, because thousands of such requests may be running already.
 const OMIT_LOW_PRIORITY_RATIO: f64 = 0.75;
 /// A response up to this size is always stored. A typical API error is smaller, and a typical error
 /// page is larger.
@@ -43,7 +43,7 @@ fn has_low_priority(routes: &RouteTable, route: &Route) -> bool {
     routes.routes.iter().any(|other| other.is_enforcing())
 }
 
-/// Returns whether new keys on `route` must be refused to leave room for the configured routes.
+/// Returns whether new keys on `route` must be refused to leave room for the enforcing routes.
 pub(in crate::proxy) fn refuses_new_keys(
     store: &Store,
     routes: &RouteTable,

@@ -27,8 +27,8 @@ use crate::{
     },
 };
 
-/// Returns the `phase` metric label for a failed upstream request. It names the step that failed:
-/// `Sent` is the writing of the request head, and `Headers` is the wait for the response head.
+/// Returns the `phase` metric label for a failed upstream request. `Sent` means that it failed
+/// while its head was being written, and `Headers` that no response head arrived after that.
 pub(in crate::proxy) fn failure_phase(state: SendState) -> UpstreamPhase {
     match state {
         SendState::NeverWritten | SendState::Refused => UpstreamPhase::Unsent,
@@ -87,8 +87,8 @@ impl Sender<'_> {
     /// Sends `request`, and retries once on a new connection in two cases:
     ///
     /// - None of the request was written.
-    /// - The request is *repeatable*, and was refused or failed on a reused connection. A
-    ///   repeatable request has a safe method (RFC 9110 §9.2.1) and no body.
+    /// - The request is *repeatable*, which means that it has a safe method (RFC 9110 §9.2.1) and
+    ///   no body. In addition, either its stream was refused or its connection was a reused one.
     pub(super) async fn send(
         &self,
         request: Box<Request<RequestBody>>,
@@ -114,7 +114,7 @@ impl Sender<'_> {
         let purpose = if request.headers().contains_key(header::UPGRADE) {
             Purpose::Upgrade
         } else {
-            Purpose::Streamed
+            Purpose::Unprotected
         };
         let connection = match self.upstream.checkout(freshness, purpose).await {
             Ok(connection) => self.attach_permit(connection),
@@ -219,6 +219,7 @@ fn request_to_retry(
         return returned_request;
     }
 
+    // The upstream may have closed a reused connection while it was idle, so a new one may work.
     let head = repeatable_head?;
     if is_reused || error.state == SendState::Refused {
         let empty_body = body::full(Bytes::new());

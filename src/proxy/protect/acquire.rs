@@ -40,7 +40,7 @@ pub(super) enum Acquired {
 pub(super) struct Acquirer<'a> {
     operation: &'a Operation<'a>,
     machine: Acquire,
-    /// When `machine` last chose a step.
+    /// When `machine` last chose a step or, before the first one, was created.
     last_transition: BootTime,
     /// Whether the request has yet to be counted towards `limits.new_keys_per_caller`. It is `Due`
     /// at first, and is kept here so that a second call of `acquire` does not count it again.
@@ -65,8 +65,8 @@ impl<'a> Acquirer<'a> {
 
         let result = self.run(access).await;
 
-        // `external` is the time spent outside the proxy and its store. During `run`, only waits
-        // and probes add to it. The rest of the elapsed time is attributed to the store.
+        // `run` spends its time on the store, except for waits and probes. Their time is what
+        // `external`, the time spent outside the proxy and its store, has gained meanwhile.
         let waits_and_probes = access.timings.external() - external_before;
         access.timings.store += started.elapsed().saturating_sub(waits_and_probes);
 
@@ -123,8 +123,8 @@ impl<'a> Acquirer<'a> {
         }
     }
 
-    /// Tells the detection of retries with a new key, if it follows this request, that the key
-    /// already has a record. That shows that some client retries correctly.
+    /// Tells `proxy::new_key_retries` that the key already has a record. That shows that some
+    /// client keeps its key when it retries, as it should.
     fn record_repeated_key(&self) {
         if let Some(followed) = &self.operation.followed {
             followed.record_repeated_key();
@@ -150,8 +150,9 @@ impl<'a> Acquirer<'a> {
         let is_record_absent = event == Event::Found(None);
         let step = self.machine.next(event, &situation);
 
-        // The state machine also reports an unavailable store if it has used up its attempts, or if
-        // a record that it had seen is gone. It cannot log, so the real cause is logged here.
+        // In two cases the state machine rejects with `StoreUnavailable` although the store works:
+        // it has tried to claim too often, or a record that it had seen is gone. It cannot log, so
+        // the real cause is logged here.
         if self.machine.is_exhausted() {
             tracing::error!(
                 record_id = %request.id,
@@ -177,7 +178,7 @@ impl<'a> Acquirer<'a> {
             return Some(Overload::Executions);
         }
 
-        // The last part of a nearly full store is reserved for configured routes.
+        // The last part of a nearly full store is reserved for the enforcing `[[route]]`s.
         if limits::refuses_new_keys(&proxy.store, &config.routes, route) {
             return Some(Overload::StoreSpace);
         }

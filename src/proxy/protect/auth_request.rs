@@ -33,7 +33,7 @@ const MAX_DISCARD_BYTES: u64 = 64 * 1024;
 /// How long discarding an unused body may take.
 const DISCARD_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The reason a request produced no usable response.
+/// Why a request to check credentials has produced no usable response.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AuthError {
     #[error("all upstream connections are in use (upstream.max_connections)")]
@@ -104,7 +104,7 @@ pub(super) fn build(
         .map_err(|_| cannot_forward())
 }
 
-/// Returns a request with the method, path and query of `endpoint`. From `client`, it gets only:
+/// Returns a request with the method, path and query of `endpoint`. From `original`, it gets only:
 ///
 /// - the query parameters and headers that identify the caller, such as `Authorization`;
 /// - all cookies;
@@ -112,14 +112,14 @@ pub(super) fn build(
 ///
 /// Returns `None` if the added query parameters make the URI too long.
 pub(super) fn with_credentials(
-    client: &request::Parts,
+    original: &request::Parts,
     policy: &Policy,
     endpoint: &AuthorizeRequest,
 ) -> Option<request::Parts> {
-    let mut head = client.clone();
+    let mut head = original.clone();
     head.method = endpoint.method.clone();
 
-    let query = client.uri.query().unwrap_or_default();
+    let query = original.uri.query().unwrap_or_default();
     let target = caller::with_query_credentials(&policy.scope, endpoint.target.as_str(), query);
     head.uri = target.parse().ok()?;
 

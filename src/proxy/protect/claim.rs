@@ -3,13 +3,15 @@
 //! A claim is the exclusive right to execute one operation. However its request ends, even if its
 //! future is dropped or panics, dropping the guard leaves the record in a safe state.
 //!
-//! A *delayed write* is a store write that was never acknowledged. It may still be applied, even
-//! after the claim was released, and would then recreate the claim. For example, a claim times out,
-//! the guard releases it, and only then does the store receive the claim. If a delayed write is
-//! possible, `release_in_background` therefore repeats the release one lease later.
+//! A *delayed write* is a write of the claim, or of a renewal, that got no reply and that the store
+//! applies later. It can undo a release:
 //!
-//! A *permit* is one of the `max_executions` places of a route. The *in-flight table* lists the
-//! executions of this process, so that duplicate requests can wait for them.
+//! 1. The write of the claim times out.
+//! 2. The guard releases the claim. The store finds nothing to delete.
+//! 3. The write from step 1 reaches the store, and creates a claim that nobody holds.
+//!
+//! The guard therefore notes each write that got no reply. After one, a release also goes through
+//! `release_in_background`, which repeats it one lease later.
 
 mod lease;
 mod persist;
@@ -49,7 +51,7 @@ use crate::{
     telemetry::metrics::{RouteEvent, RouteMetrics},
 };
 
-/// Owns a claim, its lease, its permit and its entry in the in-flight table.
+/// Owns a claim and the resources that belong to it.
 ///
 /// The normal sequence is [`write`](Self::write), [`register`](Self::register),
 /// [`dispatch`](Self::dispatch) and [`finish`](Self::finish). Dropping the guard before `dispatch`
@@ -61,9 +63,13 @@ pub(super) struct ClaimGuard {
     route_metrics: Arc<RouteMetrics>,
     store_timeout: Duration,
     claim: Claim,
+    /// When the store last confirmed the claim, and whether a delayed write is possible.
     lease: Lease,
-    /// `None` until `register` has succeeded.
+    /// The claim's entry in the *in-flight table*, which lists the executions of this process. A
+    /// *duplicate*, which is another request with the same key, uses it to wait for the execution.
+    /// This is `None` until `register` has succeeded.
     in_flight: Option<InFlightGuard>,
+    /// Counts the claim towards its route's `max_executions`.
     permit: Option<RoutePermit>,
     /// Whether dropping the guard must end the claim, because it is in the store or a delayed write
     /// could still put it there.
@@ -94,7 +100,7 @@ impl ClaimGuard {
     }
 
     /// Writes the claim if the record is as `expect` says: absent, or unknown for a takeover.
-    /// Resends the same token after transient errors.
+    /// After a timeout, or if the store is busy, the write is resent with the same token.
     ///
     /// The result is the next input of the `Acquire` state machine: [`Event::Done`] if the claim is
     /// now held, [`Event::Found`] after a conflict, or [`Event::StoreFailed`].
@@ -106,9 +112,10 @@ impl ClaimGuard {
             Ok(reply) => {
                 let event = Event::from_claim(&self.claim, reply.swapped);
 
-                // Even after a conflict, a delayed copy of a resent write could still create the
-                // claim.
-                self.needs_cleanup = event == Event::Done || reply.delayed_write;
+                // `reply` answers the last copy of the write. Even if that conflicted, an earlier
+                // copy that timed out could still create the claim.
+                let is_held = event == Event::Done;
+                self.needs_cleanup = is_held || reply.delayed_write;
                 if reply.delayed_write {
                     self.lease.set_delayed_write();
                 }
@@ -151,8 +158,10 @@ impl ClaimGuard {
         self.permit.take()
     }
 
-    /// Adds the claim to the in-flight table. Returns `false` if the store had no record of the key
-    /// ([`ClaimKind::New`]), although another execution in this process still holds a claim on it.
+    /// Adds the claim to the in-flight table.
+    ///
+    /// Returns `false` if the key seemed to be new ([`ClaimKind::New`]), but the table has another
+    /// holder of it. The store may have lost that holder's record, so this claim must not be used.
     #[must_use]
     pub(super) fn register(&mut self, kind: ClaimKind) -> bool {
         self.in_flight = self.proxy.in_flight.register(self.claim.id, kind);
@@ -176,8 +185,8 @@ impl ClaimGuard {
         renewer.renew_during(work).await
     }
 
-    /// Returns whether the claim is registered, and enough of its lease remains to send the
-    /// request. If so, marks the request as possibly executed.
+    /// Returns whether the request may be sent, and if so, marks it as possibly executed. That
+    /// requires a registered claim of whose lease more than half remains.
     ///
     /// Call this after connection checkout, just before each send. Checkout can be slow, and an
     /// expired claim may have been taken over by another request.
@@ -185,7 +194,8 @@ impl ClaimGuard {
     pub(super) fn dispatch(&self) -> bool {
         let may_send = self.in_flight.is_some() && self.lease.is_fresh();
 
-        // The flag is never reset: if a resend is refused, the first send may still have executed.
+        // A later call that returns `false` does not reset the flag, because the request was sent
+        // after the earlier call.
         if may_send {
             self.is_dispatched.store(true, Relaxed);
         }
@@ -227,18 +237,18 @@ impl ClaimGuard {
             self.route_metrics.unknown.inc(reason);
         }
 
-        // A duplicate that finds no record of a running execution concludes that the store has lost
-        // it. A release deletes the record, so the entry must show first that the execution ended.
+        // The write below may delete the record. A duplicate that finds no record while the table
+        // says "executing" concludes that the store has lost it, so the table is updated first.
         if let Some(in_flight) = &self.in_flight {
             in_flight.state().mark_persisting();
         }
 
         let write = self.claim.finish(disposition);
         let result = self.swap(Expect::HeldBy(self.claim.token), &write).await;
-        // If the swap has failed, the background tasks below retry it, so `drop` must not.
+        // From here on, this function starts any retry itself, so `drop` has nothing to do.
         self.needs_cleanup = false;
 
-        // A release is repeated if it failed, or if a delayed claim or renewal could undo it.
+        // A release is repeated if it failed, or if a delayed write could undo it.
         if write.is_release() && (result.is_err() || self.lease.may_have_delayed_write()) {
             release_in_background(&self.proxy, self.claim.clone());
         }
@@ -250,8 +260,9 @@ impl ClaimGuard {
                     record_id = %self.claim.id, route = %self.claim.route, %error,
                     "failed to store the outcome; retrying in the background"
                 );
+                // The retry of a release has been started above.
                 if !write.is_release() {
-                    self.persist_in_background(write, reservation);
+                    self.retry_outcome_in_background(write, reservation);
                 }
                 false
             }
@@ -274,6 +285,7 @@ impl ClaimGuard {
                 persist::log_recreated(&self.claim);
                 true
             }
+            // A release that finds the claim gone has nothing left to do.
             SwapResult::Conflict { current } if write.is_already_released(current.as_ref()) => true,
             SwapResult::Conflict { current } => {
                 self.route_metrics.record(RouteEvent::FenceRejection);
@@ -285,7 +297,7 @@ impl ClaimGuard {
 
     /// Retries `write` in a background task. The key stays in the in-flight table until that task
     /// ends, so that `store_down = "bypass"` does not forward a duplicate request.
-    fn persist_in_background(&mut self, write: Write, reservation: Option<Arc<Reservation>>) {
+    fn retry_outcome_in_background(&mut self, write: Write, reservation: Option<Arc<Reservation>>) {
         // The task keeps the response in memory, so all of it must count towards the budget.
         let reserved_bytes = reservation.as_deref().map_or(0, Reservation::bytes);
         let unreserved_bytes = write.response_size().saturating_sub(reserved_bytes);
@@ -317,6 +329,8 @@ impl Drop for ClaimGuard {
             return;
         }
 
+        // The request may have been executed, and `finish` has not run to its end, for example
+        // because the task has panicked.
         let reason = UnknownReason::InternalError;
         self.route_metrics.unknown.inc(reason);
 
@@ -325,7 +339,7 @@ impl Drop for ClaimGuard {
             response: None,
         });
         let response_reservation = None;
-        self.persist_in_background(write, response_reservation);
+        self.retry_outcome_in_background(write, response_reservation);
     }
 }
 

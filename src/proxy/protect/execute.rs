@@ -8,7 +8,8 @@
 //! 1. `upstream_call` sends the request and reads the response, while the lease is renewed.
 //! 2. `outcome` decides the [`Disposition`]: whether the claim is completed, released or marked as
 //!    unknown, and what is stored of the response.
-//! 3. The outcome is passed to the *observers*, which are listed below.
+//! 3. The *observers* are told the outcome. They look for mistakes in a deployment, such as a probe
+//!    that does not work, and do not affect this request.
 //! 4. The [`ClaimGuard`] stores the outcome.
 //! 5. `recipient` sends the client what it has not received yet.
 //!
@@ -17,20 +18,12 @@
 //! - Normally it is buffered, stored, and then sent.
 //! - It is *slow* if its body is incomplete 100 ms after its head. `recording` then sends it while
 //!   it is being buffered, and only its end waits for the store.
-//! - If it cannot be buffered, the outcome is stored without a body, and `streaming` then forwards
-//!   the body.
+//! - If it cannot be buffered, for example because it is too large, the outcome is stored without a
+//!   body. `streaming` then forwards the body.
 //!
-//! The observers look for mistakes in a deployment. They do not affect this request, and each is
-//! optional:
-//!
-//! - `followed` notices a client that retries with a new key.
-//! - `request_hash` notices a client that retries with other credentials.
-//! - `probe_check` tests that the route's probe finds an operation that has succeeded.
-//! - `release_check` tests that the probe does not find an attempt whose claim was released.
-//!
-//! An [`OutcomeCheck`] is not one of them. It only says whether the response could be tested
-//! against all conditions in `outcome.release_if` and `outcome.unknown_if`. If not, even a 200 may
-//! report a failure in its body.
+//! An API may report a failure in the body of a 200, which a route recognizes with the conditions
+//! in `outcome.release_if` and `outcome.unknown_if`. An [`OutcomeCheck`] says whether all of them
+//! could be tested, so that the observers do not take an untested 200 for a success.
 
 mod buffered_request;
 mod outcome;
@@ -99,7 +92,7 @@ pub(super) enum Executed {
     /// The upstream's response, whose body may still be streaming.
     Reply(Box<Reply>),
     /// The request was not sent, because less than half of the claim's lease remained. The claim
-    /// was released, and the caller can claim the key again.
+    /// was released, and the request can claim its key again.
     StaleLease,
 }
 
@@ -115,8 +108,8 @@ struct FinishedCall {
     result: UpstreamResult,
     /// How long the call took, without the time spent on recording a slow response.
     upstream_time: Duration,
-    /// Counts the call towards `upstream.max_connections`. A slow response that was recorded has
-    /// already given it up.
+    /// Counts the call towards `upstream.max_connections`. This is `None` if the call got no
+    /// permit, or gave it up to read a slow response.
     upstream_permit: Option<UpstreamPermit>,
 }
 
@@ -166,7 +159,7 @@ pub(super) async fn execute(
         Executed::StaleLease => return Ok(Executed::StaleLease),
     };
 
-    // The observer needs to know whether the client missed the response.
+    // `proxy::new_key_retries` needs to know whether the client has missed the response.
     if !awaited.has_client_left
         && let Some(followed) = &operation.followed
     {
@@ -174,9 +167,9 @@ pub(super) async fn execute(
     }
     observe_reply(operation, &reply, outcome_check);
 
-    // A body of unknown length may still be arriving from the upstream. Sending it is aborted if
-    // the client disconnects. A client that has closed only its sending side may still be reading,
-    // and a retry may not get this body, so each frame is awaited for a whole `response_timeout`.
+    // A body of unknown length may still be arriving, so it is aborted if the client disconnects.
+    // A client that has closed only its sending side may still be reading. For it, the body is
+    // aborted only after `response_timeout` without a frame, because a retry may not get a replay.
     let body = reply.response.body_mut();
     if body.size_hint().exact().is_none() {
         let stream = std::mem::take(body);
@@ -186,14 +179,15 @@ pub(super) async fn execute(
     Ok(Executed::Reply(reply))
 }
 
-/// Looks for two mistakes in the route's settings: reference or stamp fields that successful
-/// requests lack, and a key that is forwarded to a proxy which may resend the request.
+/// Looks for two mistakes in the route's settings.
 fn observe_reply(operation: &Operation<'_>, reply: &Reply, outcome_check: OutcomeCheck) {
+    // `reference` or `stamp` may name a field that successful requests do not have.
     let status = reply.response.status();
     if reply.status == IdempotencyStatus::Executed && is_success(status) {
         operation.count_fields(Acceptance::of(status, outcome_check));
     }
 
+    // The key may be forwarded to another proxy, which then considers the request safe to resend.
     key_forwarding::warn_about_resending_proxy(operation.route, reply.response.headers());
 }
 
@@ -227,17 +221,18 @@ struct Execution {
     parent_span: SpanParent,
     trailer_handling: Trailers,
     inbound: Arc<InboundHead>,
-    /// Stored with the response if the fingerprint ignores the body, to count replays to a request
-    /// with another body.
+    /// The hash of the request's body, if the fingerprint ignores the body. It is stored with the
+    /// response, so that a retry with another body can be noticed.
     body_hash: Option<HeaderValue>,
     /// The hash of the request's value of the field in `replay.echo`. Stored with the response.
     echo_hash: Option<HeaderValue>,
-    /// Set if the execution is compared with those of other callers.
+    /// Set if `proxy::suspected_duplicates` looks for a retry of this request with other
+    /// credentials.
     request_hash: Option<RequestHash>,
-    /// Set if the request is compared with later ones that have other keys.
+    /// Set if `proxy::new_key_retries` looks for a retry of this request with a new key.
     followed: Option<Arc<FollowedRequest>>,
-    /// Set if a check of the route's probe is due. Sending it a [`Sample`] of the response starts
-    /// the check, and dropping it cancels the check.
+    /// Set if the route's probe is due for a check, which tests that it finds this operation.
+    /// Sending a [`Sample`] of the response starts the check, and dropping the sender cancels it.
     probe_check: Option<oneshot::Sender<Sample>>,
 }
 
@@ -262,6 +257,9 @@ impl Execution {
     }
 
     /// Calls the upstream, stores the outcome, and then answers the client through `sender`.
+    ///
+    /// If the response releases the claim, `release_check` probes for the operation, to test that
+    /// it really was not executed.
     async fn run(
         mut self,
         mut guard: Box<ClaimGuard>,
@@ -293,13 +291,13 @@ impl Execution {
             outcome_check,
         } = self.classify(&result);
 
-        // 3. Inform the observers. If the store is short of space, also reduce what is stored.
+        // 3. Tell the observers. If the store is short of space, also reduce what is stored.
         if let Some(followed) = self.followed.take() {
             followed.record_execution(&disposition, outcome_check);
         }
         self.start_probe_or_release_check(&result, &disposition, outcome_check, release_check);
         self.omit_response_if_short_of_space(&mut disposition);
-        self.record_for_duplicate_detection(guard.claim(), &disposition, outcome_check);
+        self.notify_suspected_duplicates(guard.claim(), &disposition, outcome_check);
 
         // 4. Store the outcome. `status` is `Executed` only if the store has acknowledged it.
         let stores_success = disposition.stores_success();
@@ -333,8 +331,8 @@ impl Execution {
     /// Sends the request and waits for the response.
     ///
     /// If `response_timeout` passes first, this sends the client a 504 and keeps waiting. If the
-    /// response is slow and completes the operation, this *records* it: it buffers the body while
-    /// sending it to the client. It then also clears `release_check`.
+    /// response is slow and its head completes the claim, this also records it for replay while
+    /// sending it to the client, and sets `release_check` to `None`.
     async fn call_upstream(
         &self,
         guard: &ClaimGuard,
@@ -365,19 +363,19 @@ impl Execution {
         self.record_upstream_metrics(&result, upstream_time);
 
         match result {
-            // The reason `Streamed` means that the response is slow. Recording it sends the head
-            // before the outcome is stored, and the client may act on the head at once. That is not
-            // allowed for a release or an unknown outcome, which must be stored first.
+            // The reason `Streamed` means that the response is slow. Recording sends its head to
+            // the client before the outcome is stored. A release or an unknown outcome must be
+            // stored first, because the client may retry as soon as it has the head.
             UpstreamResult::Streaming {
                 head,
                 buffer,
                 reason: NotStored::Streamed,
-            } if self.slow_response_completes_operation(&head) => {
+            } if self.slow_response_completes_claim(&head) => {
                 let deadline = call.body_deadline();
 
                 // Recording can take long, so the upstream permit and the request's body are freed
-                // first. The body is held by `call` and by the release check, which is not needed
-                // for a response that completes the operation.
+                // first. Both `call` and `release_check` hold that body. The check is not needed,
+                // because this response does not release the claim.
                 drop(call);
                 drop(permit);
                 *release_check = None;
@@ -403,8 +401,8 @@ impl Execution {
         }
     }
 
-    /// Starts the probe check after a success, or the release check after a release. A check that
-    /// does not start is dropped.
+    /// Starts `probe_check` after a success, or `release_check` after a release. Each runs the
+    /// route's probe, which must find the operation in the first case and must not in the second.
     fn start_probe_or_release_check(
         &mut self,
         result: &UpstreamResult,
@@ -458,8 +456,9 @@ impl Execution {
         }
     }
 
-    /// Remembers the execution, so that a repeat of it with other credentials is noticed.
-    fn record_for_duplicate_detection(
+    /// Tells `proxy::suspected_duplicates` about the execution, so that it notices a retry with
+    /// other credentials.
+    fn notify_suspected_duplicates(
         &self,
         claim: &Claim,
         disposition: &Disposition,

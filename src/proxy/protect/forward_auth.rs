@@ -28,10 +28,10 @@ const MAX_BODY_BYTES: u64 = 1024 * 1024;
 /// The number of callers that the cache can hold.
 const MAX_ENTRIES: usize = 10_000;
 
-/// The upstream's answer.
+/// The result of a lookup, from the upstream or from the cache.
 #[must_use]
 pub(super) enum Lookup {
-    /// The caller's ID, or `None` for a request without credentials.
+    /// A hash of the caller's ID, or `None` for a request without credentials.
     Accepted(Option<UpstreamIdentity>),
     /// A 401 or 403 response.
     Denied(Box<AuthResponse>),
@@ -59,7 +59,7 @@ pub(super) async fn look_up(
         return Ok(Lookup::Accepted(Some(identity)));
     }
 
-    // The lookup counts towards the route's `max_executions`.
+    // The lookup is a request to the upstream, so it counts towards the route's `max_executions`.
     let _permit = context.route_permit(route).map_err(Rejection::Overloaded)?;
 
     let is_id_in_body = settings.identity.reads_body();
@@ -150,7 +150,7 @@ fn read_identity(
     }
 }
 
-/// The hash of a lookup's request.
+/// A hash of a lookup's request and of the setting `forward_auth.identity`.
 type CacheKey = [u8; 32];
 
 /// Hashes everything that is sent to the upstream, since any part of it may affect the answer.

@@ -61,9 +61,9 @@ struct Progress {
 
 /// The progress of one execution, and a signal to request an immediate lease renewal.
 ///
-/// The store is normally the source of truth. This state covers the case where the store has lost
-/// the record of a running execution: a duplicate can see that the key is in use and request an
-/// immediate renewal, which recreates the record.
+/// Both are needed if the store loses the record of a running execution. A duplicate then finds no
+/// record, but sees here that the key is in use. It calls [`Self::renew_now`], and that renewal
+/// recreates the record.
 #[derive(Debug)]
 pub(crate) struct InFlightState {
     progress: watch::Sender<Progress>,
@@ -137,7 +137,7 @@ impl InFlightState {
             Stage::ClaimLost | Stage::Finished => true,
         });
 
-        // A timeout needs no handling, because the caller reads the record again either way.
+        // A timeout needs no handling, because the record is read again either way.
         let _ = tokio::time::timeout(max_wait, reply_or_end).await;
     }
 }
@@ -196,8 +196,8 @@ impl InFlightTable {
     /// claim.
     ///
     /// Returns `None` if `kind` is `New` although a local execution still holds a claim. The store
-    /// had no record, so it may have lost the running execution's. The caller must not execute,
-    /// because that could be a duplicate.
+    /// may then have lost that execution's record, so the new claim must not be used: it could
+    /// execute the operation twice.
     pub(super) fn register(
         self: &Arc<Self>,
         record_id: RecordId,
@@ -301,8 +301,8 @@ impl InFlightTable {
     }
 }
 
-/// Registers an execution in the [`InFlightTable`]. Dropping it removes the execution and wakes its
-/// waiters.
+/// Keeps an execution listed in the [`InFlightTable`]. Dropping it removes the execution and wakes
+/// the record's waiters.
 #[derive(Debug)]
 #[must_use]
 pub(super) struct InFlightGuard {

@@ -1,4 +1,8 @@
-//! Reads a protected request and identifies its operation: the record ID and the fingerprint.
+//! Reads a protected request into an [`Operation`].
+//!
+//! Its record ID and fingerprint identify the operation, and are in `claim_request`. The stamp and
+//! the echo exist only on routes that configure them. `body_hash`, `request_hash` and `followed`
+//! serve only to warn the operator, through metrics, logs and the route's report.
 
 use std::sync::Arc;
 
@@ -31,8 +35,8 @@ use crate::{
     telemetry::{metrics::RouteMetrics, timestamp},
 };
 
-/// A longer method is not stored, so that the request's details fit in a record's *summary*: the
-/// short prefix of the record that a listing reads.
+/// A longer HTTP method is not stored. A listing of records reads only the start of each, and the
+/// [`RequestDetails`] must fit in that part.
 const MAX_METHOD_LEN: usize = 64;
 
 /// The length of [`Operation::body_hash`] before hex encoding. It can be short, because a collision
@@ -49,8 +53,9 @@ pub(super) struct Operation<'a> {
     /// What a claim for this request stores.
     pub(super) claim_request: ClaimRequest,
     pub(super) body: Bytes,
-    /// A short hash that covers the body, if the fingerprint ignores the body. It is stored as a
-    /// header of the response, so that a metric can count retries whose body differs.
+    /// Set if the route's fingerprint ignores the body, so that a retry with another body gets a
+    /// replay. To count such retries, this hash of the body is kept in a header of the stored
+    /// response.
     pub(super) body_hash: Option<HeaderValue>,
     /// The request's value of the field in `replay.echo`, such as a JSON-RPC `id`, if it has a
     /// usable one. A replay puts this value into the stored response.
@@ -58,13 +63,15 @@ pub(super) struct Operation<'a> {
     /// The edit that adds the stamp to the body, if the route has a `stamp` and this request can
     /// carry it. The stamp itself is in `claim_request.details`.
     pub(super) stamp_insertion: Option<Insertion>,
-    /// A hash of the key and the fingerprint, without the caller. If two callers execute the same
-    /// hash, one client may have retried with new credentials, which is counted and logged. This is
-    /// `None` if that cannot be inferred. It is unrelated to the key source `request-hash`.
+    /// Detects a client that retries with new credentials, and so becomes another caller. The hash
+    /// covers the key and the fingerprint, but not the caller, so both requests have the same one.
+    ///
+    /// This is `None` if the caller is verified, for example by a JWT, or if the key is derived
+    /// from the request. An equal request from another caller is then no sign of a retry.
     pub(super) request_hash: Option<RequestHash>,
-    /// Records how the execution ends and whether the client gets the response, so that the report
-    /// can show clients that retry with a new key. This is `None` if the request is not compared
-    /// with later ones.
+    /// Detects a client that retries with a new key. It notes how this request ends, for comparison
+    /// with a later one that has the same fingerprint. This is `None` if the request is not
+    /// tracked, for example because the route's list of recent requests is full.
     pub(super) followed: Option<Arc<FollowedRequest>>,
 }
 
@@ -120,8 +127,7 @@ impl<'a> Operation<'a> {
             details: Some(collect_details(context, route, key, &body, stamp, access).await),
             lease: policy.lease,
             retention: policy.retention,
-            // With the key source `request-hash`, the key is derived from the request's content.
-            // Its completed record is kept for this long, instead of for `retention`.
+            // The completed record of a `request-hash` key is kept for `key.window` instead.
             window: key.window(&policy.key),
         };
 
@@ -165,15 +171,16 @@ impl<'a> Operation<'a> {
     /// Counts whether this request had the fields that its route names in `reference` and `stamp`.
     /// The report warns about a field that no request has, because the setting is probably wrong.
     ///
-    /// Call this only after a 2xx or 3xx, because a request that the upstream refuses may come from
-    /// anyone. Even such a response can be a refusal, such as a redirect to a login page, and
-    /// `acceptance` says whether this one may be.
+    /// Call this only after a 2xx or 3xx. Anyone can send a request that the upstream refuses, so
+    /// its fields say nothing about real clients. `acceptance` is `Doubtful` if the response may be
+    /// a refusal despite its status, as a redirect to a login page is.
     pub(super) fn count_fields(&self, acceptance: Acceptance) {
         let may_be_refusal = acceptance == Acceptance::Doubtful;
         let tally = &self.metrics().tally;
         // This omits the fields inherited from `[defaults]`, which may be meant for other routes.
         let own_fields = &self.route.own_fields;
 
+        // `collect_details` always returns `Plain` references, which are not yet encrypted.
         let details = self.claim_request.details.as_deref();
         if let Some(References::Plain(found)) = details.map(|details| &details.references) {
             for field in &own_fields.references {
@@ -334,8 +341,7 @@ async fn find_echo(
     found.map_err(|_shutting_down| Rejection::Draining)
 }
 
-/// Returns a short hash of the request that includes its body, for a route whose fingerprint does
-/// not.
+/// Returns [`Operation::body_hash`]: the start of a second fingerprint, which does cover the body.
 async fn ignored_body_hash(
     context: &RequestContext,
     route: &Route,

@@ -6,8 +6,8 @@
 //!   operation that does not exist. If that also says "executed", the probe is inconclusive.
 //! - If it was not, the retry claims the key and is executed, on two conditions:
 //!   1. The outcome has been unknown for `probe.settle`. Until then, the upstream may still be
-//!      processing the first request. This file requires only that the setting is present. The
-//!      state machine in `protocol::acquire` compares the times.
+//!      processing the first request. The state machine in `protocol::acquire` compares the times.
+//!      Without that setting, this file reports "not executed" to it as inconclusive.
 //!   2. The route's probe has passed its *checks*, unless `probe.verify = false`. A [`check`]
 //!      probes for an operation that has just executed, and must find it.
 //! - If the probe is *inconclusive*, the outcome remains unknown.
@@ -158,7 +158,9 @@ async fn find_proof(
 
     let inbound = &context.inbound;
     let probed = run_for_client(proxy, config, inbound, route, subject, Some(&permit)).await;
-    // `probed.outcome` already reflects the control. This keeps it for the report and the metrics.
+
+    // The control's verdict is kept only for the report and the metrics. If it was "executed",
+    // `probed.outcome` is already a failure.
     check::record_control(proxy, config, route, probed.control);
 
     Some(probed.outcome)

@@ -78,8 +78,8 @@ pub(super) async fn replay(
     let proxy = &context.proxy;
     if let Some(echo) = &operation.echo {
         // The client expects the response to repeat a value of its request, such as a JSON-RPC `id`
-        // (`replay.echo`). `apply` writes this retry's value into `stored`. The hash shows whether
-        // the executed request had the same value.
+        // (`replay.echo`). `apply` writes this retry's value into `stored`. It uses `hash` to find
+        // out whether the executed request had the same value.
         let hash = echo.hash(&proxy.hash_key);
         Box::pin(reply::echo::apply(&mut stored, echo, &hash, &proxy.memory)).await?;
     }
@@ -187,14 +187,13 @@ fn count_status(operation: &Operation<'_>, status: StatusCode) {
         operation.metrics().record(RouteEvent::ReplayedServerError);
     }
 
-    // This includes a redirect, which is how a server answers a form that it has accepted.
+    // A success includes a redirect, which is how a server answers a form that it has accepted.
     if is_success(status) {
         report::count_success(&operation.context.config, operation.route);
 
-        // The report also shows whether requests that the upstream accepted have the route's
-        // reference and stamp fields. Even a 200 can be a refusal, which `outcome.release_if` or
-        // `outcome.unknown_if` may recognize by its body. The record does not say whether the body
-        // was tested, so it counts as untested.
+        // `count_fields` notes whether the request has the route's reference and stamp fields. A
+        // missing field is a problem only if the upstream accepted the request. Some APIs refuse a
+        // request in the body of a 200, and the stored body is not searched for that here.
         let outcome_check = OutcomeCheck::without_body(&operation.route.policy);
         operation.count_fields(Acceptance::of(status, outcome_check));
     }

@@ -38,7 +38,7 @@ use crate::{
 /// The size of the chunks in which a decoded body is sent.
 const CHUNK_BYTES: u64 = 32 << 10;
 
-/// Headers and trailers that describe the encoded bytes.
+/// Headers and trailers that describe the encoded bytes, and so are wrong for the decoded content.
 pub(super) const ENCODED_ONLY: [&str; 6] = [
     "content-encoding",
     "content-length",
@@ -56,8 +56,8 @@ pub(crate) struct DecodedBody {
     length: u64,
     /// Counts the decoder's buffers against the memory budget until the body is dropped.
     _reservation: Reservation,
-    /// Tells the server how much memory this body holds while it waits for a client that does not
-    /// read. These are only numbers, which reserve nothing.
+    /// Tells the server how much memory it would free by shedding this response, if the client
+    /// stops reading. These are only numbers, which reserve nothing.
     memory_report: StreamingMemory,
 }
 

@@ -95,8 +95,7 @@ impl KeyPreflight {
     }
 
     /// Returns an approval that the browser must not cache, so that the upstream decides again once
-    /// it responds. Like an approval from the upstream, it does not list the key headers. It does
-    /// not name the origin yet either.
+    /// it responds. [`CorsRequest::apply`] then adds the origin and the key headers.
     fn temporary_approval(&self) -> Response<Body> {
         let mut response = Response::new(body::full(Bytes::new()));
         *response.status_mut() = StatusCode::NO_CONTENT;
@@ -143,9 +142,8 @@ impl CorsRequest {
         }))
     }
 
-    /// Adds the CORS headers to the request's response, in three steps. The proxy's own approval of
-    /// a preflight takes all three: it replaces the error, gets the origin, and gets the key
-    /// headers.
+    /// Adds the CORS headers to the request's response, in three steps. An approval that step 1
+    /// creates is completed by steps 2 and 3.
     pub(crate) fn apply(&self, response: &mut Response<Body>) {
         // The proxy's own error responses have no CORS headers from the upstream.
         let is_own_error = response.extensions().get::<IsProblem>().is_some();
@@ -233,9 +231,9 @@ fn allowed_origin<'a>(settings: &Settings, headers: &'a HeaderMap) -> Option<&'a
 }
 
 /// Returns whether the response is a replay or a *denial*: the upstream's refusal of an
-/// authorization request (`forward_auth` or `replay.authorize`), which is passed on as
-/// `not-executed`. The upstream produced both without receiving this request's `Origin`, so it
-/// could not add the right CORS headers.
+/// authorization request (`forward_auth` or `replay.authorize`), which the client gets with
+/// `Idempotency-Status: not-executed`. The upstream produced both without receiving this request's
+/// `Origin`, so it could not add the right CORS headers.
 fn is_replay_or_denial(headers: &HeaderMap) -> bool {
     headers.get(STATUS_HEADER).is_some_and(|status| {
         status == IdempotencyStatus::Replayed.as_str()

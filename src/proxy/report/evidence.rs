@@ -1,15 +1,20 @@
 //! Collects what traffic has shown about one route under its current settings, for the report.
 //!
 //! One *success*, a stored or replayed 2xx or 3xx, shows that the route works. Until then, its
-//! requests are counted as *arrivals*, from which the report explains why there has been none.
+//! requests are counted in [`Arrivals`], so that the report can say what happened instead: for
+//! example, that 4 requests had no key and 2 were rejected.
 //!
 //! A route that works can still leave some requests unprotected, so two mistakes are counted even
 //! after a success:
 //!
 //! - An *unread key*: a client sends, for example, `X-Idempotency-Key`, but the route reads only
-//!   `Idempotency-Key`. The report calls this an ignored key.
+//!   `Idempotency-Key`. Its finding has the kind `key-ignored`, which is why the imported names
+//!   say "ignored".
 //! - An *unprotected method*: a client sends a key with, for example, a `DELETE`, but the route
 //!   protects only `POST`.
+//!
+//! The report has two levels of findings. A *problem* makes the route count as unhealthy, and a
+//! *note* only informs.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
@@ -28,16 +33,17 @@ use crate::report::{
 pub(crate) struct Evidence {
     /// Whether a request with a key has got a stored or replayed 2xx or 3xx.
     has_success: AtomicBool,
-    /// The number of requests without a key. It is not part of `arrivals`, so that an ordinary
-    /// unprotected request takes no lock.
+    /// The number of requests without a key before the first success. It is counted outside
+    /// `arrivals`, so that an ordinary unprotected request takes no lock.
     without_key: AtomicU64,
     /// What has arrived before the first success.
     arrivals: Mutex<Arrivals>,
     /// The header names of unread keys, in requests that the upstream accepted.
     unread_keys: Mutex<Examples>,
     /// The header names of unread keys, in requests that the upstream may or may not have accepted.
-    doubtful_keys: Mutex<Examples>,
-    /// The unsafe methods of requests that had a key header, but that no route protects.
+    doubtful_unread_keys: Mutex<Examples>,
+    /// The unprotected methods that were sent with a key header. Safe methods, such as GET, are
+    /// omitted.
     unprotected_methods: Mutex<Examples>,
 }
 
@@ -61,13 +67,14 @@ impl Evidence {
         }
     }
 
-    /// Records a request that the route protected, observed or rejected, or might have observed.
+    /// Records a *candidate*: a request that the route might protect, or would in enforce mode. If
+    /// nothing more is recorded about the candidates, the report says that they had no result.
     pub(super) fn record_candidate(&self) {
         self.record_arrival(|arrivals| arrivals.candidates += 1);
     }
 
-    /// Records a request that had the route's path, but failed another of its conditions or got
-    /// another route.
+    /// Records a *near miss*: a request that had the route's path, but had the wrong method, host
+    /// or `when` value, or went to another route.
     pub(super) fn record_near_miss(&self, miss: NearMiss<'_>) {
         self.record_arrival(|arrivals| arrivals.add_near_miss(miss));
     }
@@ -98,8 +105,8 @@ impl Evidence {
         });
     }
 
-    /// Records a request with a key that was forwarded, and stored no success. `status` is `None`
-    /// if there was no response. `result` says what became of the request, such as `released`.
+    /// Records a request with a key that was neither a success nor rejected. `status` is `None` if
+    /// there was no response. `result` says what became of the request, such as `released`.
     pub(in crate::proxy) fn record_failure(&self, status: Option<StatusCode>, result: &str) {
         self.record_arrival(|arrivals| {
             let response = match &status {
@@ -127,7 +134,8 @@ impl Evidence {
         let mut unread = self.unread_keys.lock();
         unread.add(header.as_str());
 
-        // The warning is logged once, at the count from which the report shows a problem.
+        // The report shows a problem once the count reaches this threshold. Testing for equality
+        // logs the warning only once.
         if unread.count() == IGNORED_KEYS_FOR_PROBLEM {
             tracing::warn!(
                 target: KEY_IGNORED_LOG_TARGET, route = %route.name,
@@ -139,12 +147,13 @@ impl Evidence {
         }
     }
 
-    /// Records a request with an unread key in `header`, whose 2xx had a body that could not be
-    /// tested against `outcome.release_if` and `outcome.unknown_if`.
+    /// Records that a request with an unread key in `header` got a 2xx that may be a refusal. The
+    /// report shows only a note for this.
     ///
-    /// Some APIs refuse a request in the body of a 200, so the report shows only a note for this.
+    /// Some APIs refuse a request in the body of a 200. The route's `outcome` conditions recognize
+    /// that, but this response's body was too long to be tested, or could not be decoded.
     pub(super) fn record_doubtful_key(&self, header: &HeaderName) {
-        self.doubtful_keys.lock().add(header.as_str());
+        self.doubtful_unread_keys.lock().add(header.as_str());
     }
 
     /// Records a request that has a key header, and an unsafe method that no route protects.
@@ -153,11 +162,12 @@ impl Evidence {
     }
 
     /// Adds the findings about unread keys and unprotected methods to `report`.
-    pub(super) fn add_key_findings(&self, report: &mut RouteReport) {
+    pub(super) fn add_unprotected_keys(&self, report: &mut RouteReport) {
+        // This adds a problem, unless the count is below `IGNORED_KEYS_FOR_PROBLEM`.
         let unread = self.unread_keys.lock().clone();
         report.add_ignored_keys(unread.count(), &unread);
 
-        let doubtful = self.doubtful_keys.lock().clone();
+        let doubtful = self.doubtful_unread_keys.lock().clone();
         if doubtful.count() > 0 {
             let message = format!(
                 "{} may have succeeded without a key, despite the header {doubtful}; the response \
@@ -181,7 +191,7 @@ impl Evidence {
     }
 
     /// Returns what traffic has shown: a success, or the reasons why there has been none.
-    pub(super) fn shown(&self, route: &Route) -> Shown {
+    pub(super) fn success_or_causes(&self, route: &Route) -> Shown {
         if self.has_success() {
             return Shown::Success;
         }

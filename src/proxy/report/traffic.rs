@@ -1,10 +1,16 @@
 //! Counts each request for the report, when it has been routed and when oncegate has answered it.
 //!
-//! Each route has two sets of counts:
+//! One request can appear in two of its route's counts, which answer different questions:
 //!
-//! - Its `tally` counts its requests with and without a key.
-//! - Its `evidence` says whether it has had a *success*, which is a stored or replayed 2xx or 3xx.
-//!   Until it has, the evidence counts what arrives, so that the report can explain why not.
+//! - How many requests have a key? An enforcing route counts that in its `tally`, and a shadow
+//!   route in `proxy.shadow.report`.
+//! - Does the route work? Its `evidence` says whether it has had a *success*, which is a stored or
+//!   replayed 2xx or 3xx. Until it has, the evidence counts what happens instead.
+//!
+//! Two kinds of header suggest that the client of an unprotected request meant to send a key:
+//!
+//! - A *key-like header* has `idempoten` in its name, as `X-Idempotency-Key` does.
+//! - A *configured key header* is one from which any route reads its key, whatever its name.
 
 use std::cell::LazyCell;
 
@@ -25,8 +31,7 @@ use crate::{
     telemetry::metrics::{RequestOutcome, RouteEvent},
 };
 
-/// Returns the first *key-like* header: one whose name contains `idempoten`, and which therefore
-/// seems to carry an idempotency key.
+/// Returns the first header whose name contains `idempoten`.
 pub(in crate::proxy) fn find_key_like_header(headers: &HeaderMap) -> Option<&HeaderName> {
     headers.keys().find(|name| is_key_like(name))
 }
@@ -41,9 +46,9 @@ fn is_key_like(name: &HeaderName) -> bool {
 
 /// Counts a request that has been routed and admitted.
 ///
-/// Returns the header of an *unread key*: a key-like header of a request that is forwarded because
-/// its route found no key. That is counted later, by an [`UnreadKey`](super::UnreadKey), because it
-/// depends on the response.
+/// If the request is forwarded because its route found no key, returns its key-like header, if any.
+/// The client may have put its key in the wrong header. That is a problem only if the upstream
+/// accepts the request, so the caller lets an [`UnreadKey`](super::UnreadKey) watch the response.
 pub(in crate::proxy) fn count_request(
     context: &RequestContext,
     route: &Route,
@@ -68,16 +73,19 @@ pub(in crate::proxy) fn count_request(
         Admission::Shadow(_) | Admission::NeedsBody => {}
     }
 
+    // If the request never gets a result, this still shows that it has arrived.
     evidence.record_candidate();
     count_near_misses(context, route);
     None
 }
 
-/// Counts the request, which got the route `selected`, as a *near miss* of each route that has its
-/// path but was not selected, for example because of the method. Routes that are off or have had a
-/// success are skipped.
+/// Counts the request as a *near miss* in the evidence of each route that matches its path but is
+/// not the `selected` one. For example, `PUT /orders` is a near miss of a route for `POST /orders`.
+/// That may explain why such a route has had no success.
 fn count_near_misses(context: &RequestContext, selected: &Route) {
     let config = &context.config;
+
+    // These are not computed once every route is off or has had a success.
     let head = LazyCell::new(|| request_head(&context.inbound));
     let path = LazyCell::new(|| canonical(head.target));
 
@@ -103,7 +111,7 @@ fn count_passthrough(
     let parts = &context.inbound.parts;
     let evidence = config.evidence(route);
 
-    let expects_protection = seems_to_expect_protection(config, &parts.headers);
+    let expects_protection = has_any_key_header(config, &parts.headers);
     if expects_protection {
         count_configured_key_header(context, route, reason);
     }
@@ -117,12 +125,14 @@ fn count_passthrough(
 
     match reason {
         PassthroughReason::NoKey => count_without_key(context, route, expects_protection),
-        // The request has no key either, and a field of `when` cannot be read.
+        // The request has no key. Its route is also uncertain, because a `when` condition names a
+        // field that cannot be read.
         PassthroughReason::Undecided => {
             config.route_metrics(route).record(RouteEvent::Undecided);
             count_without_key(context, route, expects_protection)
         }
-        // The request got this route, but the route does not protect its method.
+        // `route` does not protect the method. It is the selected route, which `count_near_misses`
+        // has skipped, so its near miss is recorded here.
         PassthroughReason::Method => {
             if may_need_protection {
                 let miss = NearMiss::Method(parts.method.as_str());
@@ -137,7 +147,8 @@ fn count_passthrough(
             evidence.record_grpc();
             None
         }
-        // A shadow route might apply, but the request was forwarded before that could be decided.
+        // `route` is a shadow route that might apply. That depends on a `when` condition on the
+        // body, which the proxy has stopped waiting for.
         PassthroughReason::NotObserved => {
             evidence.record_candidate();
 
@@ -150,17 +161,16 @@ fn count_passthrough(
     }
 }
 
-/// Returns whether the request has a key-like header, or one from which some route reads its key.
-/// Most unprotected requests have neither, and this one pass spares them a search for each kind.
-fn seems_to_expect_protection(config: &ConfigSnapshot, headers: &HeaderMap) -> bool {
+/// Returns whether the request has a key-like header or a configured key header. Most unprotected
+/// requests have neither, and can then skip the separate searches for the two kinds.
+fn has_any_key_header(config: &ConfigSnapshot, headers: &HeaderMap) -> bool {
     let configured = &config.settings.key_headers;
     let mut names = headers.keys();
     names.any(|name| is_key_like(name) || configured.contains(name))
 }
 
-/// Counts an unprotected request in the metrics if it has a header from which some route reads its
-/// key, and warns about the first of each method. The configuration probably lacks a method or
-/// route.
+/// Counts an unprotected request in the metrics if it has a configured key header, which suggests a
+/// mistake in the configuration. Logs a warning for the first such request with each method.
 fn count_configured_key_header(context: &RequestContext, route: &Route, reason: PassthroughReason) {
     let parts = &context.inbound.parts;
     let mut configured = context.config.settings.key_headers.iter();
@@ -170,7 +180,7 @@ fn count_configured_key_header(context: &RequestContext, route: &Route, reason: 
 
     let cause = match reason {
         PassthroughReason::Method => "no route for its path lists its method; add it to `methods`",
-        // Only `[defaults]`, which gets the requests that match no route, has no template.
+        // Only `[defaults]`, which gets the requests that match no route, has no path template.
         PassthroughReason::Off if route.template().is_none() => {
             "it matches no route; set `log.path = true` to see its path"
         }
@@ -183,7 +193,8 @@ fn count_configured_key_header(context: &RequestContext, route: &Route, reason: 
         }
     };
 
-    if let Some(method) = context.proxy.metrics.record_ignored_key(&parts.method) {
+    let method_if_first = context.proxy.metrics.record_ignored_key(&parts.method);
+    if let Some(method) = method_if_first {
         tracing::warn!(
             method, route = %route.name,
             "a request with an idempotency key was forwarded unprotected, because {cause} (logged \
@@ -192,8 +203,8 @@ fn count_configured_key_header(context: &RequestContext, route: &Route, reason: 
     }
 }
 
-/// Counts a request that is forwarded because `route` found no key. Returns its key-like header,
-/// which it can have only if it `expects_protection`.
+/// Counts a request that is forwarded because `route` found no key. Returns its key-like header.
+/// If `expects_protection` is false, it is already known to have none.
 fn count_without_key(
     context: &RequestContext,
     route: &Route,
@@ -215,7 +226,7 @@ fn count_without_key(
     key_like_header.cloned()
 }
 
-/// Counts a request on an enforcing route whose 2xx or 3xx the store has acknowledged or returned.
+/// Counts a success on an enforcing route: a 2xx or 3xx that has been stored or is being replayed.
 pub(in crate::proxy) fn count_success(config: &ConfigSnapshot, route: &Route) {
     config.evidence(route).record_success();
     config
@@ -223,8 +234,8 @@ pub(in crate::proxy) fn count_success(config: &ConfigSnapshot, route: &Route) {
         .record(RouteEvent::ProtectedSuccess);
 }
 
-/// Counts the reply to a request that an enforcing route has handled, if it explains why the route
-/// has had no success. `problem_type` is set if the reply is an error from oncegate.
+/// Counts the reply to a protected or rejected request as a rejection or a failure, unless the
+/// route has had a success. `problem_type` is set if the reply is an error from oncegate.
 pub(in crate::proxy) fn count_reply(
     config: &ConfigSnapshot,
     route: &Route,
@@ -234,14 +245,15 @@ pub(in crate::proxy) fn count_reply(
     let evidence = config.evidence(route);
     let status = reply.response.status();
 
-    // A success is not a failure even if `count_success` has not run for it yet, as happens for a
-    // slow response, which starts before it is stored.
+    // A slow response gets here before it is stored, and so before `count_success` has run for it.
+    // Its 2xx or 3xx must not be counted as a failure.
     let is_executed_success = is_success(status) && reply.status == IdempotencyStatus::Executed;
     if evidence.has_success() || is_executed_success {
         return;
     }
 
-    // An error from oncegate is a rejection only if the request was not forwarded. A 504 is not.
+    // An error from oncegate is a rejection only if the request was not forwarded. A 504 for a
+    // forwarded request, for example, is a failure.
     let was_forwarded = matches!(
         reply.outcome,
         RequestOutcome::Executed | RequestOutcome::Bypassed

@@ -72,8 +72,9 @@ impl UnreadKey {
         }
     }
 
-    /// Counts a request that got a 2xx whose body is too long or cannot be decoded, unless the rest
-    /// shows a refusal. The body may hide one, so the report shows a note instead of a problem.
+    /// Counts a request that got a 2xx whose body is too long or cannot be decoded, unless its
+    /// `headers` show a refusal. The body may still hold one, so the request is *doubtful*: the
+    /// report mentions it, but not as a problem.
     fn count_as_doubtful_unless_refused(self, headers: &HeaderMap) {
         if !self.is_refusal(headers, None) {
             self.evidence.record_doubtful_key(&self.header);

@@ -36,8 +36,8 @@ use crate::{BoxError, proxy::body::Body};
 pub(crate) enum HalfCloseGrace {
     /// Two seconds. Used for unprotected requests.
     Short,
-    /// The whole `response_timeout`. Used for protected requests: their streamed response may never
-    /// be stored, and a retry could then not get it.
+    /// The whole `response_timeout`. Used for protected requests. If such a response ends up not
+    /// being stored, a retry cannot get it, so giving up too early would lose it.
     ResponseTimeout,
 }
 

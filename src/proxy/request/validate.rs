@@ -23,7 +23,8 @@ pub(crate) struct ValidatedHead {
 pub(crate) enum ProtocolError {
     /// 400, with a description for the client.
     Invalid(&'static str),
-    /// 400. The connection is closed because the message boundaries cannot be trusted.
+    /// Like `Invalid`, but also closes the connection. After a malformed body or a missing or
+    /// malformed host, the proxy does not trust the client's message boundaries.
     Framing(&'static str),
     /// 405 for CONNECT (which also closes the connection, RFC 9931) and TRACE.
     MethodNotAllowed { close: bool },

@@ -1,9 +1,14 @@
 //! *Admits* a request: chooses its route, and decides whether to protect, reject, shadow or pass it
 //! through. That decision is its [`Admission`].
 //!
-//! Every request is first admitted by its head alone. It is admitted again with its body if an
-//! enforcing route has its key there, or if a route's `when`, the conditions that select the route,
-//! tests a field of the body.
+//! Every request is first admitted by its head alone, which gives the result `by_head`. In two
+//! cases, the body is then read and the request is admitted again:
+//!
+//! - The route is certain and enforcing, and its key depends on the body.
+//! - Several routes are possible, because a `when` condition, such as `json:/op=pay`, tests the
+//!   body. `by_head` is then the decision for a request whose route cannot be determined. It
+//!   rejects the request if one of those routes is enforcing and might protect or reject it, and
+//!   otherwise forwards it.
 
 use std::sync::Arc;
 
@@ -58,9 +63,9 @@ pub(super) fn is_enforced(route: &Route, admission: &Admission) -> bool {
 
 /// Admits a request. Records its route in `access`, and starts its trace span if it is enforced.
 ///
-/// The result is [`Admission::NeedsBody`] in two cases, in which the key is not read from the body:
-/// on a shadow route, which reads it later, and during shutdown (`is_draining`), when the request
-/// will be rejected anyway.
+/// The result can still be [`Admission::NeedsBody`] in two cases. A shadow route looks for the key
+/// later, while it forwards the body. During shutdown (`is_draining`), the request will be rejected
+/// whatever its key is.
 pub(super) async fn admit(
     context: &RequestContext,
     upload: &mut impl Upload,
@@ -88,7 +93,7 @@ pub(super) async fn admit(
     let is_enforced_by_head = is_enforced(&admitted.route, &admitted.admission);
     let is_key_in_body = matches!(admitted.admission, Admission::NeedsBody);
     if let Some(limit) = routed.body_limit {
-        // A `when` condition needs the body, and may read `limit` bytes of it.
+        // Several routes are possible. Choosing one needs the body, of at most `limit` bytes.
         admitted = if is_enforced_by_head {
             Box::pin(read_for_when(context, admitted, limit, upload, access)).await
         } else {
@@ -108,8 +113,8 @@ pub(super) async fn admit(
         .routes
         .check_method_override(&head, admitted.admission);
 
-    // A request with `Idempotency-Cancel` must never be forwarded. `cancel.admit` therefore rejects
-    // it if it would be passed through or shadowed.
+    // Forwarding a request with `Idempotency-Cancel` would execute the operation. `cancel.admit`
+    // therefore rejects it if it would be passed through or shadowed.
     access.is_cancellation = context.cancel != CancelHeader::Absent;
     admitted.admission = context
         .cancel
@@ -117,11 +122,8 @@ pub(super) async fn admit(
     admitted
 }
 
-/// Reads the body of an enforced request, and admits it again to test `when`. A body that is
-/// truncated, or takes too much time or memory, is rejected.
-///
-/// `by_head` was decided without the body, so it treats the fields of `when` as unreadable. That is
-/// also the right admission for a body of more than `limit` bytes.
+/// Reads the body to test `when`, for a request that may belong to an enforcing route. A body that
+/// is truncated, or takes too much time or memory, is rejected.
 async fn read_for_when(
     context: &RequestContext,
     by_head: Admitted,
@@ -132,14 +134,16 @@ async fn read_for_when(
     let read = operation::read_body(context, limit, upload, access).await;
     match read {
         Ok(body) => admit_with_body(context, by_head, body, access).await,
+        // The route cannot be determined, and `by_head` is already the rejection that says so.
         Err(Rejection::RequestTooLarge { .. }) => by_head,
         Err(rejection) => by_head.reject(rejection),
     }
 }
 
-/// Like [`read_for_when`], for a request that is not enforced. No limit may reject such a request,
-/// so reading stops at a limit, and what has been read is kept for forwarding. Only a truncated
-/// body is rejected.
+/// Reads the body to test `when`, for a request that no enforcing route would protect or reject.
+///
+/// Such a request must be forwarded even if its body exceeds a limit on size, time or memory.
+/// Reading then stops, and the bytes so far are kept for forwarding. A truncated body is rejected.
 async fn peek_for_when(
     context: &RequestContext,
     by_head: Admitted,
@@ -160,26 +164,28 @@ async fn peek_for_when(
 
     match peeked.end {
         PeekEnd::Whole => admit_with_body(context, by_head, peeked.bytes, access).await,
-        // The fields of `when` are unreadable in such a body, as `by_head` has assumed.
+        // The route can never be determined for this body, which is what `by_head` says.
         PeekEnd::TooLarge => Admitted {
             buffered: Some(peeked.bytes),
             ..by_head
         },
-        // Time or memory ran out, which does not show that the fields are unreadable.
+        // Time or memory ran out, although nothing may be wrong with the body.
         PeekEnd::Interrupted => admit_without_testing_when(by_head, Some(peeked.bytes)),
     }
 }
 
 /// Admits a request that is not enforced, after the proxy has given up on reading its body for
-/// `when`. It is forwarded either way, but the admission determines how it is counted.
+/// `when`.
+///
+/// `by_head` would forward the request too, but would report it as having an unreadable `when`
+/// field. The body may be valid, so this changes how the request is counted.
 fn admit_without_testing_when(by_head: Admitted, buffered: Option<Bytes>) -> Admitted {
     let admission = match by_head.admission {
         // The body might have selected another route, so this shadow route must predict nothing.
         Admission::Shadow(_) | Admission::NeedsBody => {
             Admission::Passthrough(PassthroughReason::NotObserved)
         }
-        // `Undecided` means that the request has no key and an unreadable `when` field. Only the
-        // missing key is certain here, because the body may be valid.
+        // `Undecided` means "no key, and an unreadable `when` field". Only "no key" is certain.
         Admission::Passthrough(PassthroughReason::Undecided) => {
             Admission::Passthrough(PassthroughReason::NoKey)
         }

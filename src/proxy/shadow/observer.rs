@@ -1,10 +1,15 @@
 //! The task that determines how enforcement would have handled one request on a shadow route. That
-//! is its *prediction*: to execute, replay, block or reject the request.
+//! is its *prediction*: to execute the request, replay a response, block it while an earlier one
+//! runs, or reject it.
 //!
 //! The task runs while the request is being forwarded, and has no effect on it. It claims a *shadow
 //! record*, which is separate from the real record and keeps only a status. If the key has no
 //! shadow record yet, the prediction is to execute, and the task stores the request's outcome.
 //! Otherwise the existing record determines the prediction.
+//!
+//! A retry with a new key or a new credential can get another record ID, and then looks like a
+//! first request. Two *detectors* look for such retries among this instance's recent requests, and
+//! the task passes its request to both.
 
 mod build_claim;
 mod report;
@@ -33,18 +38,18 @@ use crate::{
     store::StoreError,
 };
 
-/// How often to try each of the two writes: the claim and the outcome.
-const STORE_ATTEMPTS: u32 = 3;
+/// How many times to try each of the two writes: the claim and the outcome.
+const MAX_WRITE_TRIES: u32 = 3;
 
-/// All attempts at one claim may take this multiple of `store_timeout`, as on an enforcing route.
+/// All tries to write one claim may take this multiple of `store_timeout` together.
 const CLAIM_TIMEOUT_FACTOR: u32 = 4;
 
 /// The result of claiming a shadow record.
 enum ClaimResult {
     /// The claim was written, so this task must store the outcome.
     Won,
-    /// The key already has a record, which leads to this prediction. It is `Execute` if the
-    /// record's outcome is unknown and the route retries such requests.
+    /// The key already has a record, which leads to this prediction. The task leaves that record
+    /// unchanged, even if enforcement would take it over and the prediction is `Execute`.
     Repeated(ShadowDecision),
 }
 
@@ -99,9 +104,10 @@ impl Observer {
         };
 
         // 3. Wait for the upstream's response.
-        let forwarded = forwarded.await.unwrap_or(Forwarded::ABANDONED);
+        let forwarded = forwarded.await.unwrap_or(Forwarded::DROPPED);
 
-        // 4. Look for the duplicates that a record cannot show.
+        // 4. Pass the request to the two detectors. A value is `None` if its detector ignores the
+        // request.
         if let Some(followed) = followed {
             self.detect_new_key(followed, &claimed, &forwarded);
         }
@@ -109,7 +115,8 @@ impl Observer {
             self.detect_new_credential(hash, &claim, &claimed, &forwarded);
         }
 
-        // 5. Store the outcome, and count the request for the route's report.
+        // 5. Store the outcome, and count the request for the route's report. `evidence` says
+        // whether the request shows that the route works.
         let evidence = match &claimed {
             ClaimResult::Won => self.finish_claim(&claim, forwarded.disposition).await,
             ClaimResult::Repeated(prediction) => RouteEvidence::of_repeat(prediction),
@@ -118,11 +125,11 @@ impl Observer {
         self.report_prediction(Some(&claim.id), prediction, forwarded.status, evidence);
     }
 
-    /// Claims the shadow record. Returns `None` if every attempt failed.
+    /// Claims the shadow record. Returns `None` if every try failed.
     async fn claim_record(&self, claim: &Claim) -> Option<ClaimResult> {
         let store = &self.proxy.store;
 
-        for _ in 0..STORE_ATTEMPTS {
+        for _ in 0..MAX_WRITE_TRIES {
             let result = store
                 .swap(&claim.id, Expect::Absent, &claim.acquire())
                 .await;
@@ -132,7 +139,7 @@ impl Observer {
                 Ok(SwapResult::Conflict {
                     current: Some(current),
                 }) => return Some(self.predict_from(claim, &current)),
-                // The conflicting record has disappeared, so the next attempt may succeed.
+                // The conflicting record has disappeared, so the next try may succeed.
                 Ok(SwapResult::Conflict { current: None }) => {}
                 // The claim was written, but the store may have lost an earlier record. The request
                 // is forwarded in any case, so the claim is kept and gets its outcome.
@@ -151,7 +158,7 @@ impl Observer {
 
     /// Returns the result of a `claim` that has found the record `current` in the store.
     fn predict_from(&self, claim: &Claim, current: &StoredRecord) -> ClaimResult {
-        // An earlier attempt has written the claim, and its reply was lost.
+        // An earlier try has written this very claim, but the store's reply was lost.
         if current.record.token == claim.token {
             return ClaimResult::Won;
         }
@@ -161,7 +168,8 @@ impl Observer {
         ClaimResult::Repeated(ShadowDecision::from_decision(&decision))
     }
 
-    /// Tells the detector of retries with another key how the request has ended.
+    /// Tells the detector of retries with a new key how the request has ended. That detector looks
+    /// for an execution whose response did not reach the client, and which was then sent again.
     fn detect_new_key(
         &self,
         followed: FollowedRequest,
@@ -180,7 +188,7 @@ impl Observer {
         }
     }
 
-    /// Passes the request to the detector of retries with another credential.
+    /// Passes the request to the detector of retries with a new credential.
     fn detect_new_credential(
         &self,
         hash: RequestHash,
@@ -188,7 +196,8 @@ impl Observer {
         claimed: &ClaimResult,
         forwarded: &Forwarded,
     ) {
-        // Only a request that enforcement would execute can be a duplicate that it would miss.
+        // The detector looks for duplicates that enforcement would let through, so it needs only
+        // the requests that would be executed.
         if *claimed.prediction() != ShadowDecision::Execute {
             return;
         }
@@ -199,14 +208,14 @@ impl Observer {
         executions.record(&self.config, &self.route, hash, claim, disposition, check);
     }
 
-    /// Returns whether all of the route's `outcome` conditions were tested. Those on the response
-    /// body were not, because shadow mode does not read it.
+    /// Tells the detectors whether a 2xx could hide a failure. It could if the route's `outcome`
+    /// conditions look for failures in the response body, which shadow mode does not read.
     fn outcome_check(&self) -> OutcomeCheck {
         OutcomeCheck::without_body(&self.route.policy)
     }
 
-    /// Stores the outcome of a request that has won its claim. Returns whether the route's report
-    /// counts the request as a success, or why not.
+    /// Stores the outcome of a request that has won its claim. Returns `Success` if a 2xx or 3xx
+    /// was stored, and otherwise the `Idempotency-Status` that describes what happened.
     async fn finish_claim(&self, claim: &Claim, disposition: Disposition) -> RouteEvidence {
         let stores_success = disposition.stores_success();
         let idempotency_status = match disposition {
@@ -232,7 +241,7 @@ impl Observer {
         let store = &self.proxy.store;
         let write = claim.finish(disposition);
 
-        for _ in 0..STORE_ATTEMPTS {
+        for _ in 0..MAX_WRITE_TRIES {
             let expect = Expect::HeldBy(claim.token);
             match store.swap(&claim.id, expect, &write).await {
                 Ok(SwapResult::Applied | SwapResult::Recreated) => return true,

@@ -1,8 +1,12 @@
-//! Classifies an execution by how it has ended, for the detection of suspected duplicates.
+//! Classifies how an execution has ended. `suspected_duplicates` compares the endings of two equal
+//! requests, to tell whether both may have had an effect.
 //!
-//! An upstream can report an error in the body of a 200. A route recognizes such a body with
-//! `outcome.release_if` or `outcome.unknown_if`. The parameter `check` is
-//! [`OutcomeCheck::BodyNotRead`] if the route has such conditions and the body was not read.
+//! The classification has two inputs:
+//!
+//! - The [`Disposition`] says whether the record is completed, released or marked as unknown.
+//! - The [`OutcomeCheck`] matters for an upstream that reports errors in the body of a 200. A route
+//!   recognizes those with `outcome.release_if` or `outcome.unknown_if`. The check is `BodyNotRead`
+//!   if such a condition needs the body and it was not read, and otherwise `Complete`.
 
 use http::{HeaderMap, StatusCode};
 use oncegate_core::idempotency::{
@@ -15,19 +19,19 @@ use oncegate_core::idempotency::{
 /// How an execution that may have had an effect has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ending {
-    /// The record was completed with a 2xx or 3xx. On an enforcing route, this applies even if the
-    /// body could not be checked for an error. The execution is then doubtful.
+    /// The record was completed with a 2xx or 3xx, and `Unconfirmed` does not apply.
     Succeeded,
-    /// Shadow mode saw a 2xx or 3xx, but the route recognizes errors by the body, which shadow mode
-    /// never reads.
+    /// The status was 2xx or 3xx, but the body may have reported an error. This applies only in
+    /// shadow mode, which never reads response bodies.
     Unconfirmed,
     /// There was no response, or its status is in `outcome.unknown`.
     Unknown,
 }
 
 impl Ending {
-    /// Returns `None` if the claim is released, or the upstream reported an error. The error is
-    /// often an expired credential, after which a retry with a new one is no sign of a duplicate.
+    /// Returns how an execution has ended, or `None` if it is assumed to have had no effect: its
+    /// claim is released, or the upstream reported an error. Such an error is often an expired
+    /// credential, after which a retry with a new one is no sign of a duplicate.
     pub(super) fn of(
         policy: &Policy,
         disposition: &Disposition,
@@ -51,10 +55,11 @@ impl Ending {
                     return Some(Self::Unknown);
                 };
 
-                // The headers are left out, because they never decide whether the class is `Store`.
+                // A response arrived, so either its status or its content made the outcome unknown.
+                // The status's class tells which. No header affects whether that class is `Store`.
                 match policy.outcome.class(status, &HeaderMap::new()) {
-                    // This status would have been stored, so the outcome is unknown because of
-                    // `outcome.unknown_if`. Its conditions describe the upstream's errors.
+                    // The status alone would have completed the record. So the content, such as a
+                    // match of `outcome.unknown_if`, suggests that the upstream reported an error.
                     StatusClass::Store => None,
                     StatusClass::Release | StatusClass::Unknown => Some(Self::Unknown),
                 }
@@ -62,19 +67,22 @@ impl Ending {
         }
     }
 
-    /// Returns `Doubtful` if the response may be a refusal, and otherwise `Presumed`.
+    /// Returns `Doubtful` if the upstream may have refused the request without an error status, and
+    /// otherwise `Presumed`. There are two reasons for doubt:
+    ///
+    /// - The response is a redirect, which may lead to a login page.
+    /// - The ending is `Succeeded`, but the body could not be checked for an error.
     pub(super) fn acceptance(self, disposition: &Disposition, check: OutcomeCheck) -> Acceptance {
         let Some(status) = response_status(disposition) else {
             return Acceptance::Presumed;
         };
 
-        // `Acceptance::of` doubts a redirect, and a body that was not read. An ending other than
-        // `Succeeded` is already uncertain, so its unread body is ignored.
-        let relevant_check = match self {
-            Self::Succeeded => check,
-            Self::Unconfirmed | Self::Unknown => OutcomeCheck::Complete,
-        };
-        Acceptance::of(status, relevant_check)
+        match self {
+            Self::Succeeded => Acceptance::of(status, check),
+            // These endings already express that the result is uncertain, so an unread body adds no
+            // doubt. With `Complete`, only the status is judged.
+            Self::Unconfirmed | Self::Unknown => Acceptance::of(status, OutcomeCheck::Complete),
+        }
     }
 }
 

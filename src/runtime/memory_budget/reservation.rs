@@ -4,7 +4,7 @@
 //! clients: it aborts them to free their memory. There are two kinds:
 //!
 //! - An *upload* is a request body that is still being received. Shedding frees its buffer at once.
-//! - An *unread response* is one that its client has not read yet. Shedding frees it only when its
+//! - A *waiting response* is one that its client has not read yet. Shedding frees it only when its
 //!   own task next runs.
 //!
 //! A transfer is *stalled* if it has made no progress for two seconds. A *share* is the fraction of
@@ -64,7 +64,7 @@ impl Reservation {
 
     /// Grows the reservation to `need.total_bytes()`, and returns whether it could.
     ///
-    /// After a failure, it keeps what it has reserved and counted so far, until it is dropped.
+    /// A failure undoes nothing: `bytes` and `large_bytes` stay counted until the drop.
     pub(crate) fn cover(&mut self, need: Need) -> bool {
         // A large request must first fit into the share of all large requests.
         if let Need::Request { body_length, .. } = need
@@ -85,8 +85,8 @@ impl Reservation {
             return true;
         }
 
-        // A small body may exceed the limit, so that larger ones cannot block it. Other bodies have
-        // no raised limit.
+        // A small body gets a second try with a higher limit, so that larger ones cannot block it.
+        // `raised_limit` is `None` for any other body.
         match self.counters.shares().raised_limit(need) {
             Some(raised_limit) => self.grow_within(missing, raised_limit),
             None => false,
@@ -118,7 +118,7 @@ impl Reservation {
 
     /// Reserves `additional` bytes within the limit, and sheds uploads until they fit.
     ///
-    /// If they still do not fit, it reserves nothing, sheds unread responses, and returns `false`.
+    /// If they still do not fit, it reserves nothing, sheds waiting responses, and returns `false`.
     /// Their memory is freed too late for this call, but makes room for the client's retry.
     #[must_use]
     pub fn grow_or_shed(&mut self, additional: usize) -> bool {
@@ -131,7 +131,7 @@ impl Reservation {
 
             // The upload that has waited longest is shed if it is stalled, or if all uploads
             // together exceed their share.
-            let has_shed = self.counters.uploads.shed_oldest(shares.active_uploads());
+            let has_shed = self.counters.uploads.shed_oldest(shares.waiting_uploads());
             if !has_shed {
                 break;
             }
@@ -141,7 +141,7 @@ impl Reservation {
         false
     }
 
-    /// Sheds unread responses after this reservation has failed to grow by `additional` bytes.
+    /// Sheds waiting responses after this reservation has failed to grow by `additional` bytes.
     fn shed_responses_for_retry(&self, additional: usize) {
         self.counters.shed_excess_responses();
 

@@ -91,7 +91,7 @@ impl Shares {
     /// Returns what uploads may keep together when the budget is full. Beyond this, even uploads
     /// that are making progress are shed. Within it, only stalled ones are, because most of the
     /// memory is then held by other bodies.
-    pub(super) fn active_uploads(self) -> u64 {
+    pub(super) fn waiting_uploads(self) -> u64 {
         self.limit / 16
     }
 
@@ -116,8 +116,8 @@ impl Shares {
     pub(super) fn waiting_responses(self, used: u64) -> u64 {
         let quarter = self.limit / 4;
         if used > self.limit {
-            // Running requests need more than the quarter that is normally left for them. They
-            // cannot be shed, so the responses must make room.
+            // The budget is over its limit. Running requests cannot be shed, so the responses must
+            // make room for them.
             quarter
         } else {
             self.limit - quarter

@@ -33,7 +33,7 @@ pub(in crate::server) struct BacklogTracker {
     head_bytes: usize,
     /// The memory that a streaming body holds to produce its next frames. Zero for other bodies.
     streaming: StreamingMemory,
-    /// The latest backlog. It cannot be upgraded once all data so far has been sent.
+    /// The latest backlog, which exists only while some of its data is unsent.
     current: Weak<Backlog>,
 }
 
@@ -82,8 +82,8 @@ impl BacklogTracker {
 
     /// Returns the memory that a backlog holds, which is fixed when it starts.
     ///
-    /// Only the first frame counts, because whatever part of a body was buffered is in that frame.
-    /// Later frames are streamed, and `self.streaming` covers their memory.
+    /// Only the first frame counts, because a body yields all its buffered data as one frame. Any
+    /// later frames are streamed, and `self.streaming` covers their memory.
     fn backlog_memory(&self, first_frame_bytes: usize) -> ResponseMemory {
         let is_h2 = self.stream.is_some();
         let transport_overhead = if is_h2 {

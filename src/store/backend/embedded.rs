@@ -180,9 +180,9 @@ impl Backend for EmbeddedBackend {
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
         let purpose = if change.kind.starts_execution() {
-            // The deadline is earlier than the timeout of `wait_for`. A claim that was queued for
-            // too long therefore fails with `Busy`, which says that it was not written, instead of
-            // `Indeterminate`.
+            // The writer refuses a claim that is still queued at this deadline with `Busy`, which
+            // says that it was not written. The deadline precedes the timeout of `wait_for`, after
+            // which the result would be `Indeterminate`.
             let deadline = Instant::now() + self.timeout * 3 / 4;
             Purpose::Claim { deadline }
         } else {

@@ -50,7 +50,7 @@ impl Backend for Failpoints {
         when: When<'_>,
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
-        // The other kind of precondition only deletes an unreadable row, and has no failpoints.
+        // `When::HasHead` is used only to delete an unreadable row, which has no failpoints.
         let When::Matches(predicate) = when else {
             return self.inner.write(id, when, change).await;
         };

@@ -58,7 +58,8 @@ struct Shard {
     expiries: BTreeSet<(StoreTime, RecordId)>,
     /// The IDs of the claimed and unknown records.
     unresolved: BTreeSet<RecordId>,
-    /// The tokens of claims that someone other than their holder has ended.
+    /// The tokens of claims that someone other than their holder has ended. The former holder must
+    /// not recreate such a claim.
     tombstones: Tombstones,
 }
 
@@ -198,6 +199,7 @@ impl MemoryBackend {
         let mut page = Page {
             records: Vec::new(),
             next: None,
+            // The index of this backend never lacks a record.
             is_complete: true,
         };
         let mut last_visited = after;

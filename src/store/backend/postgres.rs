@@ -10,8 +10,8 @@
 //! therefore only call a function in `schema.sql`, each of which sets a safe path, and use no
 //! operator or cast of its own.
 //!
-//! A record's *head* is its first bytes, at most [`HEAD_LEN`] unless the whole record is requested.
-//! Its *idle time* is the time since its last write.
+//! The SQL functions return the requested number of a record's first bytes in the column `head`,
+//! even if that is the whole record. A record's *idle time* is the time since its last write.
 
 mod batch;
 mod capacity;
@@ -56,8 +56,8 @@ const DELETE_EXPIRED: &str = "SELECT oncegate.delete_expired($1) AS count";
 /// The number of expired rows that one statement deletes.
 const DELETE_BATCH: i32 = 500;
 
-/// The time limit of that statement. It is long enough for a batch of large records, and no request
-/// waits for it.
+/// The time limit of [`DELETE_EXPIRED`]. It is long enough for a batch of large records, and no
+/// request waits for it.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A [`Backend`] on PostgreSQL 14 or later.
@@ -179,6 +179,7 @@ impl Backend for PostgresBackend {
     async fn read(&self, id: &RecordId, part: Part<'_>) -> Result<Option<Row>, StoreError> {
         let max_bytes = match part {
             Part::Head => HEAD_LEN,
+            // An earlier read of the head has found the length of the whole row.
             Part::Full(head) => head.length,
         };
         let params: &Params<'_> = &[
@@ -224,6 +225,7 @@ impl Backend for PostgresBackend {
         // After this time, the function returns the rows that it has found so far.
         let max_time = self.pool.timeout() / 4;
 
+        // A listing needs no responses, and the first `SUMMARY_LEN` bytes have everything else.
         let params: &Params<'_> = &[
             (&self.namespace, Type::TEXT),
             (&after_id, Type::BYTEA),
@@ -310,6 +312,7 @@ fn decode_page(rows: &[tokio_postgres::Row], limit: usize) -> Result<RowPage, St
     Ok(Page {
         records,
         next,
+        // PostgreSQL's index never lacks a record.
         is_complete: true,
     })
 }

@@ -1,13 +1,14 @@
 //! The check that this instance derives record IDs like the instances that used the store before
 //! it.
 //!
-//! The store holds two sets of [`IdSettings`]: the *accepted* ones, with which any instance may
-//! start, and the *previous* ones, which were accepted before those. A start with the previous
-//! settings is a *rollback*. Any other change of record IDs needs `--accept-config-change`.
+//! The store holds one *value* with two sets of [`IdSettings`]: the *accepted* ones, with which any
+//! instance may start, and the *previous* ones, which were accepted before those. A start with the
+//! previous settings is a *rollback*. Any other change of record IDs needs
+//! `--accept-config-change`.
 //!
 //! No key is claimed or replayed until the check at startup has passed. Afterwards an instance
-//! compares again only when it reloads its own file, so a deploy of other instances cannot disturb
-//! it.
+//! compares again only when it reloads its configuration file, so a deploy of other instances
+//! cannot disturb it.
 //!
 //! The stored value holds the store's [`Identity`] too: its random ID, and the mark of a moved
 //! store, if any. No route starts to enforce on a store that has a mark. An instance keeps a copy
@@ -47,8 +48,8 @@ use crate::{
 /// How often the check at startup is repeated while the store is unavailable.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How many times one check starts over because another instance wrote first.
-const MAX_ATTEMPTS: usize = 8;
+/// How many times a check tries to save its settings, if other instances keep writing first.
+const MAX_SAVE_TRIES: usize = 8;
 
 /// Why a check did not pass.
 #[derive(derive_more::From)]
@@ -65,9 +66,9 @@ enum StartupCheck {
     Passed,
 }
 
-/// What remains to be done for settings that have passed the comparison.
+/// The result of [`IdCheck::approve`], for settings that the instance may use.
 struct Approval {
-    /// The value that the store must hold, in which those settings are the accepted ones.
+    /// The value that the store must hold, in which the approved settings are the accepted ones.
     value: Bytes,
     /// The warning to log once the store holds it.
     warning: Option<String>,
@@ -142,12 +143,13 @@ impl IdCheck {
         Ok(())
     }
 
-    /// Adopts the settings of a reloaded file. A route that starts to enforce is checked against
-    /// the store first.
+    /// Checks and adopts the ID settings of a reloaded configuration file.
     ///
-    /// A reload does not apply `store.namespace` or `store.hash_key`, so the file yields two sets
-    /// of settings. `after_reload` applies at once, and has the running values of those two.
-    /// `after_restart` is what the next start with this file would compare with the store.
+    /// `store.namespace` and `store.hash_key` change only at a restart, so the file yields two sets
+    /// of ID settings:
+    ///
+    /// - `after_reload` has the namespace and hash key with which this instance is running.
+    /// - `after_restart` has the namespace and hash key in the file.
     ///
     /// # Errors
     /// Returns the reason if either set changes record IDs, or if that cannot be ruled out.
@@ -165,9 +167,9 @@ impl IdCheck {
             return Err(Mismatch::of_changes(&changes).reload_error());
         }
 
-        // A difference that changes no record ID is saved too. For example, a new route that the
-        // store lists as being in shadow mode is known to have protected nothing, so it can later
-        // start to enforce without --accept-config-change.
+        // The settings can still differ, for example by a new route in shadow mode. They are saved
+        // so that the store knows that this route has protected nothing. It can then start to
+        // enforce with its own `scope`, without --accept-config-change.
         if after_reload != self.own {
             self.check_and_save_reloaded(&after_reload).await?;
         }
@@ -178,17 +180,18 @@ impl IdCheck {
     /// Runs [`check_and_save`](Self::check_and_save) on the settings of a reloaded file, with the
     /// permission that a reload has.
     async fn check_and_save_reloaded(&self, after_reload: &IdSettings) -> Result<(), String> {
-        // More requests may be protected if a route starts to enforce. That is also so if a route
-        // that did not enforce is removed, because its requests then go to another route.
+        // This is true if a route that did not enforce starts to, or is removed. The requests of a
+        // removed route go to another one, which may enforce.
         let may_protect_more = after_reload.may_protect_more_than(&self.own);
         let permission = if may_protect_more {
-            // Even a rollback is refused. Otherwise one reload could put a route into shadow mode,
-            // and a second one could enforce it with its previous `scope`. That would change its
-            // record IDs, but `reload` would accept both, as it ignores a shadow route's `scope`.
+            // Suppose that a route enforces with scope B, and the store's previous settings have
+            // scope A. One reload puts it into shadow mode, and the next enforces it with scope A.
+            // `self.own` has no scope for a shadow route, so only the store shows that the record
+            // IDs change. To the store this looks like a rollback, so that must be refused too.
             ChangePermission::Refused
         } else {
             // Other instances may have been deployed with new settings since this one started. Its
-            // own settings are then the store's previous ones, and a reload may keep them.
+            // own settings are then the store's previous ones, so keeping them is a rollback.
             ChangePermission::RollbackOnly
         };
 
@@ -220,7 +223,7 @@ impl IdCheck {
         // not taken for a new one.
         let store = &self.store;
         let mut stored = store.read_or_restore_settings().await?;
-        for _ in 0..MAX_ATTEMPTS {
+        for _ in 0..MAX_SAVE_TRIES {
             let Approval { value, warning } =
                 self.approve(settings, stored.as_deref(), permission)?;
 

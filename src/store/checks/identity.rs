@@ -146,7 +146,7 @@ impl Validity {
     }
 }
 
-/// The latest readable settings, and their identity.
+/// The latest readable settings, and the identity that they hold.
 #[derive(Clone, Default)]
 struct Observation {
     identity: Identity,
@@ -154,7 +154,8 @@ struct Observation {
 }
 
 impl Observation {
-    /// Adopts the `settings` that a read has returned, with two exceptions.
+    /// Adopts the `settings` that a read has returned, unless they are unreadable or a final mark
+    /// has been seen.
     fn update(&mut self, settings: Option<Bytes>) {
         // A final mark is permanent.
         if self.identity.moved.as_ref().is_some_and(Mark::is_final) {
@@ -192,8 +193,8 @@ pub(in crate::store) struct IdentityWatch {
     /// This holds the mark that the instance obeys, and the copy from which lost settings are
     /// restored. [`Store::observe`] updates it.
     latest: Mutex<Observation>,
-    /// This is unlimited until [`Store::watch_identity`] makes claims depend on reads, so a process
-    /// that never calls that function can claim without them.
+    /// Until when a claim may be used without a new read. There is no limit before
+    /// [`Store::watch_identity`] starts the periodic read.
     unmarked_until: Validity,
     /// Allows one warning about a failed read every 90 seconds.
     failure_log: LogLimiter<90>,
@@ -304,7 +305,7 @@ impl Store {
     }
 
     /// Reads the settings for a claim that was acknowledged while no read was valid, as after a
-    /// pause or an outage. This is the second case in the module's documentation.
+    /// pause of the process or an outage of the store.
     ///
     /// # Errors
     /// Returns [`StoreError::UnsafeClaim`] unless a new read finds no mark.

@@ -35,12 +35,12 @@ const PAGE_SIZE: usize = 100;
 const MAX_PAGES: usize = 200;
 const MAX_RECORDS: usize = PAGE_SIZE * MAX_PAGES;
 
-/// The pause between two counts.
-const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// After a slow count, the pause is this many times as long as the count took, up to
-/// [`MAX_INTERVAL`].
+/// The shortest pause between two counts.
+const MIN_PAUSE: Duration = Duration::from_secs(5);
+/// The pause is this many times as long as the last count took, within [`MIN_PAUSE`] and
+/// [`MAX_PAUSE`].
 const PAUSE_FACTOR: u32 = 20;
-const MAX_INTERVAL: Duration = Duration::from_secs(15);
+const MAX_PAUSE: Duration = Duration::from_secs(15);
 
 /// A rebuild step and the pause after it take this many times as long as the step alone, which
 /// limits the load on the store.
@@ -144,6 +144,7 @@ impl Snapshot {
         let mut cursor = Cursor::Start;
 
         for _ in 0..MAX_PAGES {
+            // These background reads are kept out of the store's latency and error metrics.
             let listing = store.list_unmetered(Selection::Unresolved, &cursor, PAGE_SIZE);
             // An error or a rejected cursor (`None`) leaves the snapshot incomplete. The store logs
             // its own outages.
@@ -270,21 +271,21 @@ pub(crate) fn spawn_watcher(store: Arc<Store>, metrics: &Arc<Metrics>, shutdown:
 }
 
 impl Watcher {
-    /// Repeatedly rebuilds the index, if needed, for up to `rebuild_time`, then counts the unknown
-    /// records and pauses.
+    /// Repeats three steps forever: works on any rebuild for a limited time, counts the unknown
+    /// records, and pauses.
     async fn run(mut self) {
-        let mut rebuild_time = POLL_INTERVAL;
+        let mut rebuild_time = MIN_PAUSE;
         loop {
             let progress = self.rebuild_until(Instant::now() + rebuild_time).await;
 
             let started = Instant::now();
             self.count().await;
-            let pause = (started.elapsed() * PAUSE_FACTOR).clamp(POLL_INTERVAL, MAX_INTERVAL);
+            let pause = (started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
 
             match progress {
                 IndexProgress::Idle => {
                     sleep(pause).await;
-                    rebuild_time = POLL_INTERVAL;
+                    rebuild_time = MIN_PAUSE;
                 }
                 // The rebuild is unfinished, so the time until the next count is spent on it
                 // instead of sleeping.

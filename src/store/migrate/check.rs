@@ -41,12 +41,13 @@ impl Migration<'_> {
         let source = Side::open(Role::Source, &self.from, Access::Read).await?;
         let source_settings = source.settings.as_deref();
         // `check_migration` requires that the configuration and the stores derive the same record
-        // IDs. It is called again once the destination is open.
+        // IDs. The source is checked first, because opening the destination can create it.
         let no_destination = None;
         check_migration(self.id_settings, source_settings, no_destination)
             .map_err(MigrateError::Refused)?;
 
-        // The survey uses the encoder to check that the configuration has the encryption key.
+        // The survey is a first listing of the source. It fails if there are encrypted records, and
+        // the configured keys decrypt none of them.
         let encoder = RecordEncoder::new(&self.to.keys);
         let survey = Survey::take(&source, &encoder, self.messages.progress).await?;
         if survey.count == 0 && source_settings.is_none() {

@@ -134,7 +134,7 @@ impl<'a> Copier<'a> {
 
             // The copy stops if the source's ID settings, including its mark, have changed or been
             // lost, or if the destination is full or has lost data.
-            mark::confirm_or_record_loss(self.source).await?;
+            mark::confirm_settings_or_mark_loss(self.source).await?;
             self.destination.check_health().await?;
 
             let copies = rows.iter().map(|(id, row)| self.copy_row(id, row));
@@ -167,7 +167,7 @@ impl<'a> Copier<'a> {
 
             (self.progress)(&format!("waiting for the running request {id}"));
             tokio::time::sleep(CLAIM_POLL_INTERVAL).await;
-            mark::confirm_or_record_loss(self.source).await?;
+            mark::confirm_settings_or_mark_loss(self.source).await?;
 
             match self.source.read_head(id).await? {
                 Some(current) => row = current,
@@ -180,7 +180,7 @@ impl<'a> Copier<'a> {
     /// Reads the rest of the `listed` row, and copies it.
     ///
     /// Returns `None` if the source no longer has the row. That is not an error here, because the
-    /// row may have expired. If it cannot have, the verification after the copy fails.
+    /// row may have expired. The `verify` module later reports any row that vanished too early.
     async fn copy_row(&self, id: &RecordId, listed: &Row) -> Result<Option<Found>, MigrateError> {
         let may_be_truncated = listed.bytes.len() >= SUMMARY_LEN;
         let head = if may_be_truncated {

@@ -56,8 +56,9 @@ pub(super) async fn make_final(source: &mut Side, destination: String) -> Result
     let finished = settings_with_mark(source, Some(Mark::Final { destination }));
     let is_stored = source.replace_settings(finished).await?;
     if !is_stored {
-        // The check fails with an error that says what has changed, unless the change was undone.
-        confirm_or_record_loss(source).await?;
+        // The stored value was not the remembered one. This reads it again, to return an error that
+        // says what has changed. It succeeds only if the change has been undone since.
+        confirm_settings_or_mark_loss(source).await?;
         return Err(changed_meanwhile());
     }
     Ok(())
@@ -68,7 +69,7 @@ pub(super) async fn make_final(source: &mut Side, destination: String) -> Result
 /// # Errors
 /// Fails if they differ or cannot be read. If they have disappeared, the source has lost data, so
 /// this also tries to write them back with [`Mark::RecordsLost`].
-pub(super) async fn confirm_or_record_loss(source: &Side) -> Result<(), MigrateError> {
+pub(super) async fn confirm_settings_or_mark_loss(source: &Side) -> Result<(), MigrateError> {
     let current = source.read_settings().await?;
     if current == source.settings {
         return Ok(());
@@ -80,7 +81,7 @@ pub(super) async fn confirm_or_record_loss(source: &Side) -> Result<(), MigrateE
         return Err(records_lost("its ID settings disappeared during the copy"));
     }
 
-    // This run is copying without a mark, so it has none to lose.
+    // The errors below say what became of this run's mark, so they do not apply if it set none.
     if !source.has_own_mark {
         return Err(source.changed("its ID settings are different"));
     }
@@ -88,7 +89,7 @@ pub(super) async fn confirm_or_record_loss(source: &Side) -> Result<(), MigrateE
     // Damaged settings give an empty identity, so they are reported like a removed mark.
     let identity = Identity::of(current.as_deref()).unwrap_or_default();
     let text = match identity.moved {
-        // The loss has been noticed and marked already.
+        // An instance sets this mark when it restores ID settings that the source has lost.
         Some(Mark::RecordsLost) => {
             return Err(records_lost("its ID settings disappeared during the copy"));
         }

@@ -180,7 +180,7 @@ impl Side {
 
     /// Returns whether `row` is a claim whose holder may still be executing it.
     pub(super) fn is_lease_running(&self, id: &RecordId, row: &Row) -> bool {
-        // An embedded store's claims are from a process that has ended, or it would have the lock.
+        // This process has locked the store's file, so the process that wrote any claim has ended.
         if self.holds_file_lock {
             return false;
         }

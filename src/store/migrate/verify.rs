@@ -28,9 +28,7 @@ pub(super) async fn source_is_unchanged(
     progress("listing the source again");
     let current = source.inventory().await?;
 
-    // This fails if the ID settings have changed. If they are gone, it also tries to set the
-    // mark `RecordsLost`.
-    mark::confirm_or_record_loss(source).await?;
+    mark::confirm_settings_or_mark_loss(source).await?;
 
     gone.extend(copied.gone_from(&current));
 

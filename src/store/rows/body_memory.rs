@@ -36,6 +36,7 @@ pub(super) fn reserve_for_body(
     reservation: &mut Reservation,
     length: usize,
 ) -> Result<(), StoreError> {
+    // `total_bytes` is what is reserved. `body_length` decides whether the body counts as small.
     let is_reserved = reservation.cover(Need::Replay {
         body_length: length as u64,
         total_bytes: length,

@@ -74,7 +74,8 @@ impl RowCodec {
                 record,
                 idle: stored.idle,
             })),
-            // The record exists, so an error such as `Unreachable` becomes `Indeterminate`.
+            // `Unreachable` could let the request bypass the store although its record exists, so
+            // such errors become `Indeterminate`.
             Err(ReadError::Store(error)) => Err(error.for_existing_record()),
             // Claims and unknown outcomes are overwritten in normal use. A completed record never
             // is, so it must have been deleted before the new one was written.
@@ -84,8 +85,8 @@ impl RowCodec {
                 }
                 Ok(None)
             }
-            // A completed or unknown outcome should have stayed. A claim is not an outcome, even
-            // after its lease has expired, because its holder may still release it.
+            // A stored outcome, completed or unknown, should stay until its retention ends. A claim
+            // may vanish at any time, because its holder can release it even with an expired lease.
             Err(ReadError::Gone) => {
                 if stored.record.has_recorded_outcome() {
                     check_may_have_expired(&stored, started)?;

@@ -23,7 +23,7 @@ const PURGE: Change<'static> = Change {
 
 impl Store {
     /// Deletes the record only if it cannot be decoded. Such a record has no usable token, so the
-    /// write is conditional on the head of its row.
+    /// write is conditional on the head of its row. A readable or absent record gives `Conflict`.
     pub(super) async fn delete_unreadable(&self, id: &RecordId) -> Result<SwapResult, StoreError> {
         let changed =
             || StoreError::Indeterminate("the record changed while it was being released".into());
@@ -34,7 +34,8 @@ impl Store {
             return Ok(SwapResult::Conflict { current: None });
         };
 
-        // The response is decoded too, because it can be corrupt even if the head is valid.
+        // The response is decoded too, because it can be corrupt even if the head is valid. That
+        // may take a second read, and gives `None` if the record has changed or expired by then.
         match self.rows.decode_whole(backend, id, head.clone()).await {
             Err(StoreError::Corrupt(_)) => {}
             Err(error) => return Err(error),

@@ -1,4 +1,7 @@
 //! Sends one write to the backend, and converts its reply into a [`SwapResult`].
+//!
+//! A store counts as *moved* once `oncegate migrate` has set its mark, in order to copy the records
+//! to another store.
 
 use std::time::Instant;
 
@@ -16,7 +19,7 @@ use crate::{
 };
 
 impl Store {
-    /// Sends one write to the backend, and adds it to the metrics.
+    /// Applies `write` if the record meets `expect`, and adds the operation to the metrics.
     pub(super) async fn send(
         &self,
         id: &RecordId,
@@ -39,7 +42,7 @@ impl Store {
         write: &Write,
         transition: &Transition,
     ) -> Result<SwapResult, StoreError> {
-        // The holder of a claim may write to a marked store, because `migrate` waits for the
+        // The holder of a claim may still write to a moved store, because `migrate` waits for the
         // outcomes of running executions.
         let is_by_holder = matches!(expect, Expect::HeldBy(_));
         if !is_by_holder {
@@ -47,8 +50,8 @@ impl Store {
         }
         let backend = self.backend()?;
 
-        // A periodic health check measures how full the store is. Until the next one, `usage`
-        // estimates that by adding up the larger responses that are written.
+        // `self.usage` estimates how full the store is. It adds the responses that are written,
+        // except small ones, to the size that the last periodic health check has measured.
         let response_size = write.response_size();
         let counts_toward_usage = response_size >= MIN_ESTIMATED_BYTES;
         let pending_usage = if counts_toward_usage {
@@ -69,22 +72,22 @@ impl Store {
             .write(id, When::Matches(&transition.when), &change)
             .await;
 
-        // `rows.encode` limits how much is written at once. Dropping the row in `change` lets the
-        // next large write start.
+        // A large row counts against a limit on concurrent writes until it is dropped.
         drop(change);
+        // This tells `self.usage` that the write has finished.
         drop(pending_usage);
 
-        // Run the health check early if so much has been written that the usage must be measured
-        // again. Do so too after `UnsafeClaim`, with which a backend says that it may have lost
-        // data, so that the health check reports the loss.
+        // The health check measures the store's size and reports data loss. `recheck` starts it at
+        // once, instead of at its next interval.
         let is_measurement_due = counts_toward_usage && self.usage.is_check_due();
-        let is_unsafe_claim = matches!(written, Err(StoreError::UnsafeClaim(_)));
-        if is_measurement_due || is_unsafe_claim {
+        let may_have_lost_data = matches!(written, Err(StoreError::UnsafeClaim(_)));
+        if is_measurement_due || may_have_lost_data {
             self.recheck.notify_one();
         }
 
         let current = match written? {
-            // This gives `Applied` if no record was expected, and otherwise `Recreated`.
+            // This gives `Applied` if no record was expected. Otherwise the expected record was
+            // missing and has been written again, which gives `Recreated`.
             Written::Created => return Ok(SwapResult::created(expect)),
             Written::Changed => return Ok(SwapResult::Applied),
             Written::Conflict(None) => None,
@@ -101,7 +104,7 @@ impl Store {
         Ok(SwapResult::refused(expect, write, current))
     }
 
-    /// Refuses a write to a marked store, because the store that replaces it would not get it.
+    /// Fails if the store is moved, because a write might then not be copied to the new store.
     pub(super) fn check_not_moved(&self) -> Result<(), StoreError> {
         // `reason` returns only the most restrictive of the active reasons. `Moved` is the most
         // restrictive of all, so it is returned whenever it is active.

@@ -3,7 +3,10 @@
 //!
 //! A *family* is a metric name, and a *series* is its counter, gauge or histogram for one set of
 //! label values. [`RouteFamilies`] is registered once, and each [`RouteMetrics`] holds one route's
-//! series of those families.
+//! series of those families. A [`PerLabel`] holds one item for each variant of an enum.
+//!
+//! The `outcome` label, a [`RequestOutcome`], says how oncegate handled a request. It is not the
+//! outcome of an operation, which a record stores and which may be unknown.
 
 use std::{sync::OnceLock, time::Duration};
 
@@ -145,7 +148,7 @@ impl RouteFamilies {
     }
 }
 
-/// A histogram that is registered on first use. Each route has dozens, and most stay empty.
+/// A histogram series that is created on first use. Each route has dozens, and most are never used.
 #[derive(Debug)]
 pub(crate) struct LazyHistogram {
     family: Family<Labels, Histogram>,
@@ -173,36 +176,43 @@ impl LazyHistogram {
 /// A summary of one route's counters since startup, for the admin API.
 #[derive(Debug, serde::Serialize)]
 pub struct RouteTotals {
+    /// Requests that claimed their key and were sent to the upstream, whatever the result.
     executed: u64,
     /// Duplicates that were replayed or blocked.
     prevented: u64,
     /// Other requests that got an error instead of being forwarded.
     rejected: u64,
+    /// Executions with an unknown outcome.
     unknown: u64,
+    /// Requests that got a 410 because they, or an earlier request, cancelled their operation.
     cancelled: u64,
 }
 
-/// The metrics of one route, preserved across configuration reloads.
+/// The metrics of one route in one mode, preserved across configuration reloads.
+///
+/// Only `requests` has a `mode` label. The other series are shared with the route's other modes.
 #[derive(Debug)]
 pub struct RouteMetrics {
     requests: PerLabel<RequestOutcome, Counter>,
     events: PerLabel<RouteEvent, Counter>,
     /// The time until the last response byte was sent.
     pub(crate) durations: PerLabel<RequestOutcome, LazyHistogram>,
+    /// The latency that oncegate and its store added.
     overheads: PerLabel<RequestOutcome, LazyHistogram>,
-    /// The durations of upstream requests.
+    /// The durations of upstream requests, by the class of their status.
     pub(crate) upstream: PerLabel<CodeClass, LazyHistogram>,
     /// Executions in flight.
     pub(crate) executing: Gauge,
     /// Duplicate requests that wait for the original.
     pub(crate) waiting: Gauge,
-    /// Unknown outcomes.
+    /// Executions with an unknown outcome.
     pub(crate) unknown: PerLabel<UnknownReasonKind, Counter>,
     /// Resolutions of unknown outcomes.
     pub(crate) resolved: PerLabel<ResolvedBy, Counter>,
     /// The verdicts of probes for operations that have just executed, which test the probe itself.
     pub(crate) probe_checks: PerLabel<ProbeVerdict, Counter>,
-    /// Further counts for the report on the route, such as the requests with and without a key.
+    /// Counts that are not Prometheus series, such as the requests with and without a key. The
+    /// report on the route reads them.
     pub(crate) tally: RouteTally,
 }
 
@@ -249,11 +259,12 @@ impl RouteMetrics {
         };
 
         let reasons = UnknownReasonKind::VARIANTS.iter();
+        let unknown: u64 = reasons.map(|reason| self.unknown.get(*reason).get()).sum();
         let mut totals = RouteTotals {
             executed: 0,
             prevented: 0,
             rejected: 0,
-            unknown: reasons.map(|reason| self.unknown.get(*reason).get()).sum(),
+            unknown,
             cancelled: 0,
         };
 
@@ -262,6 +273,8 @@ impl RouteMetrics {
             match outcome {
                 Executed => totals.executed += count,
                 Cancelled => totals.cancelled += count,
+                // No total has the requests that were forwarded unprotected, or whose client
+                // disconnected before the response.
                 Passthrough | Bypassed | Abandoned => {}
                 Replayed | Waited | Conflict | UnknownBlocked | NotStored | CallerChanged => {
                     totals.prevented += count;

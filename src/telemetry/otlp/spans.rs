@@ -113,7 +113,7 @@ impl RequestSpan {
         }
     }
 
-    /// Links a replay's span to the span of the original request.
+    /// Links a replay's span to `origin`, the [`SpanParent::link_context`] of the original request.
     pub fn link_to(&mut self, origin: &TraceContext) {
         if let Some(inner) = &mut self.0 {
             inner.span.add_link(to_span_context(origin), Vec::new());
@@ -150,8 +150,8 @@ impl RequestSpan {
 }
 
 impl SpanParent {
-    /// Records a child span from `started` until now, with attribute `oncegate.<name>` set to
-    /// `value`.
+    /// Records the child span `name` (`claim` or `finish`) from `started` until now. `value` says
+    /// how that step ended, and becomes the attribute `oncegate.<name>`.
     pub fn record_step(&self, name: &'static str, started: Instant, value: &'static str) {
         let Some(inner) = self.if_sampled() else {
             return;
@@ -319,6 +319,7 @@ fn method_attribute(method: &Method) -> &'static str {
         .unwrap_or("_OTHER")
 }
 
+/// Returns the method as a span's name has it. The conventions use `HTTP` there for `_OTHER`.
 fn method_span_name(method: &'static str) -> &'static str {
     if method == "_OTHER" { "HTTP" } else { method }
 }

@@ -1,7 +1,7 @@
 //! Sets up trace export from the configuration and the `OTEL_*` environment variables.
 //!
-//! A tracing mistake never prevents the proxy from starting. An invalid endpoint or CA file turns
-//! export off, and other invalid values are ignored.
+//! A mistake in these settings never prevents the proxy from starting. An invalid endpoint or CA
+//! file turns export off, and other invalid values are ignored.
 
 mod endpoint;
 mod options;
@@ -203,6 +203,7 @@ mod tests {
         // The collector never responds, so a blocking shutdown would take the SDK's whole timeout.
         assert!(started.elapsed() < Duration::from_secs(5));
 
+        // The queued span is still exported, so the exporter connects.
         timeout(Duration::from_secs(60), collector.accept())
             .await
             .unwrap()

@@ -41,7 +41,8 @@ impl ResolvesClientCert for RecordingResolver {
     }
 }
 
-/// Whether the server has requested a client certificate in any handshake so far.
+/// Whether the server has requested a client certificate in any handshake so far. rustls tells
+/// this only to the resolver, which all connections with the same configuration share.
 #[derive(Clone, Debug)]
 pub(super) struct CertRequests(Arc<AtomicBool>);
 

@@ -64,8 +64,8 @@ pub(super) fn join_lines(
     Ok(())
 }
 
-/// Converts `bytes` to a header value. Any failure is reported as an invalid authority, because all
-/// other inputs have already been validated.
+/// Converts `bytes` to a header value. Any failure is reported as an invalid authority, because the
+/// request's authority is the only input that may not be a valid header value.
 pub(super) fn header_value(bytes: Vec<u8>) -> Result<HeaderValue, RewriteError> {
     HeaderValue::from_maybe_shared(Bytes::from(bytes))
         .map_err(|_invalid| RewriteError::InvalidAuthority)

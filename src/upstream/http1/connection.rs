@@ -43,7 +43,7 @@ pub(in crate::upstream) struct Http1Connection {
     pub(super) keep_alive: Duration,
     /// Index of the worker thread that runs `task`.
     pub(super) worker: usize,
-    /// Counts this connection if its request body is still being sent after the response.
+    /// The upstream's count of request bodies that are still being sent after their response.
     pub(super) uploads: Arc<Uploads>,
 }
 
@@ -142,7 +142,8 @@ impl Http1Connection {
         }
     }
 
-    /// Waits for the connection task to exit, aborting it after `grace_period`.
+    /// Waits for the connection task to exit, aborting it after `grace_period`. The socket is then
+    /// closed, so nothing more can be written.
     pub(super) async fn close(&mut self, grace_period: Duration) {
         let Some(mut task) = self.task.take() else {
             return;

@@ -1,18 +1,20 @@
 //! The idle HTTP/1.1 connections to one address, and the evidence that they are safe to reuse.
 //!
 //! The upstream may close an idle connection just as a request is sent on it. The proxy then cannot
-//! tell whether the request was read, so its outcome is unknown. Some servers make that likely:
-//! they close after every response or after a short idle time, and do so *without notice*, that is,
-//! without `Connection: close`. The pool therefore follows three rules:
+//! tell whether the request was read, so its outcome is unknown.
 //!
-//! 1. Nothing is reused until one *watched* connection has stayed open and idle for its whole
-//!    *lifetime*: `upstream.idle_reuse`, or the upstream's `Keep-Alive` timeout if that is shorter.
-//!    That is the *evidence*. The other connections are closed meanwhile, because an idle
-//!    connection can occupy one of the upstream's workers.
-//! 2. An idle connection is then reused only within half of its lifetime. After that it is
+//! A connection's *lifetime* is how long the upstream is expected to keep it open while it is idle:
+//! `upstream.idle_reuse`, or the upstream's `Keep-Alive` timeout if that is shorter. Some servers
+//! close sooner, without having sent `Connection: close`. That is an *early close*, and the pool
+//! guards against it with three rules:
+//!
+//! 1. Nothing is reused without *evidence*: one *watched* connection, which is left idle, must
+//!    first stay open for its whole lifetime. Meanwhile the others are closed after their response,
+//!    because an idle connection can occupy a thread or process of the upstream.
+//! 2. An idle connection is then reused only in the first half of its lifetime. After that it is
 //!    *expired*, and the pool closes it.
-//! 3. An *early close* is one without notice, before the lifetime has ended. It discards the
-//!    evidence. A *pause* follows, in which no connection is reused or watched.
+//! 3. An early close discards the evidence. A *pause* follows, in which no connection is reused or
+//!    watched.
 //!
 //! The pool thus moves through the [`Phase`]s in this order:
 //!
@@ -43,24 +45,23 @@ const MAX_PAUSE: Duration = Duration::from_secs(16 * 60);
 
 /// A pause for a remote address ends early once this many connections have been closed in it.
 ///
-/// During a pause, every request opens and closes its own connection. If the upstream does not use
-/// TCP timestamps, Linux cannot reuse the local port of each for a minute (`TIME_WAIT`). It has
-/// only about 28,000 such ports, so a long pause could use them all. On loopback, Linux reuses
-/// the ports by default, and Unix sockets have none.
+/// During a pause, every request opens and closes its own connection. Each close can block a local
+/// port for a minute (`TIME_WAIT`), and Linux has only about 28,000, so a long pause could use them
+/// all. On loopback, Linux reuses such ports by default, and Unix sockets have none.
 const MAX_CLOSED_PER_PAUSE: usize = 10_000;
 
 /// The shortest time between two *sweeps*, which look for closed and expired idle connections.
 const MIN_SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A worker thread prefers its own connection to a newer one only if it has been idle for at most
-/// this long. The longer a connection has been idle, the likelier the upstream is to close it.
+/// A worker thread prefers a connection whose I/O runs on that thread to a newer one, but only if
+/// it has been idle for at most this long. An older one is likelier to be closed by the upstream.
 const WORKER_AFFINITY_WINDOW: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 struct IdleConnection {
     connection: Http1Connection,
     since: Instant,
-    /// How long the upstream is expected to keep it open. It never exceeds the evidence.
+    /// How long the upstream is expected to keep it open. At most [`State::proven_lifetime`].
     lifetime: Duration,
 }
 
@@ -90,18 +91,18 @@ enum Phase {
     /// Another connection is being watched, so this one is closed.
     Watching,
     /// There is evidence, so the connection is kept for reuse.
-    Reusing { stays_open: Duration },
+    Reusing { proven_lifetime: Duration },
     /// The connection is closed.
     Paused,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// The task that watches a connection, and afterwards sweeps the idle ones. It is `Some` from
-    /// the start of a watch until the next pause.
+    /// The task that runs [`watch_then_sweep`]. It is `Some` from the start of a watch until the
+    /// next pause.
     task: Option<AbortOnDropHandle<()>>,
-    /// The evidence: how long the watched connection stayed open.
-    stays_open: Option<Duration>,
+    /// The lifetime for which the watched connection stayed open. `None` without evidence.
+    proven_lifetime: Option<Duration>,
     /// Oldest first. Empty without evidence.
     idle: VecDeque<IdleConnection>,
     /// When the latest pause ends or ended.
@@ -115,8 +116,8 @@ struct State {
 impl State {
     /// Derives the phase. It is not stored, because a pause ends by the passing of time alone.
     fn phase(&self, now: Instant) -> Phase {
-        if let Some(stays_open) = self.stays_open {
-            Phase::Reusing { stays_open }
+        if let Some(proven_lifetime) = self.proven_lifetime {
+            Phase::Reusing { proven_lifetime }
         } else if self.is_paused(now) {
             Phase::Paused
         } else if self.task.is_some() {
@@ -196,10 +197,10 @@ impl Pool {
         );
     }
 
-    /// Keeps or closes a connection whose response has ended without announcing a close.
+    /// Keeps or closes a connection whose response has ended and had no `Connection: close`.
     ///
-    /// The connection may still hold its request's `upstream.max_connections` permit. If it is
-    /// kept, the permit is released here. Otherwise it is dropped, and closing releases the permit.
+    /// The connection may still hold its request's `upstream.max_connections` permit. This function
+    /// releases the permit of a connection that it keeps. Closing releases that of any other.
     pub(super) fn put(self: &Arc<Self>, connection: Http1Connection, now: Instant) {
         let lifetime = connection.keep_alive.min(self.idle_reuse);
         if lifetime.is_zero() {
@@ -208,7 +209,7 @@ impl Pool {
         }
 
         let mut state = self.state.lock();
-        // The response announced no close, so this is an early close (rule 3).
+        // The response had no `Connection: close`, so this is an early close (rule 3).
         if connection.is_closed() {
             self.start_pause(&mut state, now);
             return;
@@ -221,8 +222,9 @@ impl Pool {
                 let task = tokio::spawn(watch_then_sweep(pool, connection, lifetime));
                 state.task = Some(AbortOnDropHandle::new(task));
             }
+            // Dropping `connection` closes it, here and during a pause.
             Phase::Watching => {}
-            Phase::Reusing { stays_open } => {
+            Phase::Reusing { proven_lifetime } => {
                 if state.idle.len() == MAX_IDLE_CONNECTIONS {
                     state.idle.pop_front();
                 }
@@ -233,12 +235,13 @@ impl Pool {
                 state.idle.push_back(IdleConnection {
                     connection,
                     since: now,
-                    lifetime: lifetime.min(stays_open),
+                    lifetime: lifetime.min(proven_lifetime),
                 });
             }
             Phase::Paused => {
                 state.closed_in_pause += 1;
                 if self.is_remote && state.closed_in_pause >= MAX_CLOSED_PER_PAUSE {
+                    // The pause ends now, before the local ports run out.
                     state.resume_at = Some(now);
                 }
             }
@@ -273,7 +276,7 @@ impl Pool {
         // watching task only at its next `await`, so the task can still get here.
         let is_watch_cancelled = state.task.is_none();
         if !is_watch_cancelled {
-            state.stays_open = Some(lifetime);
+            state.proven_lifetime = Some(lifetime);
         }
     }
 
@@ -297,8 +300,9 @@ impl Pool {
     }
 }
 
-/// Returns the index of this worker's newest connection if it is within [`WORKER_AFFINITY_WINDOW`],
-/// and otherwise of the newest overall. Returns `None` if there is none that is not expired.
+/// Returns the index of the connection to reuse: this worker's newest if it is within
+/// [`WORKER_AFFINITY_WINDOW`] and not expired, and otherwise the newest of all, unless that one is
+/// expired.
 fn select_connection(idle: &VecDeque<IdleConnection>, now: Instant) -> Option<usize> {
     let current_worker = workers::current_index();
     let newest_own = idle
@@ -330,7 +334,10 @@ async fn watch_then_sweep(pool: Weak<Pool>, connection: Http1Connection, lifetim
 
     match pool.upgrade() {
         Some(pool) if has_stayed_open => pool.record_stayed_open(lifetime),
-        Some(pool) => return pool.record_failed_watch(),
+        Some(pool) => {
+            pool.record_failed_watch();
+            return;
+        }
         None => return,
     }
 
@@ -365,7 +372,7 @@ mod tests {
 
         /// Enables reuse at once, as if a watched connection had stayed open for `idle_reuse`.
         pub(in crate::upstream) fn assume_evidence(&self) {
-            self.state.lock().stays_open = Some(self.idle_reuse);
+            self.state.lock().proven_lifetime = Some(self.idle_reuse);
         }
 
         pub(in crate::upstream) fn is_paused(&self) -> bool {
@@ -428,13 +435,14 @@ mod tests {
         sleep(IDLE_REUSE * 2).await;
         let resume_at = pool.state.lock().resume_at.unwrap();
 
+        // A connection that arrives during the pause is not watched, so it gives no evidence.
         for (now, has_evidence) in [
             (resume_at - Duration::from_millis(1), false),
             (resume_at, true),
         ] {
             let _server = put(&pool, now).await;
             sleep(IDLE_REUSE * 2).await;
-            assert_eq!(pool.state.lock().stays_open.is_some(), has_evidence);
+            assert_eq!(pool.state.lock().proven_lifetime.is_some(), has_evidence);
         }
     }
 

@@ -9,11 +9,11 @@
 //! whether that blank line was. Both are final only after the *connection task*, in which hyper
 //! drives the socket, has exited.
 //!
-//! | Written | State |
-//! |---|---|
-//! | Nothing | `NeverWritten` |
-//! | Part of the head | `HeadIncomplete` |
-//! | The whole head, and perhaps more | `ResponseLost` |
+//! | Written | State | Safe to retry |
+//! |---|---|---|
+//! | Nothing | `NeverWritten` | Yes |
+//! | Part of the head | `HeadIncomplete` | No: some servers take a close for the end of the head |
+//! | The whole head, and perhaps more | `ResponseLost` | No |
 //!
 //! The wrapper also hides some write errors. An upstream may respond early, for example with 413,
 //! and close without reading the rest of the request. The next write then fails, and hyper would
@@ -45,8 +45,8 @@ use crate::{
     upstream::{SendState, UpstreamPermit, socket::Socket},
 };
 
-/// The socket and its write state, shared between the connection task and the sender of the
-/// request.
+/// The socket and its write state, shared between the connection task and the task that awaits the
+/// response. The socket is here so that the latter can call [`Self::is_open_and_idle`].
 #[derive(Debug, Default)]
 pub(in crate::upstream) struct WriteTracker {
     /// `None` once the connection task has closed the socket.
@@ -60,7 +60,7 @@ pub(in crate::upstream) struct WriteTracker {
     body_ended: AtomicBool,
     /// Whether all bytes written so far have been flushed.
     flushed: AtomicBool,
-    /// Once set, later writes are discarded.
+    /// Whether a write or a flush has failed. Later writes are then discarded.
     write_failed: AtomicBool,
     /// The time of the last write, which shows whether a long upload has stalled. The first write
     /// of a request is not timed. It is often the only one, so most requests never read the clock.
@@ -89,15 +89,15 @@ impl WriteTracker {
         self.body_ended.store(false, Ordering::Release);
     }
 
-    /// Records the end of the request body. hyper may still buffer its last bytes, so the request
-    /// is not sent until the next flush.
+    /// Records that hyper has taken the whole request body. It may still buffer the last bytes, so
+    /// [`Self::is_fully_sent`] stays false until the next flush.
     pub(in crate::upstream) fn mark_body_ended(&self) {
         self.flushed.store(false, Ordering::Release);
         self.body_ended.store(true, Ordering::Release);
     }
 
     /// Returns whether the kernel has accepted the whole request.
-    pub(super) fn is_sent(&self) -> bool {
+    pub(super) fn is_fully_sent(&self) -> bool {
         self.body_ended.load(Ordering::Acquire)
             && self.flushed.load(Ordering::Acquire)
             && !self.has_write_failed()
@@ -227,13 +227,13 @@ pub struct WriteProgress(pub(in crate::upstream) Arc<WriteTracker>);
 
 impl WriteProgress {
     /// Returns the time of the last write, not counting the first write of a request. The time may
-    /// therefore predate the current request.
+    /// therefore predate the current request. Until such a write, it is when the tracker was made.
     pub fn last_write(&self) -> Instant {
         self.0.last_write.last()
     }
 
-    /// Returns `true` if a cancelled request is certain never to reach the upstream: the socket is
-    /// closed and no byte of the request was written.
+    /// Returns `true` if a request whose `send` future was dropped can never reach the upstream:
+    /// the socket is closed and no byte of the request was written.
     ///
     /// While the socket is open, the connection task could still write the request, so this waits
     /// briefly for it to close. Returns `false` if it stays open.
@@ -251,8 +251,8 @@ impl WriteProgress {
 }
 
 /// The most bytes that one read returns. hyper doubles its read buffer whenever a read fills it, so
-/// this stops the buffer from growing beyond 64 KiB. That matters because a response to a slow
-/// client keeps several such buffers allocated.
+/// one byte less than 64 KiB stops the buffer at that size. That matters because a response to a
+/// slow client keeps several such buffers allocated.
 const MAX_READ_BYTES: u64 = 64 * 1024 - 1;
 
 /// The I/O object given to hyper, which records writes in a [`WriteTracker`]. Dropping it closes
@@ -335,7 +335,7 @@ impl AsyncWrite for Http1Io {
         }
 
         // hyper flushes only when its own buffer is empty, so neither hyper nor TLS holds a byte
-        // now. The flag is also set after a failed write, but `is_sent` is false in that case.
+        // now. After a failed write that is untrue, but `is_fully_sent` also checks `write_failed`.
         tracker.flushed.store(true, Ordering::Release);
         Poll::Ready(Ok(()))
     }
@@ -420,14 +420,17 @@ mod tests {
 
         socket.write_all(b"\r\n\r\n").await.unwrap();
         socket.flush().await.unwrap();
-        assert!(!tracker.is_sent(), "the body has not ended");
+        assert!(!tracker.is_fully_sent(), "the body has not ended");
 
         tracker.mark_body_ended();
-        assert!(!tracker.is_sent(), "the last bytes have not been flushed");
+        assert!(
+            !tracker.is_fully_sent(),
+            "the last bytes have not been flushed"
+        );
 
         socket.write_all(b"end").await.unwrap();
         socket.flush().await.unwrap();
-        assert!(tracker.is_sent());
+        assert!(tracker.is_fully_sent());
     }
 
     #[tokio::test]
@@ -446,7 +449,7 @@ mod tests {
             SendState::HeadIncomplete,
             "discarded bytes should not be counted"
         );
-        assert!(!tracker.is_sent());
+        assert!(!tracker.is_fully_sent());
 
         let mut response = [0; 8];
         socket.read_exact(&mut response).await.unwrap();
@@ -464,7 +467,7 @@ mod tests {
 
         assert_eq!(error.kind(), io::ErrorKind::BrokenPipe);
         assert_eq!(tracker.send_state(), SendState::NeverWritten);
-        assert!(!tracker.is_sent());
+        assert!(!tracker.is_fully_sent());
     }
 
     #[tokio::test]
@@ -528,7 +531,7 @@ mod tests {
         socket.write_all(head).await.unwrap();
         socket.flush().await.unwrap();
         assert_eq!(tracker.send_state(), SendState::ResponseLost);
-        assert!(!tracker.is_sent());
+        assert!(!tracker.is_fully_sent());
 
         let accepted = socket
             .write_vectored(&[IoSlice::new(b"body")])
@@ -559,11 +562,11 @@ mod tests {
 
         socket.write_all(&request).await.unwrap();
         assert!(socket.flush().now_or_never().is_none());
-        assert!(!tracker.is_sent());
+        assert!(!tracker.is_fully_sent());
 
         tracker.socket.lock().take();
         let error = socket.flush().await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::NotConnected);
-        assert!(!tracker.is_sent());
+        assert!(!tracker.is_fully_sent());
     }
 }

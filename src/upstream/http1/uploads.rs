@@ -6,8 +6,9 @@
 //! 2. Its connection then *lingers*: it stays open, because the upstream may still be processing
 //!    the request and could abort it on a disconnect.
 //!
-//! Either stage ends as soon as the upstream closes the connection or the upload stalls. The
-//! connection is never reused, because the upstream may leave part of the body unread.
+//! Either stage ends when the upstream closes the connection, or nothing has been written for
+//! `STALL_TIMEOUT`. That timeout thus also limits how long a connection lingers. The connection is
+//! never reused, because the upstream may leave part of the body unread.
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, Default)]
 pub(in crate::upstream) struct Uploads {
     pending: TaskTracker,
-    /// These have the same limit as the idle connections of a pool, [`MAX_IDLE_CONNECTIONS`].
+    /// The number of lingering connections is limited to [`MAX_IDLE_CONNECTIONS`].
     lingering: TaskTracker,
 }
 
@@ -66,7 +67,7 @@ impl Http1Connection {
             if is_closed_or_stalled() {
                 return;
             }
-            if self.tracker.is_sent() {
+            if self.tracker.is_fully_sent() {
                 break;
             }
             sleep(POLL_INTERVAL).await;
@@ -116,7 +117,7 @@ mod tests {
             let body = TrackedBody::new(RequestBody::default(), None, TrailerFilter::default());
             let _response = connection.sender.try_send_request(Request::new(body));
             with_timeout(async {
-                while !connection.tracker.is_sent() {
+                while !connection.tracker.is_fully_sent() {
                     sleep(Duration::from_millis(1)).await;
                 }
             })

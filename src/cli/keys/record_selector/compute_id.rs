@@ -25,9 +25,10 @@ impl RecordSelector {
     /// Computes the ID for each route that the request could have used, ignoring routes that the
     /// arguments do not fit. Fails unless that gives exactly one ID.
     pub(super) fn compute_id(&self, settings: &Settings) -> Result<RecordId, CliError> {
-        // An error names an invalid header by this label and its position.
+        // An error reads "--caller number 2 is not of the form …", so it shows no credential.
         let label_in_errors = "--caller number";
         let headers = derive_id::parse_headers(&self.caller, label_in_errors)?;
+        // Despite the type's name, nothing is verified. The values only serve to compute the ID.
         let credentials = VerifiedIdentity {
             token: decode_token(&headers),
             certificate: derive_id::read_certificate_name(self.client_cert.as_deref())?,

@@ -52,8 +52,8 @@ fn match_on_server(
     server: &Server,
 ) -> Option<ServerMatch> {
     let method = &operation.method;
-    // The template, such as `/payments/{id}`, is matched as if it were a request path. That
-    // works because the segment `{id}` never equals a literal segment of a route.
+    // The operation's path template is matched as if it were a request path. `/payments/{id}` thus
+    // matches a route for `/payments/{payment}`, but not one for `/payments/search`.
     let path = format!("{}{}", server.base, operation.path);
     // The candidates are the routes that such a request may get, in the order in which they are
     // tried. All but the last have `when`.

@@ -104,16 +104,14 @@ fn is_login(text: &str) -> bool {
 }
 
 /// Returns whether a mistyped separator, as in `?user=app;password=…`, has put a password into a
-/// value that later errors would quote.
+/// value that later errors would show.
 fn has_misplaced_password(address: &PostgresAddress, servers: &ServerList) -> bool {
-    let mut quoted_values: Vec<&String> = servers.hosts.iter().collect();
-    quoted_values.extend(&address.credentials.username);
-    quoted_values.extend(&address.database);
-    quoted_values.extend(&address.root_cert);
+    let mut shown_values: Vec<&String> = servers.hosts.iter().collect();
+    shown_values.extend(&address.credentials.username);
+    shown_values.extend(&address.database);
+    shown_values.extend(&address.root_cert);
 
-    quoted_values
-        .iter()
-        .any(|value| value.contains("password="))
+    shown_values.iter().any(|value| value.contains("password="))
 }
 
 /// Parses the value of the parameter `name` as a number from 1 to 65535.

@@ -1,8 +1,16 @@
 //! Checks the placeholders of a probe, such as `{key}` in `probe.path = "/orders/{key}"`.
 //!
-//! A probe fills them in from a retry and its record. Each must have a value then, and it must be
-//! the value that the upstream saw in the original request. Otherwise the probe would look for
-//! another operation.
+//! A probe runs when a retry finds an unknown outcome, and fills in its placeholders from that
+//! retry and the record:
+//!
+//! - `{key}`, `{record_id}` and `{stamp}` are the idempotency key, the record ID and the stamp.
+//! - `{since}` is a time shortly before the operation's first attempt.
+//! - Any other plain name is a *parameter* of the route's path, such as `{id}` in `/orders/{id}`.
+//! - `{json:/id}`, `{header:NAME}` and the like are *fields* of the request.
+//! - `{result:/id}` is a value in the list element that the probe has found.
+//!
+//! A placeholder is refused if it would have no value, or not the one that the upstream saw in the
+//! original request. The probe would then look for another operation.
 
 use oncegate_core::{
     idempotency::{
@@ -22,55 +30,6 @@ use crate::config::{
     value::{Located, Span},
 };
 
-/// Why a placeholder cannot be used.
-struct Problem {
-    /// The rest of a message that starts with the placeholder.
-    description: &'static str,
-    hint: &'static str,
-}
-
-const WITHHELD: Problem = Problem {
-    description: "never reaches the upstream, because `key.forward` is false",
-    hint: "every probe would miss; use `{stamp}` or `{record_id}`",
-};
-
-const ALSO_A_PARAMETER: Problem = Problem {
-    description: "is also a parameter of the route",
-    hint: "rename the parameter in the route's `path`",
-};
-
-const NO_CLIENT_KEY: Problem = Problem {
-    description: "requires a key that the client sends",
-    hint: "identical requests share a request hash; use `{stamp}`",
-};
-
-const NO_STAMP: Problem = Problem {
-    description: "requires the route's `stamp` setting",
-    hint: "name a spare field, as in `stamp = \"json:/reference\"`",
-};
-
-const COMBINED_KEY: Problem = Problem {
-    description: "cannot stand for a combined key",
-    hint: "use its fields, such as `{form:txn_id}`",
-};
-
-const NOT_A_PARAMETER: Problem = Problem {
-    description: "is not a parameter of the route",
-    hint: "use `{stamp}`, `{key}`, a one-segment parameter of `path`, or a source \
-           like `{json:/order_id}`",
-};
-
-const ONLY_IN_FETCH: Problem = Problem {
-    description: "is allowed only in `probe.fetch`",
-    hint: "use a value in the request, such as `{json:/order_id}`",
-};
-
-const NOT_FINGERPRINTED: Problem = Problem {
-    description: "is not covered by the fingerprint",
-    hint: "a retry could change it and probe for another operation; include it in \
-           `fingerprint`",
-};
-
 /// A setting that can contain placeholders.
 #[derive(Clone, Copy, PartialEq)]
 enum Place {
@@ -85,9 +44,12 @@ enum Place {
 /// The settings of a route that determine which placeholders its probe can use.
 struct PlaceholderChecker<'r> {
     rules: &'r Rules,
+    /// The route's `path`, such as `/orders/{id}`.
     route_path: Option<&'r PathTemplate>,
+    /// Where the route looks for the idempotency key. Each source reads some fields of the request.
     key_sources: &'r [Located<KeySource>],
-    /// Whether `stamp` is not set. An invalid `stamp` counts as set, because it has its own error.
+    /// Whether the route has no `stamp` setting. One that failed to parse counts as present,
+    /// because it has already been reported.
     lacks_stamp: bool,
 }
 
@@ -138,33 +100,33 @@ impl PlaceholderChecker<'_> {
         placeholder: &Placeholder,
         place: Place,
     ) -> Result<(), Problem> {
+        // On a route with the path `/items/{key}`, `{key}` could mean the parameter or the
+        // idempotency key. It is then refused as ambiguous, and so are the other built-in names.
         let is_route_parameter = self.route_path.is_some_and(|path| path.has_parameter(name));
+
         // A `request-hash` key is a hash of the request, so neither it nor the record ID can tell
         // two identical operations apart.
         let has_only_request_hash = only_source(self.key_sources) == Some(&KeySource::RequestHash);
 
         match placeholder {
             Placeholder::Key => {
-                refuse_if(self.withheld_headers().count() > 0, WITHHELD)?;
-                refuse_if(is_route_parameter, ALSO_A_PARAMETER)?;
+                let is_withheld = self.withheld_headers().count() > 0;
+                refuse_if(is_withheld, WITHHELD)?;
+                refuse_if(is_route_parameter, AMBIGUOUS_NAME)?;
                 refuse_if(has_only_request_hash, NO_CLIENT_KEY)?;
                 refuse_if(self.has_combined_key(), COMBINED_KEY)
             }
             Placeholder::RecordId => {
-                refuse_if(is_route_parameter, ALSO_A_PARAMETER)?;
+                refuse_if(is_route_parameter, AMBIGUOUS_NAME)?;
                 refuse_if(has_only_request_hash, NO_CLIENT_KEY)
             }
             Placeholder::Stamp => {
-                refuse_if(is_route_parameter, ALSO_A_PARAMETER)?;
+                refuse_if(is_route_parameter, AMBIGUOUS_NAME)?;
                 refuse_if(self.lacks_stamp, NO_STAMP)
             }
-            // `{since}` is a time shortly before the operation's first attempt.
-            Placeholder::Since => refuse_if(is_route_parameter, ALSO_A_PARAMETER),
-            // This is any other plain name, such as `{id}` for the path `/orders/{id}`.
+            Placeholder::Since => refuse_if(is_route_parameter, AMBIGUOUS_NAME),
             Placeholder::Parameter(_) => refuse_if(!is_route_parameter, NOT_A_PARAMETER),
-            // `{result:/id}` is a value of what the probe has found.
             Placeholder::Result(_) => refuse_if(place != Place::Fetch, ONLY_IN_FETCH),
-            // This is a field of the request, such as `{json:/id}`.
             Placeholder::Field(field) => {
                 let is_withheld = self.withheld_headers().any(|header| header == field);
                 refuse_if(is_withheld, WITHHELD)?;
@@ -173,8 +135,8 @@ impl PlaceholderChecker<'_> {
         }
     }
 
-    /// Returns the key headers that are removed from the upstream request: all of them with
-    /// `key.forward = false`, and otherwise none.
+    /// Returns the headers that carry the key but never reach the upstream. `key.forward = false`
+    /// removes all such headers from the request. It does not affect a key in the query or body.
     fn withheld_headers(&self) -> impl Iterator<Item = &FieldSource> {
         let is_forwarded = self.rules.key.forward.value;
         let withheld_sources = if is_forwarded { &[] } else { self.key_sources };
@@ -185,7 +147,8 @@ impl PlaceholderChecker<'_> {
             .filter(|field| matches!(field, FieldSource::Header(_)))
     }
 
-    /// Returns whether a key source joins several fields into a key, which the upstream never sees.
+    /// Returns whether a key source joins several fields into one key. The upstream sees only the
+    /// separate fields, and so cannot look up the joined key.
     fn has_combined_key(&self) -> bool {
         self.key_sources
             .iter()
@@ -195,7 +158,8 @@ impl PlaceholderChecker<'_> {
     /// Returns whether a retry can have another value in `field`, and still be accepted as a retry.
     /// That is so unless the field is part of the key or of the fingerprint.
     fn may_differ_in_retry(&self, field: &FieldSource) -> bool {
-        // A field of the only key source cannot differ, because that would be another key.
+        // If the key always comes from this field, another value gives another key. With several
+        // key sources, the key may have come from a different one.
         if let Some(source) = only_source(self.key_sources)
             && source.fields().contains(field)
         {
@@ -205,6 +169,55 @@ impl PlaceholderChecker<'_> {
         !is_fingerprinted(field, self.rules)
     }
 }
+
+/// Why a placeholder cannot be used. The constants below are all such problems.
+struct Problem {
+    /// The rest of a message that starts with the placeholder.
+    description: &'static str,
+    hint: &'static str,
+}
+
+const WITHHELD: Problem = Problem {
+    description: "never reaches the upstream, because `key.forward` is false",
+    hint: "every probe would miss; use `{stamp}` or `{record_id}`",
+};
+
+const AMBIGUOUS_NAME: Problem = Problem {
+    description: "is also a parameter of the route",
+    hint: "rename the parameter in the route's `path`",
+};
+
+const NO_CLIENT_KEY: Problem = Problem {
+    description: "requires a key that the client sends",
+    hint: "identical requests share a request hash; use `{stamp}`",
+};
+
+const NO_STAMP: Problem = Problem {
+    description: "requires the route's `stamp` setting",
+    hint: "name a spare field, as in `stamp = \"json:/reference\"`",
+};
+
+const COMBINED_KEY: Problem = Problem {
+    description: "cannot stand for a combined key",
+    hint: "use its fields, such as `{form:txn_id}`",
+};
+
+const NOT_A_PARAMETER: Problem = Problem {
+    description: "is not a parameter of the route",
+    hint: "use `{stamp}`, `{key}`, a one-segment parameter of `path`, or a source \
+           like `{json:/order_id}`",
+};
+
+const ONLY_IN_FETCH: Problem = Problem {
+    description: "is allowed only in `probe.fetch`",
+    hint: "use a value in the request, such as `{json:/order_id}`",
+};
+
+const NOT_FINGERPRINTED: Problem = Problem {
+    description: "is not covered by the fingerprint",
+    hint: "a retry could change it and probe for another operation; include it in \
+           `fingerprint`",
+};
 
 fn refuse_if(has_problem: bool, problem: Problem) -> Result<(), Problem> {
     if has_problem { Err(problem) } else { Ok(()) }

@@ -2,11 +2,12 @@
 //! besides the body.
 
 /// The fixed overhead while the body is arriving: the state of the connection and request (measured
-/// at 21 KiB), the unused part of the last block, and a margin for the allocator.
+/// at 21 KiB), the unused part of the body's last 16 KiB block, and a margin for the allocator.
 const UPLOAD_OVERHEAD: usize = 48 << 10;
 
 /// The fixed overhead once the body is complete: the request's tasks, buffers and store commands.
-/// A limit on connections does not bound it, as one HTTP/2 connection can start 200 requests.
+/// It must be counted although connections are limited, because one HTTP/2 connection can start 200
+/// requests.
 pub(super) const RUNNING_OVERHEAD: usize = 32 << 10;
 
 /// hyper's read buffer grows with the input, up to twice the default `server.max_header_bytes`.

@@ -1,15 +1,13 @@
 //! Performs the steps of the state machine in `protocol::acquire`, and turns the result of each
 //! into the [`Event`] that the machine gets next. The machine alone chooses the order of the steps.
 //!
-//! Three resources last from one step to another. Dropping a [`RecordIo`] gives them all up.
+//! These are typical sequences:
 //!
-//! | Resource                 | Obtained by                  | Ended by                      |
-//! |--------------------------|------------------------------|-------------------------------|
-//! | A claim in the store     | `claim`                      | `hand_over` or `release`      |
-//! | A place among waiters    | the first `register_or_wait` | only the drop                 |
-//! | The sole right to probe  | `probe`                      | `claim`, `read` or `reject`   |
-//!
-//! A *waiter* is a request that waits for another one with the same key.
+//! - The key is new: `claim` writes a claim, and `hand_over` passes it on for execution.
+//! - Another request is executing the key: `claim` returns that request's record. This request
+//!   becomes a *waiter* in `register_or_wait`, and waits for the record to change.
+//! - The outcome is unknown: `probe` asks the upstream. If the operation was executed, `resolve`
+//!   stores the probe's response. If not, `claim` takes the record over.
 
 use std::{mem, time::Duration};
 
@@ -66,7 +64,7 @@ impl Replaces {
     }
 }
 
-/// A claim that is in the store, and has not yet been executed or released.
+/// A claim that is in the store, and has not yet been handed over or released.
 struct HeldClaim {
     /// Owns the claim and, once `ensure_permit` has succeeded, its `max_executions` permit.
     guard: Box<ClaimGuard>,
@@ -75,8 +73,8 @@ struct HeldClaim {
 
 /// Whether a request must still be counted towards `limits.new_keys_per_caller`.
 ///
-/// A request whose claim becomes too old before it can be sent claims the key again, with a new
-/// [`RecordIo`]. Only its first claim can count, so the caller keeps this value between the two.
+/// If half of the lease passes before a request can be sent, the request claims its key again with
+/// a new [`RecordIo`]. The key must not be counted twice, so the `Acquirer` keeps this value.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum KeyQuota {
     /// The key is counted if it turns out to be new.
@@ -94,26 +92,29 @@ pub(super) enum Handover {
     Refused(Event),
 }
 
-/// Performs the steps, and owns the resources that last from one step to the next.
+/// Performs the steps for one request, and owns what lasts from one step to the next. Dropping it
+/// releases a claim that has not been handed over.
 pub(super) struct RecordIo<'a> {
     operation: &'a Operation<'a>,
-    /// When the latest claim or read was sent to the store. A claim also reads any existing record.
+    /// When this request last began to read the record. Writing a claim counts as a read, because
+    /// the store returns any existing record.
     read_started: BootTime,
     /// This request's claim, from its write until it is handed over or released.
     held: Option<HeldClaim>,
-    /// Set by the first wait.
+    /// This request's registration as a waiter, from the first `register_or_wait` on.
     waiting: Option<Waiting<'a>>,
-    /// The sole right in this process to probe the record. Other requests for the record wait until
-    /// it is dropped. It is kept until after the next claim or read, so that they then find the
-    /// probe's result in the store.
+    /// Set once this request has sent a probe. Other requests in this process that want to probe
+    /// the record wait until it is dropped. That happens only after the next `claim` or `read`, so
+    /// that they find the probe's result in the store, or in `reject`.
     probe_guard: Option<ProbeGuard<'a>>,
 }
 
 impl<'a> RecordIo<'a> {
-    pub(super) fn new(operation: &'a Operation<'a>, read_started: BootTime) -> Self {
+    /// `started` stands in for the time of the last read until there has been one.
+    pub(super) fn new(operation: &'a Operation<'a>, started: BootTime) -> Self {
         Self {
             operation,
-            read_started,
+            read_started: started,
             held: None,
             waiting: None,
             probe_guard: None,
@@ -126,6 +127,9 @@ impl<'a> RecordIo<'a> {
 
     /// Writes a claim with a new token. `expect` is `Absent` for a new key. Any other precondition
     /// makes the claim a takeover, and `previous` is then the record that it replaces.
+    ///
+    /// # Errors
+    /// Fails without writing if the claim is a takeover and the route is at `max_executions`.
     pub(super) async fn claim(
         &mut self,
         expect: Expect,
@@ -151,9 +155,8 @@ impl<'a> RecordIo<'a> {
         self.read_started = BootTime::now();
         let event = guard.write(expect).await;
 
-        // `Done` means that the claim was written. So does `UnsafeClaim`, but that claim must not
-        // be used, because the store may have lost an earlier record of the key. It is held only
-        // for the `Release` step that follows.
+        // `UnsafeClaim` means that a suspension began while the claim was being written. The claim
+        // is in the store but must not be used, so it is held for the `Release` step that follows.
         let is_written = matches!(
             event,
             Event::Done | Event::StoreFailed(StoreFailure::UnsafeClaim)
@@ -161,6 +164,7 @@ impl<'a> RecordIo<'a> {
         if is_written {
             self.held = Some(HeldClaim { guard, replaces });
         } else {
+            // If the write timed out and may yet be applied, this releases it in the background.
             drop(guard);
             self.held = None;
         }
@@ -191,6 +195,7 @@ impl<'a> RecordIo<'a> {
 
         let refusal = match self.apply_limits(&mut held, key_quota) {
             Ok(kind) => {
+                // This lists the claim among the executions of this process.
                 let is_registered = held.guard.register(kind);
                 if is_registered {
                     return Handover::Ready(held.guard);
@@ -207,7 +212,7 @@ impl<'a> RecordIo<'a> {
     }
 
     /// Counts the claim towards `max_executions` and, if its key is new, towards
-    /// `limits.new_keys_per_caller`. A takeover is added to the metrics.
+    /// `limits.new_keys_per_caller`. Returns whether it is new or a takeover.
     ///
     /// # Errors
     /// Fails if that exceeds a limit. The limits were tested before the claim was written, but
@@ -220,10 +225,10 @@ impl<'a> RecordIo<'a> {
         // A takeover has its permit already, and a claim of a new key gets it here.
         held.guard.ensure_permit(self.operation.route)?;
 
-        let quota = mem::replace(key_quota, KeyQuota::Exempt);
-        let resolver = match held.replaces {
+        let quota_before = mem::replace(key_quota, KeyQuota::Exempt);
+        let resolved_by = match held.replaces {
             Replaces::Nothing => {
-                if quota == KeyQuota::Due {
+                if quota_before == KeyQuota::Due {
                     self.count_new_key()?;
                 }
                 return Ok(ClaimKind::New);
@@ -232,7 +237,8 @@ impl<'a> RecordIo<'a> {
             Replaces::ProbedUnknown => ResolvedBy::Probe,
         };
 
-        self.operation.metrics().resolved.inc(resolver);
+        // The metric `resolved` counts a takeover too, because that also ends an unknown outcome.
+        self.operation.metrics().resolved.inc(resolved_by);
         Ok(ClaimKind::Takeover)
     }
 
@@ -350,13 +356,16 @@ impl<'a> RecordIo<'a> {
         event
     }
 
-    /// Probes the upstream. The probe counts towards the route's `max_executions`.
+    /// Asks the upstream whether `attempt` was executed, or waits for another request that is
+    /// asking already. Either counts towards the route's `max_executions`.
     pub(super) async fn probe(&mut self, attempt: FirstAttempt, access: &mut AccessLog) -> Event {
         let _permit = match self.operation.context.route_permit(self.operation.route) {
             Ok(permit) => permit,
             Err(limit) => return Event::Probed(ProbeOutcome::Overloaded(limit)),
         };
 
+        // If another request's probe has ended since `read_started`, it may have changed the
+        // record. No probe is sent then, and the event is `Conflict`.
         let started = Instant::now();
         let ProbeResult { event, guard } =
             probe::probe(self.operation, attempt, self.read_started).await;
@@ -371,8 +380,8 @@ impl<'a> RecordIo<'a> {
         let token = resolution_token(Resolver::Probe);
         let mut resolved = record.resolved(token, response);
 
-        // Only a key that is a hash of the request (`request-hash`) has a window. Its completed
-        // record expires after that time, so that the client can repeat the request on purpose.
+        // `window` is `key.window`, which only a `request-hash` key has. Its completed record
+        // expires after that time, so that the client can repeat the request on purpose.
         let window = self.operation.claim_request.window;
         resolved.retention = window.unwrap_or(record.retention);
 
@@ -390,7 +399,8 @@ impl<'a> RecordIo<'a> {
         event
     }
 
-    /// Overwrites another request's record, provided that its outcome is still unknown.
+    /// Overwrites another request's record, provided that its outcome is still unknown. A claim
+    /// whose lease has expired counts as unknown.
     async fn replace_unknown(&self, record: &Record, write: Write) -> Event {
         let RequestContext { proxy, config, .. } = self.operation.context;
         let expect = Expect::OutcomeUnknown(record.token);
@@ -424,8 +434,8 @@ impl<'a> RecordIo<'a> {
             return rejection.into();
         };
 
-        // The outcome is still unknown after this request's probe. The requests that wait for the
-        // probe are told so, and do not repeat it.
+        // If this request has probed, the outcome is unknown in spite of that. The requests that
+        // wait for the probe are told so, and do not repeat it.
         if let Some(probe_guard) = probe_guard {
             probe_guard.finish_inconclusive();
         }
@@ -492,8 +502,8 @@ mod tests {
         let claimed = loser.claim(Expect::Absent, None).await;
         assert!(matches!(claimed, Ok(Event::Found(Some(_)))));
 
-        let taken = loser.hand_over(&mut KeyQuota::Due);
-        assert!(matches!(taken, Handover::Refused(Event::Conflict)));
+        let handover = loser.hand_over(&mut KeyQuota::Due);
+        assert!(matches!(handover, Handover::Refused(Event::Conflict)));
 
         assert_eq!(loser.release().await, Event::Done);
         assert_eq!(loser.renew_local_claim().await, Event::Done);

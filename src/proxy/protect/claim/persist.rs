@@ -1,11 +1,11 @@
 //! The background writes that end a claim, and the logging of their results.
 //!
-//! - [`retry_in_background`] retries an *outcome write* that has failed. That write ends the claim
-//!   of an execution: it completes the record, marks it unknown, or releases it.
-//! - [`release_in_background`] releases a claim that was not used.
+//! - [`retry_in_background`] stores the outcome of a request that was or may have been executed.
+//!   This *outcome write* completes the record or marks it unknown.
+//! - [`release_in_background`] releases the claim of a request that was not executed.
 //!
 //! A *delayed write* is a write of a claim that timed out, but that the store still applies later.
-//! It can recreate a claim that has been released, so an unused claim is released a second time.
+//! It can recreate a claim that has been released, so `release_in_background` releases twice.
 //!
 //! Shutdown waits for the tasks in `proxy.outcome_tasks` until its grace period expires.
 
@@ -34,17 +34,15 @@ const MAX_OUTCOME_DELAY: Duration = Duration::from_secs(1);
 /// The longest delay between two attempts to release a claim.
 const MAX_RELEASE_DELAY: Duration = Duration::from_secs(5);
 
-/// Retries an outcome write until the store replies or the shutdown grace period expires, then
-/// drops `guards`. They hold the write's memory reservations, and the entry that tells this process
-/// that the key is still in flight.
+/// Spawns a task that runs [`retry_write`] until that returns or the shutdown grace period expires.
 ///
-/// It gives up if the store has permanently stopped accepting writes. While the store rejects the
-/// write or is busy, the lease is renewed so that client retries still get `in-progress`.
+/// The task keeps `held_until_done` alive until it ends. The caller passes the write's memory
+/// reservations in it, and the claim's entry in this process's table of running executions.
 pub(super) fn retry_in_background(
     proxy: &Arc<Proxy>,
     claim: Claim,
     mut write: Write,
-    guards: impl Send + 'static,
+    held_until_done: impl Send + 'static,
 ) {
     // Without a runtime nothing can be written. The claim becomes an unknown outcome when its lease
     // expires.
@@ -72,7 +70,7 @@ pub(super) fn retry_in_background(
                 );
             }
         }
-        drop((guards, pending_gauge));
+        drop((held_until_done, pending_gauge));
     };
     runtime.spawn(tracker.track_future(task));
 }
@@ -98,7 +96,8 @@ async fn retry_write(store: &Store, claim: &Claim, write: Write) {
                 return;
             }
             // The store is up, but has not taken the write. It may still accept a renewal, which is
-            // small because it holds no response.
+            // small because it holds no response. The client's retries then still get
+            // `in-progress`, and not an unknown outcome.
             Err(
                 error @ (StoreError::Refused(_)
                 | StoreError::ReadOnly(_)
@@ -107,7 +106,8 @@ async fn retry_write(store: &Store, claim: &Claim, write: Write) {
             ) => {
                 let now = Instant::now();
                 if now >= next_renewal {
-                    // A conflict is ignored, because even an expired claim can store its outcome.
+                    // The renewal conflicts if the lease has expired. That does not end the loop,
+                    // because an expired claim can still store its outcome.
                     let is_answered = store.swap(&claim.id, expect, &claim.renew()).await.is_ok();
                     if is_answered {
                         next_renewal = now + renewal_interval;
@@ -161,7 +161,7 @@ fn log_retried_write(claim: &Claim, write: &Write, result: SwapResult) {
 }
 
 /// Returns whether the conflicting record `current` shows that `claim` was already completed or
-/// released, for example before its task panicked.
+/// released. For example, an earlier write was applied although its reply was lost.
 fn has_already_ended(claim: &Claim, current: &Record) -> bool {
     // The write expected a claim with this token. If the token matches and the write conflicted all
     // the same, the record already has this claim's outcome.
@@ -185,12 +185,13 @@ pub(super) fn log_recreated(claim: &Claim) {
     );
 }
 
-/// Logs an outcome that was not stored because its claim was replaced. Uses the audit log if the
-/// outcome contradicts the stored record, or if the operation may have run twice.
-pub(super) fn log_late_outcome(claim: &Claim, written: &Write, current: Option<&StoredRecord>) {
+/// Logs a *late* outcome, which was not stored because its claim had been replaced or deleted.
+/// `current` is what the store has instead. Uses the audit log if the outcome contradicts that
+/// record, or if the operation may have run twice.
+pub(super) fn log_late_outcome(claim: &Claim, write: &Write, current: Option<&StoredRecord>) {
     let record_id = &claim.id;
     let route = &claim.route;
-    let outcome = describe(written.record());
+    let outcome = describe(write.record());
 
     let Some(current) = current.map(|stored| &stored.record) else {
         tracing::info!(
@@ -202,7 +203,7 @@ pub(super) fn log_late_outcome(claim: &Claim, written: &Write, current: Option<&
 
     // A `resolver` is the operator or the probe that completed the record in the meantime.
     let stored_outcome = describe(Some(current));
-    match classify_late_outcome(written, current) {
+    match classify_late_outcome(write, current) {
         LateOutcome::Consistent => {
             tracing::info!(
                 %record_id, %route, outcome, stored_outcome,
@@ -252,8 +253,8 @@ fn describe(record: Option<&Record>) -> String {
 /// have executed under this claim. If the claim replaced another record (`Claim::previous`), that
 /// record is restored.
 ///
-/// Shutdown waits only for the store's first reply. If a delayed write recreates the claim after
-/// the process exits, the claim becomes an unknown outcome when its lease expires.
+/// The release is repeated one lease later, but shutdown waits only for the first one. If a delayed
+/// write recreates the claim after the process exits, it becomes unknown when its lease expires.
 pub(super) fn release_in_background(proxy: &Arc<Proxy>, claim: Claim) {
     // Without a runtime, the claim is left to expire.
     let Ok(runtime) = tokio::runtime::Handle::try_current() else {
@@ -301,7 +302,7 @@ impl PendingRelease {
                     tracing::info!(record_id = %claim.id, "released an unused claim");
                     return;
                 }
-                // The claim was never written, is still in transit, or lost to another claim.
+                // The store does not have this claim, so there is nothing to release at present.
                 Ok(SwapResult::Conflict { .. }) => return,
                 // The store has stopped accepting writes. The claim becomes an unknown outcome when
                 // its lease expires.
@@ -369,7 +370,7 @@ mod tests {
                 claim.previous = Some(Box::new(other_record.clone()));
             }
 
-            // Both writes conflict with the stored record. The empty tuple stands for no guards.
+            // Both writes conflict with the stored record.
             for write in [claim.finish(unknown()), Write::Delete] {
                 retry_in_background(proxy, claim.clone(), write, ());
             }

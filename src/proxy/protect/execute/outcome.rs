@@ -37,9 +37,9 @@ pub(super) struct Classified {
 }
 
 impl Execution {
-    /// Returns whether a response would complete the claim, judged by its `head` alone. A *slow*
-    /// response is one whose body takes too long to buffer, and is streamed to the client instead.
-    pub(super) fn slow_response_completes_operation(&self, head: &response::Parts) -> bool {
+    /// Returns whether a slow response would complete the claim. Its body has not fully arrived, so
+    /// it is judged by its `head` alone.
+    pub(super) fn slow_response_completes_claim(&self, head: &response::Parts) -> bool {
         let body = StoredBody::NotStored(NotStored::Streamed);
         let content = None;
         let outcome = self.response_outcome(head, body, content);
@@ -145,9 +145,11 @@ impl Execution {
     /// Adds internal `oncegate.*` headers to the `headers` that are stored for the response `head`.
     /// A later replay reads them, and never sends them to the client.
     fn add_metadata(&self, headers: &mut HeaderList, head: &response::Parts) {
-        // A replay repeats a non-standard reason phrase. It also keeps a content coding that the
-        // upstream has used although this request did not accept it.
+        // A replay repeats a non-standard reason phrase.
         headers.extend(reply::reason_header(head));
+
+        // A replay keeps a content coding that the upstream used although this request did not
+        // accept it.
         content_coding::mark_unrequested(headers, &self.inbound.parts.headers);
 
         // These hashes show whether a retry differs from this request in a part that the

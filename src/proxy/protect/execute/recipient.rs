@@ -44,10 +44,10 @@ pub(super) struct Answer {
 pub(super) enum Recipient {
     /// Nothing has been sent.
     Waiting(oneshot::Sender<Answer>),
-    /// An early answer has been sent.
+    /// An early answer has been sent: a 504, or the start of a slow response.
     Answered,
-    /// Only the tail of a slow response is missing. `recording` sets this state when it stops
-    /// buffering the body.
+    /// Only the tail of a slow response is missing. `recording` changes `Answered` to this when it
+    /// stops buffering the body.
     AwaitingTail {
         /// Dropping this aborts the response, so that it does not appear complete.
         tail_sender: oneshot::Sender<Body>,
@@ -76,8 +76,8 @@ impl Recipient {
             upstream: upstream_time,
             ..Timings::default()
         };
-        // No condition is left untested. A 504 has no upstream response to test, and a response is
-        // sent early only if the route has no condition on its body.
+        // Only a condition on the response's body can remain untested. A 504 has no upstream
+        // response, and a route with such a condition never sends a slow response early.
         let outcome_check = OutcomeCheck::Complete;
         let _ = sender.send(Answer {
             result,
@@ -97,7 +97,8 @@ impl Recipient {
 
 impl Execution {
     /// Sends the client what it has not received yet. `status` is the `Idempotency-Status` that
-    /// resulted from the attempt to store the outcome.
+    /// resulted from the attempt to store the outcome. It is `Executed` only if the store has
+    /// acknowledged the completed record.
     pub(super) fn respond(
         &self,
         recipient: Recipient,
@@ -107,11 +108,13 @@ impl Execution {
         timings: Timings,
         running: RunningGuard,
     ) {
-        let is_outcome_stored = status == IdempotencyStatus::Executed;
+        let is_stored_as_completed = status == IdempotencyStatus::Executed;
         let is_fully_buffered = matches!(result, UpstreamResult::Complete { .. });
+
+        // The reply is built even if nobody receives it, because that also logs a failed call.
         let result = self.build_reply(result, recipient.sent_bytes(), status, running);
 
-        // Both channels fail only if the client has disconnected.
+        // A failed send is ignored. It means that no client is waiting for the value any more.
         match recipient {
             Recipient::Waiting(sender) => {
                 let _ = sender.send(Answer {
@@ -121,20 +124,21 @@ impl Execution {
                 });
             }
             Recipient::AwaitingTail { tail_sender, .. } => {
-                // The early head said `Idempotency-Status: executed`, so the response may end only
-                // if the outcome is stored. The exception is a body that is too large or too slow
-                // to buffer: no retry can get it, so this client must.
-                let may_send_tail = is_outcome_stored || !is_fully_buffered;
+                // The early head said `Idempotency-Status: executed`, so a fully buffered response
+                // may end only if it is stored. Otherwise `tail_sender` is dropped, which aborts
+                // it. A body that is too large or too slow to buffer is never replayed, so this
+                // client gets it even if the outcome is not stored.
+                let may_send_tail = is_stored_as_completed || !is_fully_buffered;
                 if let Ok(Executed::Reply(reply)) = result
                     && may_send_tail
                 {
                     let _ = tail_sender.send(reply.response.into_body());
                 }
             }
-            // The early answer was a 504, since a slow response would be `AwaitingTail` by now.
-            // Only a retry can still get the response.
+            // The client has had a 504, so only a retry can still get the response. After a slow
+            // response, the state would be `AwaitingTail`.
             Recipient::Answered => {
-                if is_outcome_stored {
+                if is_stored_as_completed {
                     tracing::info!(
                         record_id = %self.record_id, route = %self.route.name,
                         "stored a late response that arrived after response_timeout"
@@ -147,8 +151,8 @@ impl Execution {
     /// Builds the client's reply, without the first `sent_bytes` of its body, which `recording` has
     /// already sent.
     ///
-    /// This drops `running`, so that its `max_executions` permit is free before the client can send
-    /// its next request. A streaming response instead holds it until its body ends.
+    /// `running` holds the `max_executions` permit. It is dropped here, so that the permit is free
+    /// before the client can send its next request, unless a `Streaming` body takes it over.
     fn build_reply(
         &self,
         result: UpstreamResult,
@@ -170,9 +174,11 @@ impl Execution {
                     bytes = bytes.slice(sent_bytes..);
                 }
 
+                // The bytes count against the memory budget until they are dropped.
                 let body = with_guard(bytes, reservation);
                 reply::buffered(head, body, &trailers, &self.inbound.parts.method)
             }
+            // The body was too large or too slow to buffer, and is still being read.
             UpstreamResult::Streaming {
                 mut head,
                 buffer,

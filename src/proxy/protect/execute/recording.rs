@@ -39,13 +39,14 @@ use crate::{
     upstream::UpstreamBody,
 };
 
-/// The size limit of a copied chunk, which is outside the memory budget.
+/// The size limit of a copied chunk. It is small because the memory budget does not count copies.
 const MAX_CHUNK_BYTES: usize = 16 * 1024;
 
 /// Sends `head` to the client, and records the body until it ends, exceeds a limit or is incomplete
 /// at `deadline`. `upstream_time` is how long the call has taken so far.
 ///
-/// `recipient` stands for the client. Afterwards it holds the channel on which to send the tail.
+/// The result is `Complete` if the whole body was recorded, `Streaming` if the rest of it can only
+/// be forwarded, and otherwise `Truncated`. In each case, `recipient` is left awaiting the tail.
 pub(super) async fn record(
     execution: &Execution,
     head: Parts,
@@ -54,8 +55,9 @@ pub(super) async fn record(
     recipient: &mut Recipient,
     upstream_time: Duration,
 ) -> UpstreamResult {
+    // Many recordings can grow at once, so some of their memory is counted in advance.
     buffer.reserve_for_slow_body();
-    let max_bytes = max_recording_bytes(&buffer, execution.route.policy.max_response_body);
+    let max_bytes = estimate_max_bytes(&buffer, execution.route.policy.max_response_body);
 
     // If the client is gone or already got a 504, the reply is dropped, which closes both channels.
     let (chunk_sender, chunk_receiver) = mpsc::channel(1);
@@ -87,8 +89,8 @@ pub(super) async fn record(
 }
 
 /// Estimates how large the recording can grow: the body's length if it is known, or else `limit`.
-/// The result limits nothing, and only says how much memory the response may hold.
-fn max_recording_bytes(buffer: &ResponseBuffer<UpstreamBody>, limit: u64) -> usize {
+/// The estimate is used only for shedding.
+fn estimate_max_bytes(buffer: &ResponseBuffer<UpstreamBody>, limit: u64) -> usize {
     let max_bytes = match buffer.body.size_hint().exact() {
         Some(unread_bytes) => unread_bytes + buffer.before_end().len() as u64,
         None => limit,
@@ -100,8 +102,8 @@ fn max_recording_bytes(buffer: &ResponseBuffer<UpstreamBody>, limit: u64) -> usi
 /// Counts the copied bytes in `sent_bytes`.
 ///
 /// # Errors
-/// Fails if the body is truncated or too large to buffer, or if the response is abandoned while its
-/// route already records too many abandoned ones.
+/// Fails with `TooLarge` if the body cannot be buffered. Fails with `Broken` if it is truncated, or
+/// if the response is abandoned while its route already records too many abandoned ones.
 async fn relay(
     execution: &Execution,
     buffer: &mut ResponseBuffer<UpstreamBody>,
@@ -119,11 +121,13 @@ async fn relay(
         tokio::select! {
             biased;
 
+            // The client is gone, and the recording continues without it.
             () = chunks.closed(), if abandoned_permit.is_none() => {
                 let permit = acquire_abandoned_permit(execution)?;
                 abandoned_permit = Some(permit);
             }
 
+            // The client is ready for another chunk.
             Ok(slot) = chunks.reserve(), if has_unsent_bytes => {
                 let unsent = &buffer.before_end()[*sent_bytes..];
                 let length = unsent.len().min(MAX_CHUNK_BYTES);
@@ -149,7 +153,7 @@ fn acquire_abandoned_permit(execution: &Execution) -> Result<RoutePermit, NotSto
     let limit = execution.config.upstream.settings().max_connections;
     let limiter = &execution.proxy.abandoned;
 
-    // The limiter counts slow and oversized responses separately. `Streamed` selects the slow ones.
+    // The limiter counts slow and large responses separately. `Streamed` selects the slow ones.
     let Some(permit) = limiter.try_acquire(route, NotStored::Streamed, limit) else {
         tracing::warn!(
             record_id = %execution.record_id, %route,

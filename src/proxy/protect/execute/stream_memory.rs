@@ -5,10 +5,11 @@
 
 use crate::proxy::body::{SEND_BUFFER_BYTES, StreamingMemory};
 
-/// An estimate of how much is read from the upstream after the client has stopped reading: three
-/// read buffers.
+/// An estimate of how much is read from the upstream after the client has stopped reading: three of
+/// hyper's read buffers, which `upstream` keeps from growing beyond 64 KiB.
 const READ_AHEAD_BYTES: usize = 3 * 64 * 1024;
 
+/// The buffers towards the client and from the upstream, which the memory budget does not count.
 const BUFFER_BYTES: usize = SEND_BUFFER_BYTES + READ_AHEAD_BYTES;
 
 /// Returns the estimate for a response that is recorded for replay. The recording counts against

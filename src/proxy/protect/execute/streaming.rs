@@ -4,8 +4,8 @@
 //! the record. The client first gets what had been buffered. The rest is read from the upstream
 //! only as fast as the client reads.
 //!
-//! If the client disconnects, the rest is *drained*: a background task reads and discards it, so
-//! that an upstream that is still working is not interrupted.
+//! If the client disconnects, the response is abandoned. A background task then *drains* it: it
+//! reads and discards the rest, so that an upstream that is still working is not interrupted.
 
 use std::{
     pin::Pin,
@@ -38,13 +38,13 @@ type PolledFrame = Poll<Option<Result<Frame<Bytes>, BoxError>>>;
 
 /// A response body that yields `buffered` and then `unread`.
 pub(super) struct StreamingBody {
-    /// What was read before streaming began and has not been sent. The first poll takes it.
+    /// The start of the body, which was read but not sent. The first poll takes it.
     buffered: Bytes,
     /// The rest of the body, until the upstream has ended it or it has failed.
     unread: Option<UpstreamBody>,
     /// Counts the execution towards `max_executions` while `unread` is being forwarded.
     running: Option<RunningGuard>,
-    /// `TooLarge`, or `Streamed` for a body that was too slow.
+    /// `TooLarge`, or `Streamed` for a body that was too slow. It selects the limit on draining.
     why_not_stored: NotStored,
     record_id: RecordId,
     route: RouteName,
@@ -55,8 +55,10 @@ pub(super) struct StreamingBody {
 }
 
 impl StreamingBody {
-    /// Continues the response that was being read into `buffer`. It skips the first `sent_bytes`,
-    /// which the client got while the response was still being recorded for replay.
+    /// Continues the response that was being read into `buffer`.
+    ///
+    /// If the recording of a slow response was given up, the client already has the first
+    /// `sent_bytes` of `buffer`, so they are skipped.
     pub(super) fn boxed(
         execution: &Execution,
         mut buffer: ResponseBuffer<UpstreamBody>,
@@ -171,9 +173,9 @@ impl Drop for StreamingBody {
             return;
         };
 
-        // The body may be endless, so `running` is dropped with `self`, and draining has a limit of
-        // its own. A route may read `max_connections` abandoned responses that are too large, and
-        // as many that are slow.
+        // The body may be endless, so draining must not keep the `max_executions` permit in
+        // `self.running`. It takes a permit for abandoned responses instead. Each route has
+        // `max_connections` of those for large responses, and as many for slow ones.
         let settings = self.config.upstream.settings();
         let limit = settings.max_connections;
         let limiter = &self.proxy.abandoned;

@@ -11,6 +11,7 @@
 //!
 //! Without a response, the request is either *not sent*, which means that it provably was not
 //! executed and its claim can be released, or *lost*, which means that its outcome is unknown.
+//! `NotSent::Draining` means that the shutdown grace period expired before the request was sent.
 
 mod response_body;
 mod response_head;
@@ -55,8 +56,8 @@ pub(super) struct UpstreamCall<'a> {
 #[must_use]
 pub(super) struct CallEnd {
     pub(super) result: UpstreamResult,
-    /// The call's permit, which `execute` can keep while it stores the outcome. It is `None` if the
-    /// call got none, or gave it up to buffer a slow body.
+    /// The `upstream.max_connections` permit, which `execute` can keep while it stores the outcome.
+    /// It is `None` if the call got none, or gave it up to buffer a slow body.
     pub(super) permit: Option<UpstreamPermit>,
 }
 
@@ -156,14 +157,14 @@ impl UpstreamCall<'_> {
             return Err(TryError::NotSent(NotSent::Draining));
         }
 
-        // This fails if the header map has no room for the added headers. That is rare and has no
-        // reason of its own, so it is reported like a failed connect.
+        // This fails if the header map has no room for the added headers. That is rare, so
+        // `NotSent` has no variant for it, and it is reported like a failed connect.
         let Some(request) = self.build_request() else {
             return Err(TryError::NotSent(NotSent::Unreachable));
         };
 
         // Once `dispatch` has succeeded, dropping the guard stores an unknown outcome instead of
-        // releasing the claim. A result of "not sent" still releases it, as its stored outcome.
+        // releasing the claim. If this call then returns `NotSent`, `execute` still releases it.
         let is_lease_fresh = self.guard.dispatch();
         if !is_lease_fresh {
             return Err(TryError::NotSent(NotSent::StaleLease));

@@ -12,10 +12,15 @@
 //! | *Miss* | The probe says "not executed". |
 //! | *Inconclusive* | Anything else, such as an error, or a control that says "executed" too. |
 //!
-//! The results are kept in a [`History`]. The probe is *trusted* if there has been a find, and no
-//! miss in the last hour. Only then does its "not executed" let a retry execute again.
+//! The probe is *trusted* if there has been a find, and no miss in the last hour. Only then does
+//! its "not executed" let a retry execute again.
 //!
-//! The rest of the history serves to inform the operator, through `proxy::report`.
+//! An execution calls [`prepare`], which spawns the check. The result goes into the route's
+//! [`History`]. For `proxy::report`, the history also has two things that do not affect trust:
+//!
+//! - What the probe's controls have said. A control *fails* if it says "executed".
+//! - How the probe's *replay*, the response that it would store for an unknown outcome, differs
+//!   from the real response of the execution.
 
 use std::{sync::Arc, time::Duration};
 
@@ -52,12 +57,12 @@ const FAILURE_MEMORY: Duration = Duration::from_secs(3600);
 /// Whether a probe has shown that it can say "not executed" about an operation that does not exist.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) enum Absence {
-    /// No control has run, or all have failed.
+    /// No control has given a verdict other than "executed".
     #[default]
     Untested,
-    /// The control said "not executed".
+    /// A control said "not executed".
     Shown,
-    /// The control was inconclusive. For example, it got a list that may have further pages, and
+    /// A control was inconclusive. For example, it got a list that may have further pages, and
     /// so could not rule the operation out.
     NotShown,
 }
@@ -71,14 +76,14 @@ pub(crate) struct History {
     pub(crate) has_found: bool,
     /// When a check last missed its operation.
     last_missed: Option<BootTime>,
-    /// When a control last *failed*, which means that it said "executed".
+    /// When a control last said "executed".
     last_failed_control: Option<BootTime>,
-    /// The number of checks since the last conclusive one.
+    /// The number of checks since the last find or miss.
     pub(crate) inconclusive_in_a_row: u32,
-    /// The result of the latest control that did not fail.
+    /// The latest verdict of a control, other than "executed".
     pub(crate) absence: Absence,
-    /// How the *replay*, which is the response that the probe would store, differed from the real
-    /// response at the latest comparison. `None` if it did not differ, or none was compared.
+    /// How the replay differed from the real response at the latest comparison. `None` if it did
+    /// not differ, or none was compared.
     pub(crate) replay_difference: Option<Difference>,
 }
 
@@ -200,8 +205,7 @@ pub(super) fn record_control(
         .with_history(route, |history| match control {
             Control::Executed => history.last_failed_control = Some(BootTime::now()),
             Control::NotExecuted => history.absence = Absence::Shown,
-            // This is not a failure. A control exists to detect a probe that always says
-            // "executed", and this probe did not.
+            // This control has not failed: it shows that the probe does not always say "executed".
             Control::Inconclusive => history.absence = Absence::NotShown,
         });
 
@@ -212,7 +216,8 @@ pub(super) fn record_control(
     }
 }
 
-/// What a check needs after its request has ended.
+/// What a check needs from the client's request, which may end before the check does.
+/// `release_check` uses it too.
 pub(super) struct CheckContext {
     pub(super) proxy: Arc<Proxy>,
     pub(super) config: Arc<ConfigSnapshot>,
@@ -253,9 +258,8 @@ impl CheckContext {
 
 /// Prepares a check of the execution under `claim`, if one is due.
 ///
-/// If the execution succeeds, send a [`Sample`] of its response to the returned channel. That
-/// starts the check, which compares the sample with the probe's replay. Dropping the sender
-/// cancels the check.
+/// If the execution succeeds, send its response to the returned channel, as a [`Sample`]: the form
+/// in which it is compared with the replay. That starts the check. Dropping the sender cancels it.
 pub(in crate::proxy::protect) fn prepare(
     operation: &Operation<'_>,
     claim: &Claim,
@@ -269,6 +273,7 @@ pub(in crate::proxy::protect) fn prepare(
         return None;
     }
 
+    // The next interval begins only in `check_success`, because this execution may still fail.
     let checks = &operation.context.proxy.probe_checks;
     let is_due = checks.with_history(operation.route, |history| history.is_due(BootTime::now()));
     if !is_due {
@@ -278,7 +283,7 @@ pub(in crate::proxy::protect) fn prepare(
     let context = CheckContext::new(operation, claim);
     let attempt = claim.record(State::Claimed).first_attempt();
     let reading_subject = read_subject(operation, attempt);
-    let (sender, success) = oneshot::channel();
+    let (sender, real_response) = oneshot::channel();
 
     tokio::spawn(async move {
         // The `Subject` has the values that the probe looks for, such as the key or the stamp.
@@ -287,7 +292,7 @@ pub(in crate::proxy::protect) fn prepare(
         let Some(subject) = reading_subject.await else {
             return;
         };
-        let Ok(real) = success.await else {
+        let Ok(real) = real_response.await else {
             return;
         };
 
@@ -312,16 +317,16 @@ impl CheckContext {
 
         let verdict = match outcome {
             Ok(Proof::Executed(replay)) => {
-                self.compare(replay, real).await;
+                self.record_difference(replay, real).await;
                 self.record_find()
             }
             Ok(Proof::NotExecuted) => self.record_miss(),
             Err(failure) => {
                 let verdict = self.record_inconclusive(&failure);
-                // The probe got a replay, but could not use it. The comparison may show the
-                // operator why.
+                // The probe could not rule out an error in its replay, which is an HTML page, for
+                // example. The difference from the real response may show the operator the cause.
                 if let Failure::UnreadableReplay { replay, .. } = failure {
-                    self.compare(*replay, real).await;
+                    self.record_difference(*replay, real).await;
                 }
                 verdict
             }
@@ -332,8 +337,8 @@ impl CheckContext {
     }
 
     /// Records how `replay` differs from the `real` response.
-    async fn compare(&self, replay: StoredResponse, real: Sample) {
-        let Some(replay) = sample(replay) else {
+    async fn record_difference(&self, replay: StoredResponse, real: Sample) {
+        let Some(replay) = to_sample(replay) else {
             return;
         };
 
@@ -385,8 +390,8 @@ impl CheckContext {
     }
 }
 
-/// Prepares `replay` for comparison. Returns `None` if it is too large to be replayed.
-fn sample(replay: StoredResponse) -> Option<Sample> {
+/// Prepares `replay` for comparison. Returns `None` if its body was too large to store.
+fn to_sample(replay: StoredResponse) -> Option<Sample> {
     let StoredBody::Full { bytes, .. } = replay.body else {
         return None;
     };

@@ -46,7 +46,9 @@ impl Fetched {
         }
     }
 
-    /// Fails if the body has an API error, or if the conditions need a body that cannot be read.
+    /// Fails if the body has an API error, or cannot be tested for one: it is too large or
+    /// unreadable, or the response is a 200 with an empty body or an HTML page. Always succeeds if
+    /// none of the route's conditions reads the body.
     pub(super) fn rule_out_api_error(&self, policy: &Policy) -> Result<(), PossibleFailure> {
         if !policy.outcome_reads_body() {
             return Ok(());

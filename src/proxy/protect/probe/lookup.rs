@@ -8,8 +8,9 @@
 //! - **A search**, if `probe.match` is set. For example, `GET /orders` lists JSON *elements*, and
 //!   the one that satisfies `probe.match` is the operation.
 //!
-//! Either kind says "executed" only after the control: the same request must not also find an
-//! operation that does not exist.
+//! Before either kind says "executed", it sends the control, if the probe has one. That is the same
+//! request with a *decoy*, a random value, in place of the key or stamp. It must not say "executed"
+//! too.
 //!
 //! An *API error* is an error in the body of a 2xx, such as a 200 with `{"error": "busy"}`. A
 //! lookup fails if its response has one, or cannot be tested for one.
@@ -94,8 +95,9 @@ impl<'a> Probe<'a> {
 
         let target = plan.path.target(values)?;
         let fetched = self.requester.get(plan, "probe.path", &target).await?;
-        let fetched = replay::accept(policy, plan, "probe.path", fetched)?;
+        let fetched = replay::without_api_error(policy, plan, "probe.path", fetched)?;
 
+        // A probe can depend on time, so the verdict needs the start of the first attempt.
         let response = fetched.response();
         match plan.verdict(subject.started_at, values, &response)? {
             Verdict::Executed(_) => {}
@@ -117,10 +119,10 @@ impl<'a> Probe<'a> {
         let policy = &self.requester.route.policy;
         let values = &|placeholder: &Placeholder| subject.values.get(placeholder).cloned();
 
-        // The failure of `replay::accept` can carry the response as a replay. That would be wrong
-        // here, because the response to replay is chosen only below.
         let target = plan.path.target(values)?;
         let results = self.requester.get(plan, "probe.path", &target).await?;
+
+        // `replay::without_api_error` is only for the response to replay, which is chosen below.
         if let Err(api_error) = results.rule_out_api_error(policy) {
             return Err(Failure::Inconclusive(format!("probe.path: {api_error}")));
         }
@@ -141,25 +143,27 @@ impl<'a> Probe<'a> {
         self.pass_control(plan, subject).await?;
 
         let to_replay = match (element, &search.fetch) {
-            // `probe.fetch` is a further request, which gets the response for the element.
+            // `probe.fetch` is a further request, such as `GET /orders/{result:/id}`. Its response
+            // is replayed instead of the element.
             (Some(element), Some(fetch_path)) => {
                 let fetched = self.fetch(plan, fetch_path, element, values).await?;
-                replay::accept(policy, plan, "probe.fetch", fetched)?
+                replay::without_api_error(policy, plan, "probe.fetch", fetched)?
             }
             // `probe.results` points to a list in the body. Only the matching element is replayed.
             (Some(element), None) if search.results.is_some() => {
-                replay::accept(policy, plan, "probe.results", results.with_element(element))?
+                let only_element = results.with_element(element);
+                replay::without_api_error(policy, plan, "probe.results", only_element)?
             }
-            // Without `probe.results`, the whole body is the element, and it was tested above.
-            // `element` is never `None` in a search.
+            // Without `probe.results`, the whole body is the element, and an API error in it is
+            // already ruled out. `element` is `None` only in a lookup by status.
             (Some(_), None) | (None, _) => results,
         };
 
         Ok(Proof::Executed(replay::to_stored(policy, plan, to_replay)))
     }
 
-    /// Runs the control, if the probe has one, and keeps its verdict. Fails if the control has no
-    /// verdict, or says "executed" too.
+    /// Runs the control, if the probe has one, and keeps its verdict. Fails if the control says
+    /// "executed" too, or did not test the probe, for example because it timed out.
     async fn pass_control(&mut self, plan: &ProbePlan, subject: &Subject) -> Result<(), Failure> {
         if !control::is_required(&self.requester.route.policy, plan) {
             return Ok(());
@@ -169,6 +173,7 @@ impl<'a> Probe<'a> {
         self.control = Some(verdict);
 
         match verdict {
+            // Both show that the probe does not say "executed" about every operation.
             Control::NotExecuted | Control::Inconclusive => Ok(()),
             Control::Executed => Err(Failure::inconclusive(
                 "the control also says \"executed\"; correct probe.path, or set probe.match",
@@ -202,7 +207,8 @@ impl<'a> Probe<'a> {
             return Err(Failure::Inconclusive(reason));
         }
 
-        // A 201 identifies the new resource in `Location` (RFC 9110 §15.3.2).
+        // `probe.status` replaces the status in the replay. A 201 identifies the new resource in
+        // `Location` (RFC 9110 §15.3.2), and that resource is the one that was just fetched.
         if plan.status == Some(StatusCode::CREATED)
             && let Ok(location) = HeaderValue::from_str(location_to_store(path, &target))
         {
@@ -216,10 +222,10 @@ impl<'a> Probe<'a> {
 
 /// Fails if the body is `null` or `[]`. This is for a lookup by status.
 ///
-/// An endpoint may answer a lookup that finds nothing with 200 and an empty result, which by its
-/// status means "executed". The control normally detects that. But a decoy can be longer than the
-/// real value, and the API's router may refuse it with a 404 before it reaches the endpoint. The
-/// control then detects nothing.
+/// An endpoint that finds nothing may answer 200 with such a body, and that status means
+/// "executed". Normally the control gets the same 200, and fails the probe. But the decoy for a
+/// short key is longer than the key, so the API's router may refuse it with a 404. The control then
+/// passes, and only this test prevents a wrong "executed".
 fn rule_out_empty_result(response: &ProbeResponse<'_>) -> Result<(), Failure> {
     let trimmed_body = response.body.map(<[u8]>::trim_ascii);
     if matches!(trimmed_body, Some(b"null" | b"[]")) {
@@ -231,8 +237,8 @@ fn rule_out_empty_result(response: &ProbeResponse<'_>) -> Result<(), Failure> {
 
 /// Returns the `Location` for the resource at `target`, which was built from `path`.
 ///
-/// A value from the request may be a credential, which must not be stored. The query is therefore
-/// omitted if `path` contains such a value.
+/// The query is omitted if `path` has a placeholder for a field of the client's request. That field
+/// may be a credential, which must not be stored.
 fn location_to_store<'t>(path: &ProbePath, target: &'t str) -> &'t str {
     let has_request_field = path
         .0

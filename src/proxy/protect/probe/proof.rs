@@ -18,8 +18,8 @@ pub(crate) enum Failure {
     #[error("{0}")]
     Inconclusive(String),
     /// The response that would be replayed cannot be tested for an error in its body, so the probe
-    /// is inconclusive too. Only a check uses `replay`: it compares it with the operation's
-    /// original response, which may show the operator what is wrong.
+    /// is inconclusive too. `replay` is never stored. A check compares it with the operation's real
+    /// response, which may show the operator what is wrong.
     #[error("{reason}")]
     UnreadableReplay {
         reason: String,

@@ -36,7 +36,7 @@ use crate::{
 ///
 /// The *cause* of a release is the response's status, or the `release_if` condition that it met.
 /// Each cause is checked at most once per [`INTERVAL`] on each route, so frequent 401s cannot hide
-/// a rare cause. A route has only so many causes, so clients cannot make the list grow without end.
+/// a rare cause. The route's settings limit the number of causes, and so the number of entries.
 #[derive(Debug, Default)]
 pub(crate) struct ReleaseChecks(Mutex<Vec<Entry>>);
 
@@ -46,7 +46,7 @@ struct Entry {
     route: Arc<Route>,
     cause: ReleaseCause,
     last_started: BootTime,
-    /// Whether a request was executed although its key was released for `cause`.
+    /// Whether a check has found a request executed although `cause` had released its key.
     is_wrong: bool,
 }
 

@@ -30,13 +30,16 @@ use crate::{
     upstream::{Upstream, UpstreamBody, UpstreamPermit},
 };
 
-/// Returns whether the client's header `name` may select the data that a probe has to look in, as
-/// `X-Sandbox` does. That is assumed of the headers in `fingerprint.headers`, except for:
+/// Returns whether a probe needs the client's header `name` to look in the right data. For example,
+/// an order that was created with `X-Sandbox: true` may be found only with that header.
+///
+/// The headers in `fingerprint.headers` affect what a request means, so all of them count, except:
 ///
 /// - those that describe the client's body, such as `Content-Type`;
 /// - those that would change what the GET does, such as `If-Match`, `Range` or a method override;
 /// - the idempotency key, if the route does not forward it.
 fn selects_data(policy: &Policy, name: &HeaderName) -> bool {
+    // Some servers treat `_` in a header name like `-`.
     let first_word = name.as_str().split_once(['-', '_']).map(|(word, _)| word);
     let describes_body = first_word == Some("content");
     let changes_get =
@@ -48,7 +51,7 @@ fn selects_data(policy: &Policy, name: &HeaderName) -> bool {
 
 /// Sends the requests of one probe.
 pub(super) struct Requester<'a> {
-    /// The route's lookup service, or else the upstream.
+    /// Where the requests go: the route's lookup service (`probe.upstream`), or else the upstream.
     pub(super) upstream: &'a Upstream,
     /// Counts the requests towards `upstream.max_connections`. With `None`, they are not counted.
     pub(super) permit: Option<&'a UpstreamPermit>,
@@ -56,7 +59,7 @@ pub(super) struct Requester<'a> {
     pub(super) route: &'a Route,
     /// The client's request, which provides the credentials.
     pub(super) head: &'a Parts,
-    /// Adds the `Host` and forwarding headers to a request for the upstream.
+    /// Adds the `Host` and forwarding headers to a request. Returns `None` if that fails.
     pub(super) rewrite: &'a (dyn Fn(Parts) -> Option<Parts> + Sync),
     /// Collects a description of each request and response for `oncegate explain --probe`. It
     /// quotes their data, so it must not be logged.
@@ -99,8 +102,9 @@ impl Requester<'_> {
         let Ok(target) = target.parse() else {
             return Err(Failure::of_request(label, "too long"));
         };
-        // A probe carries the same credentials as a request that authorizes a caller, so it is
-        // built in the same way.
+
+        // `with_credentials` keeps only the client's credentials, cookies and forwarding headers.
+        // It also builds the requests that authorize a caller, hence the type of `endpoint`.
         let endpoint = AuthorizeRequest {
             method: Method::GET,
             target,
@@ -131,7 +135,8 @@ impl Requester<'_> {
         Ok(head)
     }
 
-    /// Sends the request. Reads the response body only if the status is in `probe.executed`.
+    /// Sends the request. Reads the response body only if the status is in `probe.executed`,
+    /// because no other body is searched or replayed.
     async fn send(
         &mut self,
         plan: &ProbePlan,
@@ -187,9 +192,10 @@ impl Requester<'_> {
         let end = buffer.read_to_end(stall_timeout).await;
         let bytes = buffer.take_bytes();
 
-        // The buffer reports the same error for a body that exceeds `limit` and for an exhausted
-        // memory budget. A body that exceeds `limit` stops either before its first byte, because of
-        // its `Content-Length`, or beyond `limit`. Only the budget stops it in between.
+        // `TooLarge` has three causes, which the number of bytes read tells apart:
+        // - Zero: `Content-Length` exceeds `limit`, so reading did not start.
+        // - More than `limit`: the body has grown beyond it.
+        // - Any other number: the memory budget is exhausted, and a later probe may succeed.
         let stopped_within_limit = !bytes.is_empty() && bytes.len() as u64 <= limit;
 
         match end {

@@ -75,6 +75,7 @@ pub(crate) async fn run_for_operator(
     subject: Subject,
     trace: &mut Vec<String>,
 ) -> Result<Proof, Failure> {
+    // `trusted` keeps the forwarding headers in `head`, such as `X-Forwarded-For`.
     let via_name = random_pseudonym();
     let hop = ClientHop {
         peer: None,

@@ -112,7 +112,8 @@ fn placeholders(policy: &Policy) -> Vec<&Placeholder> {
 
     let mut placeholders: Vec<_> = plan.placeholders().collect();
     if let Some(fetch) = plan.fetch() {
-        placeholders.extend(fetch.0.placeholders());
+        let fetch_template = &fetch.0;
+        placeholders.extend(fetch_template.placeholders());
     }
     placeholders
 }

@@ -15,7 +15,8 @@ use crate::runtime::blocking;
 /// [`Coding::measure`] fails for a body that decodes to more than this.
 const MAX_DECODED_BYTES: u64 = 64 << 20;
 
-/// Limits the CPU and memory of [`Coding::measure`], whose memory use is not known in advance.
+/// Limits the concurrent calls of [`Coding::measure`]. They cannot use the memory budget, because
+/// the memory that they need is not known in advance.
 static MEASURING: Semaphore = Semaphore::const_new(2);
 
 // A decoder's *window* is the recent output that it keeps, because later input can refer to it.
@@ -64,7 +65,8 @@ impl Coding {
             Self::Deflate => Box::new(DeflateDecoder::new(encoded.reader())),
             Self::Brotli => {
                 let mut decoder = Decompressor::new(encoded.reader(), BROTLI_INPUT_BUFFER_BYTES);
-                // This non-standard extension is enabled by default and allows a window of 1 GiB.
+                // This turns off a non-standard extension, which is on by default and allows a
+                // window of 1 GiB.
                 decoder.set_parameter(BROTLI_DECODER_PARAM_LARGE_WINDOW, 0);
                 Box::new(decoder)
             }

@@ -44,9 +44,9 @@ pub(crate) fn decode_small(headers: &HeaderMap, body: &Bytes) -> Option<Bytes> {
     Some(content.into())
 }
 
-/// Returns the decoded content of a stored response, which counts against `budget` if it is a copy.
-/// Returns `None` if `body` is corrupt, decodes to more than 64 MiB, or has several codings or an
-/// unsupported one.
+/// Returns the decoded content of a stored response, or `body` itself if it has no coding. Returns
+/// `None` if `body` is corrupt, decodes to more than 64 MiB, or has several codings or an
+/// unsupported one. Decoded content counts against `budget` until it is dropped.
 ///
 /// # Errors
 /// Fails if the content and the decoder's buffers do not fit in `budget`.

@@ -120,7 +120,8 @@ pub(super) fn outcome_unknown(policy: &Policy, since: Option<WallMillis>) -> &'s
     }
 }
 
-/// Names the field in `replay.echo`, if there is one, because a new value may be the cause.
+/// With `replay.echo`, a replay must repeat a value of the retry, such as a JSON-RPC `id`. The text
+/// then names that field, because failing to insert the value causes this problem too.
 pub(super) fn response_not_stored(policy: &Policy) -> String {
     let cause = match &policy.fingerprint.echo {
         Some(field) => format!(
@@ -200,15 +201,16 @@ pub(super) fn caller_changed(policy: &Policy, headers: &HeaderMap) -> String {
         ""
     };
 
-    let separation = match policy.scope.uniqueness {
+    let how_to_separate = match policy.scope.uniqueness {
         Uniqueness::Caller => "add a header to `scope` to keep separate keys for each value",
         Uniqueness::Global => {
             "remove `key.uniqueness = \"global\"` to keep separate keys for each caller"
         }
     };
 
+    // These two scopes identify a caller by more than the text of its token.
     let is_verified = policy.scope.requires_jwt() || policy.scope.forward_auth.is_some();
-    let refresh = if is_verified {
+    let refresh_hint = if is_verified {
         ""
     } else {
         " The scopes `jwt:sub` and `forward-auth` accept refreshed tokens."
@@ -217,8 +219,8 @@ pub(super) fn caller_changed(policy: &Policy, headers: &HeaderMap) -> String {
     format!(
         "This idempotency key was first used with {cookies}a different credential, or with \
          {cause}. This request was not executed, but the first one may have been; retry with the \
-         original headers to get its result. The API operator can {separation}, or list a header \
-         in `caller_headers.exclude` to ignore it.{refresh}"
+         original headers to get its result. The API operator can {how_to_separate}, or list a \
+         header in `caller_headers.exclude` to ignore it.{refresh_hint}"
     )
 }
 

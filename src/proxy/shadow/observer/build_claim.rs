@@ -62,6 +62,7 @@ impl Observer {
         let KeyAndFingerprint { key, fingerprint } =
             self.key_and_fingerprint(request.identity.key, body).await?;
 
+        // An unidentified caller matters only now that the request is known to have a key.
         let pending_caller = request.identity.caller.map_err(NoClaim::Rejected)?;
         let resolved = pending_caller.resolve(&self.route).await;
         let caller = resolved.map_err(NoClaim::Rejected)?;
@@ -81,6 +82,7 @@ impl Observer {
             ObservedBody::Hashed(hasher) => {
                 let head = request::request_head(&self.inbound);
                 let fingerprint = hasher.fingerprint(&policy.fingerprint, &head);
+                // The bytes were not kept, so only the head can have supplied the key.
                 let key = known_key.ok_or(NoClaim::NoKey)?;
                 Ok(KeyAndFingerprint { key, fingerprint })
             }
@@ -141,6 +143,7 @@ impl Observer {
             details: None,
             lease: policy.lease,
             retention: policy.retention,
+            // A `request-hash` key has its own retention, `key.window`.
             window: key.window(&policy.key),
         };
         let followed = FollowedRequest::begin(&self.config, &self.route, caller, key, &request);

@@ -1,4 +1,5 @@
-//! Records the result of an observation in the two sets of counts that a shadow route has:
+//! Records what enforcement would have done with a request on a shadow route. An [`Observer`] works
+//! that out for one request, and adds the result to two sets of counts:
 //!
 //! - The *prediction counts* say how often enforcement would have executed, replayed, blocked or
 //!   rejected a request, and how many requests had no key or were not observed.
@@ -29,7 +30,7 @@ pub(super) enum RouteEvidence {
 }
 
 impl RouteEvidence {
-    /// Returns the evidence from a request whose key already has a shadow record.
+    /// Returns the evidence from a request whose key shadow mode has seen before.
     pub(super) fn of_repeat(prediction: &ShadowDecision) -> Self {
         match prediction {
             ShadowDecision::Replay { first_status } if first_status.is_some_and(is_success) => {
@@ -79,7 +80,8 @@ impl Observer {
             .record_not_observed(&self.route.name, reason);
     }
 
-    /// Reports a request for which no claim was attempted.
+    /// Reports a request for which no claim was attempted. `forwarded` yields the result of sending
+    /// the request to the upstream, which shadow mode does in any case.
     pub(super) async fn report_unclaimed(
         &self,
         cause: NoClaim,
@@ -102,7 +104,7 @@ impl Observer {
         rejection: &Rejection,
         forwarded: oneshot::Receiver<Forwarded>,
     ) {
-        let status = forwarded.await.unwrap_or(Forwarded::ABANDONED).status;
+        let status = forwarded.await.unwrap_or(Forwarded::DROPPED).status;
 
         if *rejection == Rejection::KeyMissing {
             self.record_missing_key(status);
@@ -116,11 +118,11 @@ impl Observer {
 
     /// Reports a request whose body turned out to have no key, on a route that requires none.
     async fn report_without_key(&self, forwarded: oneshot::Receiver<Forwarded>) {
-        // `record_missing_key` uses the status only if a header looks like a key. Otherwise this
-        // task ends without waiting for the response, because the number of observers is limited.
-        let has_key_header = find_key_like_header(&self.inbound.parts.headers).is_some();
-        let status = if has_key_header {
-            forwarded.await.unwrap_or(Forwarded::ABANDONED).status
+        // The number of running observers is limited, so this one waits for the response only if
+        // `record_missing_key` will use its status.
+        let has_key_like_header = find_key_like_header(&self.inbound.parts.headers).is_some();
+        let status = if has_key_like_header {
+            forwarded.await.unwrap_or(Forwarded::DROPPED).status
         } else {
             None
         };
@@ -135,10 +137,10 @@ impl Observer {
     /// the route does not read it.
     fn record_missing_key(&self, status: Option<StatusCode>) {
         let evidence = self.config.evidence(&self.route);
-        let unread_header = find_key_like_header(&self.inbound.parts.headers);
+        let key_like_header = find_key_like_header(&self.inbound.parts.headers);
 
-        evidence.record_without_key(unread_header);
-        if let Some(header) = unread_header
+        evidence.record_without_key(key_like_header);
+        if let Some(header) = key_like_header
             && let Some(status) = status
         {
             evidence.record_unread_key(&self.route, header, status);

@@ -63,8 +63,8 @@ pub(super) fn connect(files: &Files) -> Result<Connection, FileError> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let connection = Connection::open_with_flags(path, flags)?;
 
-    // If the store is rejected after this, its files must stay as they are. An existing WAL is
-    // therefore kept, and the empty one that this connection would otherwise leave is deleted.
+    // The startup checks may still reject the store, and closing must then leave its files as they
+    // were. So an existing WAL is kept, but an empty one, which this connection creates, is not.
     let on_close = if is_missing_or_empty(&files.wal_path)? {
         OnClose::MergeAndDeleteWal
     } else {

@@ -1,13 +1,17 @@
 //! Opens, recovers, checkpoints and closes the SQLite database.
 //!
-//! A commit appends the changed pages to the write-ahead log (WAL), as one *frame* each. A
-//! *checkpoint* copies them into the database file, and starts a new WAL.
+//! The database consists of the *database file* and its write-ahead log (WAL). A commit only
+//! appends the changed pages to the WAL, as one *frame* each. A *checkpoint* copies them into the
+//! database file, and starts a new WAL.
 //!
-//! SQLite does not notice if the WAL is missing, or belongs to another store. The first commit of
-//! each WAL is therefore a [`Generation`], which [`integrity`] checks at startup. It has a count of
-//! checkpoints, and the flag `needs_wal`, which says that the file is incomplete without its WAL.
-//! Like any commit, it reaches the file only when that WAL is copied. Changing the file's flag thus
-//! takes three steps: copy the old WAL, start a new one with the flag, and copy that one too.
+//! SQLite does not notice if the WAL is missing or belongs to another store, and would silently
+//! lose the latest records. So that [`integrity`] can detect this at startup, the first commit of
+//! each WAL writes a [`Generation`], which has two parts:
+//!
+//! - A count of checkpoints. A WAL matches if it has the database file's count or the next one.
+//! - The flag `needs_wal`, which says that the database file is incomplete without its WAL.
+//!   [`Database::attach_wal`] sets it at startup, and [`Database::detach_wal`] clears it on a clean
+//!   close.
 
 use std::{io, path::Path};
 
@@ -38,9 +42,9 @@ pub(super) struct Database {
     pub(super) clock: Clock,
     /// The stored ID settings, as a copy of the `settings` table.
     pub(super) settings: Option<Bytes>,
-    /// The size of the pages in use, as of the last commit.
+    /// The size of the pages in use, as of the last commit. It is zero before the first one.
     pub(super) used_bytes: u64,
-    /// The latest generation, which the database file may not have yet.
+    /// The latest generation. It reaches the database file only when the current WAL is copied.
     generation: Generation,
 }
 
@@ -57,7 +61,8 @@ impl Database {
         let mut database = Self::load(files, startup)?;
         let now = database.clock.now();
         if tables::exist(&database.connection)? {
-            // Reading the claims can still reveal damage, so it comes before the first write.
+            // Reading the claims can still reveal damage, so it comes before `attach_wal`, which
+            // makes the first write.
             let claims = tables::open_claims(&database.connection, now)?;
             database.attach_wal()?;
             database.mark_unknown(claims, now)?;
@@ -107,14 +112,16 @@ impl Database {
         })
     }
 
-    /// Prepares the database for commits. Afterwards it has a WAL, and the file has `needs_wal`.
+    /// Prepares the database for commits: sets `needs_wal` in the database file, and starts a WAL.
     fn attach_wal(&mut self) -> Result<(), FileError> {
+        // From now on, only `close` may delete the WAL.
         set_on_close(&self.connection, OnClose::KeepWal)?;
         self.enter_wal_mode()?;
 
-        // The flag must be in the file before any record is written to the WAL. Otherwise a lost
-        // WAL would go unnoticed.
+        // The flag must be in the database file before any record is written to the WAL. Otherwise
+        // a lost WAL would go unnoticed.
         self.set_generation_in_file(self.generation.needing_wal())?;
+        // That has copied the WAL, so a new one starts, as after any checkpoint.
         self.start_wal(self.generation.next())?;
 
         self.files.sync_and_track_wal()?;
@@ -132,6 +139,9 @@ impl Database {
     }
 
     /// Brings all earlier commits, and then `generation`, into the database file.
+    ///
+    /// A generation must be the first commit of a WAL, so the old WAL is copied before it is
+    /// written. Like any commit, it then reaches the database file only with another copy.
     fn set_generation_in_file(&mut self, generation: Generation) -> rusqlite::Result<()> {
         self.copy_wal()?;
         self.start_wal(generation)?;
@@ -144,8 +154,8 @@ impl Database {
         self.connection.execute_batch("PRAGMA wal_checkpoint")
     }
 
-    /// Writes `generation` as the first commit of a new WAL. Call this right after
-    /// [`Self::copy_wal`], when SQLite writes the WAL from its beginning again.
+    /// Starts a new WAL, with `generation` as its first commit. This must directly follow
+    /// [`Self::copy_wal`], because the first commit after a complete copy restarts the WAL.
     fn start_wal(&mut self, generation: Generation) -> rusqlite::Result<()> {
         self.generation = generation;
         self.connection
@@ -159,8 +169,8 @@ impl Database {
     fn mark_unknown(&mut self, claims: Vec<Entry>, now: StoreTime) -> rusqlite::Result<()> {
         let mut unknown = Vec::new();
         for Entry { id, row } in claims {
-            // A claim whose retention has ended has no `row`, and is deleted later. An unreadable
-            // claim stays as it is, and blocks its key until its retention ends.
+            // Two kinds of claim are skipped. One whose retention has ended has no `row`, and is
+            // deleted later. An unreadable one blocks its key until its retention ends.
             if let Some(row) = row
                 && let Ok(claim) = codec::decode(&id, &row.bytes)
             {
@@ -204,8 +214,8 @@ impl Database {
         Ok(())
     }
 
-    /// Saves `settings` in the database file itself, because `oncegate doctor` cannot read the WAL
-    /// of a store in use.
+    /// Commits the ID settings. A checkpoint follows, because `oncegate doctor` reads only the
+    /// database file of a store that is in use.
     pub(super) fn set_settings(&mut self, settings: Bytes) -> rusqlite::Result<()> {
         self.commit(|transaction| tables::set_settings(transaction, &settings))?;
         self.settings = Some(settings);
@@ -233,15 +243,16 @@ impl Database {
 
     /// Closes the database cleanly, which deletes the WAL.
     pub(super) fn close(mut self) -> rusqlite::Result<()> {
-        // An empty commit saves the clock, so that idle time is not counted as downtime.
+        // The next start measures the downtime from the clock reading of the last commit. This
+        // empty commit saves a current one.
         self.commit(|_| Ok(()))?;
         self.detach_wal()?;
         set_on_close(&self.connection, OnClose::MergeAndDeleteWal)
     }
 }
 
-/// Writes the header of a new database. It is one page, so a killed process leaves either an empty
-/// or a valid file. WAL mode is turned on last, so that the header goes to the file itself.
+/// Writes the header of a new database file. It is one page, so a killed process leaves the file
+/// either empty or valid. WAL mode is turned on last, so that the header does not go to a WAL.
 fn create(files: &Files) -> Result<(), FileError> {
     let application_id = i32::from_be_bytes(APPLICATION_ID);
     let random = getrandom::u32().map_err(io::Error::other)?;

@@ -194,12 +194,12 @@ impl Files {
     }
 
     /// Returns whether the open database is still at its path.
-    pub(super) fn has_database(&self) -> bool {
+    pub(super) fn is_database_in_place(&self) -> bool {
         is_at(&self.database_metadata, &self.path)
     }
 
     /// Returns whether the open WAL is still at its path.
-    pub(super) fn has_wal(&self) -> bool {
+    pub(super) fn is_wal_in_place(&self) -> bool {
         self.wal_metadata
             .as_ref()
             .is_some_and(|wal| is_at(wal, &self.wal_path))

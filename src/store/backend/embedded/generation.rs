@@ -7,7 +7,7 @@
 //! transaction of every WAL writes only a [`Generation`], as SQLite's `user_version`. There are
 //! thus two values to compare: the one in the file, and the one that SQLite reads through the WAL.
 //!
-//! A new value thus appears in the WAL first, and reaches the file with the next checkpoint. In
+//! A new value appears in the WAL first, and reaches the file with the next checkpoint. In
 //! this example, the count starts at 7, and `*` is the flag `needs_wal`:
 //!
 //! | Step | File | WAL |

@@ -1,15 +1,19 @@
 //! Checks that the database and its write-ahead log (WAL) are complete and belong together.
 //!
-//! SQLite tolerates three faults that would silently lose claims. To detect two of them, oncegate
-//! writes a [`Generation`] into both files, as SQLite's `user_version`. It has a count of the
-//! *checkpoints*, each of which copies the WAL into the database file and starts a new WAL. It also
-//! has the flag `needs_wal`, which is set from startup until a clean close.
+//! A commit is appended to the WAL. A *checkpoint* later copies the WAL into the database file, and
+//! a new WAL starts. The latest records are therefore only in the WAL, and SQLite would lose them
+//! without an error in three cases:
 //!
-//! | SQLite | Detected by |
-//! |---|---|
-//! | Treats a missing WAL as empty | `needs_wal` in the database file |
-//! | Applies a WAL of another database | Comparing the two counts of checkpoints |
-//! | Stops reading a WAL where it is damaged | [`wal::check`] |
+//! | Fault | What SQLite does | How it is detected |
+//! |---|---|---|
+//! | The WAL is missing. | Treats it as empty. | The file has the flag `needs_wal`. |
+//! | The WAL is from another store or backup. | Applies it. | The checkpoint counts do not match. |
+//! | The WAL is damaged. | Stops reading there. | [`wal::check`] |
+//!
+//! The flag and the count form a [`Generation`], which is stored as SQLite's `user_version`. The
+//! flag is set from startup until a clean close. Each WAL begins with a commit of its generation,
+//! which reaches the file with the next checkpoint. If the file's count is 7, its own WAL thus has
+//! the count 8, or 7 once a checkpoint has begun to copy that WAL.
 //!
 //! [`check_header`] runs before SQLite opens the files, and [`Header::check_contents`] afterwards.
 //! Neither of them writes. <https://www.sqlite.org/fileformat.html> describes both file formats.
@@ -43,7 +47,7 @@ const PAGE_COUNT_OFFSET: usize = 28;
 const USER_VERSION_OFFSET: usize = 60;
 const APPLICATION_ID_OFFSET: usize = 68;
 
-/// What the database file says about itself, before SQLite applies the WAL.
+/// The state of the database file alone, before SQLite applies the WAL.
 pub(super) struct Header {
     file_generation: Generation,
     /// The length of the file in bytes, according to its header.
@@ -93,22 +97,23 @@ impl Header {
         connection: &Connection,
         wal_path: &Path,
     ) -> Result<Generation, FileError> {
-        // SQLite reads through the WAL, so this is the WAL's generation if there is a WAL.
+        // SQLite reads the latest commit, so this is the WAL's generation if there is a WAL, and
+        // otherwise the file's.
         let user_version = connection.pragma_query_one(None, "user_version")?;
         let current = Generation::from_user_version(user_version);
 
         match self.file_generation.relation_of(current) {
-            // The WAL's count is one higher. It started after a checkpoint had finished, so the
-            // file must have its full length.
+            // The WAL's count is one higher, so the previous WAL has been copied completely. The
+            // file must therefore have its full length.
             WalRelation::Next => self.check_length()?,
-            // If there is no WAL, `check_header` has checked the length. If there is one, a crash
-            // may have interrupted its checkpoint. The file may then be shorter than its header
-            // says, and the WAL still has the missing pages.
+            // A crash may have interrupted the copying of this WAL. The file may then be shorter
+            // than its header says, which is harmless because the WAL still has the missing pages.
+            // If there is no WAL, `check_header` has already checked the length.
             WalRelation::Same => {}
             WalRelation::Unrelated => return Err(FileError::WrongWal(wal_path.to_owned())),
         }
 
-        // Without the flag, the file has every record, so damage to a WAL cannot lose one.
+        // Without `needs_wal`, the file has every record, so damage to a WAL cannot lose one.
         if self.file_generation.needs_wal {
             wal::check(connection, wal_path)?;
         }
@@ -136,6 +141,7 @@ fn check_pages(connection: &Connection) -> Result<(), FileError> {
     let report: String =
         connection.query_row("PRAGMA integrity_check(1)", [], |columns| columns.get(0))?;
     if report != "ok" {
+        // The description of the problem can follow a heading.
         let damage = report.lines().last().unwrap_or_default();
         return Err(FileError::Damaged(damage.to_owned()));
     }

@@ -55,7 +55,8 @@ fn from_nanos(nanos: i64) -> Duration {
     Duration::from_nanos(nanos.cast_unsigned())
 }
 
-/// Returns whether the tables of [`SCHEMA`] exist.
+/// Returns whether the tables of [`SCHEMA`] exist. One transaction creates them all, so any entry
+/// in SQLite's catalog shows that.
 pub(super) fn exist(connection: &Connection) -> Result<bool> {
     let mut statement = connection.prepare("SELECT 1 FROM sqlite_schema")?;
     statement.exists([])
@@ -80,8 +81,8 @@ pub(super) fn put(
         Ok(header) => (header.phase, header.retention),
         Err(_) => (RecordPhase::Unknown, codec::UNREADABLE_RETENTION),
     };
-    // `decode_header` does not know the time, so it gives every claim the phase `Running`, even if
-    // its lease has expired. The other two phases are stored by name: `unknown` and `completed`.
+    // The column `state` is `claimed`, `unknown` or `completed`. The last two are the names of
+    // their phases. `decode_header` gives every claim the phase `Running`, whatever its lease.
     let state: &str = if phase == RecordPhase::Running {
         "claimed"
     } else {

@@ -96,7 +96,7 @@ impl Batch {
     }
 }
 
-/// Whether the writer may write, and whether it has work without a command.
+/// Whether the writer may write, and whether it is deleting expired records.
 enum State {
     /// The latest sweep has finished, so the writer waits for commands.
     Idle,
@@ -192,13 +192,14 @@ impl Writer {
     /// Freezes the writer if the store file or its write-ahead log was removed or replaced. Writes
     /// would still succeed on the open file, but the next process would not see them.
     fn freeze_if_file_is_gone(&mut self) {
-        if !self.database.files.has_database() {
+        if !self.database.files.is_database_in_place() {
             self.freeze("the file was removed or replaced while it was open");
             return;
         }
 
-        if !self.is_frozen() && !self.database.files.has_wal() {
-            // The log is still open, so `detach_wal` can copy its commits into the store file.
+        if !self.is_frozen() && !self.database.files.is_wal_in_place() {
+            // SQLite still has the old log open, so `detach_wal` can save its commits by copying
+            // them into the store file.
             if let Err(error) = self.database.detach_wal() {
                 tracing::error!("cannot copy the write-ahead log into the store file: {error}");
             }

@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// The default `connect_timeout`, unless `store.timeout` is longer. A login takes many round trips
-/// and a new process.
+/// and starts a new server process.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How a new connection treats the schema `oncegate`, which holds the store's tables.
@@ -52,8 +52,8 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Returns the latest warning since the previous call. A statement's warnings arrive before its
-    /// result.
+    /// Returns the server's latest `WARNING` notice since the previous call. A commit whose wait
+    /// for a standby was cancelled succeeds with such a notice, which arrives before the result.
     pub(super) fn take_warning(&self) -> Option<String> {
         self.warning.lock().take()
     }

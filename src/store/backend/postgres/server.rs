@@ -49,7 +49,8 @@ pub(super) struct Server {
     has_namespace: bool,
     /// Whether the role may create the tables, and the SQL schema if that is missing too.
     pub(super) may_create: bool,
-    /// The comment on `oncegate.records`, or `None` if there is no such table.
+    /// The comment on `oncegate.records`, which holds the [`SchemaVersions`], or `None` if there is
+    /// no such table.
     comment: Option<String>,
     /// Whether the table `oncegate.settings` and all functions exist.
     is_complete: bool,

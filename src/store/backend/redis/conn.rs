@@ -3,7 +3,7 @@
 //! | Connection | Carries |
 //! |---|---|
 //! | One per worker thread | That worker's small commands, to avoid waking another thread. |
-//! | Small | The small commands of all threads that have no connection of their own. |
+//! | Small (shared) | The small commands of all threads that have no connection of their own. |
 //! | Large | Transfers of records over 16 KiB, which would delay small commands. |
 //! | Replica wait | `WAIT`, which blocks its connection. Only with `store.wait_replicas`. |
 //!
@@ -113,8 +113,8 @@ pub(super) struct NodeConnections {
     per_worker: Vec<Option<BatchedConnection>>,
     /// `None` unless `store.wait_replicas` is set.
     replicas: Option<ReplicaWaitQueue>,
-    /// The error with which Redis rejected writes when it was last checked, or `None` if it
-    /// accepted them. [`Self::set_write_error`] stores the result of each check.
+    /// The error with which Redis rejected the latest test of its write commands, or `None` if it
+    /// accepted them. The router runs that test, and calls [`Self::set_write_error`].
     write_error: Mutex<Option<String>>,
 }
 
@@ -238,7 +238,7 @@ impl NodeConnections {
         self.replicas.as_ref()?.last_error()
     }
 
-    /// Returns the error with which Redis rejected writes when it was last checked, if any.
+    /// Returns the error with which Redis rejected the latest test of its write commands, if any.
     pub(crate) fn write_error(&self) -> Option<String> {
         self.write_error.lock().clone()
     }

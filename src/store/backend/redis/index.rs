@@ -1,22 +1,22 @@
 //! The index of unresolved (claimed or unknown) records: one sorted set in each partition.
 //!
-//! The pipeline that writes a claim also adds a *member* to the set. The index therefore costs no
-//! round trip, and lists a claim even if its instance dies right after sending it.
+//! An entry of a set is a *member*: a record ID plus part of a claim's token. Every score is 0, so
+//! members sort by their text, and thus by ID. A *listing* reads the members, and then their
+//! records.
 //!
-//! A member is the record ID plus part of the claim's token. Every score is 0, so members sort by
-//! their text, and thus by ID. A later claim of the same record has another token, and so another
-//! member. The removal of an old member can therefore be delayed, without any risk of removing that
-//! of the new claim.
+//! - **Adding.** The pipeline that writes a claim also adds its member. This costs no round trip,
+//!   and lists the claim even if its instance dies right after sending it. A failure to add the
+//!   member does not fail the claim. It causes a *rebuild*, which scans all records and adds
+//!   members for the unresolved ones.
+//! - **Removing.** A member is *stale* if its record is completed or gone, or if its claim was not
+//!   written because a record existed. Its removal is queued, and sent with a later claim or
+//!   listing. A listing also removes each member whose record it finds completed or gone.
 //!
-//! A member is *stale* if its record is completed or gone, or if its claim lost to an existing
-//! record. Its removal is queued, and sent with a later claim or listing. A *listing* reads the
-//! members and then their records, and also removes each member whose record is completed or gone.
+//! A removal can thus arrive after the record has been claimed again. That is harmless, because the
+//! new claim has another token, and so another member.
 //!
-//! A failure to add a member does not fail the claim. It causes a *rebuild*, which scans all
-//! records and adds members for the unresolved ones.
-//!
-//! This file adds members and queues removals. [`listing`] and [`rebuild`] do the rest, and share
-//! [`sets`] and [`row_state`].
+//! This file adds members and queues removals. Listings are in [`listing`], and rebuilds in
+//! [`rebuild`].
 
 mod listing;
 mod member;
@@ -59,8 +59,8 @@ pub(super) struct Index {
     /// Whether this instance has failed to add a member, so that the index must be rebuilt.
     /// Retrying the addition instead would cost every request a round trip while the failure lasts.
     has_missed_claim: AtomicBool,
-    /// Whether the last listing found the index complete and fit on one page. The next one then
-    /// tries to read all sets with one command.
+    /// Whether the last listing fit on one page, and found no set in need of a rebuild. The next
+    /// one then tries to read all sets with one command.
     was_last_listing_small: AtomicBool,
 }
 
@@ -76,25 +76,25 @@ impl Index {
 
     /// Returns a handle that sends commands to the Redis node that has `partition`. This kind of
     /// [`Route`] is unrelated to the routes of the configuration.
-    ///
-    /// A rejected command can make claims wait while the node's permissions are checked.
-    /// `Purpose::Listing` prevents that, because the index needs permissions that requests do not.
-    /// Despite its name, it is for every command that the index sends on its own.
     fn route<'a>(&'a self, partition: &'a Partition) -> Route<'a> {
+        // When Redis denies a command, the router normally makes claims wait while it checks the
+        // user's permissions again. The index is only advisory and must not delay claims, so all
+        // commands on this route have the purpose `Listing`, which is exempt.
         Route {
             purpose: Purpose::Listing,
             ..self.router.route(&partition.prefix)
         }
     }
 
-    /// Appends the `ZADD` that follows a claim's `SET`, and a `ZREM` if enough removals are queued.
+    /// Appends the `ZADD` of `member` to a claim's pipeline, and a `ZREM` if enough removals are
+    /// queued.
     pub(super) fn add_commands(
         &self,
         partition: &Partition,
         member: &Member,
         commands: &mut Pipeline,
     ) {
-        // Every claim builds this command, so its buffers must not have to grow.
+        // Every claim builds this command, so it is allocated at its final size.
         let argument_count = 4;
         let byte_count = "ZADD".len() + partition.index_key.len() + "0".len() + MEMBER_LEN;
         let mut add = Cmd::with_capacity(argument_count, byte_count);
@@ -112,7 +112,8 @@ impl Index {
         }
     }
 
-    /// Checks the reply to the `ZADD` of a claim that succeeded.
+    /// Makes sure that a claim that was stored is listed, or will be after a rebuild. `reply` is
+    /// the reply to the `ZADD` from [`Self::add_commands`].
     pub(super) async fn confirm_addition(&self, key: &RecordKey<'_>, reply: &Value) {
         // The reply is the number of new members, or an error.
         let was_added = *reply == Value::Int(1);
@@ -122,17 +123,22 @@ impl Index {
         }
 
         if was_present {
-            // An earlier try of this claim, with the same token, has added the member. A listing
-            // may then have seen it while there was no record, and be about to remove it as stale.
-            // A second member, with another token, keeps the record in the index.
+            // This write is a retry with the same token, and its member may be about to disappear:
+            //
+            // 1. The first try added the member, but left no record.
+            // 2. A listing found the member without a record, and decided to remove it.
+            // 3. This try stored the record, and that removal may still arrive.
+            //
+            // A second member, with a random token, keeps the record in the index.
             Box::pin(self.add(key)).await;
         } else {
             self.has_missed_claim.store(true, Relaxed);
         }
     }
 
-    /// Adds a member with a random token, in a separate round trip. This is rare. For example, it
-    /// follows a write that recreates a lost record, whose old member may have been removed.
+    /// Adds a member for an existing record whose own member may have been removed, for example
+    /// while the record was lost. The new member has a random token, so no pending removal affects
+    /// it. This takes a round trip of its own, but is rare.
     pub(super) async fn add(&self, key: &RecordKey<'_>) {
         // The timeout is short, because a request is waiting and its lease is running.
         let route = Route {

@@ -72,7 +72,7 @@ pub(in crate::store) async fn inspect(settings: &Settings) -> Vec<Finding> {
     }
     for (host, port) in replicas {
         let endpoint = RedisEndpoint::Tcp(host, port);
-        // `inspect` returns the node's own replicas, which are not inspected in turn.
+        // The result, which lists the replicas of this replica, is ignored.
         let inspector = NodeInspector::new(endpoint, Role::Replica, &options);
         inspector.inspect(&mut findings).await;
     }
@@ -178,6 +178,7 @@ async fn inspect_sentinels(address: &SentinelAddress, options: ConnectOptions) -
 
 /// Returns the result of `SENTINEL MASTER` in a reply to [`sentinel::primary_query`].
 fn primary_details(reply: &PeerReply) -> Option<Vec<String>> {
+    // That query asks first for the primary's address, and then for its details.
     let Ok([_address, Ok(details), ..]) = reply.as_deref() else {
         return None;
     };

@@ -194,7 +194,8 @@ impl Monitor {
     /// claim has no conditions.
     ///
     /// # Errors
-    /// Returns the reason for which the partition accepts no claim.
+    /// Returns the reason for which the partition accepts no claim. After `DataUnverified`, the
+    /// caller can use [`poll_for_claim`](Self::poll_for_claim) and try again.
     pub(super) fn preconditions(
         &self,
         partition: &Partition,

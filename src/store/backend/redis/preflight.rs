@@ -47,15 +47,15 @@ pub(super) async fn check_commands(
         return Err(missing_permission(&denial.refusal, options));
     }
 
-    // The connection for large records must work too. A refused ping shows that it does, so only a
-    // ping with an unknown result fails the check.
+    // The commands above used only the connection for small transfers. The ping also covers the one
+    // for large transfers. Even an error reply shows that it works, so only `Indeterminate` counts.
     if let Err(StoreError::Indeterminate(error)) = conns.ping().await {
         return Err(NodeError::Unreachable(error.to_string()));
     }
 
-    // `conns` remembers whether this wait failed, so that even the first claim is refused if
-    // replicas are missing. That error is `Indeterminate` and transient, so it passes the check.
-    // `Refused` means that a permission is missing.
+    // `Refused` means that the permission to wait is missing. Too few replicas give another error,
+    // which passes the check because they may return. `conns` remembers that error, so that claims
+    // are refused meanwhile, even the first one.
     if let Err(StoreError::Refused(refusal)) = conns.wait_for_replicas().await {
         return Err(missing_permission(&refusal, options));
     }

@@ -113,8 +113,8 @@ impl Router {
     ) -> Result<Self, OpenError> {
         let nodes = Nodes::start(settings, workers)?;
         let connected = match &nodes {
-            Nodes::Standalone(node) | Nodes::Sentinel(node) => node.wait_for_connect().await,
-            Nodes::Cluster(cluster) => cluster.wait_for_first_connect().await,
+            Nodes::Standalone(node) | Nodes::Sentinel(node) => node.wait_for_startup().await,
+            Nodes::Cluster(cluster) => cluster.wait_for_startup().await,
         };
         connected.map_err(OpenError::Unusable)?;
 

@@ -7,9 +7,11 @@
 //!
 //! 1. It asks the monitor for the partition's [`Preconditions`]: the verified connection, and the
 //!    epoch that the poll found. If the current connection is not verified, it is polled first.
-//! 2. It writes on that connection. A new claim also reads the epoch, which must be unchanged.
+//! 2. It writes on that connection. A new claim also reads the epoch, which must be unchanged. A
+//!    takeover reads no epoch, and applies only if the record that it replaces still exists.
 //! 3. It waits for the replicas.
-//! 4. It rejects the claim if the monitor has detected a loss in the meantime.
+//! 4. It rejects the claim if the monitor has detected a loss in the meantime. The claim is then
+//!    stored, but the error `UnsafeClaim` tells the caller to release it unused.
 //!
 //! A command-line tool may not have started the monitor. The preconditions are then `None`, and
 //! only the write and the wait remain.
@@ -66,7 +68,7 @@ impl RedisBackend {
         Err(StoreError::Suspended(SuspendReason::DataUnverified))
     }
 
-    /// Makes one attempt at steps 1 to 3.
+    /// Makes one attempt to write the claim or takeover, and waits for the replicas.
     ///
     /// # Errors
     /// Returns `Suspended(DataUnverified)`, and writes nothing, unless the monitor has verified the
@@ -83,10 +85,12 @@ impl RedisBackend {
             .preconditions(key.partition)
             .map_err(StoreError::Suspended)?;
 
-        // With `required_connection`, the router sends nothing on any other connection.
+        // If the primary has reconnected since the poll, this route sends nothing, and fails with
+        // `Suspended(DataUnverified)`.
+        let verified_connection = preconditions.map(|preconditions| preconditions.connection);
         let route = Route {
             purpose: Purpose::Claim,
-            required_connection: preconditions.map(|preconditions| preconditions.connection),
+            required_connection: verified_connection,
             ..*route
         };
 
@@ -98,10 +102,10 @@ impl RedisBackend {
         let written_on = self.write_new_claim(key, route, row, preconditions).await?;
         let written = replicate(key, written_on, change, route.deadline).await?;
 
-        // The monitor reports data loss if a claim that it tracks disappears. Tracking starts only
-        // after replication. Before that, a failover may lose the claim harmlessly, because its
-        // request has not been sent.
-        if let Some(connection) = route.required_connection
+        // After a reconnect, the monitor reports data loss if a claim that it tracks is missing.
+        // Tracking starts only after replication. Before that, a failover may lose the claim
+        // harmlessly, because its request has not been sent.
+        if let Some(connection) = verified_connection
             && is_row_stored(&key.id, &written, row)
         {
             self.monitor
@@ -149,12 +153,14 @@ impl RedisBackend {
             }
             Err(error) => return Err(error),
         };
-        // `claim_replies` belongs to part 1 of the pipeline, and `later_replies` to parts 2 and 3.
+        // `later_replies` starts with the reply of the index and ends with the epoch, if their
+        // commands were sent.
         let (claim_replies, later_replies) = ClaimReplies::split_from(&mut values)?;
 
         let written = key.claim_result(claim_replies).await?;
         if !is_row_stored(&key.id, &written, row) {
-            // The pipeline indexed this attempt although it lost to an existing record.
+            // A record existed, so the claim was not written. That does not stop the rest of the
+            // pipeline, so any index entry that it added must be removed.
             self.index.queue_removal(partition, index_entry);
             return Ok(WrittenOn { written, conns });
         }
@@ -172,7 +178,7 @@ impl RedisBackend {
 
             // Redis Cluster is moving the partition to another node. If that move was interrupted,
             // an earlier record may be on a node that the claim did not reach. The refresh then
-            // suspends the partition, and step 4 rejects the claim.
+            // suspends the partition, so that `reject_after_data_loss` rejects the claim.
             if preconditions.is_migrating {
                 Box::pin(self.monitor.refresh_migrations()).await;
             }
@@ -180,9 +186,8 @@ impl RedisBackend {
         Ok(WrittenOn { written, conns })
     }
 
-    /// Takes step 4. Returns `written`, unless the claim is stored and the monitor has detected a
-    /// loss. The lost data could include an earlier record of the same operation, so the claim must
-    /// not be used.
+    /// Returns `written`, unless the claim is stored and the monitor has detected a loss. The lost
+    /// data could include an earlier record of the same operation, so the claim must not be used.
     fn reject_after_data_loss(
         &self,
         key: &RecordKey<'_>,

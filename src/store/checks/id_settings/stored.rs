@@ -4,9 +4,9 @@
 //! start, and the *previous* ones, which were accepted before those. A start with the previous
 //! settings is a *rollback*.
 //!
-//! A route is *custom* if it derives record IDs differently from `[defaults]`, for example with its
-//! own `scope`. The ID settings describe custom routes in full. They also list the other routes,
-//! which either derive IDs like `[defaults]` or do not enforce.
+//! A route is *custom* if it enforces and derives record IDs differently from `[defaults]`, for
+//! example with its own `scope`. The ID settings have an entry for every route, but only the entry
+//! of a custom route says how it derives IDs.
 //!
 //! The stored value holds the store's [`Identity`] too: its random ID, and the mark of a moved
 //! store, if any.
@@ -105,13 +105,13 @@ impl Stored {
     /// A rollback exchanges the accepted and previous settings. Old and new instances can therefore
     /// both restart during a deploy, and every start that switches between the two logs a warning.
     fn accept(self, own: &IdSettings) -> Self {
-        // This is a copy of `own`, except that a route which has stopped enforcing keeps its old
-        // entry. Its records still exist, so that entry is compared if the route enforces again.
+        // `replacing` copies `own`, but keeps the old entry of a route that has stopped enforcing.
+        // Its records may still exist, so it must derive the same IDs if it enforces again.
         let accepted = own.replacing(&self.accepted);
 
-        // Adding a shadow route, for example, must not use up the one rollback. The old settings
-        // therefore become the previous ones only if more than the list of non-custom routes has
-        // changed. These copies leave that list out, and keep `[store]` and `[defaults]`.
+        // Suppose that one deploy changes `scope`, and the next only adds a shadow route. A return
+        // to the first `scope` must still be a rollback. `previous` is therefore replaced only if
+        // `[store]`, `[defaults]` or a custom route has changed, which is what these copies hold.
         let old = self.accepted.with_custom_routes_only();
         let new = accepted.with_custom_routes_only();
         let previous = if new == old { self.previous } else { Some(old) };
@@ -145,8 +145,8 @@ pub(super) fn compare(own: &IdSettings, stored: Option<&[u8]>) -> Comparison {
             verdict: decoded.verdict(own),
             next: decoded.accept(own),
         },
-        // With `--accept-config-change`, `next` replaces a damaged value. It never replaces that of
-        // a newer release, because the instance then refuses to start.
+        // The value is damaged, or needs a newer release. `next` is stored only in the first case,
+        // and only with `--accept-config-change`.
         Err(mismatch) => Comparison {
             verdict: Verdict::Incompatible(mismatch),
             next: Stored::first(own),
@@ -168,8 +168,8 @@ pub(in crate::store) fn check_migration(
 ) -> Result<(), String> {
     check_same_ids(own, source, "the source and the configuration")?;
 
-    // The migration copies the source's settings, so the destination is compared with those. Unlike
-    // `own`, they can still have the entry of a route that has stopped enforcing.
+    // The migration copies the source's settings, so the destination is compared with those. They
+    // can say more than `own`: how a route derived its IDs before it stopped enforcing.
     let decoded_source = source.and_then(|value| serde_json::from_slice::<Stored>(value).ok());
     let copied = match &decoded_source {
         Some(stored) => &stored.accepted,

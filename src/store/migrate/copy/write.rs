@@ -2,7 +2,7 @@
 //!
 //! The row is written like a new claim: only if its ID is free, with the destination's checks for
 //! space and data loss. The write resets the record's age to zero, which is safe: the record
-//! expires later, and a retry of an unknown outcome waits longer for `probe.settle` to pass.
+//! expires later, and a takeover that requires a minimum age is allowed later.
 
 use std::time::Duration;
 

@@ -16,6 +16,7 @@ pub(super) struct Endpoint {
 
 impl Endpoint {
     /// Returns the endpoint from the environment or else from `settings`, unless export is off.
+    /// It is off if neither names an endpoint, or a variable such as `OTEL_SDK_DISABLED` says so.
     pub(super) fn find(settings: &Settings) -> Option<Self> {
         if is_disabled() {
             return None;
@@ -29,7 +30,8 @@ impl Endpoint {
             });
         };
 
-        // The variable for traces holds the full URL, and the general one holds a base URL.
+        // `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` holds the full URL, and
+        // `OTEL_EXPORTER_OTLP_ENDPOINT` holds a base URL.
         let value = env_var(variable).unwrap_or_default();
         let url = if variable == TRACES_ENDPOINT_VAR {
             value
@@ -54,7 +56,7 @@ fn traces_url(base: &str) -> String {
 
 /// Checks the collector's URL, and returns whether it needs TLS.
 pub(super) fn check_url(url: &str) -> Result<bool, String> {
-    // An invalid URL has no scheme.
+    // An invalid URL becomes the default `Uri`, which has no scheme and is therefore rejected.
     let uri: Uri = url.parse().unwrap_or_default();
     let uses_tls = match uri.scheme_str() {
         Some("http") => false,

@@ -62,11 +62,12 @@ pub(super) fn resource() -> Resource {
     let detected = Resource::builder().build();
     let mut builder = Resource::builder();
 
-    // The specification gives OTEL_SERVICE_NAME precedence over OTEL_RESOURCE_ATTRIBUTES, but the
-    // SDK does the reverse.
-    let detected_name = detected.get(&Key::from_static_str("service.name"));
     // Without a configured name, the SDK reports one that starts with `unknown_service`.
+    let detected_name = detected.get(&Key::from_static_str("service.name"));
     let is_unnamed = detected_name.is_none_or(|name| name.as_str().starts_with("unknown_service"));
+
+    // The specification gives OTEL_SERVICE_NAME precedence over OTEL_RESOURCE_ATTRIBUTES, but the
+    // SDK does the reverse, so the variable is applied again here.
     if let Some(name) = env_var("OTEL_SERVICE_NAME") {
         builder = builder.with_service_name(name);
     } else if is_unnamed {

@@ -1,4 +1,5 @@
 //! Applies the parameters in the query of a PostgreSQL URL, such as `?sslmode=require`.
+//! Their names and values are mostly those of libpq, PostgreSQL's client library.
 //!
 //! No error quotes a value, which could be part of a password that was not percent-encoded.
 
@@ -37,6 +38,7 @@ pub(super) fn apply_query(
                     .map_err(|_| unsupported(&name, SSL_MODE_HINT))?;
                 address.ssl_mode = Some(mode);
             }
+            // This is JDBC's spelling, which libpq accepts too.
             "ssl" if value == "true" => address.ssl_mode = Some(SslMode::Require),
             "sslcert" | "sslkey" => {
                 return Err(unsupported(&name, "set `cert` and `key` in `[store.tls]`"));
@@ -65,8 +67,10 @@ fn parse_channel_binding(value: &str) -> Result<ChannelBinding, ParseError> {
     }
 }
 
-/// Parses `target_session_attrs`, and returns whether the server must accept writes. `any` and
-/// `primary` mean the same, because oncegate never uses a standby.
+/// Parses `target_session_attrs`, and returns whether the URL demands a server that accepts writes.
+///
+/// `primary` does not, because a primary can be read-only. `any` is treated like `primary`, because
+/// oncegate never uses a standby.
 fn parse_requires_writes(value: &str) -> Result<bool, ParseError> {
     match value {
         "read-write" => Ok(true),
@@ -79,8 +83,8 @@ fn parse_requires_writes(value: &str) -> Result<bool, ParseError> {
 }
 
 fn parse_connect_timeout(value: &str) -> Result<Option<Duration>, ParseError> {
-    // With zero or less, libpq would wait forever. Here such a value counts as not set, so that the
-    // next host is still tried.
+    // With zero or less, libpq would wait forever, and never try the URL's next host. Here such a
+    // value counts as not set.
     if value.parse::<i32>().is_ok_and(|seconds| seconds <= 0) {
         return Ok(None);
     }
@@ -89,8 +93,8 @@ fn parse_connect_timeout(value: &str) -> Result<Option<Duration>, ParseError> {
     Ok(Some(Duration::from_secs(seconds.into())))
 }
 
-/// The parameters of libpq that are not supported, or the starts of their names.
-const OTHER_LIBPQ_PARAMETERS: &[&str] = &[
+/// How the names of the unsupported libpq parameters start. For example, `gss` covers `gsslib`.
+const UNSUPPORTED_LIBPQ_PREFIXES: &[&str] = &[
     "hostaddr",
     "passfile",
     "client_encoding",
@@ -118,13 +122,17 @@ fn unknown_parameter_error(name: &str, query: &str) -> ParseError {
                 `channel_binding`, `target_session_attrs`, `application_name`, `connect_timeout` \
                 or `pool_max_conns`";
 
-    // The unencoded password `a&b=c` would make `b` look like a parameter. The query can hold part
-    // of a password after `password=`, or before the `@` of a login that was split at a `?`. A name
-    // that libpq knows is taken to be a real parameter.
+    // Part of a password that is not percent-encoded can look like a parameter. In both of these
+    // URLs, `name` would be `secret`:
+    //
+    //     postgres://db?password=my&secret=1    (the password is `my&secret=1`)
+    //     postgres://app:my/?secret=1@db        (the password is `my/?secret=1`)
     let may_contain_password = query.contains('@') || query.contains("password=");
-    let is_libpq_name = OTHER_LIBPQ_PARAMETERS
+
+    // A name that libpq knows is unlikely to come from a password, so it is shown anyway.
+    let is_libpq_name = UNSUPPORTED_LIBPQ_PREFIXES
         .iter()
-        .any(|start| name.starts_with(start));
+        .any(|prefix| name.starts_with(prefix));
     if may_contain_password && !is_libpq_name {
         return ParseError::new("unsupported parameter in the URL").hint(hint);
     }

@@ -46,7 +46,7 @@ impl UpstreamCall<'_> {
 
         let (end, permit) = match early_end {
             Some(end) => (end, Some(permit)),
-            // The response is slow. `execute` decides whether to record it while it streams.
+            // The response is slow. It will be streamed, and `execute` may also record it.
             None if may_stream => (ReadEnd::Unfinished(NotStored::Streamed), Some(permit)),
             None => {
                 // The response is slow but must not be streamed, so it is buffered until
@@ -56,7 +56,8 @@ impl UpstreamCall<'_> {
                 buffer.body = buffer.body.release_permit();
                 drop(permit);
 
-                // Many slow bodies can now be open at once, so their memory is counted in advance.
+                // Many slow bodies can therefore be open at once. Reserving their memory before
+                // they grow lets the memory budget reject new requests in time.
                 buffer.reserve_for_slow_body();
 
                 let deadline = self.body_deadline();
@@ -80,9 +81,10 @@ impl UpstreamCall<'_> {
             && head.status != StatusCode::NOT_MODIFIED
             && request.method != Method::HEAD;
 
-        // On HTTP/1.0, a body of unknown length ends with the connection (RFC 9112 §6.3), so an
-        // aborted one looks complete. A TCP reset is not enough: Unix sockets have none, and TLS
-        // libraries and port forwarders hide it.
+        // If a streamed response has to be aborted, the client must notice. On HTTP/1.0, a body of
+        // unknown length ends with the connection (RFC 9112 §6.3), so an aborted one looks
+        // complete. A TCP reset would not help: Unix sockets have none, and TLS libraries and port
+        // forwarders hide it.
         let is_abort_detectable =
             request.version > Version::HTTP_10 || head.headers.contains_key(CONTENT_LENGTH);
 

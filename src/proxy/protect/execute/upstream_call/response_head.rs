@@ -84,7 +84,7 @@ pub(super) async fn wait(
             () = &mut timer => {}
         }
 
-        // The timer has fired. Once the notice is sent, it is only ever set to the last deadline.
+        // The timer has fired. If the notice is already sent, it fired for `execution_deadline`.
         let is_execution_over = notice.is_sent() || Instant::now() >= execution_deadline;
         if is_execution_over {
             return WaitEnd::GaveUp(UnknownReason::UpstreamTimeout);

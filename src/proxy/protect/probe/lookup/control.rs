@@ -1,7 +1,14 @@
 //! Sends the control of a probe: `probe.path` again, for an operation that does not exist.
 //!
 //! Each value that identifies the operation, such as `{key}`, is replaced by a *decoy*, a random
-//! value in the same format.
+//! value in the same format. [`run`] has these results:
+//!
+//! | Result | Meaning | The real probe's "executed" |
+//! |---|---|---|
+//! | `Control::NotExecuted` | The probe is right about the decoy. | Is accepted. |
+//! | `Control::Inconclusive` | The probe gives neither verdict about the decoy. | Is accepted. |
+//! | `Control::Executed` | The probe finds even the decoy. | Is rejected. |
+//! | A [`Failure`] | The probe was not tested, as after a timeout or a 400. | Is rejected. |
 
 use oncegate_core::idempotency::{
     ProbePlan,
@@ -56,19 +63,24 @@ pub(super) async fn run(
 }
 
 /// Corrects `verdict` if an API error in `fetched`, such as a 200 with `{"error": "busy"}`, may be
-/// its only cause. "Not executed" then becomes inconclusive. "Executed" becomes a failure of the
-/// request, because it shows neither that the probe is right nor that it is wrong.
+/// its only cause:
+///
+/// - `NotExecuted` becomes `Control::Inconclusive`, because the error may be why nothing was found.
+/// - `Executed` becomes a [`Failure`], because the same request might say "not executed" once the
+///   API works again. The probe has been shown neither right nor wrong.
 fn correct_for_api_error(
     verdict: Control,
     fetched: &Fetched,
     policy: &Policy,
 ) -> Result<Control, Failure> {
     if let Err(api_error) = fetched.rule_out_api_error(policy) {
+        // This is `None` for `Executed`, and `Control::Inconclusive` otherwise.
         let corrected = verdict.despite_failure();
         return corrected.ok_or_else(|| Failure::Inconclusive(format!("control: {api_error}")));
     }
 
-    // An API error can also be in a header, as when a 200 refuses the client's credentials.
+    // `rule_out_api_error` tests only the body. An API error can also be in a header, as when a 200
+    // refuses the client's credentials.
     if verdict == Control::Executed && fetched.has_api_error_header(policy) {
         let reason = "control: a header matches outcome.unknown_if or outcome.release_if";
         return Err(Failure::inconclusive(reason));

@@ -11,12 +11,13 @@ use crate::proxy::{
     reply,
 };
 
-/// Returns `fetched` if it may be replayed. Messages refer to it as `label`.
+/// Returns `fetched` if it may be replayed. `label` names it in the error, such as `probe.path`.
 ///
 /// # Errors
-/// Fails if its body reports an error, as in a 200 with `{"error": "busy"}`, or cannot be tested
-/// for one.
-pub(super) fn accept(
+/// Fails if its body has an *API error*, as in a 200 with `{"error": "busy"}`. Also fails if the
+/// body cannot be tested for one. That failure carries the response, so that a check can compare it
+/// with the operation's real response.
+pub(super) fn without_api_error(
     policy: &Policy,
     plan: &ProbePlan,
     label: &str,

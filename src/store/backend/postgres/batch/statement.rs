@@ -133,6 +133,8 @@ pub(super) async fn send(
     let new_retention_ms = per_new_row(writes, |row| millis(row.retention));
     let new_record = per_new_row(writes, |row| &row.record[..]);
 
+    // With `replicate`, a retry that finds its own token rewrites the row, so that its commit waits
+    // for the standby again. With `tombstone`, the token of the replaced claim is remembered.
     let replicate = per_write(writes, |write| write.kind.needs_replication());
     let tombstone = per_write(writes, |write| write.kind.leaves_tombstone());
 

@@ -17,7 +17,7 @@ const INSUFFICIENT_RESOURCES: &str = "53";
 pub(super) fn to_store_error(code: &str, message: &str) -> StoreError {
     let state = SqlState::from_code(code);
     if state == SqlState::LOCK_NOT_AVAILABLE {
-        // Another writer has the row, so a retry may succeed.
+        // Another writer has locked the row, so a retry may succeed.
         return StoreError::Busy;
     }
     if state == SqlState::READ_ONLY_SQL_TRANSACTION {

@@ -34,8 +34,8 @@ use crate::{
 /// Maximum number of commands queued on one connection.
 const PIPELINE_BUFFER_SIZE: usize = 1024;
 
-/// Closes a connection whose data stays unacknowledged this long, so that an abandoned command is
-/// not delivered when a network partition heals.
+/// Closes a connection whose data stays unacknowledged this long, so that a command that has timed
+/// out is not delivered when a network partition heals.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The most bytes to read of a one-line reply that is read without the `redis` crate.
@@ -113,7 +113,7 @@ pub(crate) async fn open(
     options: &ConnectOptions,
     drivers: &mut Drivers,
 ) -> Result<MultiplexedConnection, RedisError> {
-    // A batcher delays only while its owner counts operations in it, and nobody keeps this one.
+    // No operation is ever registered with this batcher, so it never delays the driver.
     open_batched(&WriteBatcher::default(), endpoint, options, drivers).await
 }
 

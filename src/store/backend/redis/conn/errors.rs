@@ -1,13 +1,17 @@
 //! Classifies Redis errors by whether the command may have been applied, and adds remedies for
 //! operators.
 //!
-//! Redis validates a command before running it, so the errors that are listed here prove that the
-//! command changed nothing. A script can fail halfway, but `write.lua` changes the record in its
-//! last step, so the record is unchanged then too. After a timeout or an unrecognized error, the
-//! result is *indeterminate*: the command may or may not have been applied.
+//! | Error | Was the command applied? | Result |
+//! |---|---|---|
+//! | A *rejection*: one in [`REJECTION_CODES`] or [`REJECTION_PREFIXES`] | No | `Refused` |
+//! | `WRONGTYPE`: the key holds another type of value | No | `Corrupt` |
+//! | A timeout, or any other error | Perhaps | `Indeterminate` |
 //!
-//! An error that proves that a command was not applied is a *rejection*. It becomes a
-//! [`StoreError::Refused`], with a [`RefusalKind`] that follows from the Redis error code.
+//! Redis makes a rejection before it runs the command. A script can be rejected halfway, but the
+//! one that writes records (`write.lua`) changes the record last, so that is unchanged too.
+//!
+//! A [`Refusal`] is the store's description of a rejection. It has a message for operators, and a
+//! [`RefusalKind`] for the code that reacts to it.
 
 use oncegate_core::idempotency::record::codec::DecodeError;
 use redis::{ErrorKind, FromRedisValue, RedisError, Value};
@@ -79,6 +83,7 @@ const REJECTION_CODES: [(&str, &str); 21] = [
         "CLUSTERDOWN",
         "the Redis cluster is not currently serving this key",
     ),
+    // Only a cluster node sends these three.
     ("MOVED", UNEXPECTED_CLUSTER_NODE),
     ("ASK", UNEXPECTED_CLUSTER_NODE),
     ("TRYAGAIN", UNEXPECTED_CLUSTER_NODE),
@@ -110,7 +115,9 @@ pub(crate) const UNEXPECTED_CLUSTER_NODE: &str = "this Redis is a cluster node: 
 const TOO_MANY_CLIENTS: &str = "max number of clients";
 
 /// The `ERR` replies that prove that a command was not applied, as `(start of the text, remedy)`.
-/// Any other `ERR` may come from a proxy in front of Redis, which may have forwarded the command.
+///
+/// `ERR` is Redis's generic code, so only the text tells such errors apart. An `ERR` with any other
+/// text may come from a proxy in front of Redis, which may have forwarded the command.
 const REJECTION_PREFIXES: [(&str, &str); 9] = [
     (
         TOO_MANY_CLIENTS,
@@ -120,7 +127,7 @@ const REJECTION_PREFIXES: [(&str, &str); 9] = [
         "The user executing the script can't",
         "the Redis user in store.url lacks a permission",
     ),
-    // Valkey and newer versions of Redis use this text for the previous error.
+    // Valkey and newer versions of Redis word a script's missing permission like this.
     (
         "ACL failure in script",
         "the Redis user in store.url lacks a permission",
@@ -165,7 +172,7 @@ pub(crate) fn to_store_error(error: RedisError) -> StoreError {
 /// Converts a rejection into a [`Refusal`] with the message `CODE: remedy (detail)`. Returns `None`
 /// for any other error.
 pub(in crate::store) fn to_refusal(error: &RedisError) -> Option<Refusal> {
-    // The library replaces the server's error code on authentication failures.
+    // The `redis` crate reports a failed login without the server's error code.
     let code = if error.kind() == ErrorKind::AuthenticationFailed {
         "WRONGPASS"
     } else {
@@ -194,8 +201,8 @@ pub(in crate::store) fn to_refusal(error: &RedisError) -> Option<Refusal> {
 fn refusal_kind(code: &str) -> RefusalKind {
     match code {
         "NOPERM" => RefusalKind::DeniedByAcl,
-        // A script's missing permission and an unsupported command both have the code `ERR`. The
-        // other entries of `REJECTION_PREFIXES` are not told apart from them.
+        // `ERR` stands for every entry of `REJECTION_PREFIXES`. Most of them mean that a command is
+        // forbidden or unsupported. The others, such as too many clients, get this kind too.
         "NOAUTH" | "ERR" => RefusalKind::NotAllowed,
         "OOM" => RefusalKind::OutOfMemory,
         "NOREPLICAS" | "MISCONF" => RefusalKind::WritesBlocked,
@@ -219,7 +226,7 @@ fn remedy_for_detail(detail: &str) -> Option<&'static str> {
     Some(remedy)
 }
 
-/// Converts a reply that is not an error.
+/// Converts a successful reply to `T`. Fails if it has another shape.
 pub(crate) fn convert<T: FromRedisValue>(reply: Value) -> Result<T, StoreError> {
     redis::from_redis_value(reply).map_err(|_| unexpected_reply())
 }
@@ -235,7 +242,9 @@ pub(crate) fn timed_out() -> StoreError {
     StoreError::Indeterminate("no reply within store.timeout".into())
 }
 
-/// Returns whether the error will persist until an operator changes the configuration.
+/// Returns whether an error in connecting to a server, or in checking it, points to a wrong
+/// configuration. Examples are a wrong password, and a `store.url` that names a replica
+/// (`READONLY`) or names a cluster node as a single server (`MOVED`).
 pub(crate) fn is_misconfiguration(error: &RedisError) -> bool {
     match error.code() {
         Some("NOAUTH" | "WRONGPASS" | "NOPERM" | "DENIED" | "NOPROTO" | "READONLY" | "MOVED") => {

@@ -4,15 +4,15 @@
 //! on the shared connections that carry records. A dedicated task with its own connection does this
 //! instead:
 //!
-//! 1. It collects the waiting operations. The primary has already applied their writes.
+//! 1. It takes all queued [`WaitRequest`]s. Each is for a write that the primary has applied.
 //! 2. It writes a dummy Redis key, the *watermark*, which therefore follows those writes.
 //! 3. It sends `WAIT`, which returns how many replicas have the watermark.
 //!
 //! Replication is ordered, so a replica with the watermark also has every earlier write.
 //!
-//! That holds only if the server has remained the primary. One that was demoted and promoted again
-//! may have discarded the writes in between. Its replication ID then differs from the one that it
-//! had when the connection was opened, so each wait also checks that ID.
+//! That holds only if the server has remained the primary. A server that was demoted and promoted
+//! again may have discarded those writes while it was a replica. Its *replication ID* has then
+//! changed, so each wait also checks that the ID is the same as when the connection was opened.
 //!
 //! After a wait has failed, new claims on this node are refused until a later wait succeeds.
 
@@ -75,6 +75,8 @@ impl WaitError {
 }
 
 impl From<WaitError> for StoreError {
+    /// Returns the error of the wait alone. The write before it has been applied, so even `Refused`
+    /// does not mean that nothing was written.
     fn from(error: WaitError) -> Self {
         match error {
             WaitError::Forbidden(refusal) => Self::Refused(refusal),
@@ -122,9 +124,10 @@ fn parse_reply<T: FromRedisValue>(reply: Value) -> Result<T, WaitError> {
     from_redis_value(value).map_err(|error| WaitError::Unconfirmed(error.to_string()))
 }
 
+/// `Ok` if enough replicas have the writes.
 type Confirmation = Result<(), WaitError>;
 
-/// An operation that waits for the replicas, represented by the channel for its result.
+/// One call of [`ReplicaWaitQueue::confirm`], represented by the channel for its result.
 type WaitRequest = oneshot::Sender<Confirmation>;
 
 /// A handle to the task that waits for one node's replicas.
@@ -159,7 +162,7 @@ impl ReplicaWaitQueue {
 struct Waiter {
     connection: MultiplexedConnection,
     options: ConnectOptions,
-    /// `master_replid`, which changes whenever the server changes role.
+    /// The server's replication ID (`master_replid`) when the connection was opened.
     replication_id: String,
     watermark: Watermark,
     /// This is shared with the [`ReplicaWaitQueue`].
@@ -198,8 +201,8 @@ impl Waiter {
         while let Some(batch) = self.next_batch(&mut requests).await {
             let confirmation = self.replicate_watermark().await;
             if let Err(error @ WaitError::RoleChanged) = confirmation {
-                // Only a new connection has the new replication ID. Dropping `batch` makes its
-                // operations fail as `Indeterminate`.
+                // `self.replication_id` is out of date, and is read again only on a reconnect.
+                // Dropping `batch` makes its requests fail as `Indeterminate`.
                 tracing::warn!("{error}; reconnecting");
                 return;
             }
@@ -210,8 +213,9 @@ impl Waiter {
                 let _ = request.send(confirmation.clone());
             }
 
-            // A firewall may have dropped just this connection without closing it. The connection
-            // sends no heartbeats, so a wait without a reply counts as a missed one.
+            // A firewall may have dropped just this connection without closing it. The node's other
+            // connections detect that with heartbeats (periodic `PING`s). This one has none, so a
+            // wait that gets no reply counts as a missed heartbeat.
             if let Err(WaitError::TimedOut) = confirmation {
                 consecutive_timeouts += 1;
             } else {
@@ -228,8 +232,9 @@ impl Waiter {
 
     /// Waits for a request and returns all that are queued, or `None` if the queue is closed.
     ///
-    /// After a failed wait, claims are refused, so no request may come. An empty batch is then
-    /// returned after [`RECHECK_INTERVAL`], so that another wait shows if the replicas are back.
+    /// After a failed wait, claims are refused, so there might never be another request. An empty
+    /// batch is then returned after [`RECHECK_INTERVAL`], and its wait shows whether the replicas
+    /// are back.
     async fn next_batch(
         &self,
         requests: &mut mpsc::UnboundedReceiver<WaitRequest>,
@@ -290,9 +295,10 @@ impl Waiter {
             .arg(wait_millis);
         commands.cmd("INFO").arg("replication");
 
+        let skipped_replies = 0;
         let send = self
             .connection
-            .send_packed_commands(&commands, 0, commands.len());
+            .send_packed_commands(&commands, skipped_replies, commands.len());
         // `WAIT` itself may block for one `store_timeout`, and the round trip gets another.
         let replies = round_trip(store_timeout * 2, send).await?;
         self.evaluate(replies)
@@ -313,8 +319,8 @@ impl Waiter {
         let info: String = parse_reply(info_reply)?;
 
         let is_primary = info_field(&info, "role") == Some("master");
-        let has_same_history = info_field(&info, "master_replid") == Some(&self.replication_id);
-        if !is_primary || !has_same_history {
+        let has_same_id = info_field(&info, "master_replid") == Some(&self.replication_id);
+        if !is_primary || !has_same_id {
             return Err(WaitError::RoleChanged);
         }
 

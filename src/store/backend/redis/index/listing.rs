@@ -1,8 +1,9 @@
-//! Lists the unresolved records from the index.
+//! Lists the unresolved (claimed or unknown) records from the index.
 //!
 //! Each partition has a sorted set. Each claim adds a *member* to it, which is the record ID in hex
 //! followed by part of the claim's token. A record that was claimed twice can have two members.
-//! Partitions divide the IDs into ranges, so reading the sets in order yields the IDs in order.
+//! All scores are 0, so members sort by their text. Partitions divide the IDs into ranges, so
+//! reading the sets in order yields the IDs in order.
 //!
 //! A set is *complete* if it lists all unresolved records of its partition. It then contains the
 //! *marker* `~complete`. A set without the marker, such as a deleted one, is rebuilt later. A page
@@ -10,9 +11,9 @@
 //!
 //! A page is made in three steps:
 //!
-//! 1. Read the members that follow the cursor, and delete any set that turns out to be corrupt.
+//! 1. Read the members that follow the cursor. A set with an invalid member is deleted.
 //! 2. Cut them off at the page's limit.
-//! 3. Read each member's record. A member whose record is resolved or gone is *stale*, and is
+//! 3. Read each member's record. A member whose record is completed or gone is *stale*, and is
 //!    removed from its set.
 
 use std::{mem, sync::atomic::Ordering::Relaxed};
@@ -70,14 +71,14 @@ struct SetContents {
     /// Whether the set was marked as complete both before and after that range was read.
     is_complete: bool,
     /// Whether any member's score is not 0. The range may then lack members.
-    has_other_score: bool,
+    has_nonzero_score: bool,
 }
 
 impl Index {
     /// Returns up to `limit` unresolved records that follow `after`, in ID order. A partition that
     /// fails only makes the page incomplete, so that the records in the others are still counted.
     pub(crate) async fn page(&self, after: Option<RecordId>, limit: usize) -> RowPage {
-        // If this instance has failed to add a claim's member, even a set with the marker lacks it.
+        // If this instance has failed to add a claim's member, the markers cannot be trusted.
         let has_missed_claim = self.has_missed_claim.load(Relaxed);
         let mut found = self.find_members(after, limit).await;
         let is_index_complete = found.is_complete && !has_missed_claim;
@@ -107,11 +108,11 @@ impl Index {
         }
     }
 
-    /// Returns the members that follow `after`. It finds more than `limit` of them if there are
-    /// more, which shows that there is a next page.
+    /// Returns the members that follow `after`: either all of them, or more than `limit`, which
+    /// shows that there is a next page.
     async fn find_members(&self, after: Option<RecordId>, limit: usize) -> Found {
-        // One command can read all sets, but its reply has no limit. It is therefore used only if
-        // the previous listing was complete and fit on one page.
+        // One command can read all sets, but the size of its reply cannot be limited. It is
+        // therefore used only if the previous listing was complete and fit on one page.
         let may_read_all = after.is_none() && self.was_last_listing_small.load(Relaxed);
         if may_read_all && let Some(members) = self.read_all_sets_at_once().await {
             return Found {
@@ -187,8 +188,8 @@ impl Index {
         after: Option<RecordId>,
         limit: usize,
     ) -> Result<Found, StoreError> {
-        // To save round trips, a write only queues the removal of its stale member. Removing those
-        // members first keeps them from filling the page.
+        // To save a round trip, a write that makes a member stale only queues its removal. These
+        // members are removed first, so that they do not fill the page.
         let queued = mem::take(&mut *self.removals[partition.number].lock());
         self.remove_stale_members(partition, &queued).await;
 
@@ -201,7 +202,7 @@ impl Index {
             .collect();
 
         let has_invalid_member = members.len() != contents.raw_members.len();
-        let is_corrupt = has_invalid_member || contents.has_other_score;
+        let is_corrupt = has_invalid_member || contents.has_nonzero_score;
         if is_corrupt {
             self.delete_corrupt_set(partition).await?;
         }
@@ -238,8 +239,9 @@ impl Index {
         after: Option<RecordId>,
         limit: usize,
     ) -> Result<SetContents, StoreError> {
-        // For Redis, `(` makes a bound exclusive, and `-` is the lowest bound. `~` sorts after
-        // every hex digit, so `{id}~` follows all members of the record `id`.
+        // A `BYLEX` range selects members by their text. `(` makes a bound exclusive, and `-` is
+        // the lowest bound. `~` sorts after every hex digit, so `{id}~` follows all members of the
+        // record `id`, and the marker follows all IDs.
         let from = match after {
             Some(id) => format!("({id}~"),
             None => "-".to_owned(),
@@ -264,7 +266,7 @@ impl Index {
         Ok(SetContents {
             raw_members,
             is_complete: is_complete_marker(&marker_before) && is_complete_marker(&marker_after),
-            has_other_score: !below_zero.is_empty() || !above_zero.is_empty(),
+            has_nonzero_score: !below_zero.is_empty() || !above_zero.is_empty(),
         })
     }
 
@@ -293,7 +295,7 @@ impl Index {
         let mut records = scan::read_summaries(&self.router, &ids).await?;
         records.retain(|(id, row)| RowState::of(id, row) != RowState::Completed);
 
-        // `records` is in ID order, like `members`.
+        // A member is stale if its record is not among `records`, which are in ID order.
         let mut stale = Vec::new();
         for member in members {
             let position = records.binary_search_by_key(&member.id, |(id, _)| *id);

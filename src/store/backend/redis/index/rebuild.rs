@@ -59,6 +59,7 @@ impl Index {
 
         let position = Position::read(self).await?;
         let swap = match position.cursor() {
+            // No scan is running.
             None => {
                 let needs_rebuild = self.mark_incomplete_sets().await?;
                 if !needs_rebuild {
@@ -120,7 +121,7 @@ impl Index {
     /// `None` if this one was the last.
     async fn index_page(&self, cursor: &Cursor) -> Result<Option<Cursor>, StoreError> {
         let Some(page) = scan::page(&self.router, cursor, RECORDS_PER_STEP).await? else {
-            // The cursor is not from this store, so the scan starts again.
+            // The cursor is not valid for this store, so the scan starts again.
             return Ok(Some(Cursor::Start));
         };
 

@@ -54,8 +54,8 @@ pub(super) fn is_complete_marker(reply: &[Vec<u8>]) -> bool {
 }
 
 impl Index {
-    /// Returns `true` if every set is complete, and `false` if one is not or a single command
-    /// cannot tell. This saves reading each marker, and some providers charge for each command.
+    /// Returns whether every set is complete, using one command because some providers charge for
+    /// each. It also returns `false` if that command fails or cannot be used, as in a cluster.
     pub(super) async fn are_all_complete(&self) -> bool {
         // A record is in only one partition, so the sets can have only a marker in common.
         let common_members = self.combine_sets("ZINTER").await;

@@ -207,7 +207,8 @@ impl<'a> NodeInspector<'a> {
         findings
     }
 
-    /// Reports an eviction policy that the preflight checks have accepted.
+    /// Reports the eviction policy. It is never an error here, because this is called only after
+    /// the preflight checks have passed.
     fn eviction(&self, info: &str) -> Finding {
         let check = self.check_name("eviction");
         match preflight::eviction_policy(info) {

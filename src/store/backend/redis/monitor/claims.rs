@@ -1,9 +1,14 @@
-//! Starts a quarantine if a request's own write shows that Redis has lost data. That happens in two
-//! ways:
+//! Starts a quarantine if a request's own write shows that Redis has lost data.
 //!
-//! - Each claim reads its partition's epoch after it is written. If that is not the epoch that the
-//!   monitor's last poll found, the partition has lost data in between.
+//! The monitor looks for losses in a *poll*, its check of a primary once per second. A request can
+//! find one between two polls, in two ways:
+//!
+//! - Each new claim reads its partition's epoch after it is written. If that is not the epoch that
+//!   the last poll found, the partition has lost data since that poll.
 //! - The holder of a claim finds its record missing in a later write.
+//!
+//! The quarantine starts in this instance's memory. A later poll *reports* the loss to the other
+//! instances, by writing a quarantine and a new epoch to Redis.
 
 use oncegate_core::data_loss::{
     Eviction,
@@ -37,11 +42,12 @@ impl Monitor {
         match preconditions.check(epoch) {
             ClaimVerdict::Safe => Ok(()),
             ClaimVerdict::Unsafe(cause) => {
-                // Unlike `quarantine_locally`, this does not make the next poll report the loss to
-                // other instances, because one of them may have replaced the epoch to report it.
-                let duration = self.router.settings.quarantine;
+                // The claim may have read a new epoch because another instance has reported the
+                // loss already. After this call, the next poll therefore reports it only if Redis
+                // shows no report. After `quarantine_locally`, it would always do so.
+                let length = self.router.settings.quarantine;
                 self.state(partition)
-                    .record_unsafe_claim(cause, duration, self.now());
+                    .record_unsafe_claim(cause, length, self.now());
                 Err(StoreError::UnsafeClaim(SuspendReason::DataLoss))
             }
             ClaimVerdict::Indeterminate => Err(StoreError::Indeterminate(
@@ -50,27 +56,28 @@ impl Monitor {
         }
     }
 
-    /// Starts a quarantine, because the holder of a claim has found its record missing.
+    /// Starts a quarantine, because the holder of a claim has found its record missing. Does
+    /// nothing with `store.allow_eviction`.
     pub(crate) async fn report_missing_record(&self, partition: &Partition) {
-        // With `store.allow_eviction`, the claim may have been evicted, which the operator accepts.
-        // If the database was flushed instead, the epoch is gone too, and a poll finds that.
+        // The record may have been evicted, which the operator accepts. If the database was flushed
+        // instead, the epoch is gone too, and a poll finds that.
         if self.eviction() == Eviction::Allowed {
             return;
         }
 
-        // A loss of the whole partition explains the missing record, so only that partition is
-        // quarantined. Otherwise the cause is unknown and may affect all partitions of the primary.
-        let is_partition_lost = self.is_partition_lost(partition).await;
+        // If this partition is known to have lost data, that explains the missing record.
+        // Otherwise the cause is unknown, and may affect every partition of its primary.
+        let is_explained = self.has_evidence_of_loss(partition).await;
         let suspects = match self.router.primary_of(partition) {
-            Some(primary) if !is_partition_lost => primary.partitions,
+            Some(primary) if !is_explained => primary.partitions,
             Some(_) | None => vec![partition],
         };
         self.quarantine_locally(&suspects, LossCause::RecordMissing);
     }
 
-    /// Returns whether the partition is quarantined already, or Redis no longer has the epoch that
-    /// this instance knows. A read that fails counts as no evidence of a loss.
-    async fn is_partition_lost(&self, partition: &Partition) -> bool {
+    /// Returns whether the partition is quarantined already, or no longer has the epoch that the
+    /// last poll found. If the read of the epoch fails, only a quarantine counts.
+    async fn has_evidence_of_loss(&self, partition: &Partition) -> bool {
         let route = self.router.route(&partition.prefix);
         let reply = route.command::<Value>(Cmd::get(&partition.epoch_key)).await;
 

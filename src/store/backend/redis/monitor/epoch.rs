@@ -1,16 +1,20 @@
 //! Looks for data loss in a partition, and shares it between instances. This is one step of a
 //! *poll*, the monitor's check of a primary.
 //!
-//! It reads three Redis keys of the partition:
+//! Instances share a loss through two Redis keys of the partition:
 //!
 //! - `epoch` lists the partition's latest epochs, newest first. Each loss starts a new one.
 //! - `quarantine` names the cause of the loss, and expires when the quarantine ends.
-//! - This instance's *counter* is a number that another step of the poll keeps raising. It reveals
-//!   a *rollback*, such as the restore of an old dump, which can leave the epoch unchanged.
 //!
-//! An instance *reports* a loss to the others by writing `quarantine` and `epoch`. It *adopts* the
-//! values of those keys by copying them into its [`PartitionState`], which is in memory. The
-//! *known* epoch is the one that it adopted last.
+//! An instance *reports* a loss by writing both keys. It *adopts* their values by copying them into
+//! its [`PartitionState`], which is in memory. The *known* epoch is the one that it adopted last.
+//!
+//! For example, two instances know the epoch A, and Redis is flushed. The first finds `epoch`
+//! missing, and reports the loss with a quarantine and the list `[B, A]`. The second finds A still
+//! listed, so it does not report the loss again. Both adopt B and the quarantine.
+//!
+//! A *rollback*, such as the restore of an old dump, can leave the epoch unchanged. A third key
+//! reveals it: this instance's *counter*, a number that another step of the poll keeps raising.
 //!
 //! The `quarantine` key is written before the new `epoch` and read after it, so whoever sees the
 //! new epoch also sees the quarantine. No script covers both keys, because Redis cannot run one
@@ -51,7 +55,8 @@ const MAX_READS: usize = 4;
 pub(super) struct PartitionReading {
     pub(super) partition_number: usize,
     pub(super) counter: CounterReading,
-    /// Whether the counter shows a rollback. The caller must then quarantine the partition.
+    /// Whether the counter shows a rollback. This module does not report that loss, so the caller
+    /// must start the quarantine.
     pub(super) is_rolled_back: bool,
 }
 
@@ -71,10 +76,11 @@ impl Monitor {
         join_all(reconciliations).await.into_iter().collect()
     }
 
-    /// Reads the partition's keys on `connection`, and makes them agree with this instance's state:
+    /// *Reconciles* the partition: makes its keys in Redis and its state in memory agree. It reads
+    /// the keys on `connection`, and then takes one of three steps:
     ///
-    /// - If a loss has not been reported yet, it reports it and reads again. Either the keys reveal
-    ///   that loss, as a missing `epoch` does, or this instance has detected it earlier.
+    /// - If there is a loss that no instance has reported, it reports it and reads again. The keys
+    ///   can reveal such a loss, or `quarantine_locally` can have noted it in memory.
     /// - If the store is new and has no epoch yet, it writes the first one and reads again.
     /// - Otherwise it adopts the stored epoch and quarantine, and returns.
     async fn reconcile_partition(
@@ -83,15 +89,17 @@ impl Monitor {
         connection: ConnectionId,
     ) -> Result<PartitionReading, StoreError> {
         for _ in 0..MAX_READS {
-            // The reply must be compared with the state from before the read. That is copied,
-            // because a partition that has moved can be polled on its old and new node at once.
+            // The state can change during the read, because a partition that has moved can be
+            // polled on its old and its new node at once. Compared with that newer state, the reply
+            // could look like a loss, so it is compared with this copy.
             let before = *self.state(partition);
+            let known_epoch = before.epoch;
             let reply = self.read_keys(partition, connection).await?;
             let stored_epochs = reply.keys.epochs.as_ref();
 
             match before.next_step(&reply.keys) {
                 NextStep::Adopt(epoch) => {
-                    if before.epoch != Some(epoch) {
+                    if known_epoch != Some(epoch) {
                         self.forget_tracked_claims(partition);
                     }
                     self.state(partition)
@@ -108,7 +116,7 @@ impl Monitor {
                     });
                 }
                 NextStep::StartFirstEpoch => {
-                    self.start_epoch(partition, connection, stored_epochs, before.epoch)
+                    self.start_epoch(partition, connection, stored_epochs, known_epoch)
                         .await?;
                 }
                 NextStep::ReportLoss(cause) => {
@@ -117,14 +125,14 @@ impl Monitor {
 
                     self.store_quarantine(partition, connection, cause).await?;
                     let epochs_after = self
-                        .start_epoch(partition, connection, stored_epochs, before.epoch)
+                        .start_epoch(partition, connection, stored_epochs, known_epoch)
                         .await?;
 
-                    // Another instance may have written `epoch` first. If it knew of no loss, its
-                    // list lacks the lost epoch, `before.epoch`. This call then leaves the loss
-                    // unreported, and the next iteration reports it again.
+                    // The loss counts as reported only if `epochs_after` lists `known_epoch`, as in
+                    // `[B, A]`. Another instance may have taken the emptied store for a new one,
+                    // and written `[B]` first. The next iteration then reports the loss again.
                     self.state(partition)
-                        .confirm_report(cause, before.epoch, &epochs_after);
+                        .confirm_report(cause, known_epoch, &epochs_after);
                 }
             }
         }
@@ -158,17 +166,20 @@ impl Monitor {
 
     /// Stops tracking this instance's claims in a partition whose epoch has changed.
     ///
-    /// After a reconnect, the monitor takes the absence of a tracked claim for a loss. A new epoch
-    /// means that the loss has been reported already, so those claims would cause a second report.
+    /// The monitor *tracks* (remembers) this instance's latest claims, and reports a loss if one is
+    /// missing after a reconnect. A new epoch means that a loss has been reported already. The
+    /// claims that it removed must not cause a second report.
     fn forget_tracked_claims(&self, partition: &Partition) {
         self.recent_claims
             .lock()
             .forget_where(|id| Partition::number_of(id) == partition.number);
     }
 
-    /// Returns whether `counter` is missing, or lower than this instance had written it `before`
-    /// the read. That does not count if the epoch has changed, or if the key may have expired or
-    /// been evicted.
+    /// Returns whether `counter` is missing, or lower than the value that this instance wrote last.
+    /// `before` is the state from before `counter` was read.
+    ///
+    /// The result is `false` if the counter may have expired or been evicted. It is also `false` if
+    /// the epoch has changed since that write, because a loss has then been reported already.
     fn shows_rollback(&self, counter: CounterReading, before: &PartitionState) -> bool {
         let Some(last_written) = before.counter else {
             return false;

@@ -34,8 +34,8 @@ const MAX_ROUNDS: usize = 3;
 
 /// What one check for split slots passes on to the next.
 pub(super) struct Migrations {
-    /// Sends a round's commands to all nodes, on connections of its own. The router's connections
-    /// do not suffice, because it ignores a primary that is receiving its first slot.
+    /// Sends a round's commands to all nodes, on connections of its own. The router lists only the
+    /// primaries that serve a slot, so it misses one that is still receiving its first.
     discovery: Discovery,
     /// The primaries that the nodes listed as not failed in the last round.
     listed_primaries: HashMap<NodeId, RedisEndpoint>,
@@ -117,7 +117,8 @@ impl Migrations {
             let partition_slots = router.partitions.iter().map(slot_of);
             let next_watched = cluster.slots_to_watch(partition_slots, &split);
 
-            // A new primary may not have been asked yet, and a new slot has not been counted.
+            // A newly listed primary may not have been asked yet, and the keys of a newly watched
+            // slot have not been counted.
             let has_new_primary = listed_primaries
                 .keys()
                 .any(|id| !self.listed_primaries.contains_key(id));

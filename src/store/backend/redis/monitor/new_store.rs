@@ -85,8 +85,8 @@ impl Monitor {
         let discovery_connections = u64::from(self.router.is_sharded());
         let worker_connections = replies.conns.worker_connections();
 
-        // `grace_period` allows for the few connections that every instance has. `own_extra` counts
-        // those that this instance has in addition.
+        // `grace_period` assumes that up to three connections, plus `own_extra`, belong to this
+        // instance. Any others belong to other clients.
         Ok(Clients {
             connected: info_number(&info, "connected_clients"),
             own_extra: discovery_connections + worker_connections,

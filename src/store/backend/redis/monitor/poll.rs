@@ -2,27 +2,25 @@
 //! partitions that it serves. [`oncegate_core::data_loss`] explains each check.
 //!
 //! A poll runs once per second, and before the first claim on a new connection, which may lead to a
-//! restarted or promoted server. When it completes, the partitions are *verified* on that
-//! connection. Only then does the connection carry their claims.
+//! restarted or promoted server. [`Monitor::poll`] takes these steps:
 //!
-//! A poll starts by reading `INFO` and two kinds of Redis key:
-//!
-//! - Each partition's epoch, a random ID that is replaced after each loss. The *known* epoch is the
-//!   one that this instance has in memory.
-//! - This instance's *counter* on the primary, a number that it raises after each periodic poll. A
-//!   lower value later shows a *rollback*, which is a return to older data.
-//!
-//! A loss is handled in two stages:
-//!
-//! 1. [`Monitor::quarantine_locally`] makes this instance refuse claims. It changes only memory.
-//! 2. [`Monitor::reconcile_partitions`] makes Redis and the memory agree. It *reports* the loss to
-//!    the other instances, by writing a quarantine and a new epoch. It then *adopts* the stored
-//!    epoch and quarantine, whichever instance wrote them, by copying them into memory.
+//! 1. It reads `INFO`, each partition's epoch, and the *counter*. That is a number which this
+//!    instance keeps on the primary, and raises after each periodic poll.
+//! 2. If that reply shows a loss, it quarantines the affected partitions *locally*, which changes
+//!    only this instance's memory.
+//! 3. It checks whether the primary is full.
+//! 4. It *reconciles* the partitions that have changed. That *reports* each loss to the other
+//!    instances, by writing a quarantine and a new epoch to Redis. It then copies the stored epoch
+//!    and quarantine into memory, whichever instance wrote them.
+//! 5. It looks for a *rollback*, a return to older data, which can leave the epochs unchanged. It
+//!    quarantines and reports that like any other loss.
+//! 6. On a new connection, it looks for an interrupted slot migration.
+//! 7. It marks the partitions as *verified* on the connection, which only then carries their
+//!    claims.
 //!
 //! A poll can end early: it stops at the first error, and a poll that a claim started is cancelled
-//! at that claim's deadline. This is safe, because partitions become verified only in the last
-//! step, and because stage 1 is done before the poll sends anything more. The loss is thus
-//! remembered, and a later poll reports it.
+//! at that claim's deadline. This is safe, because a new connection then stays unverified, and a
+//! later poll reports any local quarantine.
 
 mod changes;
 
@@ -68,8 +66,8 @@ struct History {
 /// The monitor's state for one primary.
 #[derive(Debug, Default)]
 pub(super) struct PrimaryState {
-    /// This is locked for the whole of a poll. Claims that wait for the lock then find their
-    /// partitions verified, and need no poll of their own.
+    /// This is locked for the whole of a poll, so that claims on a new connection share one poll.
+    /// The first claim runs it, and the others then find their partitions verified.
     history: tokio::sync::Mutex<History>,
     log: PrimaryLog,
 }
@@ -117,15 +115,16 @@ impl Monitor {
 
         match self.poll(primary, &mut history).await {
             Ok(_) => Ok(()),
-            // The poll ended early, because a partition moved to another node or one of its keys
-            // has the wrong type. The caller will find that `partition` is not verified.
+            // The poll ended early, although Redis replied. For example, a partition has moved to
+            // another node (`Suspended`), or one of its keys has the wrong type (`Corrupt`). The
+            // caller will find that `partition` is not verified, and can try again.
             Err(StoreError::Suspended(_) | StoreError::Corrupt(_)) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    /// Runs every check once, and then marks the primary's partitions as verified. Returns the
-    /// current value of the counter, which is needed to raise it.
+    /// Takes the steps that the module's documentation lists. Returns the current value of the
+    /// counter, which is needed to raise it.
     async fn poll(
         &self,
         primary: &Primary<'_>,
@@ -134,8 +133,7 @@ impl Monitor {
         let partitions = &primary.partitions[..];
         let counter_partition = counter_partition(primary)?;
 
-        // Read `INFO`, the counter and all epochs. On an idle primary, this is normally the only
-        // round trip.
+        // If nothing has changed, this is normally the poll's only round trip.
         let sent_at = since_boot();
         let commands = self.poll_commands(counter_partition, partitions);
         let Replies { values, conns, .. } = self
@@ -159,7 +157,7 @@ impl Monitor {
             self.state(partition).is_full = history.capacity.low.is_some();
         }
 
-        // This reports the losses that were detected above, and any that a missing epoch reveals.
+        // This reports the local quarantines. It also detects and reports a missing epoch.
         let reconciled = self
             .reconcile_changes(partitions, counter_partition, &reply, connection)
             .await?;
@@ -169,7 +167,8 @@ impl Monitor {
             .await?;
         let counter = if has_rolled_back {
             self.quarantine_locally(partitions, LossCause::RolledBack);
-            // The report starts new epochs, so the counter is taken from the reads that follow it.
+            // This reports the rollback, which starts new epochs. A reading of the counter includes
+            // its partition's epoch, so `reconciled.counter` is then outdated.
             let readings = self.reconcile_partitions(partitions, connection).await?;
             counter_in(counter_partition, &readings)?
         } else {
@@ -206,8 +205,9 @@ impl Monitor {
         commands
     }
 
-    /// Quarantines locally the partitions in which `reply` shows a loss. `sent_at` is the time
-    /// since boot at which its commands were sent.
+    /// Quarantines partitions locally if `reply` shows an eviction, a jump of the server's clock,
+    /// or a loss during a slot migration. `sent_at` is the time since boot at which its commands
+    /// were sent.
     fn detect_losses_in_reply(
         &self,
         partitions: &[&Partition],
@@ -225,12 +225,14 @@ impl Monitor {
         self.quarantine_lost_exports(partitions, &reply.epochs);
     }
 
-    /// Quarantines the partitions that the primary is *exporting*, if it has lost the epoch of any
-    /// other. `epochs` has the reply for each of `partitions`.
+    /// Quarantines the partitions that the primary was *exporting* when it lost its data. `epochs`
+    /// has the reply for each of `partitions`.
     ///
     /// In a slot migration, the primary exports a partition by moving its keys, a few at a time, to
     /// another node. If it loses its data halfway, the partition's epoch may be safe on that node,
-    /// while the records that had not moved yet are gone. That epoch then does not show the loss.
+    /// while the records that had not moved yet are gone. The loss then shows only in the primary's
+    /// other partitions. If one of their epochs has disappeared, every partition whose epoch is on
+    /// another node counts as lost too.
     fn quarantine_lost_exports(&self, partitions: &[&Partition], epochs: &[EpochReply]) {
         let polled: Vec<_> = iter::zip(partitions, epochs)
             .map(|(partition, reply)| PolledEpoch {
@@ -246,18 +248,21 @@ impl Monitor {
         }
     }
 
-    /// Returns whether the primary has rolled back: its counter is lower than this instance left
-    /// it, or the latest claim that this instance wrote on an earlier connection is missing.
+    /// Returns whether the primary has rolled back, which shows in one of two ways:
     ///
-    /// This must follow the reconciliation, which makes this instance forget its claims in a
-    /// partition with a new epoch. That loss is already reported, and must not count a second time.
+    /// - The counter is missing, or lower than this instance left it.
+    /// - A claim that this instance recently wrote on an earlier connection is missing. That
+    ///   reveals the loss of writes that followed the counter's last one.
+    ///
+    /// This must follow the reconciliation, which forgets the recent claims in each partition with
+    /// a new epoch. Their loss is already reported, and must not count a second time.
     async fn detect_rollback(
         &self,
         partitions: &[&Partition],
         reconciled: &Reconciled,
         connection: ConnectionId,
     ) -> Result<bool, StoreError> {
-        if reconciled.is_counter_lower {
+        if reconciled.counter_shows_rollback {
             return Ok(true);
         }
         self.search_for_lost_claim(partitions, connection).await
@@ -276,7 +281,7 @@ impl Monitor {
             .iter()
             .any(|partition| !self.is_verified_on(partition, connection));
         if is_new_connection {
-            // This check cannot fail. If it gets no reply from a primary, it suspends claims in
+            // This returns no error. If it gets no reply from a primary, it suspends claims in
             // every partition that is known to be migrating.
             self.refresh_migrations().await;
         }

@@ -5,8 +5,8 @@
 //! claim. If it is missing without a harmless reason, Redis has lost data.
 //! [`oncegate_core::data_loss::recent_claims`] has the details.
 //!
-//! A tracked claim is *verified* on a connection once that connection's server is known to have
-//! received it. At first, it is verified on the connection on which it was written.
+//! A poll skips the claims that are *verified* on its connection. Those are the claims that were
+//! written on it, and those that an earlier poll on it has shown to exist.
 
 use std::time::Duration;
 
@@ -39,7 +39,8 @@ impl Monitor {
     }
 
     /// Notes that this instance is about to complete a record with this `retention`, so that its
-    /// expiry is not taken for a loss. With `key.window`, it expires earlier than its claim would.
+    /// expiry is not taken for a loss. On a route with `key.window`, a completed record expires
+    /// earlier than its claim would have.
     pub(crate) fn expect_completion(&self, id: &RecordId, retention: Duration) {
         self.recent_claims
             .lock()
@@ -53,15 +54,17 @@ impl Monitor {
     }
 
     /// Returns whether the record may have expired under the shorter retention that was given to
-    /// [`Self::expect_completion`]. A completion whose reply was lost is sent again, and can then
-    /// find no record although Redis has lost nothing.
+    /// [`Self::expect_completion`].
+    ///
+    /// A completion whose reply was lost is sent again. If the first attempt was applied and that
+    /// retention has passed, the second finds no record, although Redis has lost nothing.
     pub(crate) fn may_have_expired(&self, id: &RecordId) -> bool {
         self.recent_claims.lock().may_have_expired(id, self.now())
     }
 
     /// Returns whether Redis has lost a tracked claim in `partitions` that is not yet verified on
     /// `connection`. The search starts at the newest claim, and ends at the first one that exists
-    /// or is lost.
+    /// or is lost. It gives up with `false` after [`MAX_CLAIMS_PER_POLL`] claims.
     ///
     /// With `store.allow_eviction`, the result is always `false`, because a missing claim may have
     /// been evicted.
@@ -91,15 +94,15 @@ impl Monitor {
                 return Ok(false);
             }
 
-            // A missing record is not lost if an operator has deleted it, which leaves evidence in
-            // Redis. Nor is it if this instance has just released it, or if it may have expired.
+            // `is_lost` accepts three harmless reasons: an operator has deleted the record, which
+            // leaves evidence in Redis; this instance has just released it; or it may have expired.
             let deletion_evidence = key.read_deletion(route()).await?;
             let mut claims = self.recent_claims.lock();
             if claims.is_lost(id, connection, deletion_evidence, self.now()) {
                 return Ok(true);
             }
 
-            // This claim shows nothing about the older ones, so the search continues.
+            // A harmless absence shows nothing about the older claims, so the search continues.
             claims.forget(id);
         }
 

@@ -116,7 +116,8 @@ impl RecordKey<'_> {
 
         let phases = phase_names.join(",");
         let token = token_bytes(when);
-        // A row holds the start of its record's ID. The script refuses a row with another.
+        // Each row holds the first bytes of its record's ID. The script refuses a stored row whose
+        // bytes differ from these.
         let id_prefix = codec::id_prefix(&self.id);
         (phases, token, id_prefix, min_unknown_ms)
     }
@@ -141,14 +142,15 @@ impl RecordKey<'_> {
 /// Returns the token of the claim to replace, or `None` if this write needs `write.lua`.
 ///
 /// `replace_claim.lua` only checks that the record is a claim with a given token, and overwrites
-/// it. It cannot check the lease or the idle time, delete a record, or leave a tombstone.
+/// it. It cannot delete a record or leave a tombstone. Nor can it check the record's age, which
+/// tells a running claim from one whose lease has expired.
 fn replaceable_claim(when: &Predicate, change: &Change<'_>) -> Option<ClaimToken> {
-    let ignores_idle_time = when.phases.contains(&RecordPhase::Running)
+    let ignores_age = when.phases.contains(&RecordPhase::Running)
         && when.phases.contains(&RecordPhase::LeaseExpired)
         && when.min_unknown_for.is_zero();
     let only_replaces = change.row.is_some() && !change.kind.leaves_tombstone();
 
-    if ignores_idle_time && only_replaces {
+    if ignores_age && only_replaces {
         when.token
     } else {
         None
@@ -163,7 +165,7 @@ fn claimed_state_and_token(token: ClaimToken) -> [u8; STATE_AND_TOKEN_LEN] {
     bytes
 }
 
-/// Returns the token that a record must have, or an empty string for any.
+/// Returns the token that a record must have, or no bytes if any token will do.
 fn token_bytes(when: &Predicate) -> &[u8] {
     match &when.token {
         Some(token) => &token.0,

@@ -1,6 +1,6 @@
 //! The two Redis keys that keep a deliberate deletion from being taken for data loss.
 //!
-//! An instance that misses a record which it has recently claimed suspects that Redis has lost
+//! If a record that an instance has recently claimed is missing, it suspects that Redis has lost
 //! data. An operator's deletion therefore leaves one of these as evidence:
 //!
 //! - A record's *tombstone* lists the tokens of claims that someone other than their holder ended.
@@ -29,8 +29,8 @@ impl RecordKey<'_> {
     /// The script that writes a record normally creates the tombstone too. This covers the other
     /// cases: the partition is moving to another node, or the record is unreadable.
     pub(super) async fn ensure_tombstone(&self, token: &[u8]) {
-        // The tombstone gets the purge marker's TTL, because no instance expects a record to exist
-        // for longer than that after claiming it.
+        // An instance stops expecting a record at most `PURGE_MARKER_TTL` after claiming it, so the
+        // tombstone is not needed for longer either.
         let arguments = (token, "NX", "PX", codec::millis(PURGE_MARKER_TTL));
         // At worst, a failure makes the deletion look like data loss.
         let _ = scripts::allow_oom(self.route(), "SET", &self.tombstone_key(), arguments).await;

@@ -52,7 +52,8 @@ impl RecordKey<'_> {
         };
 
         // `GETRANGE` returns an empty string both for a missing key and for an empty value, which
-        // is an unreadable row. The key was missing if it still is, or if it now has a value.
+        // is an unreadable row. The later commands tell them apart. The key was missing if it still
+        // is, or if it is not empty now, because a record was then written between the commands.
         let is_still_missing = pttl == PTTL_MISSING;
         let has_value_now = strlen > 0;
         if head.is_empty() && (is_still_missing || has_value_now) {

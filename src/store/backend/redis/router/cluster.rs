@@ -86,9 +86,9 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns a message if a node is misconfigured. An unreachable cluster is not an error.
-    pub(crate) async fn wait_for_first_connect(&self) -> Result<(), String> {
+    pub(crate) async fn wait_for_startup(&self) -> Result<(), String> {
         for node in self.wait_for_first_poll().await? {
-            node.supervised.wait_for_connect().await?;
+            node.supervised.wait_for_startup().await?;
         }
         Ok(())
     }

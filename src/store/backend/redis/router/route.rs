@@ -9,7 +9,8 @@
 //!
 //! Each node has a *supervisor*, a background task that keeps it connected, and checks that it is
 //! still a primary and permits oncegate's commands. If the node refuses a command, the supervisor
-//! is told, and *rechecks* it.
+//! is told, and *rechecks* it. Claims wait for that recheck if the refusal was about a permission
+//! or the node's role.
 //!
 //! Futures on rare paths are boxed, so that they do not enlarge the future of every request.
 
@@ -45,7 +46,7 @@ pub(crate) enum Destination<'a> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// The commands start an execution, which is safe only if its outcome can be written later.
-    /// Their refusal causes a recheck, and they wait for one that is in progress.
+    /// Their refusal causes a recheck, and they wait for a recheck of permissions or role.
     Claim,
     /// The commands scan the records or use their index. They neither cause a recheck nor wait for
     /// one. They need extra permissions, whose lack must not delay claims.
@@ -64,9 +65,10 @@ pub(crate) struct Route<'a> {
     pub(crate) purpose: Purpose,
     /// Selects the connection. Large transfers have their own, so as not to delay small commands.
     pub(crate) size: Size,
-    /// The [`NodeConnections::id`] of the connections that were checked for data loss. A claim sets
-    /// this. If the key's primary has reconnected since, it may have restarted without its data, so
-    /// nothing is sent and the error is [`SuspendReason::DataUnverified`].
+    /// The [`NodeConnections::id`] of the connections that must be used. The checks for data loss
+    /// set this, and so do the claims that rely on them. Other connections may lead to a server
+    /// that has restarted without its data, so nothing is sent on them, and the error is
+    /// [`SuspendReason::DataUnverified`].
     pub(crate) required_connection: Option<u64>,
 }
 
@@ -206,7 +208,7 @@ impl Route<'_> {
     ) -> Result<(), StoreError> {
         let required_connection = match recipient {
             Recipient::Destination => self.required_connection,
-            // The requirement names a connection to the slot's owner, which is another node.
+            // The requirement applies to the slot's owner, whose `ASK` has named this other node.
             Recipient::Importing(_) => None,
         };
         if required_connection.is_some_and(|required| required != conns.id) {

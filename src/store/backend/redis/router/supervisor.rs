@@ -12,11 +12,14 @@
 //! |---|---|---|---|
 //! | `Reconnecting` | The task starts, or the connection is lost. | Waits | Waits |
 //! | `Up` | The preflight checks pass. | Is sent | Is sent |
-//! | `Rechecking` | Redis denies a permission, or says that it is a replica. | Waits | Is sent |
+//! | `Rechecking` | A refusal shows a lost permission or primary role. | Waits | Is sent |
 //! | `Down` | An attempt to connect fails, or the node proves unusable. | Fails | Fails |
 //!
 //! An operation waits only until its own deadline. `Reconnecting` lasts for one attempt to connect.
 //! If that fails, the task keeps trying, and the state stays `Down` until it succeeds.
+//!
+//! In `Rechecking`, the preflight checks run at once. Any other refusal, such as a lack of memory,
+//! leaves the state `Up`, and only makes the next heartbeat run them.
 //!
 //! A [`NodeError`] says why a node has failed. `Unreachable` and `NotReady` are *transient*, and
 //! `Unusable` means that the node cannot be used as it is configured.
@@ -78,7 +81,7 @@ pub(crate) struct SupervisedNode {
     state: Arc<watch::Sender<ConnectionState>>,
     /// Shared with the task. This handle sets it, and the next heartbeat clears it and runs the
     /// preflight checks.
-    recheck_requested: Arc<AtomicBool>,
+    preflight_requested: Arc<AtomicBool>,
     /// Allows one line per minute about blocked writes.
     write_error_log: LogLimiter<60>,
     _task: AbortOnDropHandle<()>,
@@ -87,7 +90,7 @@ pub(crate) struct SupervisedNode {
 impl SupervisedNode {
     /// Spawns the supervisor task, which keeps reconnecting until the handle is dropped.
     pub(crate) fn start(target: Target, options: ConnectOptions) -> Self {
-        let recheck_requested = Arc::new(AtomicBool::new(false));
+        let preflight_requested = Arc::new(AtomicBool::new(false));
         let state = Arc::new(watch::Sender::new(ConnectionState::Reconnecting));
         let description = target.describe();
 
@@ -95,7 +98,7 @@ impl SupervisedNode {
             target,
             options,
             state: Arc::clone(&state),
-            recheck_requested: Arc::clone(&recheck_requested),
+            preflight_requested: Arc::clone(&preflight_requested),
             error_log: LogLimiter::new(),
             logged_warnings: Vec::new(),
             last_endpoint: None,
@@ -105,14 +108,15 @@ impl SupervisedNode {
         Self {
             description,
             state,
-            recheck_requested,
+            preflight_requested,
             write_error_log: LogLimiter::new(),
             _task: task,
         }
     }
 
-    /// Waits for the current connection attempt. Fails only if the node is misconfigured.
-    pub(super) async fn wait_for_connect(&self) -> Result<(), String> {
+    /// Waits until the attempt to connect has ended, so that startup can report a misconfigured
+    /// node. Any other failure of that attempt gives `Ok`.
+    pub(super) async fn wait_for_startup(&self) -> Result<(), String> {
         let mut watcher = self.state.subscribe();
         let Ok(state) = watcher.wait_for(|state| !state.is_connecting()).await else {
             // The channel cannot close while `self` exists.
@@ -194,12 +198,12 @@ impl SupervisedNode {
             RefusalKind::OutOfMemory
             | RefusalKind::WritesBlocked
             | RefusalKind::UnknownScript
-            | RefusalKind::Other => self.recheck_at_next_heartbeat(refusal),
+            | RefusalKind::Other => self.preflight_at_next_heartbeat(refusal),
         }
     }
 
-    fn recheck_at_next_heartbeat(&self, refusal: &Refusal) {
-        let was_requested = self.recheck_requested.swap(true, Ordering::Relaxed);
+    fn preflight_at_next_heartbeat(&self, refusal: &Refusal) {
+        let was_requested = self.preflight_requested.swap(true, Ordering::Relaxed);
         // Only the first refusal per heartbeat takes the logging lock.
         if was_requested {
             return;
@@ -216,7 +220,7 @@ struct Supervisor {
     target: Target,
     options: ConnectOptions,
     state: Arc<watch::Sender<ConnectionState>>,
-    recheck_requested: Arc<AtomicBool>,
+    preflight_requested: Arc<AtomicBool>,
     /// Allows one line per minute while the failure stays the same.
     error_log: LogLimiter<60, NodeError>,
     /// The warnings that have been logged, so that each is logged only once.
@@ -354,8 +358,8 @@ impl Supervisor {
                     return NodeError::Unreachable("the connection was closed".to_owned());
                 }
                 _ = changes.changed() => {
-                    // Only a refusal needs a check. Every other change of state came from this
-                    // task.
+                    // Refusals are counted only in `Rechecking`. A change to any other state came
+                    // from this task, and needs no check.
                     let refusal_count = changes.borrow_and_update().refusal_count();
                     if refusal_count == 0 {
                         continue;
@@ -370,7 +374,7 @@ impl Supervisor {
 
             let result = match check {
                 Check::Ping => self.ping(conns).await,
-                Check::Preflight => self.recheck(conns).await,
+                Check::Preflight => self.repeat_preflight(conns).await,
             };
             match result {
                 Ok(()) => failed_checks = 0,
@@ -383,14 +387,15 @@ impl Supervisor {
         }
     }
 
-    /// Chooses the check for the heartbeat with this number, and clears `recheck_requested`.
+    /// Chooses the check for the heartbeat with this number, and clears `preflight_requested`.
     fn choose_heartbeat_check(&self, number: u32, conns: &NodeConnections) -> Check {
-        let was_requested = self.recheck_requested.swap(false, Ordering::Relaxed);
-        let has_refusals = self.state.borrow().refusal_count() > 0;
+        let was_requested = self.preflight_requested.swap(false, Ordering::Relaxed);
+        let is_rechecking = self.state.borrow().refusal_count() > 0;
         let is_due = number.is_multiple_of(HEARTBEATS_PER_PREFLIGHT);
+        // Only the preflight checks can find out that Redis accepts writes again.
         let rejects_writes = conns.write_error().is_some();
 
-        if was_requested || has_refusals || is_due || rejects_writes {
+        if was_requested || is_rechecking || is_due || rejects_writes {
             Check::Preflight
         } else {
             Check::Ping
@@ -410,7 +415,7 @@ impl Supervisor {
             StoreError::Refused(_)
             | StoreError::ReadOnly(_)
             | StoreError::Suspended(_)
-            | StoreError::Frozen(_) => self.recheck(conns).await,
+            | StoreError::Frozen(_) => self.repeat_preflight(conns).await,
             StoreError::Unreachable(_)
             | StoreError::UnsafeClaim(_)
             | StoreError::Busy
@@ -420,9 +425,9 @@ impl Supervisor {
         }
     }
 
-    /// Repeats the preflight checks. If they pass, the state returns to `Up`, unless Redis has
-    /// refused more commands in the meantime.
-    async fn recheck(&mut self, conns: &NodeConnections) -> Result<(), NodeError> {
+    /// Repeats the preflight checks. If they pass in `Rechecking`, the state returns to `Up`,
+    /// unless another refusal was added to it while they ran.
+    async fn repeat_preflight(&mut self, conns: &NodeConnections) -> Result<(), NodeError> {
         let refusals_before = self.state.borrow().refusal_count();
         self.run_preflight(conns).await?;
 

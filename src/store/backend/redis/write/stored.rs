@@ -17,7 +17,7 @@ use crate::store::{
 };
 
 /// Returns whether the write of `row` was applied, or found a record with the same token. The
-/// latter means that an earlier attempt succeeded, and that its reply was lost.
+/// latter means that the write was sent before and succeeded, but that its reply was lost.
 pub(super) fn is_row_stored(id: &RecordId, written: &Written, row: &NewRow<'_>) -> bool {
     match written {
         Written::Created | Written::Changed => true,
@@ -50,6 +50,7 @@ pub(super) async fn replicate(
         return Ok(written);
     }
 
+    // The wait is boxed, so that it does not enlarge the future of every request.
     let wait = Box::pin(async { with_deadline(deadline, pin!(conns.wait_for_replicas())).await });
     match wait.await {
         Some(Ok(())) => Ok(written),

@@ -1,7 +1,12 @@
 //! Changes or deletes an existing record: every conditional write except that of a new claim.
 //!
-//! The *monitor* reports data loss if the record of one of this instance's recent claims
-//! disappears. It must therefore be told of every write that removes a record on purpose.
+//! The *monitor* of each instance remembers that instance's recent claims, and reports data loss if
+//! the record of one disappears. A deliberate deletion must not look like that:
+//!
+//! - This instance's monitor is told of it directly.
+//! - Other instances find evidence in Redis. A write that ends someone else's claim leaves a
+//!   tombstone. A purge instead sets the partition's *purge marker*, which holds no record IDs and
+//!   only shows when the last purge was.
 //!
 //! Futures on rare paths are boxed, so that they do not enlarge the future of every request.
 
@@ -23,8 +28,8 @@ use crate::{
 };
 
 impl RedisBackend {
-    /// Makes any write except a new claim, and keeps the monitor and the index up to date. `route`
-    /// says where the commands are sent in Redis, and by which deadline.
+    /// Makes any write except a new claim, and updates the monitor and the index of unresolved
+    /// records. `route` says where the commands are sent in Redis, and by which deadline.
     pub(in crate::store::backend::redis) async fn update(
         &self,
         key: &RecordKey<'_>,
@@ -35,15 +40,12 @@ impl RedisBackend {
         let record = change.row.as_ref().map(|row| row.record);
         // A record that is completed or deleted no longer belongs in the index.
         let leaves_index = record.is_none_or(is_completed);
-        // A purge is an operator's bulk deletion of completed records.
         let is_purge = change.kind == WriteKind::Purge;
 
-        // A deletion removes the record, and a completion may shorten its retention. Neither must
-        // look like data loss. The write may be applied even if no reply arrives, so it is
-        // announced first.
+        // The monitor and the purge marker are updated before the write, because Redis may apply it
+        // even if no reply arrives.
         self.announce_to_monitor(&key.id, record);
         if is_purge {
-            // This leaves the time of the purge in Redis, for the monitors of other instances.
             Box::pin(key.mark_purge()).await?;
         }
 
@@ -52,12 +54,11 @@ impl RedisBackend {
         match written_on.written {
             Written::Changed => {
                 // A purged record was completed, so it has left the index already.
-                // `when.token` is the token of the record that was replaced.
                 if leaves_index
                     && !is_purge
-                    && let Some(token) = when.token
+                    && let Some(replaced_token) = when.token
                 {
-                    let index_entry = Member::new(&key.id, token);
+                    let index_entry = Member::new(&key.id, replaced_token);
                     self.index.queue_removal(key.partition, index_entry);
                 }
             }
@@ -66,7 +67,7 @@ impl RedisBackend {
                 if let Some(record) = record {
                     Box::pin(self.report_unexplained_absence(key, record)).await;
                 }
-                // The index entry may have been pruned while the record was missing.
+                // The index entry may have been removed while the record was missing.
                 if !leaves_index {
                     Box::pin(self.index.add(key)).await;
                 }
@@ -77,8 +78,9 @@ impl RedisBackend {
         replicate(key, written_on, change, route.deadline).await
     }
 
-    /// Tells the monitor of a write that may end the record `id` early. `new` is the record that
-    /// will be written, or `None` for a deletion.
+    /// Tells the monitor if the record `id` will be deleted, or completed. A completed record can
+    /// have a shorter retention than its claim. `new` is the record that will be written, or `None`
+    /// for a deletion.
     fn announce_to_monitor(&self, id: &RecordId, new: Option<&Record>) {
         match new {
             None => self.monitor.expect_deletion(id),
@@ -89,29 +91,28 @@ impl RedisBackend {
         }
     }
 
-    /// Reports data loss after the write of `record` found the stored record missing, unless that
-    /// has an explanation.
-    ///
-    /// An operator may have deleted the record. Or this write may repeat a completion whose reply
-    /// was lost, and the completed record has expired or been purged since.
+    /// Handles a write of `record` that found nothing under `key`. Reports data loss, unless an
+    /// expiry or a deliberate deletion explains that.
     async fn report_unexplained_absence(&self, key: &RecordKey<'_>, record: &Record) {
+        // A completion whose reply was lost is sent again. If Redis applied it the first time, the
+        // completed record may have expired since.
         if self.monitor.may_have_expired(&key.id) {
             return;
         }
 
-        // This reads whether the record has a tombstone, and when its partition was last purged. A
-        // failed read counts as no evidence of a deletion.
-        let deletion = key.read_deletion(key.route()).await.unwrap_or_default();
+        // The evidence is the record's tombstone and the purge marker. A failed read finds neither.
+        let evidence = key.read_deletion(key.route()).await.unwrap_or_default();
 
-        // A tombstone always explains the absence. A purge does so only if the record may have been
-        // completed by then, which is at the earliest when its execution started.
+        // A tombstone always explains the absence. A purge deletes only completed records, so it is
+        // an explanation only if this write may repeat a completion, and the purge happened after
+        // the request had started.
         let completed = if is_completed(record) {
             let since_start = timestamp::now().since(record.started_at);
             Completed::Within(since_start)
         } else {
             Completed::Never
         };
-        if !deletion.explains(completed) {
+        if !evidence.explains(completed) {
             self.monitor.report_missing_record(key.partition).await;
         }
     }

@@ -1,8 +1,9 @@
 //! The *watermark*: a dummy Redis key that is written before `WAIT`. Replication is ordered, so a
 //! replica that has the watermark also has every earlier write to the same primary.
 //!
-//! A cluster node accepts only keys in its own slots, which the writer of the watermark does not
-//! know. It therefore tries one name after another, until the node accepts one.
+//! In a cluster, a key's name hashes to a *slot*, and a node redirects a write unless it has that
+//! slot. The task that writes the watermark does not know its node's slots. It therefore tries one
+//! name after another, and keeps the first that the node accepts.
 
 use redis::{Cmd, cmd};
 
@@ -11,10 +12,10 @@ use crate::store::backend::redis::partition::{PARTITIONS, Partition};
 /// The TTL of the watermark, which is longer than any wait.
 const TTL_MS: u64 = 60_000;
 
-/// How many names there are. The first one follows the last.
+/// After this many names, the search starts again with the first.
 const NAME_COUNT: usize = 8192;
 
-/// Writes the watermark. `allow-oom` lets replication be confirmed even when Redis is full.
+/// Writes the watermark. Unlike a plain `SET`, a script with `allow-oom` works while Redis is full.
 const WRITE_SCRIPT: &str =
     "#!lua flags=allow-oom\nreturn redis.call('SET', KEYS[1], '', 'PX', ARGV[1])";
 
@@ -44,12 +45,13 @@ impl Watermark {
         command
     }
 
-    /// Returns the current name. The names alternate between two kinds, because each kind alone
-    /// fails on some nodes:
+    /// Returns the current name. Two kinds of name alternate, because neither suits every node:
     ///
-    /// - An even index gives a name in an arbitrary slot. It rarely hits a node with a single slot.
-    /// - An odd index gives a name in a partition's slot. It never hits a node whose first
-    ///   partition is still being moved to it.
+    /// - An odd index gives a name in the slot of one of the store's partitions. This soon finds a
+    ///   slot of any node that has a partition, even if it has no other slot.
+    /// - An even index gives a name in an arbitrary slot. A node needs this while its first
+    ///   partition is being moved to it: it already takes writes of records, but the partition's
+    ///   slot still belongs to the old node.
     fn name(&self, namespace: &str) -> String {
         let number = self.name_index / 2;
 

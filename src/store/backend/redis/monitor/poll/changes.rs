@@ -21,8 +21,9 @@ use crate::store::{
 pub(super) struct Reconciled {
     /// The counter's latest reading.
     pub(super) counter: CounterReading,
-    /// Whether any reconciled partition had a lower counter than this instance left in it.
-    pub(super) is_counter_lower: bool,
+    /// Whether the counter in a reconciled partition was missing, or lower than this instance left
+    /// it.
+    pub(super) counter_shows_rollback: bool,
 }
 
 /// Where a poll gets the counter's current value, which is needed to raise it.
@@ -60,18 +61,18 @@ impl Monitor {
             CounterSource::PollReply(reading) => reading,
             CounterSource::Reconciliation => counter_in(counter_partition, &readings)?,
         };
-        let is_counter_lower = readings.iter().any(|reading| reading.is_rolled_back);
+        let counter_shows_rollback = readings.iter().any(|reading| reading.is_rolled_back);
         Ok(Reconciled {
             counter,
-            is_counter_lower,
+            counter_shows_rollback,
         })
     }
 
     /// Compares `reply` with this instance's state of each of `partitions`.
     ///
-    /// A partition is unchanged if it has the known epoch, is verified on this connection, and has
-    /// no loss to report. For `counter_partition`, the counter must also have the value that this
-    /// instance wrote last.
+    /// A partition is unchanged if it has the epoch that is in memory, has passed an earlier poll
+    /// on this connection, and has no loss that the other instances must still be told about. For
+    /// `counter_partition`, the counter must also have the value that this instance wrote last.
     fn find_changes<'a>(
         &self,
         partitions: &[&'a Partition],

@@ -59,8 +59,8 @@ impl Route<'_> {
             }
         }
 
-        // A claim is the first command of its pipeline, so `required_connection` applies only
-        // to that command.
+        // `required_connection` keeps a claim from being written on a connection that was not
+        // checked for data loss. That write is the first command of its pipeline, and has run.
         let on_any_connection = Route {
             required_connection: None,
             ..self
