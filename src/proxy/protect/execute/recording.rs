@@ -45,8 +45,8 @@ const MAX_CHUNK_BYTES: usize = 16 * 1024;
 /// Sends `head` to the client, and records the body until it ends, exceeds a limit or is incomplete
 /// at `deadline`. `upstream_time` is how long the call has taken so far.
 ///
-/// The result is `Complete` if the whole body was recorded, `Streaming` if the rest of it can only
-/// be forwarded, and otherwise `Truncated`. In each case, `recipient` is left awaiting the tail.
+/// The result depends on why the reading has stopped, which [`ReadEnd`] describes. In each case,
+/// `recipient` is left awaiting the tail.
 pub(super) async fn record(
     execution: &Execution,
     head: Parts,
@@ -81,6 +81,7 @@ pub(super) async fn record(
         () = execution.proxy.shutdown.reached(Phase::GraceExpired) => ReadEnd::Broken,
     };
 
+    // The client has its reply, so the tail is all that `execute` can still send to it.
     *recipient = Recipient::AwaitingTail {
         tail_sender,
         sent_bytes,

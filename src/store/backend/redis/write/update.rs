@@ -103,9 +103,9 @@ impl RedisBackend {
         // The evidence is the record's tombstone and the purge marker. A failed read finds neither.
         let evidence = key.read_deletion(key.route()).await.unwrap_or_default();
 
-        // A tombstone always explains the absence. A purge deletes only completed records, so it is
-        // an explanation only if this write may repeat a completion, and the purge happened after
-        // the request had started.
+        // A purge deletes only completed records, so `explains` must know whether the missing one
+        // can have been completed, and when. It can if this write is a completion, of which an
+        // earlier try may have been applied at any time since the request started.
         let completed = if is_completed(record) {
             let since_start = timestamp::now().since(record.started_at);
             Completed::Within(since_start)
