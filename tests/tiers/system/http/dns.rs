@@ -77,8 +77,13 @@ fn follows_dns(
             .send(&Req::pay(&format!("k{sent}")))
             .expect(201, "", "executed");
     };
+
+    // The first request takes no turn if it arrives before the first lookup has finished.
+    pay();
+    let [first, second, _] = executions();
     (0..26).for_each(|_| pay());
-    assert_eq!(executions(), [13, 13, 0]);
+    assert_eq!(executions(), [first + 13, second + 13, 0]);
+
     proxy.wait_until("connections are reused", || {
         pay();
         is_pooled()
