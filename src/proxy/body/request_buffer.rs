@@ -316,13 +316,16 @@ mod tests {
         read_body(ScriptedBody::new(chunks), NO_LIMIT, memory).await
     }
 
-    /// Returns a future that reads an upload which stalls after `chunks`.
+    /// Returns a future that reads an upload which stalls after `chunks`. Its timeout is too long
+    /// to pass while a test runs on a busy machine.
     fn read_stalled<'a>(
         chunks: &[&str],
         memory: &'a MemoryBudget,
     ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
         let body = ScriptedBody::new(chunks).then_stall();
-        Box::pin(read_body(body, NO_LIMIT, memory))
+        let mut upload = CheckedBody::new(body, Version::HTTP_11);
+        let timeout = 3600 * SECOND;
+        Box::pin(async move { buffer_request(&mut upload, NO_LIMIT, timeout, memory).await })
     }
 
     #[tokio::test]
@@ -367,7 +370,8 @@ mod tests {
     async fn stalled_request_body_times_out() {
         let memory = MemoryBudget::new(100);
 
-        let result = read_stalled(&["ab"], &memory).await;
+        let stalled = ScriptedBody::new(&["ab"]).then_stall();
+        let result = read_body(stalled, NO_LIMIT, &memory).await;
 
         assert_eq!(result, Err(Rejection::RequestTimeout));
     }
