@@ -2,9 +2,9 @@
 
 use std::{
     env, fs,
-    io::{BufRead, BufReader, Write},
+    io::{BufRead, BufReader},
     path::{Path, PathBuf},
-    process::{Child, ChildStdin, ChildStdout, Command, Stdio},
+    process::{Child, Command, Stdio},
     thread,
     time::{Duration, Instant},
 };
@@ -13,6 +13,7 @@ use crate::{
     Result,
     client::Client,
     idle::IdleWaiter,
+    profiler::Profiler,
     upstream::Upstream,
     workload::{BATCH_REQUESTS, BATCHES, Store, Workload},
 };
@@ -116,24 +117,6 @@ fn run_workload(proxy: &mut Child, workload: Workload, upstream: &Upstream) -> R
         idle_waiter,
     };
     workload.run(address, idle_waiter, upstream, &mut profiler)
-}
-
-/// Tells the measured process where one batch ends and the next begins.
-pub(crate) struct Profiler {
-    stdin: ChildStdin,
-    stdout: BufReader<ChildStdout>,
-    idle_waiter: IdleWaiter,
-}
-
-impl Profiler {
-    pub(crate) fn start_new_profile(&mut self) -> Result<()> {
-        self.idle_waiter.wait();
-        self.stdin.write_all(b"\n")?;
-
-        let mut acknowledgement = String::new();
-        self.stdout.read_line(&mut acknowledgement)?;
-        Ok(())
-    }
 }
 
 /// The first instance on an empty Redis takes ten seconds to become ready.

@@ -9,7 +9,9 @@
 mod baseline;
 mod callgrind;
 mod client;
+mod format;
 mod idle;
+mod profiler;
 mod proxy;
 mod redis;
 mod routing;
@@ -26,7 +28,7 @@ use std::{
 
 use crate::{
     baseline::{Comparison, InstructionCounts},
-    routing::Format,
+    format::Format,
     workload::Workload,
 };
 

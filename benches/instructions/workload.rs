@@ -3,7 +3,7 @@
 use std::{fmt::Write as _, thread, time::Duration};
 
 use crate::{
-    Result, callgrind::Profiler, client::Client, idle::IdleWaiter, routing::Format,
+    Result, client::Client, format::Format, idle::IdleWaiter, profiler::Profiler,
     upstream::Upstream,
 };
 
@@ -38,7 +38,10 @@ pub(crate) const BATCH_REQUESTS: u32 = 10;
 pub(crate) const BATCHES: u32 = 31;
 
 /// A 100-byte payment request.
-const BODY: &str = r#"{"amount":1999,"currency":"EUR","reference":"order-000000000001","note":"one hundred bytes of json"}"#;
+const BODY: &str = concat!(
+    r#"{"amount":1999,"currency":"EUR","reference":"order-000000000001","#,
+    r#""note":"one hundred bytes of json"}"#
+);
 /// The upstream blocks on this path until [`Upstream::release`] is called.
 const HELD_PATH: &str = "/held";
 
@@ -98,8 +101,8 @@ impl Workload {
         format!("{kind}, {store}")
     }
 
-    /// Sends the batches, one request at a time, and checks how many reach the upstream, and that they
-    /// share connections.
+    /// Sends the batches, one request at a time, and checks how many reach the upstream, and that
+    /// they share connections.
     pub(crate) fn run(
         self,
         address: &str,

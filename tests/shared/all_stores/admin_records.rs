@@ -190,7 +190,8 @@ fn resolved_with_response(backend: &Backend) {
         );
     }
 
-    let payload = json!({ "executed": true, "status": 201, "body": "{\"id\":\"pay_1\"}", "content_type": "application/json",
+    let payload = json!({ "executed": true, "status": 201, "body": "{\"id\":\"pay_1\"}",
+                        "content_type": "application/json",
                         "reason": "found in the ledger" });
     expect_transition(
         resolve(&proxy, &id, payload.clone()),
@@ -415,7 +416,9 @@ fn concurrent_resolutions(backend: &Backend) {
         let id = id_of(&single_record(&proxy, "state=unknown"));
         let statuses = parallel(6, |operator| {
             let payload = if operator.is_multiple_of(2) {
-                json!({ "executed": true, "status": 200, "body": operator.to_string(), "reason": "r" })
+                json!({
+                    "executed": true, "status": 200, "body": operator.to_string(), "reason": "r"
+                })
             } else {
                 json!({ "executed": false, "reason": "r" })
             };

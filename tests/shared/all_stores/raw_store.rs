@@ -137,14 +137,17 @@ impl<'a> RawStore<'a> {
             ),
             Self::Postgres(server) => lines(&server.sql(
                 "SELECT obj_description('oncegate.records'::regclass, 'pg_class');
-                 SELECT table_name, column_name, udt_name, is_nullable, column_default FROM information_schema.columns
+                 SELECT table_name, column_name, udt_name, is_nullable, column_default \
+                 FROM information_schema.columns
                      WHERE table_schema = 'oncegate' ORDER BY table_name, ordinal_position;
                  SELECT indexdef FROM pg_indexes WHERE schemaname = 'oncegate' ORDER BY 1;
-                 SELECT pg_get_functiondef(oid) FROM pg_proc WHERE pronamespace = 'oncegate'::regnamespace ORDER BY 1",
+                 SELECT pg_get_functiondef(oid) FROM pg_proc \
+                 WHERE pronamespace = 'oncegate'::regnamespace ORDER BY 1",
             )),
-            Self::Redis(redis) => {
-                redis_keys(redis).iter().map(|key| format!("{key} {}", key_type(redis, key))).collect()
-            }
+            Self::Redis(redis) => redis_keys(redis)
+                .iter()
+                .map(|key| format!("{key} {}", key_type(redis, key)))
+                .collect(),
         }
     }
 
@@ -164,8 +167,10 @@ impl<'a> RawStore<'a> {
             Self::Postgres(server) => (server.sql(
                 "SELECT format('INSERT INTO oncegate.settings VALUES (%L, %L);', namespace, value)
                      FROM oncegate.settings;
-                 SELECT format('INSERT INTO oncegate.records VALUES (%L, %L, %L, %L, %L, %L, now(), now() + %L, '
-                         'now() + %L, NULL, NULL, %L);', namespace, id, state, route, token, started_at,
+                 SELECT format('INSERT INTO oncegate.records \
+                 VALUES (%L, %L, %L, %L, %L, %L, now(), now() + %L, '
+                         'now() + %L, NULL, NULL, %L);', namespace, id, state, route, \
+                         token, started_at,
                          lease_ends_at - written_at, expires_at - written_at, record)
                      FROM oncegate.records ORDER BY id",
             ) + "\n")
@@ -174,9 +179,15 @@ impl<'a> RawStore<'a> {
                 let keys = redis_keys(redis);
                 let line = |key: String| {
                     let kind = key_type(redis, &key);
-                    let values =
-                        if kind == "zset" { redis.zrange(&key, 0, -1).unwrap() } else { vec![get(redis, &key)] };
-                    format!("{key} {kind} {}\n", values.iter().map(hex::encode).collect::<Vec<_>>().join(" "))
+                    let values = if kind == "zset" {
+                        redis.zrange(&key, 0, -1).unwrap()
+                    } else {
+                        vec![get(redis, &key)]
+                    };
+                    format!(
+                        "{key} {kind} {}\n",
+                        values.iter().map(hex::encode).collect::<Vec<_>>().join(" ")
+                    )
                 };
                 keys.into_iter().map(line).collect::<String>().into()
             }

@@ -17,7 +17,10 @@ store_tests! {
     settings_are_replaced_by_compare_and_swap,
 }
 
-store_tests!(cluster: each_of_several_releases_is_remembered, purge_deletes_only_the_completed_record_with_its_token);
+store_tests!(
+    cluster: each_of_several_releases_is_remembered,
+    purge_deletes_only_the_completed_record_with_its_token
+);
 
 const GONE: SwapResult = SwapResult::Conflict { current: None };
 

@@ -1,7 +1,8 @@
 //! Compares what clients received with what the upstream executed, and reports violations of the
 //! guarantee.
 //!
-//! The checker is a pure function of the history. `tests/tiers/soak/checker_tests.rs` tests each rule.
+//! The checker is a pure function of the history. `tests/tiers/soak/checker_tests.rs` tests each
+//! rule.
 
 use std::{
     collections::{BTreeMap, HashMap},

@@ -93,7 +93,10 @@ impl Report {
     /// Returns, for each occurrence of `fault`, the time from store recovery until a new request
     /// was executed. Sorted ascending.
     pub(crate) fn recovery_times(&self, fault: Fault) -> Vec<Duration> {
-        let executed = |attempt: &&Attempt| matches!(&attempt.result, AttemptResult::Response(response) if classify(response) == Some(ResponseKind::Executed));
+        let executed = |attempt: &&Attempt| {
+            matches!(&attempt.result, AttemptResult::Response(response)
+                if classify(response) == Some(ResponseKind::Executed))
+        };
         let mut recovery_times: Vec<Duration> = self
             .injected
             .iter()

@@ -172,7 +172,8 @@ pub fn claims(subject: &str) -> Value {
     let mut nonce = [0; 8];
     getrandom::fill(&mut nonce).unwrap();
     json!({
-        "iss": ISSUER, "aud": AUDIENCE, "sub": subject, "exp": now() + 300, "iat": now(), "jti": u64::from_le_bytes(nonce),
+        "iss": ISSUER, "aud": AUDIENCE, "sub": subject, "exp": now() + 300, "iat": now(),
+        "jti": u64::from_le_bytes(nonce),
     })
 }
 

@@ -491,7 +491,12 @@ fn program(name: &str) -> PathBuf {
         .map(|version| version.path().join("bin"))
         .filter(|dir| dir.join("postgres").exists())
         .max();
-    newest.expect("PostgreSQL is not installed; use tests/run --install, or set ONCEGATE_TEST_POSTGRES_BIN").join(name)
+    newest
+        .expect(
+            "PostgreSQL is not installed; use tests/run --install, or set \
+             ONCEGATE_TEST_POSTGRES_BIN",
+        )
+        .join(name)
 }
 
 fn as_server_user(program: impl AsRef<Path>) -> Command {

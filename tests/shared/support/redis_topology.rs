@@ -364,11 +364,19 @@ impl RedisCluster {
     pub fn owner(&self, slot: u16) -> usize {
         wait_for("the owner of a slot", || {
             self.primaries().into_iter().find(|index| {
-                let nodes = self.nodes[*index].try_command(&["CLUSTER", "NODES"]).unwrap_or_default();
-                let own_line = nodes.lines().find(|line| line.contains("myself")).unwrap_or_default();
+                let nodes = self.nodes[*index]
+                    .try_command(&["CLUSTER", "NODES"])
+                    .unwrap_or_default();
+                let own_line = nodes
+                    .lines()
+                    .find(|line| line.contains("myself"))
+                    .unwrap_or_default();
                 own_line.split_whitespace().skip(8).any(|range| {
                     let (from, to) = range.split_once('-').unwrap_or((range, range));
-                    matches!((from.parse::<u16>(), to.parse::<u16>()), (Ok(from), Ok(to)) if (from..=to).contains(&slot))
+                    matches!(
+                        (from.parse::<u16>(), to.parse::<u16>()),
+                        (Ok(from), Ok(to)) if (from..=to).contains(&slot)
+                    )
                 })
             })
         })

@@ -111,7 +111,9 @@ fn check_row(name: &str, client: &Client, settings: &[&str], recipe: &str) {
         );
         config = config.defaults(setting);
     }
-    let call = json!({ "amount": 1, "token": shop.log_in("alice")["access"], "origin": page.url(), "recipe": recipe });
+    let call = json!({
+        "amount": 1, "token": shop.log_in("alice")["access"], "origin": page.url(), "recipe": recipe
+    });
     config = config.defaults("wait_timeout = \"30s\"");
     let rejecting = Endpoint::start(&config, call.clone());
     let waiting = Endpoint::start(&config.defaults("in_flight = \"wait\""), call);

@@ -13,8 +13,12 @@ use test_support as support;
 
 /// Selects the stores on which this binary runs `each_store!` and `each_durable_store!` tests.
 macro_rules! tier_stores {
-    (all, $name:ident => $body:ident) => { $crate::support::backend::on_stores!([memory, embedded, redis], $name => $body); };
-    (durable, $name:ident => $body:ident) => { $crate::support::backend::on_stores!([embedded, redis], $name => $body); };
+    (all, $name:ident => $body:ident) => {
+        $crate::support::backend::on_stores!([memory, embedded, redis], $name => $body);
+    };
+    (durable, $name:ident => $body:ident) => {
+        $crate::support::backend::on_stores!([embedded, redis], $name => $body);
+    };
 }
 
 #[path = "../../shared/simulation/mod.rs"]

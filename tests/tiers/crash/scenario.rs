@@ -177,7 +177,8 @@ impl Scenario<'_> {
                 .attempts
                 .last()
                 .expect("an attempt was just made");
-            if !matches!(&last.result, AttemptResult::Response(response) if response.idempotency_status == idempotency_status)
+            if !matches!(&last.result, AttemptResult::Response(response)
+                if response.idempotency_status == idempotency_status)
             {
                 return;
             }

@@ -12,7 +12,9 @@ use test_support as support;
 
 /// Selects the stores on which this binary runs `each_store!` and `each_durable_store!` tests.
 macro_rules! tier_stores {
-    (all, $name:ident => $body:ident) => { $crate::support::backend::on_stores!([postgres, redis], $name => $body); };
+    (all, $name:ident => $body:ident) => {
+        $crate::support::backend::on_stores!([postgres, redis], $name => $body);
+    };
     (durable, $name:ident => $body:ident) => { tier_stores!(all, $name => $body); };
 }
 

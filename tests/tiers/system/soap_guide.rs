@@ -26,7 +26,8 @@ fn key(number: u8) -> String {
 fn envelope(header: &str, body: &str) -> String {
     let namespace = "http://schemas.xmlsoap.org/soap/envelope/";
     format!(
-        r#"<s:Envelope xmlns:s="{namespace}"><s:Header>{header}</s:Header><s:Body>{body}</s:Body></s:Envelope>"#
+        "<s:Envelope xmlns:s=\"{namespace}\"><s:Header>{header}</s:Header>\
+         <s:Body>{body}</s:Body></s:Envelope>"
     )
 }
 

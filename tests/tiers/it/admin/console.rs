@@ -73,7 +73,11 @@ fn overview_counts_protected_requests() {
     assert_eq!(overview["ready"], true);
     assert_eq!(
         overview["routes"],
-        json!({ "_defaults": { "executed": 2, "prevented": 3, "rejected": 4, "unknown": 1, "cancelled": 0 } })
+        json!({
+            "_defaults": {
+                "executed": 2, "prevented": 3, "rejected": 4, "unknown": 1, "cancelled": 0
+            }
+        })
     );
 }
 
@@ -96,7 +100,8 @@ fn overview_has_the_store_without_credentials_and_each_route() {
             "store": { "kind": "redis", "address": address, "namespace": "oncegate" },
             "routes": [
                 { "name": "a", "mode": "off", "methods": methods, "host": "b", "path": "/a" },
-                { "name": "_defaults", "mode": "shadow", "methods": methods, "host": null, "path": null },
+                { "name": "_defaults", "mode": "shadow", "methods": methods,
+                  "host": null, "path": null },
             ],
         })
     );

@@ -441,7 +441,9 @@ fn existing_responses_gain_the_problem_type_and_status_header() {
         json!({ "type": "object" }),
         json!({ "$ref": "#/components/schemas/IdempotencyProblem" }),
     );
-    let both = json!({ "application/json": { "schema": own }, "application/problem+json": { "schema": problem } });
+    let both = json!({
+        "application/json": { "schema": own }, "application/problem+json": { "schema": problem }
+    });
     assert_eq!(responses["400"]["content"], both);
     assert_eq!(
         responses["422"]["content"]["application/problem+json"]["schema"],

@@ -44,7 +44,9 @@ fn assert_problem(
         "outcome-unknown" | "response-not-stored" | "upstream-unreachable" => "api_error",
         _ => "invalid_request_error",
     };
-    let error = serde_json::json!({ "type": category, "code": problem_type, "message": document["detail"] });
+    let error = serde_json::json!({
+        "type": category, "code": problem_type, "message": document["detail"]
+    });
     assert_eq!(document["error"], error);
     for member in ["title", "detail"] {
         let text = document[member].as_str().unwrap();

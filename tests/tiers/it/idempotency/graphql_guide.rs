@@ -60,7 +60,11 @@ fn post(path: &str, key: &str, body: &Value, reply: &Value) -> Req {
 fn only_the_named_mutation_is_stamped_and_recovered() {
     let (api, _lookup, proxy) = start();
     let error = |code| json!({ "errors": [{ "extensions": { "code": code } }] });
-    let body = |name: Option<&str>| json!({ "operationName": name, "query": "…", "variables": { "input": {} } });
+    let body = |name: Option<&str>| {
+        json!({
+            "operationName": name, "query": "…", "variables": { "input": {} }
+        })
+    };
     let named = body(Some("CreateTransfer"));
     proxy
         .send(&post(

@@ -305,7 +305,8 @@ fn every_kind_of_placeholder_is_escaped() {
     let upstream = Upstream::start(by_method(lose_response, |exchange| {
         exchange.respond(200, &[], br#"{"k": "k#"}"#)
     }));
-    let lines = "probe.path = '/{shop}/{record_id}?k={key}&f={form:f}&q={query:q}&h={header:X-Ref}'\n\
+    let lines = "probe.path = '/{shop}/{record_id}?k={key}&f={form:f}&q={query:q}\
+         &h={header:X-Ref}'\n\
          probe.match = { '/k' = '{key}' }\nfingerprint.headers = ['X-Ref']";
     let proxy = builder(&upstream, "0s", lines).start();
     let request = Req::post("/shops/a%20+%C3%BC/payments/?q=1%262")

@@ -55,7 +55,11 @@ fn every_route_is_listed_with_its_requests_and_guarantee() {
     proxy.send(&post("/mail"));
     proxy.send(&post("/mail").body(r#"{"id": 1}"#));
     assert_eq!(upstream.executions_total(), 5);
-    let counts = |with_key: u32, without_key: u32| json!({ "with_key": with_key, "without_key": without_key });
+    let counts = |with_key: u32, without_key: u32| {
+        json!({
+            "with_key": with_key, "without_key": without_key
+        })
+    };
     for (name, protection, requests, lost_response) in [
         ("pay", "protected", counts(3, 1), Some("operator")),
         ("mail", "protected", counts(1, 1), Some("executes-again")),

@@ -21,7 +21,8 @@ fingerprint.ignore = ["/Envelope/Header/Security/Nonce", "/Envelope/Header/Secur
 fn envelope(nonce: &str, operation: &str) -> String {
     format!(
         "<s:Envelope xmlns:s='urn:s'><s:Header><Security \
-         Id='{nonce}'><Nonce>{nonce}</Nonce></Security></s:Header><s:Body>{operation}</s:Body></s:Envelope>"
+         Id='{nonce}'><Nonce>{nonce}</Nonce></Security></s:Header>\
+         <s:Body>{operation}</s:Body></s:Envelope>"
     )
 }
 

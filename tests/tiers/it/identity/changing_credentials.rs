@@ -99,9 +99,15 @@ fn signed_request_names_its_signer() {
         "SharedKey USER:ATTEMPT=",
         "hmac USER:ATTEMPT:ATTEMPT",
         "HMAC-SHA256 Credential=USER&SignedHeaders=date;host&Signature=ATTEMPT",
-        r#"OAuth oauth_nonce="ATTEMPT", oauth_consumer_key="app", oauth_token="USER", oauth_signature="ATTEMPT""#,
+        concat!(
+            r#"OAuth oauth_nonce="ATTEMPT", oauth_consumer_key="app", "#,
+            r#"oauth_token="USER", oauth_signature="ATTEMPT""#
+        ),
         r#"OAuth oauth_consumer_key="USER",oauth_signature="ATTEMPT%3D""#,
-        r#"Digest username="USER", realm="a, b", nonce="ATTEMPT", uri="/pay", nc=00000001, response="ATTEMPT""#,
+        concat!(
+            r#"Digest username="USER", realm="a, b", nonce="ATTEMPT", "#,
+            r#"uri="/pay", nc=00000001, response="ATTEMPT""#
+        ),
         r#"Digest username="a", realm="USER", response="ATTEMPT""#,
         r#"Hawk id="USER", ts="ATTEMPT", nonce="ATTEMPT", mac="ATTEMPT""#,
         r#"Signature keyId="https://a.test/USER",algorithm="hs2019",signature="ATTEMPT""#,

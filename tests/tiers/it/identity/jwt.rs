@@ -344,7 +344,8 @@ fn invalid_tokens_are_rejected_without_side_effects() {
     };
     let set = json!({"keys": [
         trusted.jwk(), p384.jwk(), rsa.jwk(),
-        jwk_with("enc", "use", json!("enc")), jwk_with("ops", "key_ops", json!(["sign"])), jwk_with("alg", "alg", json!("ES384")),
+        jwk_with("enc", "use", json!("enc")), jwk_with("ops", "key_ops", json!(["sign"])),
+        jwk_with("alg", "alg", json!("ES384")),
         {"kty": "oct", "kid": "oct", "k": "c2VjcmV0"},
         {"kty": "EC", "crv": "secp256k1", "kid": "x"}, "nonsense",
     ]});

@@ -203,7 +203,10 @@ fn failed_authorization_request_prevents_replay() {
             502,
             "upstream-unreachable",
             Script::on_request(|exchange| {
-                exchange.send(b"HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: x\r\n\r\n");
+                exchange.send(
+                    b"HTTP/1.1 101 Switching Protocols\r\n\
+                      Connection: upgrade\r\nUpgrade: x\r\n\r\n",
+                );
                 exchange.close();
             }),
         ),

@@ -178,7 +178,10 @@ fn sigint_and_admin_drain_shut_down_gracefully() {
 #[test]
 fn websocket_is_closed_after_grace() {
     let upstream = Upstream::start(Script::on_request(|exchange| {
-        exchange.send(b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n");
+        exchange.send(
+            b"HTTP/1.1 101 Switching Protocols\r\n\
+              Connection: Upgrade\r\nUpgrade: websocket\r\n\r\n",
+        );
         exchange.echo();
     }));
     let mut proxy = Proxy::builder(&upstream)

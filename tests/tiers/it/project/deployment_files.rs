@@ -1,5 +1,5 @@
-//! Static checks of the deployment files. `tests/tiers/docker/run`, `tests/tiers/packages/run` and `tests/tiers/kubernetes`
-//! run them.
+//! Static checks of the deployment files. `tests/tiers/docker/run`, `tests/tiers/packages/run` and
+//! `tests/tiers/kubernetes` run them.
 
 use std::path::Path;
 

@@ -43,8 +43,8 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "app",
-        "idempotency runtime failpoint tls routes report telemetry jwt store upstream proxy server admin \
-         config",
+        "idempotency runtime failpoint tls routes report telemetry jwt store upstream proxy server \
+         admin config",
     ),
     (
         "cli",

@@ -67,7 +67,10 @@ const H2_STREAMS: usize = 100;
 
 const MIB: u64 = 1 << 20;
 
-on_stores!([embedded, redis], client_is_served_among_10000_hostile_connections => serve_during_attack);
+on_stores!(
+    [embedded, redis],
+    client_is_served_among_10000_hostile_connections => serve_during_attack
+);
 
 fn serve_during_attack(backend: &Backend) {
     assert_eq!(

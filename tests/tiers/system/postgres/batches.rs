@@ -15,13 +15,15 @@ fn concurrent_writes_share_commits_and_four_connections() {
         .start();
     // Notes the transaction of each write, and makes the first ones wait until the gate is opened.
     postgres.sql(
-        "CREATE TABLE writes (transaction xid8); CREATE TABLE gate (); GRANT ALL ON writes, gate TO app;
+        "CREATE TABLE writes (transaction xid8); CREATE TABLE gate (); \
+         GRANT ALL ON writes, gate TO app;
          CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
              WHILE NOT EXISTS (TABLE public.gate) LOOP PERFORM pg_sleep(0.01); END LOOP;
              INSERT INTO public.writes VALUES (pg_current_xact_id());
              RETURN NEW;
          END $$;
-         CREATE TRIGGER note BEFORE INSERT ON oncegate.records FOR EACH ROW EXECUTE FUNCTION note()",
+         CREATE TRIGGER note BEFORE INSERT ON oncegate.records \
+         FOR EACH ROW EXECUTE FUNCTION note()",
     );
     let clients: Vec<_> = (0..60)
         .map(|key| Req::pay(&format!("k{key}")).begin(proxy.address()))
@@ -117,7 +119,8 @@ fn reads_of_duplicates_leave_connections_for_writes() {
     postgres.sql(
         "CREATE TABLE gate (); GRANT ALL ON gate TO app;
          ALTER FUNCTION oncegate.read RENAME TO read_now;
-         CREATE FUNCTION oncegate.read(text, bytea, integer) RETURNS TABLE (head bytea, length integer, idle_us bigint)
+         CREATE FUNCTION oncegate.read(text, bytea, integer) \
+         RETURNS TABLE (head bytea, length integer, idle_us bigint)
          LANGUAGE plpgsql AS $$ BEGIN
              WHILE NOT EXISTS (TABLE public.gate) LOOP PERFORM pg_sleep(0.01); END LOOP;
              RETURN QUERY SELECT * FROM oncegate.read_now($1, $2, $3);

@@ -66,7 +66,8 @@ fn no_free_connections() {
 /// Makes every write fail with the error of a full disk, which only root could arrange.
 const FILL_DISK: &str = "
     CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END';
-    CREATE TRIGGER fail BEFORE INSERT OR UPDATE ON oncegate.records FOR EACH ROW EXECUTE FUNCTION fail()";
+    CREATE TRIGGER fail BEFORE INSERT OR UPDATE ON oncegate.records \
+    FOR EACH ROW EXECUTE FUNCTION fail()";
 
 #[test]
 fn full_disk() {

@@ -24,9 +24,11 @@ fn instances_that_start_together_share_one_schema() {
     // Holds the first instance in its transaction until the others are waiting for it.
     postgres.sql(
         "CREATE FUNCTION hold() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN
-             WHILE (SELECT count(*) FROM pg_locks WHERE NOT granted) < 3 LOOP PERFORM pg_sleep(0.01); END LOOP;
+             WHILE (SELECT count(*) FROM pg_locks WHERE NOT granted) < 3 \
+             LOOP PERFORM pg_sleep(0.01); END LOOP;
          END $$;
-         CREATE EVENT TRIGGER hold ON ddl_command_end WHEN TAG IN ('CREATE SCHEMA') EXECUTE FUNCTION hold()",
+         CREATE EVENT TRIGGER hold ON ddl_command_end WHEN TAG IN ('CREATE SCHEMA') \
+         EXECUTE FUNCTION hold()",
     );
     let url = postgres.url() + "?connect_timeout=30";
     let proxies = parallel(4, |_| proxy(&upstream, &url).start());
@@ -292,7 +294,8 @@ fn unknown_records_are_listed_while_an_old_transaction_keeps_dead_rows() {
     let _old = postgres.begin("SELECT pg_current_xact_id()");
     postgres.sql(
         "INSERT INTO oncegate.records (namespace, id, state, written_at, expires_at)
-         SELECT 'oncegate', sha256(int8send(n)), 'claimed', now(), 'infinity' FROM generate_series(1, 300000) n;
+         SELECT 'oncegate', sha256(int8send(n)), 'claimed', now(), 'infinity' \
+         FROM generate_series(1, 300000) n;
          DELETE FROM oncegate.records WHERE record IS NULL",
     );
     postgres.wait_for(
@@ -323,8 +326,10 @@ fn expired_rows_are_deleted_in_batches_but_tombstones_are_kept() {
     let proxy = proxy(&upstream, &postgres.url()).start();
     expect_service(&proxy, &upstream, "k1");
     postgres.sql(
-        "INSERT INTO oncegate.records (namespace, id, state, written_at, expires_at, tombstones_expire_at)
-         SELECT 'abandoned', sha256(n::text::bytea), 'released', now(), now(), CASE n WHEN 1 THEN now() + '1h' END
+        "INSERT INTO oncegate.records \
+         (namespace, id, state, written_at, expires_at, tombstones_expire_at)
+         SELECT 'abandoned', sha256(n::text::bytea), 'released', now(), now(), \
+         CASE n WHEN 1 THEN now() + '1h' END
          FROM generate_series(1, 20000) n",
     );
     postgres.wait_for(

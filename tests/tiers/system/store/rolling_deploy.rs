@@ -205,7 +205,10 @@ fn bystander_is_unaffected_on_a_cluster() {
     deploy_and_roll_back(&RedisCluster::start(3, 0).url());
 }
 
-on_stores!([embedded, postgres, redis], doctor_compares_a_file_with_a_store_in_use => doctor_compares);
+on_stores!(
+    [embedded, postgres, redis],
+    doctor_compares_a_file_with_a_store_in_use => doctor_compares
+);
 
 fn doctor_compares(backend: &Backend) {
     let upstream = Upstream::payments();

@@ -27,7 +27,10 @@ use tokio::{net::TcpStream, task::JoinSet, time::timeout};
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
-const BODY: &str = r#"{"amount":1999,"currency":"EUR","reference":"order-000000000001","note":"one hundred bytes of json"}"#;
+const BODY: &str = concat!(
+    r#"{"amount":1999,"currency":"EUR","reference":"order-000000000001","#,
+    r#""note":"one hundred bytes of json"}"#
+);
 const KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 /// How long to wait for outstanding responses after the run ends.
