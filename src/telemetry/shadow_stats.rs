@@ -36,9 +36,12 @@ impl ShadowRegistry {
         stored_success: bool,
     ) {
         let status = status.map(|status| status.as_u16());
+        let label = verdict.label();
+        let reason = verdict.reason();
         // For a duplicate, `first` is the outcome of the first request with its key. Otherwise it
         // is empty.
-        let (label, reason, first) = (verdict.label(), verdict.reason(), verdict.first_outcome());
+        let first = verdict.first_outcome();
+
         self.update(route, |stats| {
             stats.add(LoggedRequest {
                 decision: label,

@@ -19,7 +19,7 @@ use super::verdict::{Mismatch, Verdict};
 use crate::store::checks::identity::Identity;
 
 /// The version of [`Stored`] that this release reads and writes.
-pub(super) const FORMAT_VERSION: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 
 /// The only member of [`Stored`] that every later format has.
 #[derive(Deserialize)]
@@ -66,7 +66,10 @@ impl Stored {
         if let Ok(Version { minimum_reader }) = serde_json::from_slice(value)
             && minimum_reader > FORMAT_VERSION
         {
-            return Err(Mismatch::NewerRelease(minimum_reader));
+            return Err(Mismatch::NewerRelease {
+                needed: minimum_reader,
+                supported: FORMAT_VERSION,
+            });
         }
 
         match serde_json::from_slice::<Self>(value) {

@@ -6,7 +6,6 @@
 //! A [`Verdict`] says how the instance's settings differ from the stored ones, and a
 //! [`ChangePermission`] says which differences are permitted. [`decide`] combines the two.
 
-use super::stored::FORMAT_VERSION;
 use crate::store::checks::identity::Mark;
 
 /// The last sentence of the message of [`Mismatch::Changed`].
@@ -42,14 +41,19 @@ pub enum Mismatch {
     /// differences, or reports the damage.
     #[error("the configuration changes record IDs: {0}. {CONSEQUENCE}")]
     Changed(String),
-    /// The stored settings need a newer release of oncegate. The number is the format version that
-    /// it must support. `--accept-config-change` does not override this, because the running
-    /// release may derive other record IDs from the same configuration.
+    /// The stored settings need a newer release of oncegate. `--accept-config-change` does not
+    /// override this, because the running release may derive other record IDs from the same
+    /// configuration.
     #[error(
-        "the store's settings need a newer release of oncegate: minimum reader {0}, but this is \
-         {FORMAT_VERSION}"
+        "the store's settings need a newer release of oncegate: minimum reader {needed}, but this \
+         is {supported}"
     )]
-    NewerRelease(u32),
+    NewerRelease {
+        /// The format version that a release must support.
+        needed: u32,
+        /// The format version of this release.
+        supported: u32,
+    },
     /// `oncegate migrate` has marked the store, but has not finished copying its records.
     #[error("the store is marked as moved by an `oncegate migrate` that has not succeeded yet")]
     Moving,
@@ -68,7 +72,7 @@ impl Mismatch {
             Self::Changed(_) => {
                 "restore these settings, or start once with `oncegate run --accept-config-change`"
             }
-            Self::NewerRelease(_) => "run the release that last used this store",
+            Self::NewerRelease { .. } => "run the release that last used this store",
             Self::Moving => {
                 "finish the move and use the new store, or run `oncegate migrate --abort --from \
                  URL`"
@@ -86,7 +90,7 @@ impl Mismatch {
     pub(super) fn reload_error(&self) -> String {
         let remedy = match self {
             Self::Changed(_) => "restart with --accept-config-change",
-            Self::NewerRelease(_) | Self::Moving | Self::Moved => self.remedy(),
+            Self::NewerRelease { .. } | Self::Moving | Self::Moved => self.remedy(),
         };
         format!("{self}. To apply the change, {remedy}")
     }
@@ -140,7 +144,7 @@ pub(super) fn decide(
         }
 
         (Verdict::Incompatible(mismatch), Refused | RollbackOnly) => return Err(mismatch),
-        (Verdict::Incompatible(mismatch @ Mismatch::NewerRelease(_)), Allowed) => {
+        (Verdict::Incompatible(mismatch @ Mismatch::NewerRelease { .. }), Allowed) => {
             return Err(mismatch);
         }
         (Verdict::Incompatible(mismatch), Allowed) => {

@@ -57,13 +57,22 @@ impl Found {
 
         if original_header.token != existing_header.token {
             Self::Different
-        } else if original_header.phase == RecordPhase::Completed
-            && existing_header.phase != RecordPhase::Completed
-        {
+        } else if is_completed(original_header.phase) && !is_completed(existing_header.phase) {
             Self::Outdated
         } else {
             Self::Same
         }
+    }
+}
+
+fn is_completed(phase: RecordPhase) -> bool {
+    match phase {
+        RecordPhase::Completed => true,
+        RecordPhase::Absent
+        | RecordPhase::Released
+        | RecordPhase::Running
+        | RecordPhase::LeaseExpired
+        | RecordPhase::Unknown => false,
     }
 }
 

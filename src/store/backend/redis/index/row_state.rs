@@ -16,10 +16,17 @@ pub(super) enum RowState {
 
 impl RowState {
     pub(super) fn of(id: &RecordId, row: &Row) -> Self {
-        match codec::decode_header(id, &row.bytes) {
-            Ok(header) if header.phase == RecordPhase::Completed => Self::Completed,
-            Ok(_) => Self::Unresolved,
-            Err(_) => Self::Unreadable,
+        let Ok(header) = codec::decode_header(id, &row.bytes) else {
+            return Self::Unreadable;
+        };
+
+        match header.phase {
+            RecordPhase::Completed => Self::Completed,
+            RecordPhase::Running | RecordPhase::LeaseExpired | RecordPhase::Unknown => {
+                Self::Unresolved
+            }
+            // No stored record has these phases.
+            RecordPhase::Absent | RecordPhase::Released => Self::Unresolved,
         }
     }
 }
