@@ -85,7 +85,8 @@ impl TrialProbe<'_> {
                 let description = if plan.settle.is_some() {
                     "not executed: a retry would execute once probe.settle has passed"
                 } else {
-                    "not executed: a retry would get 409, because probe.settle is not set"
+                    "not executed: a retry would get outcome-unknown, because probe.settle is \
+                     not set"
                 };
                 Ok(description.to_owned())
             }
@@ -195,5 +196,5 @@ fn describe_executed(response: &StoredResponse) -> String {
         return format!("executed: a retry would get {} {body}", status.as_u16());
     }
 
-    "executed: a retry would get 409 response-not-stored".to_owned()
+    "executed: a retry would get response-not-stored".to_owned()
 }

@@ -34,8 +34,8 @@ use serde::Deserialize;
 use self::values::{EchoField, LookupService, MemberPointer, ResponseField, StampField};
 use super::{
     types::{
-        BoundedDuration, BoundedInt, BoundedSize, MismatchStatus, OrAuto, WhenInFlight,
-        WhenUnknown, outcome::OutcomeSetting,
+        BoundedDuration, BoundedInt, BoundedSize, ConflictStatus, MismatchStatus, OrAuto,
+        WhenInFlight, WhenUnknown, outcome::OutcomeSetting,
     },
     value::{List, Located},
 };
@@ -152,6 +152,10 @@ pub(super) struct Rules {
     /// A request gets this status if it reuses the key of a different request: 422 or 409.
     #[schemars(extend("default" = 422))]
     pub(super) mismatch_status: Located<MismatchStatus>,
+    /// This replaces every 409 that oncegate itself sends, apart from `mismatch_status`: 409, or
+    /// 504 for clients that take a 409 to mean that the operation failed.
+    #[schemars(extend("default" = 409))]
+    pub(super) conflict_status: Located<ConflictStatus>,
     /// The body of a protected request may have this size. A larger request gets 413.
     #[schemars(extend("default" = "32MiB"))]
     pub(super) max_request_body: Located<BoundedSize<0, MAX_BODY_BYTES>>,

@@ -23,7 +23,7 @@ use schemars::{Schema, json_schema};
 pub(super) use self::{
     bounded::{BoundedDuration, BoundedInt, BoundedSize, ReplicaCount, UNLIMITED_SIZE},
     choice::{WhenInFlight, WhenUnknown},
-    http_values::MismatchStatus,
+    http_values::{ConflictStatus, MismatchStatus},
 };
 use super::value::{FromText, ParseError};
 

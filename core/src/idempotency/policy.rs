@@ -431,6 +431,8 @@ pub struct Policy {
     pub unknown_if: Vec<Condition>,
     /// The status for a key that is reused with another fingerprint: 422 or 409.
     pub mismatch_status: StatusCode,
+    /// The status for a retry that can be neither executed nor replayed: 409 or 504.
+    pub conflict_status: StatusCode,
     /// The largest protected request body, in bytes.
     pub max_request_body: u64,
     /// The largest response body that is stored for replay, in bytes.

@@ -53,6 +53,7 @@ pub fn policy() -> Policy {
         release_if: Vec::new(),
         unknown_if: Vec::new(),
         mismatch_status: StatusCode::UNPROCESSABLE_ENTITY,
+        conflict_status: StatusCode::CONFLICT,
         max_request_body: 1 << 20,
         max_response_body: 1 << 20,
         replay: ReplayRules::default(),

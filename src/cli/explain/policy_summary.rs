@@ -63,7 +63,10 @@ fn retry_line(policy: &Policy) -> String {
     };
     let unknown = policy.unknown.as_ref();
     let store_down = policy.store_down.as_ref();
-    format!("in_flight {in_flight}, unknown {unknown}, store_down {store_down}")
+    format!(
+        "in_flight {in_flight}, unknown {unknown}, store_down {store_down}, conflict_status {}",
+        policy.conflict_status.as_u16()
+    )
 }
 
 fn probe_request_line(plan: &ProbePlan) -> String {

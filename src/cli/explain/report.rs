@@ -366,9 +366,10 @@ impl<'s> Report<'s, '_> {
         let compared = compared_headers(&self.route.policy.scope, &self.request.headers);
         if !compared.is_empty() {
             let names = list(&compared);
-            let text =
-                format!("409 caller-changed if a retry differs in {names} (see caller_headers)");
-            self.unlabelled_line(text);
+            let status = self.route.policy.conflict_status.as_u16();
+            self.unlabelled_line(format!(
+                "{status} caller-changed if a retry differs in {names} (see caller_headers)"
+            ));
         }
     }
 
@@ -494,6 +495,7 @@ scope = ["header:Authorization", "cookie:sid"]
 fingerprint = { body = "json", ignore = ["/at"], headers = ["X-Tenant"] }
 unknown = "retry"
 in_flight = "wait"
+conflict_status = 504
 retention = "7d"
 max_request_body = "10B"
 
@@ -538,7 +540,7 @@ probe = { path = "/ask/{key}", executed = [200, "3xx"], settle = "2m" }
         assert_line(
             &report,
             "",
-            "in_flight reject, unknown probe, store_down reject",
+            "in_flight reject, unknown probe, store_down reject, conflict_status 409",
         );
         assert_line(&report, "", "probe GET /ask/{key}, executed 200 3xx");
         assert_line(&report, "", "not_executed 404, settle 2m");
@@ -604,7 +606,10 @@ probe = { path = "/ask/{key}", executed = [200, "3xx"], settle = "2m" }
                 "",
                 "scope header:authorization cookie:sid, anonymous reject",
             ),
-            ("", "in_flight wait 10s, unknown retry, store_down reject"),
+            (
+                "",
+                "in_flight wait 10s, unknown retry, store_down reject, conflict_status 504",
+            ),
             ("", "lease 30s, retention 7d"),
             ("protected", "yes: idempotency-key carries a key of 8 bytes"),
             ("caller", "identified by header:authorization"),

@@ -7,7 +7,6 @@
 
 use std::collections::BTreeMap;
 
-use http::StatusCode;
 use oncegate_core::idempotency::{Policy, policy::InFlight, protocol::cancel};
 use serde_json::{Value, json};
 
@@ -125,33 +124,34 @@ pub(super) fn error_descriptions(policy: &Policy) -> BTreeMap<u16, String> {
         "This request was not executed; retry with the same key after Retry-After.";
     const TIMEOUT: &str = "The API did not respond in time, and may still execute the request. \
                            Retry with the same key.";
+    const REUSED: &str = "The key was used for a different request (key-reused).";
 
-    let mut descriptions = BTreeMap::from([
-        (400, describe_bad_request(policy)),
-        (413, TOO_LARGE.to_owned()),
-        (502, BAD_GATEWAY.to_owned()),
-        (503, UNAVAILABLE.to_owned()),
-        (504, TIMEOUT.to_owned()),
-    ]);
+    let mut descriptions = BTreeMap::<u16, String>::new();
+    let mut add = |status, description: &str| {
+        descriptions
+            .entry(status)
+            .and_modify(|earlier| *earlier = format!("{earlier} Or: {description}"))
+            .or_insert_with(|| description.to_owned());
+    };
 
-    // `mismatch_status` is the status for a reused key. If it is 409 too, one description covers
-    // both errors.
-    let conflict = describe_conflict(policy);
-    let reused = "key was used for a different request (key-reused)";
-    if policy.mismatch_status == StatusCode::CONFLICT {
-        descriptions.insert(409, format!("{conflict}; or the {reused}."));
-    } else {
-        descriptions.insert(409, format!("{conflict}."));
-        descriptions.insert(policy.mismatch_status.as_u16(), format!("The {reused}."));
-    }
+    add(400, &describe_bad_request(policy));
+    add(413, TOO_LARGE);
+    add(502, BAD_GATEWAY);
+    add(503, UNAVAILABLE);
+    add(504, TIMEOUT);
+    add(policy.conflict_status.as_u16(), &describe_conflict(policy));
+    add(policy.mismatch_status.as_u16(), REUSED);
 
     // `check_route` succeeds if the route honours at least some cancellations.
     if cancel::check_route(policy).is_ok() {
-        let refused = " Or Idempotency-Cancel cannot be honoured (cancel-unsupported).";
-        descriptions.entry(400).or_default().push_str(refused);
-
-        let cancelled = "The operation was cancelled, and was never executed (cancelled).";
-        descriptions.insert(410, cancelled.to_owned());
+        add(
+            400,
+            "Idempotency-Cancel cannot be honoured (cancel-unsupported).",
+        );
+        add(
+            410,
+            "The operation was cancelled, and was never executed (cancelled).",
+        );
     }
     descriptions
 }
@@ -184,7 +184,6 @@ fn describe_bad_request(policy: &Policy) -> String {
     }
 }
 
-/// Lists the causes of a 409 other than a reused key, without a final full stop.
 fn describe_conflict(policy: &Policy) -> String {
     let waits = match policy.in_flight {
         InFlight::Reject => "",
@@ -193,7 +192,7 @@ fn describe_conflict(policy: &Policy) -> String {
     format!(
         "The original request is still running{waits} (in-progress, with Retry-After); or its \
          outcome is unknown (outcome-unknown); or it was executed but its response was not stored \
-         (response-not-stored); or it had a different credential or tenant header (caller-changed)"
+         (response-not-stored); or it had a different credential or tenant header (caller-changed)."
     )
 }
 

@@ -117,6 +117,26 @@ impl FromText for MismatchStatus {
     }
 }
 
+/// The status returned when a retry can be neither executed nor replayed: 409 or 504.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::config) struct ConflictStatus(pub(in crate::config) StatusCode);
+
+impl FromText for ConflictStatus {
+    const EXPECTED: &'static str = "409 or 504";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        match text {
+            "409" => Ok(Self(StatusCode::CONFLICT)),
+            "504" => Ok(Self(StatusCode::GATEWAY_TIMEOUT)),
+            _ => Err(ParseError::new("`conflict_status` must be 409 or 504")),
+        }
+    }
+
+    fn schema() -> Schema {
+        json_schema!({ "type": "integer", "enum": [409, 504] })
+    }
+}
+
 /// The status of a final response, which excludes 1xx.
 type StatusNumber = BoundedInt<200, 999>;
 

@@ -186,6 +186,7 @@ fn resolve_policy(
         release_if: values(outcome_conditions.release_if),
         unknown_if: values(outcome_conditions.unknown_if),
         mismatch_status: rules.mismatch_status.value.0,
+        conflict_status: rules.conflict_status.value.0,
         max_request_body: rules.max_request_body.value.0,
         max_response_body: rules.max_response_body.value.0,
         replay: ReplayRules {

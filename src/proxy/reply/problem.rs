@@ -192,7 +192,7 @@ impl Problem {
             }
             Rejection::CallerChanged => {
                 let detail = detail::caller_changed(policy, headers);
-                Self::new(ProblemType::CallerChanged, detail)
+                Self::new(ProblemType::CallerChanged, detail).with_status(policy.conflict_status)
             }
             Rejection::RequestInvalid(reason) => {
                 Self::request_invalid(detail::invalid_request(*reason))
@@ -212,6 +212,7 @@ impl Problem {
                 // seconds.
                 let running_time = timestamp::now().since(*started_at);
                 Self::new(ProblemType::InProgress, detail::IN_PROGRESS)
+                    .with_status(policy.conflict_status)
                     .with_idempotency_status(IdempotencyStatus::InProgress)
                     .with_retry_after(retry_after(running_time))
             }
@@ -219,6 +220,7 @@ impl Problem {
                 let detail = detail::outcome_unknown(policy, *since);
                 let member = since.map(|time| json!(rfc3339_seconds(time)));
                 Self::new(ProblemType::OutcomeUnknown, detail)
+                    .with_status(policy.conflict_status)
                     .with_idempotency_status(IdempotencyStatus::Unknown)
                     .with_member("since", member)
             }
@@ -226,6 +228,7 @@ impl Problem {
                 let detail = detail::response_not_stored(policy);
                 let member = original_status.map(|status| json!(status.as_u16()));
                 Self::new(ProblemType::ResponseNotStored, detail)
+                    .with_status(policy.conflict_status)
                     .with_idempotency_status(IdempotencyStatus::Executed)
                     .with_member("original_status", member)
             }

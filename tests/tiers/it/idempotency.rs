@@ -3,6 +3,7 @@
 
 mod cancel;
 mod client_disconnect;
+mod conflict_status;
 mod content_coding;
 mod delayed_writes;
 mod echo;

@@ -89,6 +89,22 @@ fn statuses(document: &Value, path: &str, method: &str) -> Vec<String> {
 }
 
 #[test]
+fn conflicts_are_described_under_conflict_status() {
+    let config = CONFIG.replace("[defaults]", "[defaults]\nconflict_status = 504");
+    let workspace = Workspace::new(&config, "api.yaml", &fixture("petstore.yaml"));
+    let document = yaml(&workspace.run("api.yaml", &[]).0);
+
+    let responses = &document["paths"]["/pets/{petId}/orders"]["patch"]["responses"];
+    let timeout = responses["504"]["description"].as_str().unwrap();
+    assert!(timeout.contains("did not respond in time"), "{timeout}");
+    assert!(timeout.contains("(outcome-unknown)"), "{timeout}");
+    assert_eq!(
+        responses["409"]["description"],
+        "The key was used for a different request (key-reused)."
+    );
+}
+
+#[test]
 fn yaml_document_is_annotated_and_otherwise_preserved() {
     let before = fixture("petstore.yaml");
     let workspace = Workspace::new(CONFIG, "api.yaml", &before);
