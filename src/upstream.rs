@@ -36,9 +36,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{Request, Response, StatusCode, header};
+use http::{Request, Response, header};
 use http_body_util::combinators::UnsyncBoxBody;
-use oncegate_core::idempotency::RouteName;
+use oncegate_core::idempotency::{RouteName, policy::declares_not_executed};
 use tokio::time::{timeout, timeout_at};
 
 pub(crate) use self::{
@@ -440,14 +440,11 @@ fn record_reachability(
     }
 }
 
-/// Returns whether `response` probably comes from a gateway whose application is not running. A 503
-/// with `Retry-After` is taken to come from the application itself.
+/// Returns whether `response` probably comes from a gateway whose application has failed. A
+/// deliberate refusal does not count, because skipping a busy instance would overload the others.
 fn is_gateway_error(response: &Response<UpstreamBody>) -> bool {
-    match response.status() {
-        StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT => true,
-        StatusCode::SERVICE_UNAVAILABLE => !response.headers().contains_key(header::RETRY_AFTER),
-        _ => false,
-    }
+    let status = response.status();
+    matches!(status.as_u16(), 502..=504) && !declares_not_executed(status, response.headers())
 }
 
 /// Opens and closes a connection, including the TLS handshake, without sending a request.

@@ -37,7 +37,7 @@ use super::{
     body::{self, UnreadBody, Upload, discard_upload},
     error::ProxyError,
     passthrough::{self, ForwardResult, OnDisconnect},
-    reply::{self, IdempotencyStatus, Reply},
+    reply::{IdempotencyStatus, Reply},
     request::RequestContext,
 };
 use crate::{telemetry::metrics::RequestOutcome, upstream::headers::RequestKind};
@@ -121,11 +121,9 @@ async fn bypass(operation: &Operation<'_>, access: &mut AccessLog) -> Result<Rep
     let body = body::full(operation.body.clone());
 
     // As with a protected request, the call continues if an HTTP/1 client disconnects.
-    let ForwardResult { mut response, .. } =
+    let ForwardResult { response, .. } =
         passthrough::call_upstream(context, head, body, OnDisconnect::KeepWaiting, access).await;
 
-    // The client would mistake an `Idempotency-Status` from the upstream for the proxy's own.
-    reply::strip_idempotency_headers(response.headers_mut());
     Ok(Reply {
         response,
         status: IdempotencyStatus::Unprotected,

@@ -13,7 +13,8 @@ use oncegate_core::idempotency::{
     HeaderList, StoredBody, StoredResponse,
     message::request::remove_headers,
     policy::ReplayRules,
-    record::response::{REASON_HEADER, REPLAYED_HEADER, STATUS_HEADER, is_replayable, trace_link},
+    policy::STATUS_HEADER,
+    record::response::{REASON_HEADER, REPLAYED_HEADER, is_replayable, trace_link},
 };
 
 use super::body::{self, Body};
@@ -86,13 +87,15 @@ pub(super) fn is_idempotency_header(name: &str) -> bool {
     name == STATUS_HEADER || name == REPLAYED_HEADER
 }
 
-/// Adds `Idempotency-Status` and, for a replay, `Idempotent-Replayed`. If the `request` has an
-/// `Origin`, exposes both to browser scripts.
+/// Adds `Idempotency-Status` and, for a replay, `Idempotent-Replayed`, in place of the upstream's.
+/// If the `request` has an `Origin`, exposes both to browser scripts.
 pub(super) fn add_idempotency_headers(
     headers: &mut HeaderMap,
     idempotency_status: IdempotencyStatus,
     request: &HeaderMap,
 ) {
+    strip_idempotency_headers(headers);
+
     let status = HeaderValue::from_static(idempotency_status.as_str());
     headers.insert(STATUS, status);
 

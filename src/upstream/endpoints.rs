@@ -47,8 +47,8 @@ const LOOKUP_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// cannot be told apart from a deleted name.
 const MAX_ADDRESS_AGE: Duration = Duration::from_secs(30);
 
-/// An address can become `Failing` after this many consecutive lost responses or gateway errors
-/// (502, 504, or 503 without `Retry-After`). Fewer can be caused by a restart or by one request.
+/// An address can become `Failing` after this many consecutive lost responses or gateway errors.
+/// Fewer can be caused by a restart or by one request.
 const MAX_FAILURES: u32 = 3;
 
 /// All addresses of the upstream. Dropping it stops the DNS lookups.

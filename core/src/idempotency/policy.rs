@@ -24,7 +24,10 @@ use http::{HeaderName, Method, StatusCode, uri::PathAndQuery};
 use self::{condition::Condition, probe_plan::ProbePlan};
 pub use self::{
     key_rules::{KeyPattern, KeyRules, KeySource},
-    upstream_status::{ParseStatusError, Preset, StatusClass, StatusClasses, StatusPattern},
+    upstream_status::{
+        ParseStatusError, Preset, STATUS_HEADER, StatusClass, StatusClasses, StatusPattern,
+        declares_not_executed,
+    },
 };
 use super::message::{FieldSource, JsonPointer, ParseSourceError};
 

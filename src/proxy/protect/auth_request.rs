@@ -65,12 +65,11 @@ impl AuthResponse {
     /// Converts a response that rejects the client's credentials into the reply for that client.
     pub(super) fn into_denial(self, context: &RequestContext) -> Reply {
         let Self {
-            mut head,
+            head,
             body,
             reservation,
         } = self;
 
-        reply::strip_idempotency_headers(&mut head.headers);
         let body = reservation.attach_to(body);
         let no_trailers = Vec::new();
         let response = reply::buffered(head, body, &no_trailers, &context.inbound.parts.method);

@@ -23,7 +23,7 @@ use http::{
         ORIGIN, VARY,
     },
 };
-use oncegate_core::idempotency::{message::request::is_preflight, record::response::STATUS_HEADER};
+use oncegate_core::idempotency::{message::request::is_preflight, policy::STATUS_HEADER};
 
 use super::{IdempotencyStatus, problem::IsProblem};
 use crate::{

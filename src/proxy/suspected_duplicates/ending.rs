@@ -56,7 +56,7 @@ impl Ending {
                 };
 
                 // A response arrived, so either its status or its content made the outcome unknown.
-                // The status's class tells which. No header affects whether that class is `Store`.
+                // The status's class tells which. A header could only have released the key.
                 match policy.outcome.class(status, &HeaderMap::new()) {
                     // The status alone would have completed the record. So the content, such as a
                     // match of `outcome.unknown_if`, suggests that the upstream reported an error.

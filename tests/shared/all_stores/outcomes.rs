@@ -93,11 +93,11 @@ fn never_sent(backend: &Backend) {
 fn start_with_status_upstream(backend: &Backend) -> (Upstream, Proxy) {
     let upstream = Upstream::start(Script::on_request(|exchange| {
         exchange.execute();
-        let (status, retry_after) = status_of(exchange);
-        let headers: &[(&str, &str)] = if retry_after {
-            &[("Retry-After", "1")]
+        let (status, is_declared) = status_of(exchange);
+        let headers: &[(&str, &str)] = if is_declared {
+            &[("Idempotency-Status", "not-executed")]
         } else {
-            &[]
+            &[("Retry-After", "1")]
         };
         let body = format!("status {status}");
         exchange.respond(status, headers, body.as_bytes());
@@ -109,7 +109,7 @@ fn start_with_status_upstream(backend: &Backend) -> (Upstream, Proxy) {
 fn status_of(exchange: &Exchange) -> (u16, bool) {
     let target = exchange.request.target.strip_prefix("/status/").unwrap();
     let (status, option) = target.split_once('?').unwrap_or((target, ""));
-    (status.parse().unwrap(), option == "retry-after")
+    (status.parse().unwrap(), option == "not-executed")
 }
 
 /// POSTs to `/status/{target}` twice, and returns both responses and the execution count.
@@ -141,13 +141,13 @@ fn status_in_store(backend: &Backend) {
 fn status_in_release(backend: &Backend) {
     let (upstream, proxy) = start_with_status_upstream(backend);
     let statuses = [
-        307, 308, 401, 403, 404, 405, 407, 408, 409, 411, 412, 413, 414, 415, 417, 419, 421, 423,
-        425, 426, 428, 429, 431, 521, 523, 525, 526,
+        307, 308, 401, 403, 404, 405, 407, 409, 411, 412, 413, 414, 415, 417, 419, 421, 423, 425,
+        426, 428, 429, 431, 521, 523, 525, 526,
     ];
     for target in statuses
         .map(|status| status.to_string())
         .into_iter()
-        .chain(["503?retry-after".to_owned()])
+        .chain(["503?not-executed".to_owned()])
     {
         let status = target[..3].parse().unwrap();
         let (first, retry, executions) = status_twice(&upstream, &proxy, &target);
@@ -161,7 +161,7 @@ fn status_in_release(backend: &Backend) {
 
 fn status_in_unknown(backend: &Backend) {
     let (upstream, proxy) = start_with_status_upstream(backend);
-    for status in [502, 503, 504, 520, 522, 524, 530, 600, 999] {
+    for status in [408, 502, 503, 504, 520, 522, 524, 530, 600, 999] {
         let (first, retry, executions) = status_twice(&upstream, &proxy, &status.to_string());
         first.expect(status, "", "unknown");
         assert_eq!(first.text(), format!("status {status}"));

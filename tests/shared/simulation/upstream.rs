@@ -445,10 +445,11 @@ fn build_response(serial: u64, info: RequestInfo, reaction: &Reaction) -> (u64, 
     let mut ordered = headers.clone();
     ordered.sort_by_key(|(name, _)| headers.iter().position(|(first, _)| first == name));
     let digest = digest(status, ordered.into_iter(), body.as_bytes());
-    if matches!(status, 429 | 503) && reaction.class == OutcomeClass::Release {
+    if matches!(status, 429 | 503) {
         headers.push(("Retry-After", "1"));
     }
     if reaction.behavior == Behavior::Busy {
+        headers.push(("Idempotency-Status", "not-executed"));
         headers.push(("Connection", "close"));
     }
     let mut message = format!("HTTP/1.1 {status} Whatever\r\n");

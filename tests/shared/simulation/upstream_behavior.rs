@@ -39,7 +39,7 @@ pub(crate) enum Behavior {
     GatewayError,
     /// Responds with 429, 409 or 401 without executing.
     Reject,
-    /// Responds with 503 and `Retry-After` without reading the body, and closes the connection.
+    /// Responds with 503 `not-executed` without reading the body, and closes the connection.
     Busy,
 }
 

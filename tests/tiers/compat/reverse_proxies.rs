@@ -1,4 +1,4 @@
-//! Caddy, HAProxy and nginx between oncegate and the application, and nginx in front of oncegate.
+//! Reverse proxies between oncegate and the application, and nginx in front of oncegate.
 
 use std::{fs, net::SocketAddr, path::Path, process::Command};
 
@@ -16,6 +16,8 @@ use crate::{
     },
     tools,
 };
+
+const GUIDE: &str = "docs/guides/reverse-proxies.md";
 
 struct ReverseProxy {
     _server: Server,
@@ -102,6 +104,38 @@ impl ReverseProxy {
         })
     }
 
+    fn envoy(application: &Upstream) -> Self {
+        Self::start(|dir, address| {
+            let recipe = code_blocks(GUIDE, "yaml").concat();
+            let config = read_repo_file("tests/tiers/compat/envoy/envoy.yaml")
+                .replace("RECIPE", &recipe.replace('\n', &format!("\n{:16}", "")))
+                .replace("LISTEN_PORT", &address.port().to_string())
+                .replace(
+                    "APPLICATION_PORT",
+                    &application.address().port().to_string(),
+                );
+            fs::write(dir.join("envoy.yaml"), config).unwrap();
+
+            let mut envoy = tools::envoy();
+            envoy.args(["-c", "envoy.yaml", "-l", "error", "--disable-hot-restart"]);
+            envoy
+        })
+    }
+
+    fn varnish(application: &Upstream, vcl: &str) -> Self {
+        Self::start(|dir, address| {
+            let file = dir.join("default.vcl");
+            let backend = format!("backend app {{ .host = \"{}\"; }}", application.address());
+            fs::write(&file, format!("vcl 4.1;\n{backend}\n{vcl}")).unwrap();
+
+            // The default jail would switch to a user who cannot read `dir`.
+            let mut varnish = tools::command("varnishd");
+            varnish.args(["-j", "none", "-F", "-T", "none", "-a", &address.to_string()]);
+            varnish.arg("-f").arg(file).arg("-n").arg(dir);
+            varnish
+        })
+    }
+
     fn oncegate(&self) -> ProxyBuilder {
         ProxyBuilder::new(&format!("http://{}", self.port.address))
     }
@@ -119,7 +153,7 @@ fn application() -> Upstream {
                 exchange.execute();
                 exchange.reset();
             }
-            "/unavailable" => exchange.respond(503, &[], b""),
+            "/unavailable" => exchange.respond(503, &[("Retry-After", "1")], b""),
             // Go returns a connection to its pool before it delivers a response without a body.
             "/connect" => exchange.respond(204, &[], b""),
             "/bad-gateway" => exchange.respond(502, &[], b""),
@@ -266,6 +300,68 @@ fn haproxy_recipe_holds_the_key_once_the_application_was_reached() {
             .send(&request)
             .expect(409, "outcome-unknown", "unknown");
         assert_eq!(application.requests().len(), number + 1, "{method} {path}");
+    }
+}
+
+#[test]
+fn envoy_recipe_releases_the_key_only_if_it_cannot_connect() {
+    let application = application();
+    application.stop();
+    let envoy = ReverseProxy::envoy(&application);
+    let proxy = envoy.oncegate().start();
+
+    proxy.send(&Req::pay("k")).expect(503, "", "released");
+    application.restart();
+    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+
+    for path in ["/drop", "/reset", "/unavailable"] {
+        let request = Req::new("POST", path).auth("a").key(path);
+        proxy.send(&request).expect(503, "", "unknown");
+        proxy
+            .send(&request)
+            .expect(409, "outcome-unknown", "unknown");
+    }
+    assert_eq!(application.requests().len(), 4);
+}
+
+#[test]
+fn stock_varnish_sends_retry_after_when_it_loses_a_response_and_resends_an_empty_post() {
+    let application = application();
+    let varnish = ReverseProxy::varnish(&application, "");
+    let proxy = varnish.oncegate().start();
+
+    let request = Req::post("/drop").auth("a").key("k");
+    let lost = proxy.send(&request);
+    assert!(lost.expect(503, "", "unknown").has_header("retry-after"));
+    proxy
+        .send(&request)
+        .expect(409, "outcome-unknown", "unknown");
+    assert_eq!(application.executions("k"), 1);
+
+    // Varnish can deliver a response before it returns the connection to its pool.
+    proxy.wait_until("Varnish resends a request", || {
+        let key = application.requests().len().to_string();
+        proxy.send(&Req::post("/connect")).expect(204, "", "");
+        proxy.send(&Req::new("POST", "/drop").auth("a").key(&key));
+        application.executions(&key) == 2
+    });
+}
+
+#[test]
+fn varnish_recipe_sends_an_empty_post_once() {
+    let application = application();
+    let varnish = ReverseProxy::varnish(&application, &code_blocks(GUIDE, "vcl").concat());
+    let proxy = varnish.oncegate().start();
+
+    for key in ["k1", "k2", "k3"] {
+        proxy.send(&Req::post("/connect")).expect(204, "", "");
+
+        let request = Req::new("POST", "/drop").auth("a").key(key);
+        proxy.send(&request).expect(503, "", "unknown");
+        proxy
+            .send(&request)
+            .expect(409, "outcome-unknown", "unknown");
+        assert_eq!(application.executions(key), 1);
     }
 }
 

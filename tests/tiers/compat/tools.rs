@@ -49,6 +49,10 @@ pub(crate) fn nginx(dir: &Path, site: &str) -> Command {
     nginx
 }
 
+pub(crate) fn envoy() -> Command {
+    command(installed("envoy/bin/envoy"))
+}
+
 /// Returns a Python interpreter that has the packages in `requirements.txt`.
 pub(crate) fn python() -> Command {
     let mut python = command(installed("python/bin/python"));

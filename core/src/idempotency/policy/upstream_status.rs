@@ -4,7 +4,10 @@
 
 use std::str::FromStr;
 
-use http::{HeaderMap, StatusCode, header};
+use http::{HeaderMap, StatusCode};
+
+/// The response header that reports how a request with an idempotency key was handled.
+pub const STATUS_HEADER: &str = "idempotency-status";
 
 /// The lowest status of a final response (RFC 9110 §15).
 const MIN_FINAL_STATUS: u16 = 200;
@@ -24,22 +27,30 @@ pub enum StatusClass {
     Unknown,
 }
 
+/// Returns whether a response is a 503 whose only `Idempotency-Status` is `not-executed`.
+///
+/// `Retry-After` is no such evidence: Varnish also sends it after it has lost the API's response.
+pub fn declares_not_executed(status: StatusCode, headers: &HeaderMap) -> bool {
+    status == StatusCode::SERVICE_UNAVAILABLE
+        && headers.get_all(STATUS_HEADER).iter().eq(["not-executed"])
+}
+
 /// The default table. It releases the key for statuses that are sent before processing, treats
 /// gateway errors as unknown, and stores the rest.
-fn default_class(status: StatusCode, headers: &HeaderMap) -> StatusClass {
+fn default_class(status: StatusCode) -> StatusClass {
     match status.as_u16() {
         // These redirects ask the client to send the same request elsewhere.
         307 | 308 => StatusClass::Release,
         // The server refused the request before it processed it.
-        401 | 403..=405 | 407..=409 | 411..=415 | 417 => StatusClass::Release,
+        401 | 403..=405 | 407 | 409 | 411..=415 | 417 => StatusClass::Release,
         421 | 423 | 425 | 426 | 428 | 429 | 431 => StatusClass::Release,
         // Laravel refused an expired CSRF token.
         419 => StatusClass::Release,
         // Cloudflare could not connect to the origin.
         521 | 523 | 525 | 526 => StatusClass::Release,
-        // `Retry-After` shows that the server refused the request on purpose.
-        503 if headers.contains_key(header::RETRY_AFTER) => StatusClass::Release,
 
+        // Some frameworks send this when a handler is slow, and let the handler continue.
+        408 => StatusClass::Unknown,
         // A gateway may have failed after the API received the request.
         502 | 503 | 504 | 520 | 522 | 524 | 530 => StatusClass::Unknown,
         // HTTP defines no final response with such a status.
@@ -55,7 +66,7 @@ fn default_class(status: StatusCode, headers: &HeaderMap) -> StatusClass {
 pub enum Preset {
     /// 401, 403, 409 and 429 release the key, and all other responses are stored.
     Stripe,
-    /// 2xx and 3xx are stored, 4xx releases the key, and all others are unknown.
+    /// 2xx and 3xx are stored, 4xx except 408 releases the key, and all others are unknown.
     SuccessOnly,
     /// 2xx is stored, and every other status releases the key.
     Webhook,
@@ -68,7 +79,7 @@ impl Preset {
             (Self::Stripe, _) => StatusClass::Store,
 
             (Self::SuccessOnly, 200..=399) => StatusClass::Store,
-            (Self::SuccessOnly, 400..=499) => StatusClass::Release,
+            (Self::SuccessOnly, 400..=407 | 409..=499) => StatusClass::Release,
             (Self::SuccessOnly, _) => StatusClass::Unknown,
 
             (Self::Webhook, 200..=299) => StatusClass::Store,
@@ -250,29 +261,28 @@ impl StatusClasses {
 
     /// Returns the class of a response with this `status` and these `headers`.
     pub fn class(&self, status: StatusCode, headers: &HeaderMap) -> StatusClass {
-        self.chosen_class(status)
-            .unwrap_or_else(|| default_class(status, headers))
+        match (self.listed_class(status), self.preset) {
+            (Some(class), _) => class,
+            (None, _) if declares_not_executed(status, headers) => StatusClass::Release,
+            (None, Some(preset)) => preset.class(status),
+            (None, None) => default_class(status),
+        }
     }
 
     /// Returns whether `status` releases the key, whatever the headers of the response. A header
-    /// can only add a release (`Retry-After` on a 503), so it is enough to test without headers.
+    /// can only add a release, so it is enough to test without headers.
     pub(crate) fn always_releases(&self, status: StatusCode) -> bool {
         self.class(status, &HeaderMap::new()) == StatusClass::Release
     }
 
     /// Returns whether neither a preset nor one of the route's lists classifies `status`.
     pub(crate) fn uses_default_for(&self, status: StatusCode) -> bool {
-        self.chosen_class(status).is_none()
+        self.preset.is_none() && self.listed_class(status).is_none()
     }
 
-    /// Returns the class that the route's preset or lists give `status`, or `None` if the default
-    /// applies.
-    fn chosen_class(&self, status: StatusCode) -> Option<StatusClass> {
-        match self.preset {
-            Some(preset) => Some(preset.class(status)),
-            // The error cannot occur, because `new` has refused lists with a conflict.
-            None => configured_class(&self.lists, status.as_u16()).unwrap_or(None),
-        }
+    fn listed_class(&self, status: StatusCode) -> Option<StatusClass> {
+        // The error cannot occur, because `new` has refused lists with a conflict.
+        configured_class(&self.lists, status.as_u16()).unwrap_or(None)
     }
 }
 
@@ -287,7 +297,7 @@ impl From<Preset> for StatusClasses {
 
 #[cfg(test)]
 mod tests {
-    use http::{HeaderMap, StatusCode, header};
+    use http::{HeaderMap, StatusCode};
     use proptest::prelude::*;
 
     use super::{
@@ -302,25 +312,28 @@ mod tests {
         classes.class(StatusCode::from_u16(status).unwrap(), &HeaderMap::new())
     }
 
-    /// Returns the class of a response with `Retry-After`.
-    fn class_with_retry_after(classes: &StatusClasses, status: u16) -> StatusClass {
-        let headers = HeaderMap::from_iter([(header::RETRY_AFTER, 1.into())]);
+    /// Returns the class of a response with these values of `Idempotency-Status`.
+    fn declared_class(classes: &StatusClasses, status: u16, values: &[&str]) -> StatusClass {
+        let mut headers = HeaderMap::new();
+        for value in values {
+            headers.append("idempotency-status", value.parse().unwrap());
+        }
         classes.class(StatusCode::from_u16(status).unwrap(), &headers)
     }
 
-    /// Statuses that release the key by default (503 only with `Retry-After`).
-    const RELEASED: [u16; 28] = [
-        307, 308, 401, 403, 404, 405, 407, 408, 409, 411, 412, 413, 414, 415, 417, 419, 421, 423,
-        425, 426, 428, 429, 431, 521, 523, 525, 526, 503,
+    /// Statuses that release the key by default.
+    const RELEASED: [u16; 26] = [
+        307, 308, 401, 403, 404, 405, 407, 409, 411, 412, 413, 414, 415, 417, 419, 421, 423, 425,
+        426, 428, 429, 431, 521, 523, 525, 526,
     ];
 
     /// Statuses that leave the outcome unknown by default.
-    const UNKNOWN: [u16; 8] = [502, 503, 504, 520, 522, 524, 530, 600];
+    const UNKNOWN: [u16; 9] = [408, 502, 503, 504, 520, 522, 524, 530, 600];
 
     #[test]
     fn default_release_statuses() {
         let classes = StatusClasses::default();
-        for status in RELEASED.into_iter().filter(|&status| status != 503) {
+        for status in RELEASED {
             assert_eq!(class(&classes, status), Release, "{status}");
         }
     }
@@ -352,46 +365,34 @@ mod tests {
     }
 
     #[test]
-    fn status_503_releases_only_with_retry_after() {
+    fn only_not_executed_on_a_503_changes_the_class() {
         let classes = StatusClasses::default();
-        assert_eq!(class_with_retry_after(&classes, 503), Release);
-        assert_eq!(class(&classes, 503), Unknown);
-    }
+        for values in [&["unknown"][..], &["not-executed", "executed"]] {
+            assert_eq!(declared_class(&classes, 503, values), Unknown, "{values:?}");
+        }
 
-    #[test]
-    fn retry_after_affects_only_503() {
-        let classes = StatusClasses::default();
         for status in (100..=999).filter(|&status| status != 503) {
-            let with_header = class_with_retry_after(&classes, status);
-            assert_eq!(with_header, class(&classes, status), "{status}");
+            let declared = declared_class(&classes, status, &["not-executed"]);
+            assert_eq!(declared, class(&classes, status), "{status}");
         }
     }
 
     #[test]
-    fn configured_503_ignores_retry_after() {
-        for (pattern, listed) in [
-            (Exact(503), Unknown),
-            (Range(500, 510), Store),
-            (FirstDigit(5), Store),
-            (Exact(503), Release),
+    fn not_executed_releases_unless_a_list_covers_503() {
+        let listed = |pattern, class| StatusClasses::new(&[(pattern, class)]).unwrap();
+
+        for (classes, expected) in [
+            (StatusClasses::default(), Release),
+            (Preset::Stripe.into(), Release),
+            (Preset::SuccessOnly.into(), Release),
+            (listed(Range(504, 599), Store), Release),
+            (listed(Exact(503), Unknown), Unknown),
+            (listed(Range(500, 510), Store), Store),
+            (listed(FirstDigit(5), Store), Store),
         ] {
-            let classes = StatusClasses::new(&[(pattern, listed)]).unwrap();
-            assert_eq!(class_with_retry_after(&classes, 503), listed, "{pattern:?}");
-            assert_eq!(class(&classes, 503), listed, "{pattern:?}");
+            let declared = declared_class(&classes, 503, &["not-executed"]);
+            assert_eq!(declared, expected, "{classes:?}");
         }
-    }
-
-    #[test]
-    fn unrelated_patterns_preserve_503_rule() {
-        let classes = StatusClasses::new(&[
-            (Exact(500), Release),
-            (FirstDigit(4), Store),
-            (Range(504, 599), Store),
-        ])
-        .unwrap();
-
-        assert_eq!(class_with_retry_after(&classes, 503), Release);
-        assert_eq!(class(&classes, 503), Unknown);
     }
 
     #[test]
@@ -499,8 +500,6 @@ mod tests {
             };
             assert_eq!(class(&classes, status), expected, "{status}");
         }
-
-        assert_eq!(class_with_retry_after(&classes, 503), Store);
     }
 
     #[test]
@@ -509,13 +508,11 @@ mod tests {
         for status in 200..=999 {
             let expected = match status {
                 200..=399 => Store,
-                400..=499 => Release,
+                400..=499 if status != 408 => Release,
                 _ => Unknown,
             };
             assert_eq!(class(&classes, status), expected, "{status}");
         }
-
-        assert_eq!(class_with_retry_after(&classes, 503), Unknown);
     }
 
     #[test]

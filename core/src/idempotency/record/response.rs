@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header::CONTENT_TYPE};
 
-use crate::idempotency::policy::ReplayRules;
+use crate::idempotency::policy::{ReplayRules, STATUS_HEADER};
 
 /// Headers that start like this are never stored from the upstream and never replayed.
 const METADATA_PREFIX: &str = "oncegate.";
@@ -35,9 +35,6 @@ pub const REASON_HEADER: &str = "oncegate.reason";
 
 /// The header name that marks a stored response as a [`StoredResponse::cancellation`].
 const CANCELLED_HEADER: &str = "oncegate.cancelled";
-
-/// The response header that reports how a request with an idempotency key was handled.
-pub const STATUS_HEADER: &str = "idempotency-status";
 
 /// The response header that marks a replay.
 pub const REPLAYED_HEADER: &str = "idempotent-replayed";

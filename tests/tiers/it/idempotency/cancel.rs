@@ -67,6 +67,21 @@ fn running_operation_is_not_aborted_and_is_then_replayed() {
 }
 
 #[test]
+fn timeout_or_503_after_a_commit_is_not_cancelled() {
+    for status in [408, 503] {
+        let upstream = Upstream::start(Script::on_request(move |exchange| {
+            exchange.execute();
+            exchange.respond(status, &[("Retry-After", "5")], b"");
+        }));
+        let proxy = builder(&upstream).start();
+
+        proxy.send(&payment("k1")).expect(status, "", "unknown");
+        expect_unknown(&proxy.send(&cancel(payment("k1"))));
+        assert_eq!(upstream.executions_total(), 1);
+    }
+}
+
+#[test]
 fn waiting_cancellation_is_decided_by_the_outcome() {
     for (status, expected) in [
         (201, (201, "", "replayed")),

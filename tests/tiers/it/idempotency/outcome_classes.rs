@@ -28,10 +28,10 @@ fn status_upstream() -> Upstream {
             .trim_start_matches('/')
             .split_once('?')
             .unwrap();
-        let headers: &[(&str, &str)] = if option == "retry-after" {
-            &[("Retry-After", "1")]
+        let headers: &[(&str, &str)] = if option == "not-executed" {
+            &[("Idempotency-Status", "not-executed")]
         } else {
-            &[]
+            &[("Retry-After", "1")]
         };
         exchange.respond(status.parse().unwrap(), headers, b"");
     }))
@@ -98,6 +98,7 @@ fn success_only_stores_success_releases_4xx_and_holds_5xx() {
             (307, "executed"),
             (400, "released"),
             (404, "released"),
+            (408, "unknown"),
             (422, "released"),
             (500, "unknown"),
             (501, "unknown"),
@@ -130,20 +131,25 @@ fn exact_status_overrides_range_which_overrides_class() {
 }
 
 #[test]
-fn explicit_503_rule_ignores_retry_after() {
-    let upstream = status_upstream();
-    let proxy = Proxy::builder(&upstream).start();
-    let request = |key: &str| Req::post("/503?retry-after").auth("a").key(key);
-    proxy.send(&request("k1")).expect(503, "", "released");
-    assert_eq!(proxy.send(&request("k1")).header("retry-after"), Some("1"));
-    let proxy = Proxy::builder(&upstream)
-        .defaults("outcome = { unknown = [503] }")
-        .start();
-    proxy.send(&request("k1")).expect(503, "", "unknown");
-    let proxy = Proxy::builder(&upstream)
-        .defaults("outcome = { store = [503] }")
-        .start();
-    proxy.send(&request("k1")).expect(503, "", "executed");
+fn not_executed_releases_a_503_unless_the_route_lists_it() {
+    for (outcome, expected, requests) in [
+        ("{}", "released", 2),
+        ("'success-only'", "released", 2),
+        ("{ unknown = [503] }", "unknown", 1),
+        ("{ store = [503] }", "executed", 1),
+    ] {
+        let upstream = status_upstream();
+        let proxy = Proxy::builder(&upstream)
+            .defaults(&format!("outcome = {outcome}"))
+            .start();
+        let request = Req::post("/503?not-executed").auth("a").key("k");
+
+        let first = proxy.send(&request);
+        assert_eq!(first.headers("idempotency-status"), [expected], "{outcome}");
+
+        proxy.send(&request);
+        assert_eq!(upstream.requests().len(), requests, "{outcome}");
+    }
 }
 
 #[test]

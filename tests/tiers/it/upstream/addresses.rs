@@ -130,7 +130,7 @@ fn instance_that_accepts_connections_but_fails_is_skipped_until_it_responds() {
     let failures: [fn(&mut Exchange); 4] = [
         |exchange| exchange.close(),
         |exchange| exchange.respond(502, &[], b""),
-        |exchange| exchange.respond(503, &[], b""),
+        |exchange| exchange.respond(503, &[("Retry-After", "1")], b""),
         |exchange| exchange.respond(504, &[], b""),
     ];
     for failure in failures {
@@ -172,7 +172,10 @@ fn application_errors_and_broken_uploads_skip_nothing_and_gateway_errors_at_most
     };
     for upstreams in [
         [respond(500, &[]), respond(201, &[])],
-        [respond(503, &[("Retry-After", "1")]), respond(201, &[])],
+        [
+            respond(503, &[("Idempotency-Status", "not-executed")]),
+            respond(201, &[]),
+        ],
     ] {
         let proxy = builder(&upstreams.each_ref().map(Upstream::url)).start();
         for _ in 0..8 {

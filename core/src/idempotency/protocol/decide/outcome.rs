@@ -277,22 +277,15 @@ mod tests {
         for code in 100..=999 {
             let expected = match code {
                 307 | 308 => StatusClass::Release,
-                401 | 403..=405 | 407..=409 | 411..=415 | 417 | 419 => StatusClass::Release,
+                401 | 403..=405 | 407 | 409 | 411..=415 | 417 | 419 => StatusClass::Release,
                 421 | 423 | 425 | 426 | 428 | 429 | 431 => StatusClass::Release,
                 521 | 523 | 525 | 526 => StatusClass::Release,
-                502 | 503 | 504 | 520 | 522 | 524 | 530 | 600.. => StatusClass::Unknown,
+                408 | 502 | 503 | 504 | 520 | 522 | 524 | 530 | 600.. => StatusClass::Unknown,
                 // These are not final responses. Only an unsolicited 101 gets this far.
                 100..=199 => StatusClass::Unknown,
                 _ => StatusClass::Store,
             };
             assert_eq!(class_of(&policy, code, OTHER_HEADER), expected, "{code}");
-
-            // With `Retry-After`, only a 503 changes its class.
-            let expected = if code == 503 {
-                StatusClass::Release
-            } else {
-                expected
-            };
             let class = class_of(&policy, code, RETRY_AFTER);
             assert_eq!(class, expected, "{code} with Retry-After");
         }

@@ -16,7 +16,6 @@ use crate::{
     proxy::{
         body::ResponseBuffer,
         protect::execute::upstream_result::{ReadEnd, UpstreamResult},
-        reply,
     },
     runtime::shutdown::Phase,
     upstream::{UpstreamBody, UpstreamPermit},
@@ -35,8 +34,7 @@ impl UpstreamCall<'_> {
     ) -> CallEnd {
         failpoint::hit(Point::ResponseHead);
 
-        let (mut head, body) = response.into_parts();
-        reply::strip_idempotency_headers(&mut head.headers);
+        let (head, body) = response.into_parts();
         let may_stream = self.may_stream(&head, &body);
 
         let mut buffer =

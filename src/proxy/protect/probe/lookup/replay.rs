@@ -6,10 +6,7 @@ use oncegate_core::idempotency::{
     record::response::{is_replayable, replayable_headers},
 };
 
-use crate::proxy::{
-    protect::probe::{fetched::Fetched, proof::Failure},
-    reply,
-};
+use crate::proxy::protect::probe::{fetched::Fetched, proof::Failure};
 
 /// Returns `fetched` if it may be replayed. `label` names it in the error, such as `probe.path`.
 ///
@@ -56,16 +53,11 @@ pub(super) fn to_stored(policy: &Policy, plan: &ProbePlan, found: Fetched) -> St
     };
 
     let rules = &policy.replay;
-    trailers.retain(|(name, _)| {
-        is_replayable(name, rules) && !reply::is_idempotency_header(name.as_str())
-    });
-
-    let mut headers = found.headers;
-    reply::strip_idempotency_headers(&mut headers);
+    trailers.retain(|(name, _)| is_replayable(name, rules));
 
     StoredResponse {
         status: Some(plan.status.unwrap_or(found.status)),
-        headers: replayable_headers(&headers, rules),
+        headers: replayable_headers(&found.headers, rules),
         body: StoredBody::Full { bytes, trailers },
     }
 }
