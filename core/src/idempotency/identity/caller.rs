@@ -41,13 +41,11 @@ pub use self::{
 };
 use self::{
     credential::{Credential, ScopeValue, all_cookies, scope_values},
+    headers::compared_values,
     jwt::Issuer,
 };
 use super::{digest::Digest, key::IdempotencyKey, keyring::HashKey};
-use crate::idempotency::{
-    message::request::trim_ows,
-    policy::{Anonymous, ForwardAuth, ScopeRules, ScopeSource, Uniqueness},
-};
+use crate::idempotency::policy::{Anonymous, ForwardAuth, ScopeRules, ScopeSource, Uniqueness};
 
 // The domain strings keep the two kinds of hash distinct. These and all other literals that are
 // hashed in this file are frozen: changing one makes existing records unreachable or unusable.
@@ -83,16 +81,16 @@ impl CallerTag {
         Self(digest.finish())
     }
 
-    /// Returns a tag that also covers every value of the headers in `names`.
+    /// Returns a tag that also covers the headers in `names`.
     #[must_use]
     fn with_headers(self, names: &[&HeaderName], headers: &HeaderMap) -> Self {
         let mut digest = Digest::new(TAG_DOMAIN);
         digest.part(b"with headers").part(&self.0);
 
         for &name in names {
-            for value in headers.get_all(name) {
+            for value in compared_values(headers, name) {
                 digest.part(name.as_str().as_bytes());
-                digest.part(trim_ows(value.as_bytes()));
+                digest.part(value);
             }
         }
         Self(digest.finish())

@@ -79,6 +79,41 @@ fn common_headers_are_compared() {
 }
 
 #[test]
+fn tenant_on_another_forwarded_host_gets_no_replay() {
+    for scope in ["", "'header:Authorization'", "'trusted-header:X-User'"] {
+        let upstream = Upstream::payments();
+        let proxy = Proxy::builder(&upstream)
+            .set("server", "trusted_proxies = ['127.0.0.0/8']")
+            .defaults(&format!("scope = [{scope}]"))
+            .start();
+
+        for (name, first, retry, other) in [
+            ("X-Forwarded-Host", "a.test", "a.test", "b.test"),
+            (
+                "Forwarded",
+                "for=_1;host=a",
+                "for=_2;host=a",
+                "for=_1;host=b",
+            ),
+        ] {
+            let with = |value| Req::pay(name).header("X-User", "1").header(name, value);
+
+            proxy.send(&with(first)).expect(201, "", "executed");
+            proxy
+                .send(&with(other))
+                .expect(409, "caller-changed", "not-executed");
+            proxy.send(&with(first).header("Connection", name)).expect(
+                400,
+                "request-invalid",
+                "not-executed",
+            );
+            proxy.send(&with(retry)).expect(201, "", "replayed");
+        }
+        assert_eq!(upstream.executions_total(), 2);
+    }
+}
+
+#[test]
 fn retry_with_a_missing_or_new_signature_gets_no_replay() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream)

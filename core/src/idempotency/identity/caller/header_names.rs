@@ -59,6 +59,8 @@ const MAX_EXAMINED_LETTERS: usize = 64;
 pub(super) enum Kind {
     /// It names the account or user that the request acts for.
     Tenant,
+    /// It has the host name that the client used, which may select a tenant.
+    Host,
     /// It proves who sent the request.
     Credential,
 }
@@ -66,27 +68,18 @@ pub(super) enum Kind {
 /// Classifies a header by the letters and digits of its name, so that `X-Tenant-Id` and `TenantId`
 /// are alike. Returns `None` if the name suggests neither a tenant nor a credential.
 pub(super) fn classify(name: &HeaderName) -> Option<Kind> {
-    // Almost every request has these headers. The rules below would also return `None` for them,
-    // but are slower.
-    let is_common = matches!(
-        name.as_str(),
-        "host"
-            | "user-agent"
-            | "connection"
-            | "accept"
-            | "accept-encoding"
-            | "accept-language"
-            | "content-type"
-            | "content-length"
-            | "idempotency-key"
-            | "cookie"
-            | "traceparent"
-    );
-    if is_common {
-        return None;
+    match name.as_str() {
+        "forwarded" | "x-forwarded-host" => Some(Kind::Host),
+        // Most requests have these headers, for which the slower rules would give the same result.
+        "host" | "user-agent" | "connection" | "accept" | "accept-encoding" | "accept-language"
+        | "content-type" | "content-length" | "idempotency-key" | "cookie" | "traceparent"
+        | "via" | "x-forwarded-for" | "x-forwarded-proto" | "x-request-id" => None,
+        name => classify_by_words(name),
     }
+}
 
-    let mut all_letters = name.as_str().to_owned();
+fn classify_by_words(name: &str) -> Option<Kind> {
+    let mut all_letters = name.to_owned();
     all_letters.retain(|letter| letter.is_ascii_alphanumeric());
     let start = all_letters.len().saturating_sub(MAX_EXAMINED_LETTERS);
     let letters = &all_letters[start..];

@@ -25,10 +25,13 @@
 //!
 //! The tests of the parent module cover this file.
 
-use http::{HeaderMap, HeaderName, header};
+use http::{HeaderMap, HeaderName, HeaderValue, header};
 
 use super::header_names::{Kind, classify, is_credential_header};
-use crate::idempotency::policy::{ScopeRules, ScopeSource};
+use crate::idempotency::{
+    message::request::trim_ows,
+    policy::{ScopeRules, ScopeSource},
+};
 
 /// Returns whether the upstream may use the header `name` to determine the caller or tenant.
 ///
@@ -70,7 +73,7 @@ fn is_compared(rules: &ScopeRules, headers: &HeaderMap, name: &HeaderName) -> bo
     if rules.caller_headers.include.contains(name) {
         return true;
     }
-    let Some(kind) = kind_on_route(rules, name) else {
+    let Some(kind) = classify(name) else {
         return false;
     };
 
@@ -86,6 +89,7 @@ fn is_compared(rules: &ScopeRules, headers: &HeaderMap, name: &HeaderName) -> bo
 
     match kind {
         Kind::Tenant => true,
+        Kind::Host => !compared_values(headers, name).is_empty(),
         // With an empty `scope`, the route does not tell callers apart by their credentials.
         Kind::Credential if rules.sources.is_empty() => false,
         Kind::Credential => {
@@ -98,13 +102,28 @@ fn is_compared(rules: &ScopeRules, headers: &HeaderMap, name: &HeaderName) -> bo
     }
 }
 
-/// Like [`classify`], but `X-Forwarded-Host` names a tenant on a route with `forward-auth`. The
-/// auth endpoint receives that header, and the same ID can mean different callers on two hosts.
-fn kind_on_route(rules: &ScopeRules, name: &HeaderName) -> Option<Kind> {
-    if rules.forward_auth.is_some() && name.as_str() == "x-forwarded-host" {
-        return Some(Kind::Tenant);
+/// Returns the values of a compared header. Of `Forwarded` (RFC 7239), only the hosts count,
+/// because a retry may come from another address.
+pub(super) fn compared_values<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Vec<&'a [u8]> {
+    let lines = headers.get_all(name).iter().map(HeaderValue::as_bytes);
+    if name != header::FORWARDED {
+        return lines.map(trim_ows).collect();
     }
-    classify(name)
+
+    // Quotes do not protect a separator, so that a client cannot hide what a proxy appends.
+    lines
+        .flat_map(|line| line.split(|byte| b",;".contains(byte)))
+        .filter_map(forwarded_host)
+        .collect()
+}
+
+/// Returns the value of a `host` parameter, without its quotes.
+fn forwarded_host(parameter: &[u8]) -> Option<&[u8]> {
+    const PREFIX: &[u8] = b"host=";
+
+    let (prefix, value) = trim_ows(parameter).split_at_checked(PREFIX.len())?;
+    let ([b'"', host @ .., b'"'] | host) = value;
+    prefix.eq_ignore_ascii_case(PREFIX).then_some(host)
 }
 
 /// Returns whether `scope` lists `name` as `header:NAME` or `trusted-header:NAME`.

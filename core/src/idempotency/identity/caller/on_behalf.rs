@@ -5,7 +5,11 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
-use super::{credential::single_cookie, is_caller_header};
+use super::{
+    credential::single_cookie,
+    header_names::{Kind, classify},
+    is_caller_header,
+};
 use crate::idempotency::{
     message::request::filter_headers,
     policy::{Policy, ScopeRules, ScopeSource},
@@ -18,10 +22,11 @@ pub fn credential_headers(policy: &Policy, headers: &HeaderMap) -> HeaderMap {
     // The name of the key's header may look like that of a credential, as `X-Key` does.
     let carries_key = |name: &HeaderName| policy.key.headers().any(|listed| listed == name);
 
-    // `is_caller_header` accepts the headers that the route lists, and those whose name suggests a
-    // credential or tenant.
+    // A proxy adds the host to every request, so it is no sign that the client has credentials.
     let mut selected = filter_headers(headers, |name| {
-        is_caller_header(&policy.scope, name) && !carries_key(name)
+        is_caller_header(&policy.scope, name)
+            && !carries_key(name)
+            && classify(name) != Some(Kind::Host)
     });
 
     // `is_caller_header` has selected `Cookie`, with all of its cookies, if the route uses

@@ -430,7 +430,7 @@ fn tenant_headers_and_unverified_credentials_are_compared() {
         (
             &default_rules(),
             "authorization accept x-forwarded-host x-token x-tenant",
-            "x-tenant x-token",
+            "x-forwarded-host x-tenant x-token",
         ),
         (&rules([]), "x-token x-tenant", "x-tenant"),
         (&rules([claim("sub")]), "authorization x-token", "x-token"),
@@ -461,6 +461,35 @@ fn tenant_headers_and_unverified_credentials_are_compared() {
 }
 
 #[test]
+fn only_the_hosts_of_forwarded_are_compared() {
+    let with = |value| caller(&rules([]), &[("forwarded", value)]);
+
+    assert_eq!(with("for=192.0.2.1"), caller(&rules([]), &[]));
+    for (value, is_same) in [
+        ("for=192.0.2.1;host=a;proto=https", true),
+        ("for=192.0.2.2, Host=\"a\"", true),
+        ("by=\", host=a", true),
+        ("host=b", false),
+        ("host=a, host=b", false),
+        ("for=a", false),
+    ] {
+        assert_eq!(with(value) == with("host=a"), is_same, "{value}");
+    }
+}
+
+#[test]
+fn excluded_header_is_compared_only_if_it_is_also_included() {
+    let sent = headers([("x-tenant", "a")]);
+    let mut rules = default_rules();
+
+    rules.caller_headers.exclude = sent.keys().cloned().collect();
+    assert!(compared_headers(&rules, &sent).is_empty());
+
+    rules.caller_headers.include = sent.keys().cloned().collect();
+    assert_eq!(compared_headers(&rules, &sent), ["x-tenant"]);
+}
+
+#[test]
 fn caller_headers_are_recognized_or_configured() {
     let mut included = default_rules();
     included
@@ -487,7 +516,13 @@ fn caller_headers_are_recognized_or_configured() {
 fn only_caller_headers_and_listed_cookies_are_passed_on() {
     let token = ("x-token", "t");
     let all_cookies = ("cookie", "a=1; b=2; c=3");
-    let sent = headers([token, all_cookies, ("accept", "x"), ("x-key", "k")]);
+    let sent = headers([
+        token,
+        all_cookies,
+        ("accept", "x"),
+        ("x-key", "k"),
+        ("x-forwarded-host", "a"),
+    ]);
 
     // `X-Key` looks like a credential, but carries the idempotency key, and so is not passed on.
     let key = KeyRules {
