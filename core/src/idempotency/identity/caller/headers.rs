@@ -1,29 +1,8 @@
 //! Decides which headers outside `scope` belong to the caller.
 //!
-//! A tenant header such as `X-Tenant-Id`, or a credential header such as `X-Auth-Token`, can change
-//! whom the upstream acts for even if `scope` does not list it. [`classify`] recognizes both kinds
-//! by their names. Most of them are *compared*: hashed into the caller tag, but not into the record
-//! ID. A retry in which a compared header differs therefore finds the record and is refused. It is
-//! neither replayed nor executed again.
-//!
-//! With `forward-auth` in `scope`, oncegate sends a request's credentials to an *auth endpoint* of
-//! the upstream, which verifies them and replies with the caller's ID.
-//!
-//! The first row that matches a header decides whether it is compared:
-//!
-//! | The header | Compared |
-//! |---|---|
-//! | Is listed in `scope`, and so identifies the caller already. | No |
-//! | Is listed in `caller_headers.include`. | Yes |
-//! | Has a name that suggests neither a tenant nor a credential. | No |
-//! | Is listed in `caller_headers.exclude` or `fingerprint.headers`, or carries the key. | No |
-//! | Is listed in `forward_auth.headers`, so the auth endpoint verifies it. | No |
-//! | Names a tenant. | Yes |
-//! | Is a credential, and `scope` is empty. | No |
-//! | Is a credential that `scope` replaces, as `jwt:sub` replaces `Authorization`. | No |
-//! | Is any other credential. | Yes |
-//!
-//! The tests of the parent module cover this file.
+//! A header such as `X-Tenant-Id` or `X-Auth-Token` can change whom the upstream acts for even if
+//! `scope` does not list it. Most such headers are *compared*: hashed into the caller tag, but not
+//! into the record ID. A retry in which one differs therefore finds the record and is refused.
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
@@ -33,73 +12,57 @@ use crate::idempotency::{
     policy::{ScopeRules, ScopeSource},
 };
 
+/// Why a header belongs to the caller on a route.
+enum Role {
+    /// `scope` lists it, or the `forward-auth` endpoint verifies it.
+    Identifying,
+    /// `caller_headers.include` lists it.
+    Included,
+    /// Only its name suggests that it does.
+    Recognized(Kind),
+}
+
+impl Role {
+    fn of(rules: &ScopeRules, name: &HeaderName) -> Option<Self> {
+        if is_in_scope(rules, name) {
+            return Some(Self::Identifying);
+        }
+        if rules.caller_headers.include.contains(name) {
+            return Some(Self::Included);
+        }
+        if let Some(auth) = &rules.forward_auth
+            && (*name == header::COOKIE || auth.headers.contains(name))
+        {
+            return Some(Self::Identifying);
+        }
+
+        classify(name).map(Self::Recognized)
+    }
+}
+
 /// Returns whether the upstream may use the header `name` to determine the caller or tenant.
-///
-/// The table above does not apply here. For example, this is true for `Authorization` even if
-/// `scope` lists it, although it is then not compared.
 pub(crate) fn is_caller_header(rules: &ScopeRules, name: &HeaderName) -> bool {
-    if rules.caller_headers.include.contains(name) || is_in_scope(rules, name) {
-        return true;
-    }
-
-    // The auth endpoint receives the cookies and `forward_auth.headers`, so it may identify the
-    // caller by them.
-    if let Some(auth) = &rules.forward_auth
-        && (*name == header::COOKIE || auth.headers.contains(name))
-    {
-        return true;
-    }
-
-    classify(name).is_some()
+    Role::of(rules, name).is_some()
 }
 
 /// Returns the names of the request's compared headers, sorted.
 pub fn compared_headers<'a>(rules: &ScopeRules, headers: &'a HeaderMap) -> Vec<&'a HeaderName> {
-    let mut names: Vec<&HeaderName> = headers
-        .keys()
-        .filter(|name| is_compared(rules, headers, name))
-        .collect();
-
-    names.sort_unstable_by(|one, other| one.as_str().cmp(other.as_str()));
-    names
-}
-
-/// Returns whether `name` is one of the [`compared_headers`], by the table in the module's
-/// documentation.
-fn is_compared(rules: &ScopeRules, headers: &HeaderMap, name: &HeaderName) -> bool {
-    if is_in_scope(rules, name) {
-        return false;
-    }
-    if rules.caller_headers.include.contains(name) {
-        return true;
-    }
-    let Some(kind) = classify(name) else {
-        return false;
+    let is_compared = |name: &HeaderName| match Role::of(rules, name) {
+        None | Some(Role::Identifying) => false,
+        Some(Role::Included) => true,
+        Some(Role::Recognized(_)) if rules.caller_headers.exclude.contains(name) => false,
+        Some(Role::Recognized(Kind::Tenant)) => true,
+        Some(Role::Recognized(Kind::Host)) => !compared_values(headers, name).is_empty(),
+        // With an empty `scope`, the route does not tell callers apart by their credentials.
+        Some(Role::Recognized(Kind::Credential)) => {
+            let replaces_it = |source| replaces_credential(source, headers, name);
+            !rules.sources.is_empty() && !rules.sources.iter().any(replaces_it)
+        }
     };
 
-    // Besides the setting of that name, `exclude` has `fingerprint.headers` and the key's headers.
-    if rules.caller_headers.exclude.contains(name) {
-        return false;
-    }
-    if let Some(auth) = &rules.forward_auth
-        && auth.headers.contains(name)
-    {
-        return false;
-    }
-
-    match kind {
-        Kind::Tenant => true,
-        Kind::Host => !compared_values(headers, name).is_empty(),
-        // With an empty `scope`, the route does not tell callers apart by their credentials.
-        Kind::Credential if rules.sources.is_empty() => false,
-        Kind::Credential => {
-            let is_replaced = rules
-                .sources
-                .iter()
-                .any(|source| replaces_credential(source, headers, name));
-            !is_replaced
-        }
-    }
+    let mut names: Vec<_> = headers.keys().filter(|name| is_compared(name)).collect();
+    names.sort_unstable_by(|one, other| one.as_str().cmp(other.as_str()));
+    names
 }
 
 /// Returns the values of a compared header. Of `Forwarded` (RFC 7239), only the hosts count,
