@@ -8,8 +8,7 @@
 //! In this module, a *claim* is a field of a token, such as `sub`, and a *key* is a public signing
 //! key. The issuer publishes its keys as a JSON Web Key Set (JWKS).
 //!
-//! For the CLI, [`unverified_claims`] and [`certificate_name`] read a caller's token or certificate
-//! without any check.
+//! For the CLI, [`unverified_claims`] reads a caller's token without verifying it.
 
 mod key_set;
 mod refresh;
@@ -17,7 +16,7 @@ mod verify;
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use oncegate_core::idempotency::identity::caller::{CertificateName, VerifiedToken};
+use oncegate_core::idempotency::identity::caller::VerifiedToken;
 
 use self::refresh::{CachedKeys, KeyCache};
 pub(crate) use self::{
@@ -26,18 +25,6 @@ pub(crate) use self::{
     verify::{ClaimRules, TokenError, unverified_claims, verify},
 };
 use crate::tls;
-
-/// Returns the URI or subject that identifies the caller in the first certificate of `pem`, or
-/// `None` if it has neither. Does not verify the certificate.
-///
-/// # Errors
-/// Fails if `pem` contains no certificate.
-pub(crate) fn certificate_name(pem: &[u8]) -> Result<Option<CertificateName>, String> {
-    let Some(identity) = tls::identity(pem)? else {
-        return Ok(None);
-    };
-    Ok(Some(CertificateName(identity.encoded().into())))
-}
 
 /// The validated `[jwt]` section.
 #[derive(Clone, Debug, PartialEq, Eq)]

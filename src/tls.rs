@@ -13,6 +13,7 @@ mod verifier;
 use std::sync::Arc;
 
 use memchr::memmem;
+use oncegate_core::idempotency::identity::caller::ClientCertificate;
 use rustls::{
     RootCertStore,
     crypto::CryptoProvider,
@@ -21,7 +22,7 @@ use rustls::{
 
 pub(crate) use self::{
     advice::{explain_error, find_tls_error},
-    certificate::{ExpiryStatus, Identity, Validity},
+    certificate::{ExpiryStatus, Validity},
     client::{Client, ClientSettings},
     verifier::Verification,
 };
@@ -123,19 +124,13 @@ fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     }
 }
 
-/// Returns the name by which a [`server::Server`] would identify a client that presents the first
-/// certificate in `pem`, without verifying it. Returns `None` if the certificate has neither a URI
-/// nor a subject.
+/// Returns the identity of a client that presents the first certificate in `pem`, without verifying
+/// it.
 ///
 /// # Errors
 /// Fails if `pem` contains no parsable certificate.
-pub(crate) fn identity(pem: &[u8]) -> Result<Option<Identity>, String> {
-    let certificates = certificates(pem)?;
-
-    // `certificate::identity` returns `None` both for a certificate without a name and for an
-    // unparsable one. `certificate::validity` returns `None` only for the latter, so it tells the
-    // two apart.
-    match certificates.first() {
+pub(crate) fn identity(pem: &[u8]) -> Result<ClientCertificate, String> {
+    match certificates(pem)?.first() {
         Some(leaf) if certificate::validity(leaf).is_some() => Ok(certificate::identity(leaf)),
         Some(_) | None => Err("the PEM data is not a valid X.509 certificate".to_owned()),
     }

@@ -6,11 +6,11 @@ use std::path::Path;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use oncegate_core::idempotency::{
     Caller, IdempotencyKey, Policy, RecordId,
-    identity::caller::{CallerError, CertificateName, VerifiedIdentity},
+    identity::caller::{CallerError, ClientCertificate, VerifiedIdentity},
 };
 
 use super::error::CliError;
-use crate::{config::Settings, jwt};
+use crate::{config::Settings, tls};
 
 /// Parses `Name: value` arguments. An error identifies the argument by `label` and position,
 /// because its text may contain a credential.
@@ -41,13 +41,13 @@ fn parse_header(line: &str) -> Option<(HeaderName, HeaderValue)> {
 /// Fails if the file cannot be read or parsed.
 pub(super) fn read_certificate_name(
     file: Option<&Path>,
-) -> Result<Option<CertificateName>, CliError> {
+) -> Result<Option<ClientCertificate>, CliError> {
     let Some(file) = file else { return Ok(None) };
 
     let with_context =
         |reason: String| CliError::failed(format!("--client-cert {}: {reason}", file.display()));
     let pem = std::fs::read(file).map_err(|error| with_context(error.to_string()))?;
-    jwt::certificate_name(&pem).map_err(with_context)
+    tls::identity(&pem).map(Some).map_err(with_context)
 }
 
 /// Identifies the caller, and returns it with the ID of its record for `key`.

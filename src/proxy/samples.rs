@@ -6,7 +6,7 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 use futures_util::future::BoxFuture;
 use http::{Request, request::Parts};
 use oncegate_core::{
-    idempotency::{HashKey, RouteName, identity::caller::CertificateName, samples},
+    idempotency::{HashKey, RouteName, identity::caller::ClientCertificate, samples},
     routes::{Matcher, OwnFields, Route, RouteTable},
 };
 use tempfile::TempDir;
@@ -146,7 +146,7 @@ impl ClientConnection for ConnectedClient {
         false
     }
 
-    fn certificate(&self) -> Option<&CertificateName> {
+    fn certificate(&self) -> Option<&ClientCertificate> {
         None
     }
 

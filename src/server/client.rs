@@ -14,14 +14,11 @@
 use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, future::BoxFuture};
-use oncegate_core::idempotency::identity::caller::CertificateName;
+use oncegate_core::idempotency::identity::caller::ClientCertificate;
 use tokio::{io::Interest, time::sleep};
 
 use super::{backlog::Backlogs, socket::Socket};
-use crate::{
-    proxy::request::client::{ClientConnection, ClientState, HalfCloseGrace},
-    tls::Identity,
-};
+use crate::proxy::request::client::{ClientConnection, ClientState, HalfCloseGrace};
 
 /// How long a client that has closed its write side is assumed to be still reading.
 ///
@@ -54,7 +51,7 @@ pub(super) struct Client {
     /// Whether the connection uses TLS.
     is_encrypted: bool,
     /// The identity in the verified client certificate.
-    certificate: Option<CertificateName>,
+    certificate: Option<ClientCertificate>,
 }
 
 impl Client {
@@ -70,8 +67,7 @@ impl Client {
 
     /// Records the result of the TLS handshake.
     #[must_use]
-    pub(super) fn with_tls(self, identity: Option<&Identity>) -> Self {
-        let certificate = identity.map(|identity| CertificateName(identity.encoded().into()));
+    pub(super) fn with_tls(self, certificate: Option<ClientCertificate>) -> Self {
         Self {
             is_encrypted: true,
             certificate,
@@ -112,7 +108,7 @@ impl ClientConnection for Client {
         self.is_encrypted
     }
 
-    fn certificate(&self) -> Option<&CertificateName> {
+    fn certificate(&self) -> Option<&ClientCertificate> {
         self.certificate.as_ref()
     }
 

@@ -88,7 +88,7 @@ async fn negotiate_tls(
         sniffed,
         is_h2,
         io: Transport::Right(stream),
-        client: client.with_tls(identity.as_ref()),
+        client: client.with_tls(identity),
     })
 }
 

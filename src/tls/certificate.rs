@@ -1,14 +1,18 @@
 //! Reads the validity period and identity from an X.509 certificate, without verifying it.
 //!
-//! A client certificate's identity can name the caller, and is then part of its record IDs. A
-//! parser that read it differently would change those IDs, so that retries would execute again.
-//! `x509-cert`, which the PostgreSQL client uses, cannot replace `x509-parser`: it reorders the
-//! attributes of some subjects, and rejects some certificates that rustls accepts. The tests have
-//! examples of both.
+//! Record IDs and caller tags are derived from the identity, so its hashes must never change.
+//! `x509-cert`, which the PostgreSQL client uses, cannot replace `x509-parser`: it rejects some
+//! certificates that rustls accepts.
 
+use oncegate_core::idempotency::identity::{caller::ClientCertificate, digest::Digest};
 use rustls::pki_types::CertificateDer;
 use x509_parser::{
-    certificate::X509Certificate, extensions::GeneralName, prelude::FromDer, x509::X509Name,
+    asn1_rs::{Any, Tag},
+    certificate::X509Certificate,
+    extensions::GeneralName,
+    oid_registry::OID_X509_EXT_SUBJECT_ALT_NAME,
+    prelude::FromDer,
+    x509::X509Name,
 };
 
 /// A certificate's validity period, in Unix seconds.
@@ -54,45 +58,6 @@ impl Validity {
     }
 }
 
-/// The identity in a certificate: its first URI `subjectAltName` if that is non-empty, and
-/// otherwise its subject.
-///
-/// A renewed certificate with the same name has the same identity.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Identity {
-    /// A URI such as `spiffe://example.org/payments`.
-    Uri(String),
-    /// The subject's attributes in order, as pairs of OID (such as `2.5.4.3`) and value.
-    Subject(Vec<(String, Vec<u8>)>),
-}
-
-impl Identity {
-    /// Returns an unambiguous encoding of the identity, in which every part is length-prefixed.
-    /// Record IDs are derived from it, so it must never change.
-    pub fn encoded(&self) -> Vec<u8> {
-        let mut bytes = Vec::new();
-        let mut append = |text: &[u8]| {
-            bytes.extend(u64::try_from(text.len()).unwrap_or(u64::MAX).to_be_bytes());
-            bytes.extend(text);
-        };
-
-        match self {
-            Self::Uri(uri) => {
-                append(b"uri");
-                append(uri.as_bytes());
-            }
-            Self::Subject(attributes) => {
-                append(b"subject");
-                for (kind, value) in attributes {
-                    append(kind.as_bytes());
-                    append(value);
-                }
-            }
-        }
-        bytes
-    }
-}
-
 /// Returns the validity period, or `None` if the certificate cannot be parsed.
 pub(super) fn validity(certificate: &CertificateDer<'_>) -> Option<Validity> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
@@ -103,51 +68,135 @@ pub(super) fn validity(certificate: &CertificateDer<'_>) -> Option<Validity> {
     })
 }
 
-/// Returns the identity, or `None` if the certificate has none or cannot be parsed.
-pub(super) fn identity(certificate: &CertificateDer<'_>) -> Option<Identity> {
-    let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
-
-    let Ok(alternative_names) = certificate.subject_alternative_name() else {
-        // The extension is repeated or malformed.
-        return None;
-    };
-    if let Some(extension) = alternative_names
-        && let Some(uri) = first_uri(&extension.value.general_names)
-        && !uri.is_empty()
-    {
-        return Some(Identity::Uri(uri.to_owned()));
-    }
-
-    subject_identity(certificate.subject())
+/// Returns the identity of a client that presents `certificate`.
+pub(super) fn identity(certificate: &CertificateDer<'_>) -> ClientCertificate {
+    read_names(certificate).unwrap_or(ClientCertificate::Unnamed)
 }
 
-fn first_uri<'a>(names: &[GeneralName<'a>]) -> Option<&'a str> {
-    for name in names {
-        if let GeneralName::URI(uri) = name {
-            return Some(uri);
+fn read_names(certificate: &CertificateDer<'_>) -> Option<ClientCertificate> {
+    let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
+    let issuer = relative_names(certificate.issuer())?;
+    let subject = relative_names(certificate.subject())?;
+
+    let extension = certificate.get_extension_unique(&OID_X509_EXT_SUBJECT_ALT_NAME);
+    let alternative_names = match extension.ok()? {
+        Some(extension) => children(extension.value)?,
+        None => Vec::new(),
+    };
+
+    let mut first_uri = None;
+    for encoded in &alternative_names {
+        if let (_, GeneralName::URI(uri)) = GeneralName::from_der(encoded).ok()? {
+            first_uri.get_or_insert(uri);
         }
     }
-    None
+
+    let name = match first_uri {
+        Some("") | None if subject.is_empty() => return None,
+        // A renewal that reorders the subject must find its record instead of executing again.
+        Some("") | None => hash_unordered("subject", subject.clone()),
+        Some(uri) => hash("uri", &[uri]),
+    };
+    let all_names = [
+        hash("issuer", &issuer),
+        hash("subject", &subject),
+        hash_unordered("alternative names", alternative_names),
+    ];
+    Some(ClientCertificate::Named {
+        name,
+        all_names: hash("all names", &all_names),
+    })
 }
 
-/// Returns the identity of `subject`, or `None` if it is empty.
-fn subject_identity(subject: &X509Name<'_>) -> Option<Identity> {
-    let mut attributes = Vec::new();
-    for attribute in subject.iter_attributes() {
-        let oid = attribute.attr_type().to_id_string();
-        // The value omits its ASN.1 string type, because a CA may choose another one on renewal.
-        let value = attribute.attr_value().data.to_vec();
-        attributes.push((oid, value));
+/// Returns a hash of each relative distinguished name (RFC 5280 §4.1.2.4), or `None` if one is
+/// malformed. This reads the DER, because `x509-parser` silently drops a malformed attribute and
+/// those after it, which would make different names equal.
+fn relative_names(name: &X509Name<'_>) -> Option<Vec<[u8; 32]>> {
+    let mut hashes = Vec::new();
+    for relative_name in children(name.as_raw())? {
+        let mut attributes = Vec::new();
+        for attribute in children(relative_name)? {
+            let [oid, value] = children(attribute)?[..] else {
+                return None;
+            };
+            // A CA may choose another string type on renewal.
+            attributes.push(match decode_string(value) {
+                Some(text) => hash("text", &[oid, text.as_bytes()]),
+                None => hash("der", &[oid, value]),
+            });
+        }
+        hashes.push(hash_unordered("attributes", attributes));
     }
+    Some(hashes)
+}
 
-    if attributes.is_empty() {
+/// Splits a DER sequence or set into its encoded elements. Returns `None` if any byte is missing or
+/// left over.
+fn children(der: &[u8]) -> Option<Vec<&[u8]>> {
+    let ([], parent) = Any::from_der(der).ok()? else {
+        return None;
+    };
+
+    let mut children = Vec::new();
+    let mut unread = parent.data;
+    while !unread.is_empty() {
+        let (rest, _) = Any::from_der(unread).ok()?;
+        children.push(&unread[..unread.len() - rest.len()]);
+        unread = rest;
+    }
+    Some(children)
+}
+
+/// Decodes a DER element to Unicode. Returns `None` unless it is a valid string.
+fn decode_string(der: &[u8]) -> Option<String> {
+    let (_, element) = Any::from_der(der).ok()?;
+
+    // The first byte includes the class, so only universal, primitive types match.
+    let bytes_per_character = match Tag(u32::from(*der.first()?)) {
+        Tag::Utf8String => return String::from_utf8(element.data.to_vec()).ok(),
+        // In practice, a `TeletexString` is Latin-1.
+        Tag::PrintableString
+        | Tag::Ia5String
+        | Tag::NumericString
+        | Tag::VisibleString
+        | Tag::TeletexString => 1,
+        Tag::BmpString => 2,
+        Tag::UniversalString => 4,
+        _ => return None,
+    };
+
+    let characters = element.data.chunks_exact(bytes_per_character);
+    if !characters.remainder().is_empty() {
         return None;
     }
-    Some(Identity::Subject(attributes))
+    characters
+        .map(|bytes| {
+            bytes
+                .iter()
+                .fold(0, |code, &byte| (code << 8) | u32::from(byte))
+        })
+        .map(char::from_u32)
+        .collect()
+}
+
+fn hash(label: &str, parts: &[impl AsRef<[u8]>]) -> [u8; 32] {
+    let mut digest = Digest::new("oncegate/certificate/v1");
+    digest.part(label.as_bytes());
+    for part in parts {
+        digest.part(part.as_ref());
+    }
+    digest.finish()
+}
+
+fn hash_unordered(label: &str, mut parts: Vec<impl AsRef<[u8]> + Ord>) -> [u8; 32] {
+    parts.sort_unstable();
+    hash(label, &parts)
 }
 
 #[cfg(test)]
 mod tests {
+    use hex::FromHex;
+
     use super::*;
 
     // The ASN.1 tags that certificates use (RFC 5280 §4.1).
@@ -156,6 +205,7 @@ mod tests {
     const OCTET_STRING: u8 = 0x04;
     const OID: u8 = 0x06;
     const UTF8_STRING: u8 = 0x0c;
+    const PRINTABLE_STRING: u8 = 0x13;
     const TELETEX_STRING: u8 = 0x14;
     const UTC_TIME: u8 = 0x17;
     const GENERALIZED_TIME: u8 = 0x18;
@@ -261,15 +311,19 @@ mod tests {
         }
     }
 
-    fn identity_with_subject(attributes: &[Vec<u8>]) -> Option<Identity> {
+    fn with_subject(subject: Vec<u8>) -> ClientCertificate {
         let fields = Fields {
-            subject: name(attributes),
+            subject,
             ..Fields::default()
         };
         identity(&fields.encode())
     }
 
-    fn identity_with_extensions(extensions: &[Vec<u8>]) -> Option<Identity> {
+    fn with_common_name(string_type: u8, value: &[u8]) -> ClientCertificate {
+        with_subject(name(&[attribute(COMMON_NAME, string_type, value)]))
+    }
+
+    fn with_extensions(extensions: &[Vec<u8>]) -> ClientCertificate {
         let fields = Fields {
             extensions: extensions.to_vec(),
             ..Fields::default()
@@ -277,90 +331,97 @@ mod tests {
         identity(&fields.encode())
     }
 
-    /// Returns the identity of a subject with these OIDs and values.
-    fn subject(attributes: &[(&str, &[u8])]) -> Option<Identity> {
-        let owned = attributes
-            .iter()
-            .map(|&(oid, value)| (oid.to_owned(), value.to_vec()));
-        Some(Identity::Subject(owned.collect()))
+    fn default_identity() -> ClientCertificate {
+        with_extensions(&[])
     }
 
-    fn default_identity() -> Option<Identity> {
-        subject(&[("2.5.4.3", b"me")])
+    /// Returns the hash that goes into the record ID.
+    fn name_of(certificate: &ClientCertificate) -> [u8; 32] {
+        match certificate {
+            ClientCertificate::Named { name, .. } => *name,
+            ClientCertificate::Unnamed => panic!("the certificate has no name"),
+        }
     }
 
     #[test]
-    fn attributes_of_one_relative_name_are_not_sorted() {
+    fn strings_are_compared_as_unicode() {
+        for (string_type, value, text, is_same) in [
+            (PRINTABLE_STRING, &b"me"[..], "me", true),
+            (TELETEX_STRING, b"m\xe9", "mé", true),
+            (BMP_STRING, b"\0m\x20\xac", "m€", true),
+            (UNIVERSAL_STRING, b"\0\0\0m\0\0\x20\xac", "m€", true),
+            (BMP_STRING, b"me", "me", false),
+            (BMP_STRING, b"\0me", "m", false),
+            (BMP_STRING, b"\xd8\0", "\u{fffd}", false),
+            (UTF8_STRING, b"\xff", "\u{fffd}", false),
+            (BIT_STRING, b"\0me", "\0me", false),
+        ] {
+            let one = with_common_name(string_type, value);
+            let other = with_common_name(UTF8_STRING, text.as_bytes());
+
+            assert_eq!(one == other, is_same, "{value:?}");
+            assert_eq!(name_of(&one) == name_of(&other), is_same, "{value:?}");
+        }
+    }
+
+    #[test]
+    fn reordered_subject_keeps_its_record_id() {
+        let mut parts =
+            [ORGANIZATION, UUID_OID].map(|oid| element(SET, &attribute(oid, UTF8_STRING, b"us")));
+        let original = with_subject(sequence(&parts));
+        parts.reverse();
+        let reordered = with_subject(sequence(&parts));
+
+        assert_eq!(name_of(&original), name_of(&reordered));
+        assert_ne!(original, reordered);
+    }
+
+    #[test]
+    fn subject_is_never_cut_at_a_malformed_attribute() {
         let organization = attribute(ORGANIZATION, UTF8_STRING, b"us");
         let common_name = attribute(COMMON_NAME, UTF8_STRING, b"me");
+        let without_value = sequence(&[element(OID, COMMON_NAME)]);
+        let truncated = element(SEQUENCE, &[OID, 9]);
 
-        let identity = identity_with_subject(&[organization, common_name]);
+        for malformed in [without_value, truncated] {
+            let attributes = [organization.clone(), malformed, common_name.clone()];
+            assert_eq!(with_subject(name(&attributes)), ClientCertificate::Unnamed);
 
-        assert_eq!(
-            identity,
-            subject(&[("2.5.4.10", b"us"), ("2.5.4.3", b"me")])
-        );
-    }
-
-    #[test]
-    fn values_are_not_transcoded_or_validated() {
-        let cases: [(u8, &[u8]); 4] = [
-            (BMP_STRING, b"\0m\0e"),
-            (UNIVERSAL_STRING, b"\0\0\0m\0\0\0e"),
-            (TELETEX_STRING, b"m\xe9"),
-            (UTF8_STRING, b"m\xff"),
-        ];
-        for (string_type, value) in cases {
-            let identity = identity_with_subject(&[attribute(COMMON_NAME, string_type, value)]);
-            assert_eq!(identity, subject(&[("2.5.4.3", value)]), "{string_type}");
+            let separate = attributes.map(|attribute| element(SET, &attribute));
+            assert_eq!(
+                with_subject(sequence(&separate)),
+                ClientCertificate::Unnamed
+            );
         }
     }
 
     #[test]
-    fn unusual_attribute_types_keep_their_text() {
-        let cases = [
-            // An OID with an arc of more than 64 bits is written in hexadecimal. The `bigint`
-            // feature of `asn1-rs` would change that.
-            (
-                UUID_OID,
-                "69 83 f0 9d a7 eb cf de e0 c7 a1 a7 b2 c0 94 8c c8 f9 d7 76",
-            ),
-            // This is 2.999.1, whose first two arcs share two bytes. The parser wrongly takes both
-            // from the first byte. The text is part of record IDs, so it must stay as it is.
-            (b"\x88\x37\x01", "3.16.55.1"),
-        ];
-        for (oid, text) in cases {
-            let identity = identity_with_subject(&[attribute(oid, UTF8_STRING, b"me")]);
-            assert_eq!(identity, subject(&[(text, b"me")]));
+    fn record_id_uses_the_first_valid_uri_unless_it_is_empty() {
+        let uri = |text: &[u8]| element(URI_NAME, text);
+        let by_uri = with_extensions(&[alternative_names(&[uri(b"a:b")])]);
+
+        for (names, expected) in [
+            ([uri(b"a:b"), uri(b"a:a")], &by_uri),
+            ([element(X400_NAME, &sequence(&[])), uri(b"a:b")], &by_uri),
+            ([uri(b"a:\xff"), uri(b"a:b")], &by_uri),
+            ([uri(b""), uri(b"a:b")], &default_identity()),
+        ] {
+            let identity = with_extensions(&[alternative_names(&names)]);
+            assert_eq!(name_of(&identity), name_of(expected));
+            assert_ne!(identity, *expected);
         }
-    }
-
-    #[test]
-    fn unusable_alternative_names_are_skipped() {
-        let uri = element(URI_NAME, b"a:b");
-        let x400_address = element(X400_NAME, &sequence(&[]));
-        let invalid_utf8 = element(URI_NAME, b"a:\xff");
-        for skipped in [x400_address, invalid_utf8] {
-            let names = alternative_names(&[skipped, uri.clone()]);
-            let expected = Identity::Uri("a:b".to_owned());
-            assert_eq!(identity_with_extensions(&[names]), Some(expected));
-        }
-    }
-
-    #[test]
-    fn empty_first_uri_selects_the_subject() {
-        let names = alternative_names(&[element(URI_NAME, b""), element(URI_NAME, b"a:b")]);
-
-        assert_eq!(identity_with_extensions(&[names]), default_identity());
     }
 
     #[test]
     fn repeated_or_malformed_alternative_names_give_no_identity() {
         let names = alternative_names(&[element(URI_NAME, b"a:b")]);
-        assert_eq!(identity_with_extensions(&[names.clone(), names]), None);
+        assert_eq!(
+            with_extensions(&[names.clone(), names]),
+            ClientCertificate::Unnamed
+        );
 
         let not_a_name = alternative_names(&[element(INTEGER, &[1])]);
-        assert_eq!(identity_with_extensions(&[not_a_name]), None);
+        assert_eq!(with_extensions(&[not_a_name]), ClientCertificate::Unnamed);
     }
 
     #[test]
@@ -401,17 +462,17 @@ mod tests {
         assert_eq!(validity(&fields.encode()), Some(expected));
     }
 
-    /// Record IDs are derived from these bytes. Each part follows its length, which is a big-endian
-    /// number of 8 bytes.
     #[test]
-    fn encoded_identity_is_stable_across_versions() {
-        let uri = Identity::Uri("u".into()).encoded();
-        assert_eq!(uri, b"\0\0\0\0\0\0\0\x03uri\0\0\0\0\0\0\0\x01u");
+    fn identity_is_stable_across_versions() {
+        let [subject, name, all_names] = [
+            "3cd68ac6b9dd16b75627be0d88938ede50c7a25b599386016d5a0b377ed2c1a3",
+            "25362bafc4a738fee2bfcfaaf46fc70458e677c3f79eaae4cdd19e3f96644aae",
+            "5805474e7a140d46d9a5bb8c70e1f1e5e524ef6fb97d611e4de03a55a1943ccb",
+        ]
+        .map(|digits| <[u8; 32]>::from_hex(digits).unwrap());
+        let by_uri = with_extensions(&[alternative_names(&[element(URI_NAME, b"a:b")])]);
 
-        let subject = Identity::Subject(vec![("2.5".into(), b"v".to_vec())]).encoded();
-        assert_eq!(
-            subject,
-            b"\0\0\0\0\0\0\0\x07subject\0\0\0\0\0\0\0\x032.5\0\0\0\0\0\0\0\x01v"
-        );
+        assert_eq!(name_of(&default_identity()), subject);
+        assert_eq!(by_uri, ClientCertificate::Named { name, all_names });
     }
 }

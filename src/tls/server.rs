@@ -5,6 +5,7 @@
 
 use std::{io, path::PathBuf, sync::Arc};
 
+use oncegate_core::idempotency::identity::caller::ClientCertificate;
 use rustls::{
     ServerConfig,
     server::{
@@ -16,7 +17,7 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 
 use super::{
     ALPN_H1, ALPN_H2, Credentials, Setting, SettingsError,
-    certificate::{self, Identity, Validity},
+    certificate::{self, Validity},
     provider, roots,
 };
 
@@ -119,9 +120,8 @@ pub struct Accepted<S> {
     pub stream: Box<TlsStream<S>>,
     /// Whether ALPN selected HTTP/2.
     pub is_h2: bool,
-    /// The identity in the verified client certificate. `None` if there is no certificate or it has
-    /// no name.
-    pub identity: Option<Identity>,
+    /// The identity in the verified client certificate.
+    pub identity: Option<ClientCertificate>,
 }
 
 /// A validated TLS server configuration, cheap to clone. Two servers are equal if their settings
@@ -215,7 +215,7 @@ impl Server {
         let (_, session) = stream.get_ref();
         let is_h2 = session.alpn_protocol() == Some(ALPN_H2);
         let identity = match session.peer_certificates() {
-            Some([leaf, ..]) => certificate::identity(leaf),
+            Some([leaf, ..]) => Some(certificate::identity(leaf)),
             Some([]) | None => None,
         };
         Ok(Accepted {
@@ -264,10 +264,9 @@ fn credentials_error(error: rustls::Error) -> SettingsError {
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{CertificateParams, DistinguishedName, DnType, DnValue, KeyPair, SanType};
+    use rcgen::{CertificateParams, KeyPair};
 
     use super::*;
-    use crate::tls::certificates;
 
     fn params() -> CertificateParams {
         CertificateParams::new(vec!["api.test".to_owned()]).unwrap()
@@ -373,54 +372,6 @@ mod tests {
 
         std::fs::remove_file(path("cert")).unwrap();
         assert_eq!(reloaded.reload().unwrap_err().file, path("cert"));
-    }
-
-    fn identity_of(params: CertificateParams) -> Option<Identity> {
-        let (cert, _) = self_signed(params);
-        let chain = certificates(&cert).unwrap();
-        certificate::identity(&chain[0])
-    }
-
-    /// Returns the parameters for the subject `O=Org, CN=common_name`.
-    fn with_common_name(common_name: DnValue) -> CertificateParams {
-        let mut subject = DistinguishedName::new();
-        subject.push(DnType::OrganizationName, "Org");
-        subject.push(DnType::CommonName, common_name);
-
-        let mut params = params();
-        params.distinguished_name = subject;
-        params
-    }
-
-    /// Returns the identity of the subject `O=Org, CN=common_name`.
-    fn subject_identity(common_name: &str) -> Option<Identity> {
-        let organization = ("2.5.4.10".to_owned(), b"Org".to_vec());
-        let common_name = ("2.5.4.3".to_owned(), common_name.as_bytes().to_vec());
-        Some(Identity::Subject(vec![organization, common_name]))
-    }
-
-    #[test]
-    fn identity_is_first_uri_or_subject() {
-        let uri = |text: &str| SanType::URI(text.try_into().unwrap());
-        let mut with_uris = params();
-        with_uris.subject_alt_names.push(uri("spiffe://a/one"));
-        with_uris.subject_alt_names.push(uri("spiffe://a/two"));
-        let first_uri = Identity::Uri("spiffe://a/one".to_owned());
-        assert_eq!(identity_of(with_uris), Some(first_uri));
-
-        // The ASN.1 string type does not affect the identity.
-        let utf8 = with_common_name(DnValue::Utf8String("me".to_owned()));
-        let printable = with_common_name(DnValue::PrintableString("me".try_into().unwrap()));
-        assert_eq!(identity_of(utf8), subject_identity("me"));
-        assert_eq!(identity_of(printable), subject_identity("me"));
-
-        // A value containing `, CN=` must not be split into two attributes.
-        let crafted = with_common_name(DnValue::Utf8String("me, CN=you".to_owned()));
-        assert_eq!(identity_of(crafted), subject_identity("me, CN=you"));
-
-        let mut without_subject = params();
-        without_subject.distinguished_name = DistinguishedName::new();
-        assert_eq!(identity_of(without_subject), None);
     }
 
     #[test]

@@ -25,7 +25,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http_body::{Frame, SizeHint};
-use oncegate_core::idempotency::identity::caller::CertificateName;
+use oncegate_core::idempotency::identity::caller::ClientCertificate;
 
 pub(crate) use self::address::find_address;
 use crate::{BoxError, proxy::body::Body};
@@ -60,7 +60,7 @@ pub(crate) trait ClientConnection: Send + Sync {
     fn is_encrypted(&self) -> bool;
 
     /// Returns the identity in the verified client certificate.
-    fn certificate(&self) -> Option<&CertificateName>;
+    fn certificate(&self) -> Option<&ClientCertificate>;
 
     /// Returns the current state of the connection.
     fn state(&self) -> ClientState;

@@ -2,6 +2,7 @@
 
 mod caller_headers;
 mod changing_credentials;
+mod client_cert;
 mod digest_challenge;
 mod forged_subject;
 mod forward_auth;

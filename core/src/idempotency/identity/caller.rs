@@ -37,7 +37,7 @@ pub use self::{
     on_behalf::{credential_headers, with_query_credentials},
     record_id::{ParseRecordIdError, RecordId},
     trusted_headers::{PeerTrust, strip_untrusted_headers},
-    verified::{CertificateName, ClaimValue, UpstreamIdentity, VerifiedIdentity, VerifiedToken},
+    verified::{ClaimValue, ClientCertificate, UpstreamIdentity, VerifiedIdentity, VerifiedToken},
 };
 use self::{
     credential::{Credential, ScopeValue, all_cookies, scope_values},
@@ -130,8 +130,7 @@ impl CallerDigests {
     /// Adds one credential. The ID gets only what stays the same when the credential is renewed.
     ///
     /// The tag gets the whole of an unverified credential. Anyone can write a user's name into a
-    /// token, so only the identical credential shows that a retry has the same sender. A verified
-    /// identity cannot be forged, so the ID and the tag get the same values.
+    /// token, so only the identical credential shows that a retry has the same sender.
     fn add_credential(&mut self, credential: &Credential<'_>) {
         // Each arm starts with a label, which keeps different kinds of credential distinct. `text`
         // is the whole credential as it was sent.
@@ -168,9 +167,10 @@ impl CallerDigests {
                 self.add_to_both(b"upstream");
                 self.add_to_both(&user.0);
             }
-            Credential::Certificate(name) => {
+            Credential::Certificate { name, all_names } => {
                 self.add_to_both(b"certificate");
-                self.add_to_both(&name.0);
+                self.add_to_both(name);
+                self.tag.part(all_names);
             }
             Credential::VerifiedClaim { issuer, value } => {
                 self.add_to_both(b"verified jwt");
@@ -205,7 +205,7 @@ pub struct Caller {
 /// The reason a caller cannot be identified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallerError {
-    /// The request has none of the credentials listed in `scope`.
+    /// The request has none of the credentials listed in `scope`, or an unnamed certificate.
     Unknown,
     /// A credential listed in `scope` appears more than once, or is in the query and is not UTF-8.
     DuplicateCredential,

@@ -263,14 +263,14 @@ fn client_certificate_identifies_caller_across_renewals() {
         )
     };
     let (executed, replayed) = (expected(201, "", "executed"), expected(201, "", "replayed"));
-    // A URI SAN takes precedence over the subject.
+    // A URI SAN selects the record, whatever the subject is.
     assert_eq!(
         summary(&issue("a", Some("spiffe://test/a"), "old")),
         executed
     );
     assert_eq!(
         summary(&issue("a2", Some("spiffe://test/a"), "new")),
-        replayed
+        expected(409, "caller-changed", "not-executed")
     );
     assert_eq!(
         summary(&issue("b", Some("spiffe://test/b"), "old")),

@@ -13,7 +13,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("idempotency", ""),
     ("runtime", ""),
     ("failpoint", "idempotency"),
-    ("tls", ""),
+    ("tls", "idempotency"),
     ("http_client", "tls"),
     ("routes", "idempotency"),
     ("data_loss", "idempotency"),
@@ -48,7 +48,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "cli",
-        "idempotency failpoint http_client routes report jwt admin config app",
+        "idempotency failpoint tls http_client routes report jwt admin config app",
     ),
 ];
 

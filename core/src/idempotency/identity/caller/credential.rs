@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use http::{HeaderMap, HeaderName, header};
 
 use super::{
-    CallerError, CertificateName, ClaimValue, UpstreamIdentity, VerifiedIdentity,
+    CallerError, ClaimValue, ClientCertificate, UpstreamIdentity, VerifiedIdentity,
     jwt::{self, UnverifiedJwt},
     signed::{self, Signer},
 };
@@ -29,8 +29,8 @@ pub(super) enum Credential<'a> {
     Signed { signer: Signer, text: Cow<'a, [u8]> },
     /// The user that the `forward-auth` endpoint reported.
     Upstream(UpstreamIdentity),
-    /// The name in a verified client certificate, which survives a renewal of the certificate.
-    Certificate(&'a CertificateName),
+    /// A [`ClientCertificate::Named`].
+    Certificate { name: &'a [u8], all_names: &'a [u8] },
     /// The claim of a verified JWT that `scope` lists, which survives a refresh of the token.
     VerifiedClaim {
         issuer: &'a str,
@@ -68,7 +68,7 @@ impl<'a> Credential<'a> {
     /// Returns whether oncegate or the upstream has checked this credential.
     pub(super) fn is_verified(&self) -> bool {
         match self {
-            Self::Upstream(_) | Self::Certificate(_) | Self::VerifiedClaim { .. } => true,
+            Self::Upstream(_) | Self::Certificate { .. } | Self::VerifiedClaim { .. } => true,
             Self::Opaque(_) | Self::UnverifiedJwt { .. } | Self::Signed { .. } => false,
         }
     }
@@ -126,7 +126,14 @@ fn read_credential<'a>(
     verified: &'a VerifiedIdentity,
 ) -> Result<Option<Credential<'a>>, CallerError> {
     match source {
-        ScopeSource::ClientCert => Ok(verified.certificate.as_ref().map(Credential::Certificate)),
+        ScopeSource::ClientCert => match &verified.certificate {
+            Some(ClientCertificate::Named { name, all_names }) => {
+                Ok(Some(Credential::Certificate { name, all_names }))
+            }
+            // If it counted as absent, all holders of such certificates could become one caller.
+            Some(ClientCertificate::Unnamed) => Err(CallerError::Unknown),
+            None => Ok(None),
+        },
         ScopeSource::ForwardAuth => Ok(verified.upstream.map(Credential::Upstream)),
         // Unlike every other entry, `jwt:CLAIM` must be present.
         ScopeSource::Jwt(name) => {

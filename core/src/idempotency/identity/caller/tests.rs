@@ -13,7 +13,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use proptest::prelude::*;
 
 use super::{
-    Caller, CallerError, CertificateName, ClaimValue, Issuer, RecordId, UpstreamIdentity,
+    Caller, CallerError, ClaimValue, ClientCertificate, Digest, Issuer, RecordId, UpstreamIdentity,
     VerifiedIdentity, VerifiedToken, bearer_token, compared_headers, credential_headers,
     is_caller_header,
     jwt::{self, UnverifiedJwt},
@@ -178,8 +178,15 @@ fn integer_claim(digits: &str) -> ClaimValue {
 
 /// Returns the identity of a request with a verified client certificate.
 fn certified(name: &str) -> VerifiedIdentity {
+    certified_by("ca", name)
+}
+
+fn certified_by(issuer: &str, name: &str) -> VerifiedIdentity {
     VerifiedIdentity {
-        certificate: Some(CertificateName(name.as_bytes().into())),
+        certificate: Some(ClientCertificate::Named {
+            name: Digest::new(name).finish(),
+            all_names: Digest::new(issuer).finish(),
+        }),
         ..VerifiedIdentity::default()
     }
 }
@@ -338,14 +345,14 @@ fn debug_output_shows_no_digest() {
 #[test]
 fn debug_output_shows_no_verified_identity() {
     let identity = VerifiedIdentity {
-        certificate: Some(CertificateName(b"name"[..].into())),
+        certificate: certified("name").certificate,
         upstream: Some(UpstreamIdentity::new("7")),
         ..verified("idp", &[("sub", text_claim("7"))])
     };
 
     assert_eq!(
         format!("{identity:?} {:?}", text_claim("7")),
-        "VerifiedIdentity { token: Some(VerifiedToken(…)), certificate: Some(CertificateName(…)), \
+        "VerifiedIdentity { token: Some(VerifiedToken(…)), certificate: Some(Named(…)), \
          upstream: Some(UpstreamIdentity(…)) } text"
     );
 }
@@ -1276,6 +1283,16 @@ fn certificate_is_combined_with_other_sources() {
     assert_ne!(with_both.id(), holder.id());
     assert_ne!(with_key_only.id(), holder.id());
     assert_ne!(with_both.id(), with_key_only.id());
+}
+
+#[test]
+fn other_names_of_a_certificate_change_only_the_tag() {
+    let rules = rules([ScopeSource::ClientCert]);
+    let [one, other] = ["a", "b"]
+        .map(|issuer| identify_verified(&rules, &[], &certified_by(issuer, "me")).unwrap());
+
+    assert_eq!(one.id(), other.id());
+    assert_ne!(one.tag, other.tag);
 }
 
 #[test]

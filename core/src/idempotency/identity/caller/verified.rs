@@ -2,8 +2,6 @@
 //!
 //! In this file, a *claim* is a member of a JWT's payload.
 
-use std::sync::Arc;
-
 use crate::idempotency::identity::digest::Digest;
 
 /// The verified credentials of a request.
@@ -12,7 +10,7 @@ pub struct VerifiedIdentity {
     /// The claims of the verified Bearer token.
     pub token: Option<VerifiedToken>,
     /// The identity in the connection's client certificate.
-    pub certificate: Option<CertificateName>,
+    pub certificate: Option<ClientCertificate>,
     /// The result of the `forward-auth` lookup.
     pub upstream: Option<UpstreamIdentity>,
 }
@@ -32,11 +30,21 @@ impl UpstreamIdentity {
     }
 }
 
-/// An unambiguous encoding of the identity in a verified client certificate. `Debug` omits this
-/// personal data.
+/// What a verified client certificate says about its holder.
 #[derive(Clone, PartialEq, Eq, derive_more::Debug)]
-#[debug("CertificateName(…)")]
-pub struct CertificateName(pub Arc<[u8]>);
+pub enum ClientCertificate {
+    /// The hashes of its names, which an ordinary renewal keeps.
+    #[debug("Named(…)")]
+    Named {
+        /// Covers the first URI, or else the subject. It goes into the record ID.
+        name: [u8; 32],
+        /// Covers the issuer, the subject and all alternative names, because the upstream may tell
+        /// callers apart by any of them. It goes into the caller tag.
+        all_names: [u8; 32],
+    },
+    /// It has neither a URI nor a subject, or one of its names is malformed.
+    Unnamed,
+}
 
 /// The claims of a verified JWT. `Debug` omits them, because they may be personal data.
 #[derive(Clone, PartialEq, Eq, derive_more::Debug)]
