@@ -335,9 +335,13 @@ fn revert_restart_only_changes(in_use: &Settings, new: &mut Settings) -> Vec<&'s
     new.admin.listen = in_use.admin.listen.clone();
 
     new.store = in_use.store.clone();
-    // These two are the proxy's copies of `store.namespace` and `store.timeout`.
+    // The proxy and the routes have copies of some of the store's settings.
     new.proxy.namespace.clone_from(&in_use.proxy.namespace);
     new.proxy.store_timeout = in_use.proxy.store_timeout;
+    let table = &mut new.routes;
+    for route in table.routes.iter_mut().chain([&mut table.defaults]) {
+        Arc::make_mut(route).policy.store_may_evict = in_use.store.allow_eviction;
+    }
 
     changed_names
 }

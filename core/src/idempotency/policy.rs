@@ -449,6 +449,8 @@ pub struct Policy {
     pub max_executions: usize,
     /// How to handle requests while the store is unavailable.
     pub store_down: OnStoreDown,
+    /// `store.allow_eviction`.
+    pub store_may_evict: bool,
 }
 
 impl Policy {

@@ -61,6 +61,7 @@ pub fn policy() -> Policy {
         response_timeout: Duration::from_secs(60),
         max_executions: 0,
         store_down: OnStoreDown::Reject,
+        store_may_evict: false,
     }
 }
 

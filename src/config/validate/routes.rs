@@ -198,6 +198,7 @@ fn resolve_policy(
         keep_path,
         max_executions,
         store_down: rules.store_down.value,
+        store_may_evict: file.store.allow_eviction.value,
     };
 
     // `replay.echo` names a field that may differ in each retry, so the key and the probe must not

@@ -129,7 +129,7 @@ impl Risk {
 
 /// Returns the lowest status that releases the key although the upstream may have committed the
 /// operation before sending it.
-fn first_unsafe_release(policy: &Policy) -> Option<StatusCode> {
+pub(crate) fn first_unsafe_release(policy: &Policy) -> Option<StatusCode> {
     let successes = (200..300).filter_map(|code| StatusCode::from_u16(code).ok());
     successes
         .chain(ERRORS_AFTER_COMMIT)

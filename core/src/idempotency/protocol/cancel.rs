@@ -18,7 +18,7 @@
 //!
 //! [`StoredResponse::cancellation`]: crate::idempotency::StoredResponse::cancellation
 
-use http::{HeaderMap, HeaderName, header};
+use http::{HeaderMap, HeaderName};
 
 use super::{
     decide::{Admission, PassthroughReason},
@@ -27,7 +27,7 @@ use super::{
 use crate::idempotency::{
     identity::{caller::Caller, key::IdempotencyKey},
     message::request::{is_same_name, remove_headers, trim_ows},
-    policy::{Mode, OnStoreDown, Policy, ScopeSource},
+    policy::{Mode, OnStoreDown, Policy, ScopeSource, Uniqueness, risk::first_unsafe_release},
 };
 
 /// The name of the request header that asks for a cancellation.
@@ -176,21 +176,33 @@ pub fn check_route(policy: &Policy) -> Result<(), CancelRefusal> {
         return Err(CancelRefusal::RequestHash);
     }
 
-    // In both of the next cases, an operation can have an effect and leave no record. A bypass
-    // forwards the request while the store is down. A route with `outcome = "webhook"` releases the
-    // claim after a failed attempt, even if the handler has done part of its work.
+    // In each of these cases, an operation can have an effect and leave no record.
     if policy.store_down == OnStoreDown::Bypass {
         return Err(CancelRefusal::Bypass);
     }
     if policy.outcome.is_webhook() {
         return Err(CancelRefusal::Webhook);
     }
+    if let Some(status) = first_unsafe_release(policy) {
+        return Err(CancelRefusal::ReleasedStatus(status));
+    }
+    if policy.store_may_evict {
+        return Err(CancelRefusal::Eviction);
+    }
 
     let sources = &policy.scope.sources;
     if !sources.iter().any(verifies_caller) {
         return Err(CancelRefusal::UnverifiedCaller);
     }
-    if sources.iter().any(is_refreshable) {
+
+    // A second entry could change or be missing, which would give the cancellation another record
+    // ID. That does not apply to the claims of one JWT, which are all required.
+    let is_jwt = |source: &ScopeSource| matches!(source, ScopeSource::Jwt(_));
+    let has_stable_record_id = match policy.scope.uniqueness {
+        Uniqueness::Caller => sources.len() == 1 || sources.iter().all(is_jwt),
+        Uniqueness::Global => true,
+    };
+    if !has_stable_record_id {
         return Err(CancelRefusal::UnstableCaller);
     }
 
@@ -205,23 +217,6 @@ fn verifies_caller(source: &ScopeSource) -> bool {
         | ScopeSource::ClientCert
         | ScopeSource::TrustedHeader(_) => true,
         ScopeSource::Header(_) | ScopeSource::Cookie(_) | ScopeSource::Query(_) => false,
-    }
-}
-
-/// Returns whether the value of `source` is a token or session that the client may refresh. The
-/// value is part of the record ID, so a later cancellation could miss the operation's record.
-///
-/// `Jwt` is not refreshable in this sense, because its value is one JWT claim, such as `sub`.
-fn is_refreshable(source: &ScopeSource) -> bool {
-    match source {
-        ScopeSource::Header(name) | ScopeSource::TrustedHeader(name) => {
-            name == header::AUTHORIZATION || name == header::COOKIE
-        }
-        ScopeSource::Cookie(_) => true,
-        ScopeSource::Query(_)
-        | ScopeSource::Jwt(_)
-        | ScopeSource::ClientCert
-        | ScopeSource::ForwardAuth => false,
     }
 }
 
@@ -361,28 +356,26 @@ mod tests {
             (vec![Jwt("sub".into())], Ok(())),
             (vec![ForwardAuth], Ok(())),
             (vec![TrustedHeader(USER)], Ok(())),
-            (vec![ClientCert, Header(API_KEY), Query("t".into())], Ok(())),
+            (vec![Jwt("sub".into()), Jwt("org".into())], Ok(())),
             (vec![], Err(UnverifiedCaller)),
             (vec![Cookie("sid".into())], Err(UnverifiedCaller)),
             (
                 vec![Header(API_KEY), Query("t".into())],
                 Err(UnverifiedCaller),
             ),
+            (vec![ClientCert, Header(API_KEY)], Err(UnstableCaller)),
+            (vec![ClientCert, TrustedHeader(USER)], Err(UnstableCaller)),
             (
-                vec![ClientCert, Header(header::AUTHORIZATION)],
-                Err(UnstableCaller),
-            ),
-            (
-                vec![ClientCert, Header(header::COOKIE)],
-                Err(UnstableCaller),
-            ),
-            (vec![ClientCert, Cookie("sid".into())], Err(UnstableCaller)),
-            (
-                vec![TrustedHeader(header::AUTHORIZATION)],
+                vec![Jwt("sub".into()), Query("t".into())],
                 Err(UnstableCaller),
             ),
         ] {
-            assert_eq!(check_route(&with_scope(&sources)), expected, "{sources:?}");
+            let mut policy = with_scope(&sources);
+            assert_eq!(check_route(&policy), expected, "{sources:?}");
+
+            policy.scope.uniqueness = Uniqueness::Global;
+            let is_verified = expected != Err(UnverifiedCaller);
+            assert_eq!(check_route(&policy).is_ok(), is_verified, "{sources:?}");
         }
     }
 
@@ -414,15 +407,20 @@ mod tests {
             refusal(|policy| policy.outcome = Preset::Webhook.into()),
             CancelRefusal::Webhook
         );
+        assert_eq!(
+            refusal(|policy| policy.store_may_evict = true),
+            CancelRefusal::Eviction
+        );
     }
 
     #[test]
     fn caller_of_this_request_must_be_verified() {
-        let policy = with_scope(&[
+        let mut policy = with_scope(&[
             ScopeSource::TrustedHeader(USER),
             ScopeSource::ForwardAuth,
             ScopeSource::Header(API_KEY),
         ]);
+        policy.scope.uniqueness = Uniqueness::Global;
         let intent = |caller: &Caller| CancelHeader::Valid.intent(&policy, &key(), caller);
 
         let by_proxy = caller(&policy, &[("x-user", "alice")]);

@@ -159,13 +159,19 @@ pub enum CancelRefusal {
     /// The route has `outcome = "webhook"`.
     #[display("this endpoint keeps no record of a failed attempt (the `webhook` preset)")]
     Webhook,
+    /// `outcome.release` covers this status, which can follow a commit.
+    #[display("this endpoint keeps no record of a {} response (`outcome.release`)", _0.as_u16())]
+    ReleasedStatus(StatusCode),
+    /// `store.allow_eviction` is set.
+    #[display("the store may have evicted the operation's record (`store.allow_eviction`)")]
+    Eviction,
     /// Nothing has verified the caller.
     #[display(
         "the caller is not identified by `jwt:`, `forward-auth`, `client-cert` or `trusted-header:`"
     )]
     UnverifiedCaller,
-    /// A refreshed credential would give the cancellation another record ID than the operation.
-    #[display("`scope` lists `Authorization` or a cookie, which can change between attempts")]
+    /// A changed credential would give the cancellation another record ID than the operation.
+    #[display("`scope` has a second entry, which can change between attempts")]
     UnstableCaller,
 }
 

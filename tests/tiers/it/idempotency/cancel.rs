@@ -415,6 +415,78 @@ fn cancellation_that_cannot_be_honoured_is_refused_and_never_forwarded() {
 }
 
 #[test]
+fn changed_second_entry_of_the_scope_never_gives_cancelled() {
+    for (uniqueness, status, problem) in [
+        ("caller", 400, "cancel-unsupported"),
+        ("global", 409, "caller-changed"),
+    ] {
+        let upstream = Upstream::payments();
+        let proxy = builder(&upstream)
+            .defaults("scope = ['trusted-header:X-User', 'header:X-API-Key']")
+            .defaults(&format!("key = {{ uniqueness = '{uniqueness}' }}"))
+            .start();
+        let with = |api_key| payment("k1").header("X-API-Key", api_key);
+        proxy.send(&with("old")).expect(201, "", "executed");
+
+        for changed in [with("new"), payment("k1")] {
+            proxy
+                .send(&cancel(changed))
+                .expect(status, problem, "not-executed");
+        }
+        if uniqueness == "global" {
+            expect_cancelled(&proxy.send(&cancel(payment("k2"))));
+
+            let unverified = cancel(with("old").without("X-User"));
+            expect_unsupported(&proxy.send(&unverified), "is not identified");
+        }
+        assert_eq!(upstream.executions_total(), 1);
+    }
+}
+
+#[test]
+fn route_that_releases_a_status_after_a_commit_refuses_cancellations() {
+    for (status, uniqueness) in [
+        (202, "caller"),
+        (500, "global"),
+        (502, "caller"),
+        (504, "caller"),
+    ] {
+        let upstream = Upstream::start(Script::on_request(move |exchange| {
+            exchange.execute();
+            exchange.respond(status, &[], b"");
+        }));
+        let proxy = builder(&upstream)
+            .defaults(&format!("outcome = {{ release = [{status}] }}"))
+            .defaults(&format!("key = {{ uniqueness = '{uniqueness}' }}"))
+            .start();
+
+        proxy.send(&payment("k1")).expect(status, "", "released");
+        expect_unsupported(&proxy.send(&cancel(payment("k1"))), "outcome.release");
+        assert_eq!(upstream.executions_total(), 1);
+    }
+}
+
+#[test]
+fn store_that_may_evict_refuses_cancellations_until_a_restart() {
+    let upstream = Upstream::payments();
+    let config = builder(&upstream)
+        .defaults("key = { uniqueness = 'global' }")
+        .set("store", "allow_eviction = true");
+    let mut proxy = config.start();
+    let cancellation = cancel(payment("k1"));
+    expect_unsupported(&proxy.send(&cancellation), "allow_eviction");
+
+    proxy.config = config.set("store", "allow_eviction = false");
+    proxy.reload(&proxy.config).unwrap();
+    expect_unsupported(&proxy.send(&cancellation), "allow_eviction");
+
+    proxy.kill_9();
+    proxy.restart();
+    expect_cancelled(&proxy.send(&cancellation));
+    assert_eq!(upstream.connections(), 0);
+}
+
+#[test]
 fn untrusted_peer_cannot_cancel() {
     let upstream = Upstream::payments();
     let proxy = builder(&upstream)
