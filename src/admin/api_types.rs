@@ -187,6 +187,14 @@ pub(crate) struct PurgeRequest {
     pub(crate) cursor: Option<String>,
 }
 
+impl PurgeRequest {
+    /// Returns whether cancellations are deleted too. That lets a delayed request execute after its
+    /// client was told that it never will, so no broader filter selects them.
+    pub(crate) fn includes_cancellations(&self) -> bool {
+        self.status == ["410"]
+    }
+}
+
 /// The response to `POST /records/purge`. `cursor` is `None` once the whole store has been scanned.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct PurgePage {

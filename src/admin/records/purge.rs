@@ -209,15 +209,11 @@ async fn purge_if_selected(
 }
 
 fn matches_status(request: &PurgeRequest, response: &StoredResponse) -> bool {
+    if response.is_cancellation() {
+        return request.includes_cancellations();
+    }
     if request.status.is_empty() {
         return true;
-    }
-
-    // A cancellation is stored as a 410, but a status filter is meant for responses of the
-    // upstream, so it never selects one. Deleting a cancellation would let a delayed copy of the
-    // request execute after its client was told that it never will.
-    if response.is_cancellation() {
-        return false;
     }
 
     let Some(status) = response.status else {

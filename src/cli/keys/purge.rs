@@ -27,8 +27,8 @@ pub(super) struct Args {
     #[arg(long, value_name = "NAME", group = "filter")]
     route: Option<String>,
 
-    /// Only records with one of these response statuses, such as 400, 411-415 or 4xx,5xx; never
-    /// cancellations
+    /// Only records with one of these response statuses, such as 400, 411-415 or 4xx,5xx. Only
+    /// exactly 410 also deletes cancellations
     #[arg(long, value_name = "STATUS", value_delimiter = ',', group = "filter")]
     status: Vec<String>,
 
@@ -90,6 +90,7 @@ fn purge_all_pages(client: &AdminClient, args: &Args) -> Result<Totals, CliError
     };
     let mut totals = Totals {
         dry_run: args.dry_run,
+        includes_cancellations: request.includes_cancellations(),
         ..Totals::default()
     };
 
@@ -109,6 +110,7 @@ fn purge_all_pages(client: &AdminClient, args: &Args) -> Result<Totals, CliError
 #[derive(Default)]
 struct Totals {
     dry_run: bool,
+    includes_cancellations: bool,
     scanned: usize,
     purged_by_route: BTreeMap<String, usize>,
     /// The first records that a dry run has selected.
@@ -152,6 +154,10 @@ impl Totals {
         }
         if !self.purged_by_route.is_empty() {
             text += "Purged keys can execute again if a client retries them.\n";
+            if self.includes_cancellations {
+                text += "--status 410 includes cancellations: a delayed request can execute \
+                         although its client was told `cancelled`.\n";
+            }
         }
         text
     }

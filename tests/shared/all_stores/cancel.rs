@@ -16,7 +16,7 @@ use crate::support::{
 each_store! {
     cancelled_key_never_executes => absent_record;
     unknown_outcome_is_cancelled_once_a_probe_shows_absence => probe_shows_absence;
-    purge_by_status_keeps_cancellations => purge_by_status;
+    only_a_purge_of_410_deletes_cancellations => purge_by_status;
 }
 
 each_durable_store! {
@@ -97,11 +97,17 @@ fn purge_by_status(backend: &Backend) {
     let proxy = with_verified_callers(backend.proxy(&upstream)).start();
     expect_cancelled(&proxy.send(&cancel(payment("k1"))));
 
-    purge(&proxy, "--status 4xx --all-ages --reason test");
-    expect_cancelled(&proxy.send(&payment("k1")));
+    for filter in ["--route _defaults", "--status 4xx", "--status 404,410"] {
+        purge(&proxy, &format!("{filter} --all-ages --reason test"));
+        expect_cancelled(&proxy.send(&payment("k1")));
+    }
 
-    purge(&proxy, "--route _defaults --all-ages --reason test");
+    for action in ["--dry-run", "--reason test"] {
+        let output = purge(&proxy, &format!("--status 410 --all-ages {action}"));
+        assert!(output.contains("includes cancellations"), "{output}");
+    }
     proxy.send(&payment("k1")).expect(201, "", "executed");
+    assert_eq!(upstream.executions_total(), 1);
 }
 
 fn restart(backend: &Backend) {
