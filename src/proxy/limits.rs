@@ -40,7 +40,7 @@ pub(super) fn log_overload(overload: Overload, route: &RouteName) {
         Overload::NewKeys => (&NEW_KEYS, "limits.new_keys_per_caller"),
         Overload::StoreSpace => (
             &STORE_SPACE,
-            "maxmemory or store.max_size: the rest is reserved for configured routes",
+            "maxmemory or store.max_size: no room for cancellations or unmatched requests",
         ),
     };
 

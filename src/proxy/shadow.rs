@@ -17,8 +17,8 @@ use http_body_util::BodyExt as _;
 use hyper::upgrade::OnUpgrade;
 use oncegate_core::{
     idempotency::{
-        Disposition, IdempotencyKey, Outcome, Rejection, protocol::decide, record::UnknownReason,
-        shadow,
+        Disposition, IdempotencyKey, Intent, Outcome, Rejection, protocol::decide,
+        record::UnknownReason, shadow,
     },
     routes::Route,
 };
@@ -156,7 +156,12 @@ fn start_observer(
     let proxy = &context.proxy;
 
     // Shadow records take space too, and enforcing routes have priority as the store fills up.
-    if limits::refuses_new_keys(&proxy.store, &context.config.routes, &route) {
+    if limits::refuses_new_keys(
+        &proxy.store,
+        &context.config.routes,
+        &route,
+        Intent::Execute,
+    ) {
         let reason = "the rest of the store is reserved for enforcing routes";
         proxy.shadow.report.record_not_observed(&route.name, reason);
         return upload.boxed_unsync();

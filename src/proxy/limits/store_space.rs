@@ -7,7 +7,7 @@
 //! | Store usage | Rule |
 //! |---|---|
 //! | 60% | A large error response is stored as its status only. |
-//! | 70% | Low-priority requests cannot claim new keys. |
+//! | 70% | Cancellations and low-priority requests cannot claim new keys. |
 //! | 75% | Any large response to a low-priority request is stored as its status only. |
 //!
 //! Here a response is *large* if it exceeds 4 KiB. A request has *low priority* if it matches no
@@ -15,7 +15,7 @@
 
 use http::StatusCode;
 use oncegate_core::{
-    idempotency::{Disposition, NotStored, StoredBody},
+    idempotency::{Disposition, Intent, NotStored, StoredBody},
     routes::{Route, RouteTable},
 };
 
@@ -24,7 +24,7 @@ use crate::store::Store;
 /// Once this fraction of the store is in use, large error responses are stored as their status
 /// only.
 const OMIT_ERRORS_RATIO: f64 = 0.6;
-/// From this fraction, low-priority requests cannot claim new keys.
+/// From this fraction, cancellations and low-priority requests cannot claim new keys.
 const REFUSE_LOW_PRIORITY_RATIO: f64 = 0.7;
 /// From this fraction, large responses to low-priority requests are stored as their status only.
 /// Refusing new keys is not enough, because thousands of such requests may be running already.
@@ -48,8 +48,10 @@ pub(in crate::proxy) fn refuses_new_keys(
     store: &Store,
     routes: &RouteTable,
     route: &Route,
+    intent: Intent,
 ) -> bool {
-    if !has_low_priority(routes, route) {
+    // The upstream never sees a cancellation, so it cannot refuse a caller who sends too many.
+    if intent == Intent::Execute && !has_low_priority(routes, route) {
         return false;
     }
 

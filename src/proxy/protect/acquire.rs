@@ -178,8 +178,7 @@ impl<'a> Acquirer<'a> {
             return Some(Overload::Executions);
         }
 
-        // The last part of a nearly full store is reserved for the enforcing `[[route]]`s.
-        if limits::refuses_new_keys(&proxy.store, &config.routes, route) {
+        if limits::refuses_new_keys(&proxy.store, &config.routes, route, self.operation.intent) {
             return Some(Overload::StoreSpace);
         }
 

@@ -50,12 +50,13 @@ impl Store {
         }
         let backend = self.backend()?;
 
-        // `self.usage` estimates how full the store is. It adds the responses that are written,
-        // except small ones, to the size that the last periodic health check has measured.
+        // A cancellation counts although it is small, because no upstream slows a flood of them.
         let response_size = write.response_size();
-        let counts_toward_usage = response_size >= MIN_ESTIMATED_BYTES;
+        let is_cancellation = write.record().is_some_and(|new| new.state.is_cancelled());
+        let counts_toward_usage = is_cancellation || response_size >= MIN_ESTIMATED_BYTES;
         let pending_usage = if counts_toward_usage {
-            Some(self.usage.begin_write(response_size as u64))
+            let bytes = response_size.max(MIN_ESTIMATED_BYTES);
+            Some(self.usage.begin_write(bytes as u64))
         } else {
             None
         };

@@ -186,7 +186,7 @@ pub enum Overload {
     Executions,
     /// `limits.new_keys_per_caller`.
     NewKeys,
-    /// The request matches no route, and the rest of the store is reserved for requests that do.
+    /// The store is too full for a cancellation, or for a request that matches no route.
     StoreSpace,
     /// The key was claimed several times, but each time too little of the lease was left to send
     /// the request.

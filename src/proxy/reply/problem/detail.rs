@@ -273,7 +273,7 @@ pub(super) fn overloaded(overload: Overload) -> &'static str {
              executed; retry with the same key."
         }
         Overload::StoreSpace => {
-            "The idempotency store is too full to accept new keys for this endpoint. This request \
+            "The idempotency store is too full to accept this kind of request. This request \
              was not executed; retry with the same key."
         }
         Overload::StaleClaims => {

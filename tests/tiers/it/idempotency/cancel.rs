@@ -487,6 +487,41 @@ fn store_that_may_evict_refuses_cancellations_until_a_restart() {
 }
 
 #[test]
+fn flood_of_cancellations_leaves_room_for_executions() {
+    for route in [None, Some("name = 'pay'\npath = '/pay'")] {
+        let upstream = Upstream::start(Script::on_request(|exchange| {
+            exchange.execute();
+            exchange.respond(201, &[], &vec![b'x'; 600 << 10]);
+        }));
+        let mut config = builder(&upstream)
+            .buffer_responses()
+            .store("file:records.db")
+            .set("store", "max_size = '1MiB'");
+        if let Some(route) = route {
+            config = config.route(route);
+        }
+        let proxy = config.start();
+
+        // One large response shortens the flood.
+        proxy.send(&payment("large")).expect(201, "", "executed");
+        upstream.set_script(Script::pay());
+        expect_cancelled(&proxy.send_until_not(&cancel(payment("first")), "overloaded"));
+
+        let refusal = (0..10_000)
+            .map(|key| proxy.send(&cancel(payment(&format!("k{key}")))))
+            .find(|response| response.status != 410);
+        refusal.unwrap().expect(503, "overloaded", "not-executed");
+
+        expect_cancelled(&proxy.send(&cancel(payment("first"))));
+        proxy.send(&payment("new")).expect(201, "", "executed");
+        proxy
+            .send(&cancel(payment("new")))
+            .expect(201, "", "replayed");
+        assert_eq!(upstream.executions_total(), 2);
+    }
+}
+
+#[test]
 fn untrusted_peer_cannot_cancel() {
     let upstream = Upstream::payments();
     let proxy = builder(&upstream)
