@@ -1,7 +1,11 @@
-//! The checks behind `oncegate doctor`. They do not start the proxy, modify records or send
-//! requests upstream.
+//! The checks behind `oncegate doctor`. They do not start the proxy or modify records.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use oncegate_core::idempotency::policy::Mode;
 
 use super::{certificates, fd_limit};
 pub(crate) use crate::store::{
@@ -11,6 +15,7 @@ pub(crate) use crate::store::{
 use crate::{
     admin::token_file::{TokenFile, TokenFileError},
     config::Settings,
+    proxy::protect::forward_auth::look_up_stranger,
     store::{
         self, Location,
         checks::{id_settings, unresolved},
@@ -33,6 +38,7 @@ pub(crate) async fn run_checks(settings: &Settings) -> CheckResults {
     // The checks run one after another, because they measure latency, and the store's disk sync
     // would distort concurrent measurements.
     let mut findings = vec![check_upstream(settings).await];
+    findings.extend(check_forward_auth(settings).await);
     for (url, service) in &settings.proxy.lookup_services {
         findings.push(check_lookup_service(url, service).await);
     }
@@ -89,6 +95,51 @@ async fn check_upstream(settings: &Settings) -> Finding {
 
     let millis = started.elapsed().as_secs_f64() * 1000.0;
     Finding::ok(check, format!("connected in {millis:.1} ms"))
+}
+
+/// Asks each `forward-auth` endpoint once who holds an invented credential.
+async fn check_forward_auth(settings: &Settings) -> Vec<Finding> {
+    let check = "forward-auth";
+
+    let mut endpoints = BTreeMap::<_, Vec<_>>::new();
+    for route in settings.routes.all() {
+        if let Some(auth) = &route.policy.scope.forward_auth
+            && route.policy.mode != Mode::Off
+        {
+            let pattern = route.matcher.host.as_ref().map(ToString::to_string);
+            let host = pattern.filter(|host| !host.starts_with('*'));
+            let endpoint = (auth.request.to_string(), host.unwrap_or_default());
+            endpoints.entry(endpoint).or_default().push(auth);
+        }
+    }
+
+    let mut findings = Vec::new();
+    for ((mut name, host), routes) in endpoints {
+        let lookup = look_up_stranger(&settings.upstream, &host, &routes[0].request, &routes).await;
+        if !host.is_empty() {
+            name += &format!(" on {host}");
+        }
+
+        findings.push(match lookup {
+            Ok(answer) if answer.has_identity => Finding::error(
+                check,
+                format!("{name} gives an ID to an invented credential"),
+                "make the endpoint answer 401; everyone with that ID shares stored responses, and \
+                 can get a false `cancelled`",
+            ),
+            Ok(answer) => {
+                let status = answer.status.as_u16();
+                let message = format!("{name} gives no ID to an invented credential ({status})");
+                Finding::ok(check, message)
+            }
+            Err(error) => Finding::warning(
+                check,
+                format!("cannot test {name}: {error}"),
+                "check forward_auth.request",
+            ),
+        });
+    }
+    findings
 }
 
 async fn check_lookup_service(url: &str, service: &upstream::Settings) -> Finding {

@@ -8,7 +8,7 @@ pub(super) mod auth_request;
 mod cancel;
 mod claim;
 mod execute;
-pub(super) mod forward_auth;
+pub(crate) mod forward_auth;
 pub(super) mod identify;
 pub(super) mod inflight;
 pub(super) mod operation;

@@ -5,7 +5,9 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use http::{HeaderValue, StatusCode, header, request::Parts};
+use bytes::Bytes;
+use http::{HeaderValue, Request, StatusCode, header, request::Parts, response};
+use http_body_util::{BodyExt, Limited};
 use oncegate_core::{
     idempotency::{
         FieldSource, Message, Rejection,
@@ -13,14 +15,27 @@ use oncegate_core::{
             caller::{self, UpstreamIdentity},
             digest::Digest,
         },
-        policy::ForwardAuth,
+        policy::{AuthorizeRequest, ForwardAuth},
     },
     routes::Route,
 };
 use parking_lot::Mutex;
+use tokio::time::timeout;
 
 use super::auth_request::{self, AuthError, AuthResponse};
-use crate::{proxy::request::RequestContext, runtime::boot_time::BootTime};
+use crate::{
+    BoxError,
+    proxy::{
+        body, passthrough,
+        random::{random_pseudonym, random_token},
+        request::RequestContext,
+    },
+    runtime::boot_time::BootTime,
+    upstream::{
+        self, Upstream,
+        headers::{ClientHop, RequestKind, rewrite_request},
+    },
+};
 
 /// The largest response body that is searched for an ID or passed on as a refusal.
 const MAX_BODY_BYTES: u64 = 1024 * 1024;
@@ -51,7 +66,9 @@ pub(super) async fn look_up(
         Rejection::IdentityUnavailable
     };
 
-    let head = build_request(context, route, settings).map_err(unavailable)?;
+    let mut head =
+        auth_request::build(context, &route.policy, &settings.request).map_err(unavailable)?;
+    negotiate_body(&mut head, settings).map_err(unavailable)?;
 
     let cache = &context.config.identities;
     let cache_key = cache_key(&head, settings);
@@ -73,7 +90,7 @@ pub(super) async fn look_up(
     if is_denial(response.head.status) {
         return Ok(Lookup::Denied(Box::new(response)));
     }
-    let identity = read_identity(&response, settings).map_err(unavailable)?;
+    let identity = read_identity(&response.head, &response.body, settings).map_err(unavailable)?;
 
     // An ID that was obtained without credentials, such as "guest", does not distinguish callers.
     // It is therefore neither used nor cached.
@@ -85,16 +102,80 @@ pub(super) async fn look_up(
     Ok(Lookup::Accepted(Some(identity)))
 }
 
-/// Builds the lookup's request. If the ID is in the response body, the request asks for an
-/// uncompressed body in the format that `forward_auth.identity` reads.
-fn build_request(
-    context: &RequestContext,
-    route: &Route,
-    settings: &ForwardAuth,
-) -> Result<Parts, AuthError> {
-    let mut head = auth_request::build(context, &route.policy, &settings.request)?;
+/// The response of an endpoint to a credential that belongs to nobody.
+pub(crate) struct StrangerLookup {
+    pub(crate) status: StatusCode,
+    pub(crate) has_identity: bool,
+}
+
+/// Sends one lookup with an invented credential. `routes` has the settings of all routes that share
+/// the endpoint, and an empty `authority` stands for the upstream's.
+///
+/// Only `oncegate doctor` may call this, because an API may ban the address that it comes from.
+///
+/// # Errors
+/// Fails if no complete response arrives within `upstream.response_timeout`.
+pub(crate) async fn look_up_stranger(
+    api: &upstream::Settings,
+    authority: &str,
+    endpoint: &AuthorizeRequest,
+    routes: &[&ForwardAuth],
+) -> Result<StrangerLookup, BoxError> {
+    let token = hex::encode(random_token().0);
+    let (mut head, ()) = Request::new(()).into_parts();
+    head.method = endpoint.method.clone();
+    head.uri = endpoint.target.clone().into();
+    for settings in routes {
+        for name in &settings.headers {
+            head.headers.try_insert(name, token.parse()?)?;
+        }
+        negotiate_body(&mut head, settings)?;
+    }
+    let bearer = format!("Bearer {token}").parse()?;
+    head.headers.try_insert(header::AUTHORIZATION, bearer)?;
+
+    let hop = ClientHop {
+        peer: None,
+        trusted: false,
+        // A redirect to HTTPS would hide the answer.
+        scheme: "https",
+        authority,
+        pseudonym: &random_pseudonym(),
+        version: head.version,
+    };
+    let head = rewrite_request(head, &hop, RequestKind::Protected, api)?;
+    let request = Box::new(Request::from_parts(head, body::full(Bytes::new())));
+
+    let upstream = Upstream::new(api.clone());
+    let exchange = async {
+        let response = passthrough::send(&upstream, None, request).await?;
+        let (head, body) = response.into_parts();
+
+        let is_id_in_body = routes.iter().any(|settings| settings.identity.reads_body());
+        let body = if head.status.is_success() && is_id_in_body {
+            let limited = Limited::new(body, MAX_BODY_BYTES as usize);
+            limited.collect().await?.to_bytes()
+        } else {
+            Bytes::new()
+        };
+
+        Ok::<_, BoxError>(StrangerLookup {
+            status: head.status,
+            has_identity: routes
+                .iter()
+                .any(|settings| read_identity(&head, &body, settings).is_ok()),
+        })
+    };
+    timeout(api.response_timeout, exchange)
+        .await
+        .map_err(|_| AuthError::TimedOut)?
+}
+
+/// If the ID is in the response body, asks for an uncompressed body in the format that
+/// `forward_auth.identity` reads.
+fn negotiate_body(head: &mut Parts, settings: &ForwardAuth) -> Result<(), AuthError> {
     if !settings.identity.reads_body() {
-        return Ok(head);
+        return Ok(());
     }
 
     let accept = if let FieldSource::Xml(_) = settings.identity {
@@ -112,7 +193,7 @@ fn build_request(
             .map_err(AuthError::failed)?;
     }
 
-    Ok(head)
+    Ok(())
 }
 
 fn is_denial(status: StatusCode) -> bool {
@@ -121,10 +202,11 @@ fn is_denial(status: StatusCode) -> bool {
 
 /// Reads the caller's ID from a response that is not a denial.
 fn read_identity(
-    response: &AuthResponse,
+    head: &response::Parts,
+    body: &[u8],
     settings: &ForwardAuth,
 ) -> Result<UpstreamIdentity, AuthError> {
-    let status = response.head.status;
+    let status = head.status;
     if !status.is_success() {
         let status = status.as_u16();
         let cause = format!("expected status 2xx, 401 or 403, but got {status}");
@@ -133,9 +215,9 @@ fn read_identity(
 
     let source = &settings.identity;
     let message = Message {
-        headers: &response.head.headers,
+        headers: &head.headers,
         query: "",
-        body: &response.body,
+        body,
     };
     match source.extract(&message) {
         Ok(Some(id)) if !id.trim().is_empty() => Ok(UpstreamIdentity::new(&id)),

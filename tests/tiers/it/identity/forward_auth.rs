@@ -5,6 +5,7 @@ use crate::{
     all_stores::shadow::{PAY, send_and_count},
     support::{
         client::Req,
+        doctor::{check_status, doctor},
         proxy::{Proxy, ProxyBuilder, run_cli},
         upstream::{Script, Upstream},
     },
@@ -301,4 +302,38 @@ fn conflicting_settings_are_reported() {
             "{output:?}"
         );
     }
+}
+
+#[test]
+fn doctor_fails_if_an_invented_credential_gets_an_id() {
+    let upstream = Upstream::start(api());
+    let proxy = proxy_builder(&upstream, JSON_ID)
+        .route("name = 'pay'\npath = '/pay'\nforward_auth = { identity = 'json:/user' }")
+        .start();
+    assert_eq!(lookups(&upstream), 0);
+
+    for (status, body, expected) in [
+        (200, r#"{"id":0}"#, (1, "fail")),
+        (200, r#"{"user":"guest"}"#, (1, "fail")),
+        (200, r#"{"id":null}"#, (0, "ok")),
+        (401, r#"{"id":0}"#, (0, "ok")),
+        (500, "", (0, "ok")),
+    ] {
+        upstream.set_script(respond(status, body));
+        let (code, rows) = doctor(&proxy.config.file());
+        assert_eq!(
+            (code, check_status(&rows, "forward-auth")),
+            expected,
+            "{rows:?}"
+        );
+
+        let lookup = upstream.last_request();
+        assert!(
+            lookup
+                .header("authorization")
+                .unwrap()
+                .starts_with("Bearer ")
+        );
+    }
+    assert_eq!((lookups(&upstream), upstream.requests().len()), (5, 5));
 }
