@@ -64,6 +64,8 @@ fn rejection_reason(rejection: &Rejection) -> String {
         | Rejection::ResponseNotStored { .. }
         | Rejection::Cancelled
         | Rejection::StoreUnavailable
+        | Rejection::TooManyConflicts
+        | Rejection::RecordDisappeared
         | Rejection::Overloaded(_)
         | Rejection::Draining => rejection.label(),
     };

@@ -147,18 +147,13 @@ impl<'a> Acquirer<'a> {
             exceeded_limit: self.exceeded_limit(),
         };
 
-        let is_record_absent = event == Event::Found(None);
         let step = self.machine.next(event, &situation);
-
-        // In two cases the state machine rejects with `StoreUnavailable` although the store works:
-        // it has tried to claim too often, or a record that it had seen is gone. It cannot log, so
-        // the real cause is logged here.
-        if self.machine.is_exhausted() {
+        if let Step::Reject(Rejection::TooManyConflicts) = step {
             tracing::error!(
                 record_id = %request.id,
                 "record changed during every claim attempt; rejecting the request with 503"
             );
-        } else if is_record_absent && step == Step::Reject(Rejection::StoreUnavailable) {
+        } else if let Step::Reject(Rejection::RecordDisappeared) = step {
             tracing::warn!(
                 record_id = %request.id,
                 "record disappeared while a retry was being handled; rejecting the retry with 503"

@@ -238,7 +238,9 @@ impl Problem {
                 let detail = detail::cancel_unsupported(*reason);
                 Self::new(ProblemType::CancelUnsupported, detail)
             }
-            Rejection::StoreUnavailable => {
+            Rejection::StoreUnavailable
+            | Rejection::TooManyConflicts
+            | Rejection::RecordDisappeared => {
                 Self::unavailable(ProblemType::StoreUnavailable, detail::STORE_UNAVAILABLE)
             }
             Rejection::Overloaded(overload) => Self::overloaded(*overload),
@@ -367,6 +369,8 @@ mod tests {
             Rejection::Cancelled,
             Rejection::CancelUnsupported(CancelRefusal::NoKey),
             Rejection::StoreUnavailable,
+            Rejection::TooManyConflicts,
+            Rejection::RecordDisappeared,
             Rejection::Overloaded(Overload::Executions),
             Rejection::Draining,
         ] {

@@ -74,7 +74,9 @@ impl RequestOutcome {
             Rejection::InProgress { .. } => Self::Conflict,
             Rejection::OutcomeUnknown { .. } => Self::UnknownBlocked,
             Rejection::ResponseNotStored { .. } => Self::NotStored,
-            Rejection::StoreUnavailable => Self::RejectedStore,
+            Rejection::StoreUnavailable
+            | Rejection::TooManyConflicts
+            | Rejection::RecordDisappeared => Self::RejectedStore,
             Rejection::Overloaded(_) => Self::RejectedOverload,
             Rejection::Draining => Self::Draining,
         }

@@ -310,7 +310,7 @@ impl Acquire {
     }
 
     /// Returns whether the request has had too many conflicts, and so is rejected.
-    pub fn is_exhausted(&self) -> bool {
+    fn is_exhausted(&self) -> bool {
         self.conflicts >= MAX_CONFLICTS
     }
 
@@ -440,7 +440,7 @@ impl Acquire {
     fn try_again(&mut self, situation: &Situation<'_>) -> Step {
         self.conflicts = self.conflicts.saturating_add(1);
         if self.is_exhausted() {
-            return Step::Reject(Rejection::StoreUnavailable);
+            return Step::Reject(Rejection::TooManyConflicts);
         }
 
         self.claim_or_read(situation)
@@ -468,7 +468,7 @@ impl Acquire {
         // The record was deleted or lost. Treating the key as new could execute the operation
         // twice.
         if self.record_must_exist() {
-            return Step::Reject(Rejection::StoreUnavailable);
+            return Step::Reject(Rejection::RecordDisappeared);
         }
 
         match if_absent {
@@ -565,7 +565,7 @@ impl Acquire {
     fn take_over(&mut self, expect: Expect, previous: Box<Record>) -> Step {
         self.conflicts = self.conflicts.saturating_add(1);
         if self.is_exhausted() {
-            return Step::Reject(Rejection::StoreUnavailable);
+            return Step::Reject(Rejection::TooManyConflicts);
         }
 
         let step = Step::Claim {

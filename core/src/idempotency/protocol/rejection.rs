@@ -63,6 +63,12 @@ pub enum Rejection {
     CancelUnsupported(CancelRefusal),
     /// The store is unavailable.
     StoreUnavailable,
+    /// The record changed during every attempt to claim it.
+    #[strum(serialize = "store-unavailable")]
+    TooManyConflicts,
+    /// A record that must exist was deleted or lost while the request was being handled.
+    #[strum(serialize = "store-unavailable")]
+    RecordDisappeared,
     /// A resource limit was reached.
     Overloaded(Overload),
     /// The proxy is shutting down.

@@ -37,6 +37,7 @@ const CLAIM: Step = Step::Claim {
     previous: None,
 };
 const WAIT: Step = Step::Wait(WAIT_TIMEOUT);
+const DISAPPEARED: Step = Step::Reject(Rejection::RecordDisappeared);
 const UNAVAILABLE: Step = Step::Reject(Rejection::StoreUnavailable);
 
 /// The store has no record. After a claim, this means that the write conflicted with a record that
@@ -399,7 +400,7 @@ fn disappeared_outcome_is_rejected_unless_it_expired() {
     // and refuses to execute if the record is still missing.
     assert_eq!(request.after(SECOND, ABSENT), Step::Read);
     assert_eq!(request.clone().next(STORE_DOWN), UNAVAILABLE);
-    assert_eq!(request.clone().after(SECOND, ABSENT), UNAVAILABLE);
+    assert_eq!(request.clone().after(SECOND, ABSENT), DISAPPEARED);
 
     // Once the retention has passed, the record may simply have expired.
     assert_eq!(request.after(request.policy.retention, ABSENT), CLAIM);
@@ -419,7 +420,7 @@ fn execution_confirmed_by_a_probe_is_never_repeated() {
         assert_eq!(request.next(executed()), resolve);
         assert_eq!(request.next(result_of_resolving), Step::Read);
 
-        assert_eq!(request.clone().next(ABSENT), UNAVAILABLE);
+        assert_eq!(request.clone().next(ABSENT), DISAPPEARED);
         assert_eq!(request.clone().next(STORE_DOWN), UNAVAILABLE);
 
         // A second probe cannot overrule the first.
@@ -514,8 +515,10 @@ fn restarts_conflicts_and_probes_are_bounded() {
     for _ in 1..MAX_CONFLICTS {
         assert_eq!(conflicting.next(ABSENT), CLAIM);
     }
-    assert_eq!(conflicting.next(ABSENT), UNAVAILABLE);
-    assert!(conflicting.machine.is_exhausted());
+    assert_eq!(
+        conflicting.next(ABSENT),
+        Step::Reject(Rejection::TooManyConflicts)
+    );
 
     let mut probing = Request::probing(SETTLE);
     // The first probe is running. `Conflict` means that the record may have changed, so it is read
