@@ -27,8 +27,7 @@ use crate::telemetry::metrics::RequestOutcome;
 /// Why a routed request gets a problem document instead of an upstream or stored response.
 #[derive(Debug, derive_more::From)]
 pub(super) enum ProxyError {
-    /// The idempotency rules or a limit reject the request. The 410 of a successful cancellation is
-    /// also a rejection.
+    /// The idempotency rules or a limit reject the request.
     #[from]
     Rejected(Rejection),
     /// The request head cannot be rewritten for the upstream.

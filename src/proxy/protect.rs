@@ -48,10 +48,6 @@ use crate::{telemetry::metrics::RequestOutcome, upstream::headers::RequestKind};
 ///
 /// A future is as large as the largest one that it awaits. The rare paths (`deny`, `bypass` and
 /// `cancel`) are therefore boxed, so that other requests do not reserve memory for them.
-///
-/// # Errors
-/// An error is an answer that the client gets as a problem document. That includes the 410 of a
-/// successful cancellation.
 pub(super) async fn protect(
     context: &RequestContext,
     route: &Arc<Route>,
@@ -81,10 +77,7 @@ pub(super) async fn protect(
             // The store is unreachable, and the route allows forwarding without it.
             Acquired::Bypass => return Box::pin(bypass(&operation, access)).await,
             Acquired::Claim(guard) if operation.intent == Intent::Cancel => {
-                // The answer is a 410 if the store has acknowledged the cancellation, and a 503
-                // otherwise. Both are problem documents, so even the success is an `Err`.
-                let answer = Box::pin(cancel(guard, access)).await;
-                return Err(answer.into());
+                return Box::pin(cancel(context, guard, upload, access)).await;
             }
             Acquired::Claim(guard) => match execute(&operation, guard, access).await? {
                 Executed::Reply(reply) => return Ok(*reply),

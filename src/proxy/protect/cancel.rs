@@ -4,15 +4,27 @@ use oncegate_core::idempotency::{Disposition, Rejection, StoredResponse};
 use tokio::time::Instant;
 
 use super::claim::ClaimGuard;
-use crate::proxy::{access_log::AccessLog, reply::IdempotencyStatus};
+use crate::{
+    proxy::{
+        access_log::AccessLog,
+        body::Upload,
+        error::{ProxyError, problem_reply},
+        reply::{IdempotencyStatus, Reply, problem::Problem},
+        request::RequestContext,
+    },
+    telemetry::metrics::RequestOutcome,
+};
 
-/// Completes the claim as cancelled, and returns the answer for the client. Both answers are
-/// problem documents, and so a `Rejection`: `Cancelled` (410) is the success, and
-/// `StoreUnavailable` (503) is the failure.
+/// Completes the claim as cancelled, and returns the 410 once the store has acknowledged that.
 ///
 /// The request is never sent, so dropping this future releases the claim. The key is then as it was
 /// before, unless the store has already applied the cancellation.
-pub(super) async fn cancel(guard: Box<ClaimGuard>, access: &mut AccessLog) -> Rejection {
+pub(super) async fn cancel(
+    context: &RequestContext,
+    guard: Box<ClaimGuard>,
+    upload: &mut impl Upload,
+    access: &mut AccessLog,
+) -> Result<Reply, ProxyError> {
     let started = Instant::now();
     let disposition = Disposition::Complete(StoredResponse::cancellation());
 
@@ -25,10 +37,17 @@ pub(super) async fn cancel(guard: Box<ClaimGuard>, access: &mut AccessLog) -> Re
     // execute. The client repeats the cancellation to learn which of the two happened.
     //
     // `finish` reports every stored completion as `Executed`, including a cancellation.
-    let is_acknowledged = status == IdempotencyStatus::Executed;
-    if is_acknowledged {
-        Rejection::Cancelled
-    } else {
-        Rejection::StoreUnavailable
+    if status != IdempotencyStatus::Executed {
+        return Err(Rejection::StoreUnavailable.into());
     }
+
+    let reply = problem_reply(
+        Problem::cancelled(),
+        RequestOutcome::Cancelled,
+        &context.config,
+        &context.inbound.parts,
+        upload,
+        access,
+    );
+    Ok(reply.await)
 }

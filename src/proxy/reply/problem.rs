@@ -232,8 +232,7 @@ impl Problem {
                     .with_idempotency_status(IdempotencyStatus::Executed)
                     .with_member("original_status", member)
             }
-            Rejection::Cancelled => Self::new(ProblemType::Cancelled, detail::CANCELLED)
-                .with_idempotency_status(IdempotencyStatus::Cancelled),
+            Rejection::Cancelled => Self::cancelled(),
             Rejection::CancelUnsupported(reason) => {
                 let detail = detail::cancel_unsupported(*reason);
                 Self::new(ProblemType::CancelUnsupported, detail)
@@ -248,6 +247,12 @@ impl Problem {
                 Self::unavailable(ProblemType::Draining, detail::DRAINING).closing_connection()
             }
         }
+    }
+
+    /// Returns the 410 for a cancellation, and for every later request with its key.
+    pub(crate) fn cancelled() -> Self {
+        Self::new(ProblemType::Cancelled, detail::CANCELLED)
+            .with_idempotency_status(IdempotencyStatus::Cancelled)
     }
 
     fn request_invalid(description: &'static str) -> Self {

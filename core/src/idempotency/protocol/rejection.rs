@@ -57,7 +57,7 @@ pub enum Rejection {
         /// The status of the first response, if known.
         original_status: Option<StatusCode>,
     },
-    /// The operation was cancelled, by this request or an earlier one, and was never executed.
+    /// An earlier request has cancelled the operation, which was never executed.
     Cancelled,
     /// The request has an `Idempotency-Cancel` header that cannot be honoured.
     CancelUnsupported(CancelRefusal),
