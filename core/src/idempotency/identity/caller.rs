@@ -83,12 +83,12 @@ impl CallerTag {
 
     /// Returns a tag that also covers the headers in `names`.
     #[must_use]
-    fn with_headers(self, names: &[&HeaderName], headers: &HeaderMap) -> Self {
+    fn with_headers(self, rules: &ScopeRules, names: &[&HeaderName], headers: &HeaderMap) -> Self {
         let mut digest = Digest::new(TAG_DOMAIN);
         digest.part(b"with headers").part(&self.0);
 
         for &name in names {
-            for value in compared_values(headers, name) {
+            for value in compared_values(rules, headers, name) {
                 digest.part(name.as_str().as_bytes());
                 digest.part(value);
             }
@@ -244,7 +244,7 @@ impl Caller {
         // them, so a retry that changes one is refused.
         let compared = compared_headers(rules, headers);
         if !compared.is_empty() {
-            caller.tag = caller.tag.with_headers(&compared, headers);
+            caller.tag = caller.tag.with_headers(rules, &compared, headers);
         }
 
         Ok(caller)

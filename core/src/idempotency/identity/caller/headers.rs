@@ -52,7 +52,7 @@ pub fn compared_headers<'a>(rules: &ScopeRules, headers: &'a HeaderMap) -> Vec<&
         Some(Role::Included) => true,
         Some(Role::Recognized(_)) if rules.caller_headers.exclude.contains(name) => false,
         Some(Role::Recognized(Kind::Tenant)) => true,
-        Some(Role::Recognized(Kind::Host)) => !compared_values(headers, name).is_empty(),
+        Some(Role::Recognized(Kind::Host)) => !compared_values(rules, headers, name).is_empty(),
         // With an empty `scope`, the route does not tell callers apart by their credentials.
         Some(Role::Recognized(Kind::Credential)) => {
             let replaces_it = |source| replaces_credential(source, headers, name);
@@ -65,11 +65,15 @@ pub fn compared_headers<'a>(rules: &ScopeRules, headers: &'a HeaderMap) -> Vec<&
     names
 }
 
-/// Returns the values of a compared header. Of `Forwarded` (RFC 7239), only the hosts count,
-/// because a retry may come from another address.
-pub(super) fn compared_values<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Vec<&'a [u8]> {
+/// Returns the values of a compared header. Of `Forwarded` (RFC 7239), only the hosts count by
+/// default, because a retry may come from another address.
+pub(super) fn compared_values<'a>(
+    rules: &ScopeRules,
+    headers: &'a HeaderMap,
+    name: &HeaderName,
+) -> Vec<&'a [u8]> {
     let lines = headers.get_all(name).iter().map(HeaderValue::as_bytes);
-    if name != header::FORWARDED {
+    if name != header::FORWARDED || rules.caller_headers.include.contains(name) {
         return lines.map(trim_ows).collect();
     }
 

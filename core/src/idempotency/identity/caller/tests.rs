@@ -482,6 +482,11 @@ fn only_the_hosts_of_forwarded_are_compared() {
     ] {
         assert_eq!(with(value) == with("host=a"), is_same, "{value}");
     }
+
+    let mut included = rules([]);
+    included.caller_headers.include = vec![http::header::FORWARDED];
+    let with = |value| caller(&included, &[("forwarded", value)]);
+    assert_ne!(with("by=a"), with("by=b"));
 }
 
 #[test]
