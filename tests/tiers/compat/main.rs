@@ -14,6 +14,7 @@ mod clients;
 mod console;
 mod cors;
 mod credentials;
+mod give_up;
 mod matrix;
 mod mcp;
 mod reverse_proxies;

@@ -23,7 +23,6 @@ mod all_stores;
 #[path = "../../shared/conformance/mod.rs"]
 mod conformance;
 
-mod give_up_guide;
 mod http;
 mod load;
 mod log_overflow;
