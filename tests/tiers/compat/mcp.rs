@@ -1,5 +1,7 @@
-//! Runs the MCP file in the JSON-RPC guide with the MCP SDK's client and server, changing only the
-//! addresses. The SDK gives every attempt a new `id`.
+//! Runs the MCP files in the JSON-RPC guide with the clients and servers of the TypeScript and Python
+//! SDKs, changing only the addresses. The SDKs give every attempt a new `id`.
+
+use std::process::Command;
 
 use serde_json::{Value, json};
 
@@ -17,8 +19,35 @@ use crate::{
     tools,
 };
 
-fn printed_file() -> String {
-    code_blocks("docs/guides/json-rpc.md", "toml").remove(1)
+const GUIDE: &str = "docs/guides/json-rpc.md";
+
+fn printed_routes() -> String {
+    let files = code_blocks(GUIDE, "toml");
+    let routes: Vec<&str> = files[1..]
+        .iter()
+        .map(|file| file.split_once("[[route]]").unwrap().1)
+        .collect();
+    routes.join("[[route]]")
+}
+
+#[derive(Clone, Copy)]
+enum Sdk {
+    TypeScript,
+    Python,
+}
+
+impl Sdk {
+    /// `program` is `client` or `server`.
+    fn command(self, program: &str) -> Command {
+        match self {
+            Self::TypeScript => tools::node(&format!("mcp/{program}.js")),
+            Self::Python => {
+                let mut python = tools::python();
+                python.arg(format!("mcp/{program}.py"));
+                python
+            }
+        }
+    }
 }
 
 /// An MCP client, oncegate and an MCP server, with a relay that can lose responses on each hop.
@@ -33,27 +62,27 @@ struct Deployment {
 
 impl Deployment {
     /// `response_format` is `json` or `events`.
-    fn start(response_format: &str) -> Self {
-        Self::with_file(&printed_file(), response_format)
+    fn start(sdk: Sdk, response_format: &str) -> Self {
+        Self::with_routes(sdk, &printed_routes(), response_format)
     }
 
-    fn with_file(file: &str, response_format: &str) -> Self {
+    fn with_routes(sdk: Sdk, routes: &str, response_format: &str) -> Self {
         let server_port = ReservedPort::new();
         let lookup_port = ReservedPort::new();
-        let mut command = tools::node("mcp/server.js");
+        let mut command = sdk.command("server");
         command.arg(server_port.address.port().to_string());
         command.arg(lookup_port.address.port().to_string());
+        command.args(code_blocks(GUIDE, "json"));
         let server = Server::start(command.arg(response_format), server_port.address);
         let before_server = FaultRelay::start(Address::Tcp(server_port.address));
 
-        let file = file.replace("127.0.0.1:9500", &lookup_port.address.to_string());
-        let (_, routes) = file.split_once("[[route]]").unwrap();
+        let routes = routes.replace("127.0.0.1:9500", &lookup_port.address.to_string());
         let upstream_url = format!("http://{}", before_server.address());
-        let proxy = ProxyBuilder::new(&upstream_url).route(routes).start();
+        let proxy = ProxyBuilder::new(&upstream_url).route(&routes).start();
         let before_proxy = FaultRelay::start(proxy.address().clone());
 
         let url = format!("http://{}/mcp", before_proxy.address());
-        let client = Client::spawn(tools::node("mcp/client.js").arg(url));
+        let client = Client::spawn(sdk.command("client").arg(url));
 
         Self {
             client,
@@ -91,34 +120,61 @@ impl Deployment {
 }
 
 #[test]
-fn every_lost_json_response_reaches_the_client_after_one_execution() {
-    let deployment = Deployment::start("json");
-    let hops = [&deployment.before_proxy, &deployment.before_server];
-    let recipients: Vec<String> = (0..20).map(|number| format!("payee-{number}")).collect();
+fn retry_gets_the_result_after_a_lost_response_or_an_error_that_follows_the_commit() {
+    for sdk in [Sdk::TypeScript, Sdk::Python] {
+        let deployment = Deployment::start(sdk, "json");
+        let hops = [&deployment.before_proxy, &deployment.before_server];
+        let mut recipients: Vec<String> = (0..20).map(|number| format!("payee-{number}")).collect();
 
-    for (to, relay) in recipients.iter().zip(hops.iter().cycle()) {
-        deployment.lose_response(relay, to);
+        for (to, relay) in recipients.iter().zip(hops.iter().cycle()) {
+            deployment.lose_response(relay, to);
+            assert_eq!(deployment.pay(to), format!("paid {to}"));
+        }
+
+        let to = "fails-after-commit";
+        let first = deployment.pay(to);
+        assert!(first.starts_with("tool error: "), "{first}");
         assert_eq!(deployment.pay(to), format!("paid {to}"));
-    }
+        recipients.push(to.to_owned());
 
-    assert_eq!(deployment.ledger(), json!(recipients));
+        assert_eq!(deployment.ledger(), json!(recipients));
+    }
 }
 
 #[test]
-fn tool_error_after_a_commit_is_recovered() {
-    let deployment = Deployment::start("json");
-    let to = "fails-after-commit";
+fn tool_that_asks_for_confirmation_runs_once() {
+    let deployment = Deployment::start(Sdk::Python, "json");
+    let pay = |to, answer| {
+        deployment
+            .client
+            .pay(&json!({ "to": to, "answer": answer }))
+    };
 
-    let first = deployment.pay(to);
-    assert_eq!(first, "tool error: the receipt could not be sent");
+    assert_eq!(pay("hesitant", "decline"), "declined");
+    assert_eq!(pay("hesitant", "accept"), "paid hesitant");
+    assert_eq!(pay("hesitant", "decline"), "paid hesitant");
 
-    assert_eq!(deployment.pay(to), format!("paid {to}"));
-    assert_eq!(deployment.ledger(), json!([to]));
+    for (to, relay, request) in [
+        ("asked-twice", &deployment.before_proxy, "asked-twice"),
+        ("replayed", &deployment.before_proxy, "inputResponses"),
+        ("probed", &deployment.before_server, "inputResponses"),
+    ] {
+        relay.lose_reply_to(request.as_bytes());
+        let first = pay(to, "accept");
+        assert!(first.starts_with("error: "), "{first}");
+
+        assert_eq!(pay(to, "accept"), format!("paid {to}"));
+    }
+
+    assert_eq!(
+        deployment.ledger(),
+        json!(["hesitant", "asked-twice", "replayed", "probed"])
+    );
 }
 
 #[test]
 fn retry_in_a_new_session_gets_its_result_and_keeps_that_session() {
-    let deployment = Deployment::start("json");
+    let deployment = Deployment::start(Sdk::TypeScript, "json");
     assert_eq!(deployment.pay("payee-1"), "paid payee-1");
 
     deployment.lose_response(&deployment.before_proxy, "payee-2");
@@ -134,12 +190,12 @@ fn retry_in_a_new_session_gets_its_result_and_keeps_that_session() {
 
 #[test]
 fn retry_in_a_new_session_is_refused_without_the_lines_about_sessions() {
-    let printed = printed_file();
+    let printed = printed_routes();
     let kept: Vec<&str> = printed
         .lines()
         .filter(|line| !line.contains("Mcp-Session-Id"))
         .collect();
-    let deployment = Deployment::with_file(&kept.join("\n"), "json");
+    let deployment = Deployment::with_routes(Sdk::TypeScript, &kept.join("\n"), "json");
 
     deployment.lose_response(&deployment.before_proxy, "payee-1");
     let retry = deployment.pay_in_new_session("payee-1");
@@ -150,7 +206,7 @@ fn retry_in_a_new_session_is_refused_without_the_lines_about_sessions() {
 
 #[test]
 fn stored_event_stream_is_refused_to_a_new_id_and_not_executed_again() {
-    let deployment = Deployment::start("events");
+    let deployment = Deployment::start(Sdk::TypeScript, "events");
     assert_eq!(deployment.pay("payee-1"), "paid payee-1");
 
     deployment.lose_response(&deployment.before_proxy, "payee-2");

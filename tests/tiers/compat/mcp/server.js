@@ -1,7 +1,7 @@
 // An MCP server with sessions and one tool, and its lookup service.
-// Usage: node server.js PORT LOOKUP_PORT json|events
+// Usage: node server.js PORT LOOKUP_PORT LOOKUP_RESPONSE json|events
 //
-// The lookup service also lists the recipients of all transfers at /ledger.
+// LOOKUP_RESPONSE is for a transfer to bob. The lookup service also lists the recipients of all transfers at /ledger.
 
 // The SDK uses this global, which Node.js 18 lacks.
 globalThis.crypto ??= require("node:crypto").webcrypto;
@@ -11,20 +11,16 @@ const { McpServer } = require("@modelcontextprotocol/sdk/server/mcp.js");
 const { StreamableHTTPServerTransport } = require("@modelcontextprotocol/sdk/server/streamableHttp.js");
 const { z } = require("zod");
 
-const [port, lookupPort, responseFormat] = process.argv.slice(2);
+const [port, lookupPort, lookupResponse, responseFormat] = process.argv.slice(2);
 const transfers = [];
 const sessions = new Map();
-
-function resultOf(transfer) {
-  return { content: [{ type: "text", text: `paid ${transfer.to}` }] };
-}
 
 function createTransfer(transfer) {
   transfers.push(transfer);
   if (transfer.to === "fails-after-commit") {
     throw new Error("the receipt could not be sent");
   }
-  return resultOf(transfer);
+  return { content: [{ type: "text", text: `paid ${transfer.to}` }] };
 }
 
 async function openSession() {
@@ -66,7 +62,7 @@ function serveLookup(request, response) {
   if (!transfer) {
     return response.writeHead(404).end();
   }
-  sendJson(response, { jsonrpc: "2.0", id: null, result: resultOf(transfer) });
+  sendJson(response, JSON.parse(lookupResponse.replace("bob", transfer.to)));
 }
 
 // The test waits only for PORT, so the lookup service must listen first.

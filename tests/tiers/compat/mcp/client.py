@@ -1,0 +1,41 @@
+"""An MCP client with tracing on. It is used like client.js, but has no sessions.
+
+With `answer`, it calls the tool that asks for confirmation, and gives that answer: `accept` or `decline`.
+"""
+
+import asyncio
+import json
+import sys
+
+import httpx2
+from mcp import Client, MCPError
+from mcp.client.streamable_http import streamable_http_client
+from mcp.types import ElicitResult
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+
+
+async def pay(http, to, answer=None):
+    async def confirm(_context, _question):
+        return ElicitResult(action=answer, content={})
+
+    tool = "confirmed_transfer" if answer else "create_transfer"
+    transport = streamable_http_client(sys.argv[1], http_client=http, keep_open_on_network_error=True)
+    async with Client(transport, elicitation_callback=confirm) as client:
+        try:
+            result = await client.call_tool(tool, {"to": to}, meta={"idempotencyKey": to})
+        except (MCPError, httpx2.TransportError) as error:
+            return f"error: {error}"
+
+    text = result.content[0].text
+    return f"tool error: {text}" if result.is_error else text
+
+
+async def main():
+    trace.set_tracer_provider(TracerProvider())
+    async with httpx2.AsyncClient(headers={"Authorization": "Bearer alice"}, timeout=None) as http:
+        for line in sys.stdin:
+            print(await pay(http, **json.loads(line)), flush=True)
+
+
+asyncio.run(main())
