@@ -241,3 +241,15 @@ fn documented_function_keeps_retrying_until_a_probe_recovers() {
         ("pay_1", 1)
     );
 }
+
+#[test]
+fn documented_function_retries_the_errors_of_a_load_balancer() {
+    let attempts = AtomicUsize::new(0);
+    let balancer = Upstream::start(Script::on_request(move |exchange| {
+        let status = [502, 503, 504, 201][attempts.fetch_add(1, Ordering::SeqCst)];
+        exchange.respond(status, &[], br#"{"id": "pay_1"}"#);
+    }));
+
+    let call = json!({ "url": balancer.url(), "token": "a", "amount": 1, "recipe": recipe("js") });
+    assert_eq!(Client::node("Node.js").pay(&call), "pay_1");
+}
