@@ -30,7 +30,9 @@ call = json.loads(input())
 connection = http.client.HTTPConnection(call["address"], timeout=30)
 headers = {"Host": "api.test", "Authorization": "Bearer refreshed", "Idempotency-Key": call["key"]}
 deadline = time.time() + call["seconds"]
-action, response = give_up(connection, call["method"], call["path"], headers, call["body"], deadline)
+action, response = give_up(
+    connection, call["method"], call["path"], headers, call["body"], deadline
+)
 print(action, response.status)
 "#;
 

@@ -1,5 +1,5 @@
-//! Runs the MCP files in the JSON-RPC guide with the clients and servers of the TypeScript and Python
-//! SDKs, changing only the addresses. The SDKs give every attempt a new `id`.
+//! Runs the MCP files in the JSON-RPC guide with the clients and servers of the TypeScript and
+//! Python SDKs, changing only the addresses. The SDKs give every attempt a new `id`.
 
 use std::process::Command;
 
