@@ -11,6 +11,7 @@ mod control;
 mod demo;
 mod derive_id;
 mod doctor;
+mod drill;
 mod error;
 mod exit;
 mod explain;
@@ -111,6 +112,7 @@ enum Command {
     /// hook.
     Drain(AdminArgs),
     Doctor(doctor::Args),
+    Drill(drill::Args),
     Migrate(migrate::Args),
     Report(report::Args),
     Openapi(openapi::Args),
@@ -164,6 +166,7 @@ impl Cli {
             Command::Reload(args) => control::reload(&args),
             Command::Drain(args) => control::drain(&args),
             Command::Doctor(args) => doctor::execute(&args),
+            Command::Drill(args) => drill::execute(&args),
             Command::Migrate(args) => migrate::execute(&args),
             Command::Report(args) => report::execute(&args),
             Command::Openapi(args) => openapi::execute(&args),

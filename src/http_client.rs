@@ -62,7 +62,7 @@ pub(crate) enum RequestError {
 
 impl RequestError {
     /// Classifies an error that occurred before the response head arrived.
-    fn from_client_error(error: legacy::Error) -> Self {
+    pub(crate) fn from_client_error(error: legacy::Error) -> Self {
         if !error.is_connect() {
             return Self::Response(root_cause(&error));
         }
@@ -84,17 +84,7 @@ impl HttpClient {
     /// Creates a client. Without `tls`, it trusts no certificate and so works only for `http://`
     /// URLs.
     pub(crate) fn new(tls: Option<&tls::Client>, limits: Limits) -> Self {
-        let tls_config = match tls {
-            Some(tls) => tls.config(),
-            None => Arc::new(config_that_trusts_nothing()),
-        };
-
-        // By default, the TCP connector rejects `https://` URLs.
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-
-        let connector = HttpsConnector::from((tcp, tls_config));
-        let client = Client::builder(TokioExecutor::new()).build(connector);
+        let client = Client::builder(TokioExecutor::new()).build(connector(tls));
         Self { client, limits }
     }
 
@@ -144,6 +134,20 @@ impl HttpClient {
             Err(error) => Err(RequestError::Response(root_cause(&*error))),
         }
     }
+}
+
+/// Returns a connector for `http://` URLs and, with `tls`, for `https://` URLs.
+pub(crate) fn connector(tls: Option<&tls::Client>) -> HttpsConnector<HttpConnector> {
+    let tls_config = match tls {
+        Some(tls) => tls.config(),
+        None => Arc::new(config_that_trusts_nothing()),
+    };
+
+    // By default, the TCP connector rejects `https://` URLs.
+    let mut tcp = HttpConnector::new();
+    tcp.enforce_http(false);
+
+    HttpsConnector::from((tcp, tls_config))
 }
 
 fn config_that_trusts_nothing() -> ClientConfig {

@@ -278,6 +278,11 @@ impl PathTemplate {
         &self.source
     }
 
+    /// Returns whether the [canonical] form of a request path matches, with regard to case.
+    pub fn matches_path(&self, path: &str) -> bool {
+        self.matches(&canonical(path), Case::Sensitive)
+    }
+
     /// Returns whether a canonical path matches. With [`Case::Ignored`], `path` must come from
     /// [`fold_case`].
     pub(super) fn matches(&self, path: &str, case: Case) -> bool {
@@ -417,7 +422,7 @@ mod tests {
     }
 
     fn matches(template: &str, path: &str) -> bool {
-        parse(template).matches(&canonical(path), Case::Sensitive)
+        parse(template).matches_path(path)
     }
 
     fn matches_any_case(template: &str, path: &str) -> bool {

@@ -31,7 +31,8 @@ impl ConfigSource {
             };
 
             let is_known = known_names().any(|known| known == name);
-            if value.is_empty() || is_known {
+            // The command of a drill may itself run oncegate.
+            if value.is_empty() || is_known || suffix == "DRILL_URL" {
                 continue;
             }
 

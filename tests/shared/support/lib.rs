@@ -18,6 +18,7 @@ pub mod backend;
 pub mod bystander;
 pub mod client;
 pub mod doctor;
+pub mod drill;
 pub mod fault_relay;
 pub mod h2_client;
 pub mod h2_upstream;

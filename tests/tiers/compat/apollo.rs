@@ -9,6 +9,7 @@ use crate::{
     server::Server,
     support::{
         client::Req,
+        drill::Drill,
         fault_relay::FaultRelay,
         http1::Address,
         metrics::Scrape,
@@ -159,6 +160,24 @@ fn every_client_gets_the_result_of_one_execution() {
     assert_eq!(deployment.client_relay.lost_replies(), 8);
     assert_eq!(deployment.api_relay.lost_replies(), 3);
     deployment.proxy.expect_no_problem();
+}
+
+#[test]
+fn persisted_mutation_passes_a_drill() {
+    let deployment = Deployment::start();
+    let drill = Drill::start(deployment.proxy.address(), 1, &[]);
+
+    let result = Client::node("Apollo Client").pay(&json!({
+        "url": drill.url,
+        "token": "alice",
+        "key": "drill",
+        "amount": 5,
+        "operation": "CreateTransfer",
+        "isPersisted": true,
+    }));
+
+    drill.expect_pass();
+    assert_eq!(deployment.rows("drill"), [result]);
 }
 
 /// Returns a call of `operation` with the text `query`, and with its hash.

@@ -9,6 +9,7 @@ use crate::{
     clients::{Client, web_page},
     shop::Shop,
     support::{
+        drill::Drill,
         fault_relay::FaultRelay,
         proxy::{Proxy, ProxyBuilder},
         repo::{code_blocks, read_repo_file},
@@ -58,6 +59,21 @@ impl Endpoint {
         self.network.lose_reply_to(b"POST /");
         let result = client.pay(&self.call);
         assert_eq!(self.network.lost_replies(), 1);
+        result
+    }
+
+    /// Pays through a drill, which must pass if and only if the client gets its payment.
+    fn drill(&self, client: &Client) -> String {
+        let mut drill = Drill::start(self.proxy.address(), 1, &[]);
+        let mut call = self.call.clone();
+        call["url"] = json!(drill.url);
+
+        let result = client.pay(&call);
+        if result.starts_with("pay_") {
+            drill.expect_pass();
+        } else {
+            drill.ctrl_c().expect_failures(&["not-replayed"]);
+        }
         result
     }
 
@@ -127,6 +143,8 @@ fn check_row(name: &str, client: &Client, settings: &[&str], recipe: &str) {
             shop.while_crashing(|| client.pay(&waiting.call))
         }),
     ];
+    assert_eq!(cell(&shop, 1, || waiting.drill(client)), cells[0]);
+
     let pay = || client.pay(&waiting.keyed_call("outage", 1));
     shop.stop();
     cells.push(cell(&shop, 0, pay));
@@ -208,6 +226,34 @@ fn curl() {
 #[test]
 fn chromium() {
     check_row("Chromium", &Client::node("Chromium"), &[], &recipe("js"));
+}
+
+/// The payment reuses the connection of the page. If that closed without a byte, Chromium would
+/// resend the request with its first key, and the drill would pass.
+#[test]
+fn chromium_with_a_new_key_for_each_retry_fails_a_drill() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        match exchange.request.method.as_str() {
+            "GET" => exchange.respond(200, &[("Content-Type", "text/html")], b"<!doctype html>"),
+            _ => exchange.pay(),
+        }
+    }));
+    let proxy = Proxy::builder(&upstream).start();
+    let mut drill = Drill::start(proxy.address(), 1, &[]);
+
+    let recipe = recipe("js").replace(r#"-Key": key"#, r#"-Key": crypto.randomUUID()"#);
+    Client::node("Chromium").pay(&json!({
+        "url": drill.url, "origin": drill.url, "token": "a", "amount": 1, "recipe": recipe
+    }));
+
+    let output = drill
+        .ctrl_c()
+        .expect_failures(&["not-replayed", "wrong-count"]);
+    assert!(
+        output.contains("differs in header:idempotency-key\n"),
+        "{output}"
+    );
+    assert_eq!(upstream.executions_total(), 2);
 }
 
 #[test]

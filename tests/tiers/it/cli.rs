@@ -5,6 +5,7 @@ mod commands;
 mod config_lookup;
 mod doctor;
 mod drain;
+mod drill;
 mod init;
 mod key_sources;
 mod keys;

@@ -1,0 +1,277 @@
+//! The writes that a drill has relayed, and the rules that judge them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
+
+use http::Response;
+use oncegate_core::idempotency::record::response::STATUS_HEADER;
+
+use super::fields::Fields;
+use crate::cli::output::pluralize;
+
+/// A request that the drill judges: its method is not GET, HEAD or OPTIONS, and its path is not
+/// ignored.
+pub(super) struct Write {
+    /// The method and the canonical path, such as `POST /payments`.
+    pub(super) endpoint: String,
+    pub(super) fields: Fields,
+    pub(super) answer: Answer,
+}
+
+pub(super) struct Answer {
+    /// The status code and `Idempotency-Status`, such as `201 executed`.
+    pub(super) text: String,
+    /// `None` if the answer is not a success.
+    pub(super) success: Option<Success>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Success {
+    /// It is marked `executed`, so the client does not get it.
+    Lost,
+    Replayed,
+    NoRecord,
+}
+
+impl Answer {
+    pub(super) fn of<B>(response: &Response<B>) -> Self {
+        let status = response.status().as_u16();
+        let mark = response.headers().get(STATUS_HEADER);
+        let mark = mark.and_then(|value| value.to_str().ok());
+
+        // A form is answered with 302 or 303 after it has run. Other redirects precede that.
+        let success = match mark {
+            _ if !matches!(status, 200..=299 | 302 | 303) => None,
+            Some("released" | "unknown") => None,
+            Some("executed") => Some(Success::Lost),
+            Some("replayed") => Some(Success::Replayed),
+            Some(_) | None => Some(Success::NoRecord),
+        };
+
+        let text = format!("{status} {}", mark.unwrap_or("without Idempotency-Status"));
+        Self { text, success }
+    }
+
+    pub(super) fn missing() -> Self {
+        Self {
+            text: "no response".to_owned(),
+            success: None,
+        }
+    }
+}
+
+/// The writes, in the order of their answers.
+#[derive(Default)]
+pub(super) struct History(Vec<Write>);
+
+impl History {
+    pub(super) fn push(&mut self, write: Write) {
+        self.0.push(write);
+    }
+
+    pub(super) fn losses(&self) -> usize {
+        self.successes(Success::Lost).count()
+    }
+
+    /// Returns the successes of one kind, with their positions.
+    fn successes(&self, kind: Success) -> impl Iterator<Item = (usize, &Write)> {
+        let writes = self.0.iter().enumerate();
+        writes.filter(move |(_, write)| write.answer.success == Some(kind))
+    }
+
+    /// Returns a line for each endpoint, such as `POST /pay: 1 x 201 executed, 1 x 201 replayed`.
+    pub(super) fn answers(&self) -> String {
+        let mut endpoints: BTreeMap<&str, BTreeMap<&str, usize>> = BTreeMap::new();
+        for write in &self.0 {
+            let counts = endpoints.entry(&write.endpoint).or_default();
+            *counts.entry(&write.answer.text).or_default() += 1;
+        }
+
+        let mut lines = String::new();
+        for (endpoint, counts) in endpoints {
+            let counts: Vec<_> = counts
+                .iter()
+                .map(|(answer, count)| format!("{count} x {answer}"))
+                .collect();
+            lines += &format!("{endpoint}: {}\n", counts.join(", "));
+        }
+        lines
+    }
+
+    /// Returns the rules that do not hold. The drill passes if there are none.
+    pub(super) fn failures(&self, operations: usize, command: Result<(), String>) -> Vec<Failure> {
+        let no_record = self
+            .successes(Success::NoRecord)
+            .map(|(_, write)| format!("{} got {}", write.endpoint, write.answer.text));
+
+        let wrong_count = (self.losses() != operations).then(|| {
+            let losses = pluralize(self.losses(), "response");
+            format!("{losses} lost, but --operations is {operations}")
+        });
+
+        let mut failures = vec![
+            Failure {
+                name: "no-record",
+                findings: no_record.collect(),
+                causes: "no key, or a key under another name; no route for this method and path; \
+                         shadow mode; a store outage; a request that goes around oncegate",
+                next_step: "run `oncegate explain` with this request, or pass --ignore PATH if it \
+                            is safe to repeat",
+            },
+            Failure {
+                name: "not-replayed",
+                findings: self.missing_replays(),
+                causes: "the client does not retry, or changes its key, body or credentials; a hop \
+                         adds a key of its own; instances have separate stores",
+                next_step: "make the client retry with the same request; if it already does, check \
+                            the hops, and compare the store IDs from `oncegate doctor`",
+            },
+            Failure {
+                name: "wrong-count",
+                findings: wrong_count.into_iter().collect(),
+                causes: if self.losses() > operations {
+                    "a retry executed again; the client started another operation"
+                } else {
+                    "an operation failed, has no record, or has the key of an earlier run; the \
+                     client does not use the drill's URL"
+                },
+                next_step: "compare the answers above with what the client meant to do; `oncegate \
+                            report` says why requests were rejected",
+            },
+            Failure {
+                name: "command-failed",
+                findings: command.err().into_iter().collect(),
+                causes: "the client gives up after a broken connection; it has another fault",
+                next_step: "read its output, and check that it succeeds without the drill",
+            },
+        ];
+        failures.retain(|failure| !failure.findings.is_empty());
+        failures
+    }
+
+    /// Describes the losses that remain after each replay is paired with a loss on its endpoint.
+    ///
+    /// The drill does not know where the key is, so it pairs by similarity. That affects only which
+    /// losses are described, and not how many remain.
+    fn missing_replays(&self) -> BTreeSet<String> {
+        let mut paired = BTreeSet::new();
+        for (replay_index, replay) in self.successes(Success::Replayed) {
+            let loss = self
+                .successes(Success::Lost)
+                .filter(|(index, loss)| loss.endpoint == replay.endpoint && !paired.contains(index))
+                .min_by_key(|(_, loss)| loss.fields.differences(&replay.fields).len());
+            if let Some((loss_index, _)) = loss {
+                paired.extend([loss_index, replay_index]);
+            }
+        }
+
+        self.successes(Success::Lost)
+            .filter(|(index, _)| !paired.contains(index))
+            .map(|(index, loss)| {
+                let comparison = self.compare_with_most_similar(index, &paired);
+                format!("{} lacks a replay: {comparison}", loss.endpoint)
+            })
+            .collect()
+    }
+
+    fn compare_with_most_similar(&self, loss: usize, paired: &BTreeSet<usize>) -> String {
+        // An earlier success may be the first attempt, but an earlier failure explains nothing.
+        let earlier = (0..loss).filter(|&index| self.0[index].answer.success.is_some());
+        let most_similar = (loss + 1..self.0.len())
+            .chain(earlier)
+            .filter(|index| !paired.contains(index))
+            .map(|index| &self.0[index])
+            .map(|write| {
+                (
+                    &write.answer.text,
+                    write.fields.differences(&self.0[loss].fields),
+                )
+            })
+            .min_by_key(|(_, names)| names.len());
+
+        match most_similar {
+            None => "no request looks like a retry".to_owned(),
+            Some((answer, names)) if names.is_empty() => {
+                format!("an identical request got {answer}")
+            }
+            Some((answer, names)) => format!(
+                "the most similar request got {answer}, and differs in {}",
+                names.join(", ")
+            ),
+        }
+    }
+}
+
+/// A rule of the drill that does not hold.
+pub(super) struct Failure {
+    name: &'static str,
+    findings: BTreeSet<String>,
+    causes: &'static str,
+    next_step: &'static str,
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "failed: {}", self.name)?;
+        for finding in &self.findings {
+            writeln!(f, "  {finding}")?;
+        }
+        writeln!(f, "  possible causes: {}", self.causes)?;
+        writeln!(f, "  next step: {}", self.next_step)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::Request;
+
+    use super::*;
+
+    fn answer(status: u16, mark: &str) -> Answer {
+        let response = Response::builder()
+            .status(status)
+            .header(STATUS_HEADER, mark);
+        Answer::of(&response.body(()).unwrap())
+    }
+
+    #[test]
+    fn success_depends_on_the_status_and_the_mark() {
+        for (status, mark, expected) in [
+            (302, "executed", Some(Success::Lost)),
+            (303, "replayed", Some(Success::Replayed)),
+            (200, "unrecorded", Some(Success::NoRecord)),
+            (200, "unprotected", Some(Success::NoRecord)),
+            (200, "unknown", None),
+            (302, "released", None),
+            (301, "executed", None),
+            (500, "replayed", None),
+        ] {
+            assert_eq!(answer(status, mark).success, expected, "{status} {mark}");
+        }
+    }
+
+    #[test]
+    fn replay_counts_for_the_most_similar_loss_on_its_own_endpoint() {
+        let mut history = History::default();
+        for (target, status, mark) in [
+            ("/pay?key=1&time=1", 201, "executed"),
+            ("/pay?key=2&time=1", 201, "executed"),
+            ("/pay?key=2&time=1", 201, "replayed"),
+            ("/refund?key=3", 201, "replayed"),
+            ("/pay?key=1&time=2", 422, "mismatch"),
+        ] {
+            let request = Request::post(target).body("".into()).unwrap();
+            history.push(Write {
+                endpoint: request.uri().path().to_owned(),
+                fields: Fields::of(&request),
+                answer: answer(status, mark),
+            });
+        }
+
+        let expected = "/pay lacks a replay: the most similar request got 422 mismatch, and \
+                        differs in query:time";
+        assert_eq!(Vec::from_iter(history.missing_replays()), [expected]);
+    }
+}

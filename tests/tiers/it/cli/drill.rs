@@ -1,0 +1,403 @@
+//! `oncegate drill` between scripted clients and real deployments.
+
+use std::{
+    io::Write,
+    sync::atomic::{AtomicUsize, Ordering},
+};
+
+use flate2::{Compression, write::GzEncoder};
+
+use crate::support::{
+    client::{HOST, Req, Response, parallel},
+    drill::Drill,
+    http1::Address,
+    proxy::{Proxy, run_cli},
+    tls::TestCa,
+    upstream::{Exchange, Script, Upstream, refused_port},
+};
+
+const NO_RECORD: &[&str] = &["no-record", "wrong-count"];
+const DUPLICATE: &[&str] = &["not-replayed", "wrong-count"];
+
+struct Case {
+    name: &'static str,
+    /// Settings of the route for `/pay`, which is the only protected path.
+    route: &'static str,
+    /// The number of instances behind a [`balancer`], or 0 for one instance without it.
+    balanced_instances: usize,
+    api: fn(&mut Exchange),
+    client: fn(&Drill),
+    operations: usize,
+    executions: usize,
+    failures: &'static [&'static str],
+    prints: &'static str,
+}
+
+const CORRECT: Case = Case {
+    name: "a correct setup",
+    route: "",
+    balanced_instances: 0,
+    api: |exchange| exchange.pay(),
+    client: |drill| retry(drill, |_| Req::pay("secret")),
+    operations: 1,
+    executions: 1,
+    failures: &[],
+    prints: "lost     POST /pay\nreplayed POST /pay\n",
+};
+
+const CASES: &[Case] = &[
+    CORRECT,
+    Case {
+        name: "a wrong header name",
+        client: |drill| retry(drill, |_| keyless().header("Idempotence-Key", "secret")),
+        failures: NO_RECORD,
+        prints: "POST /pay got 201 without Idempotency-Status",
+        ..CORRECT
+    },
+    Case {
+        name: "a key only on the retry",
+        client: |drill| {
+            attempt(drill, &keyless());
+            retry(drill, |_| Req::pay("secret"));
+        },
+        executions: 2,
+        failures: &["no-record"],
+        ..CORRECT
+    },
+    Case {
+        name: "a new key for each retry",
+        client: |drill| retry(drill, |n| Req::pay(&format!("secret-{n}"))),
+        operations: 3,
+        executions: 6,
+        failures: DUPLICATE,
+        prints: "got 201 executed, and differs in header:idempotency-key\n",
+        ..CORRECT
+    },
+    Case {
+        name: "a timestamp in the body",
+        client: |drill| {
+            retry(drill, |n| {
+                Req::pay("k").body(format!(r#"{{"a":1,"time":"secret-{n}"}}"#))
+            })
+        },
+        failures: &["not-replayed"],
+        prints: "got 422 mismatch, and differs in json:/time\n",
+        ..CORRECT
+    },
+    Case {
+        name: "a hop that fills in a missing key",
+        balanced_instances: 1,
+        client: |drill| retry(drill, |_| keyless()),
+        executions: 2,
+        failures: DUPLICATE,
+        prints: "an identical request got 201 executed",
+        ..CORRECT
+    },
+    Case {
+        name: "a path that no route protects",
+        client: |drill| retry(drill, |_| Req::post("/v2/pay?a=secret").auth("a").key("k")),
+        failures: NO_RECORD,
+        prints: "POST /v2/pay got 201",
+        ..CORRECT
+    },
+    Case {
+        name: "shadow mode",
+        route: "mode = 'shadow'",
+        failures: NO_RECORD,
+        prints: "0 responses lost, but --operations is 1",
+        ..CORRECT
+    },
+    Case {
+        name: "two instances with separate stores",
+        balanced_instances: 2,
+        executions: 2,
+        failures: DUPLICATE,
+        prints: "an identical request got 201 executed",
+        ..CORRECT
+    },
+    Case {
+        name: "a client that never retries",
+        client: |drill| {
+            let received = Req::pay("k").begin(&drill.address).read_to_end();
+            assert_eq!(received, (b"HT".to_vec(), true));
+        },
+        failures: &["not-replayed"],
+        prints: "no request looks like a retry",
+        ..CORRECT
+    },
+    Case {
+        name: "an additional operation",
+        client: |drill| pay_concurrently(drill, 3),
+        operations: 2,
+        executions: 3,
+        failures: &["wrong-count"],
+        prints: "3 responses lost, but --operations is 2",
+        ..CORRECT
+    },
+    Case {
+        name: "replay.echo",
+        route: "replay.echo = 'json:/id'",
+        api: |exchange| {
+            exchange.execute();
+            exchange.respond(200, &[("Content-Type", "application/json")], br#"{"id":0}"#);
+        },
+        client: |drill| retry(drill, |n| Req::pay("k").body(format!(r#"{{"id":{n}}}"#))),
+        ..CORRECT
+    },
+    Case {
+        name: "compression",
+        api: |exchange| {
+            let mut body = GzEncoder::new(Vec::new(), Compression::fast());
+            write!(body, "paid {}", exchange.execute()).unwrap();
+            exchange.respond(
+                201,
+                &[("Content-Encoding", "gzip")],
+                &body.finish().unwrap(),
+            );
+        },
+        client: |drill| {
+            let accepting = |coding| Req::pay("k").header("Accept-Encoding", coding);
+            attempt(drill, &accepting("gzip"));
+            assert_eq!(accepting("identity").send(&drill.address).text(), "paid 1");
+        },
+        ..CORRECT
+    },
+    Case {
+        name: "a followed 308 that adds a slash",
+        api: |exchange| match exchange.request.target.as_str() {
+            "/pay" => redirect(exchange, "http"),
+            _ => exchange.pay(),
+        },
+        ..CORRECT
+    },
+    Case {
+        name: "a 200 that releases",
+        route: "outcome.release_if = ['json:/busy=1']",
+        api: |exchange| match exchange.request.header("X-Busy") {
+            Some(_) => exchange.respond(
+                200,
+                &[("Content-Type", "application/json")],
+                br#"{"busy":1}"#,
+            ),
+            None => exchange.pay(),
+        },
+        client: |drill| {
+            attempt(drill, &Req::pay("k").header("X-Busy", "1"));
+            retry(drill, |_| Req::pay("k"));
+        },
+        prints: "POST /pay: 1 x 200 released, 1 x 201 executed, 1 x 201 replayed\n",
+        ..CORRECT
+    },
+    Case {
+        name: "20 concurrent clients",
+        client: |drill| pay_concurrently(drill, 20),
+        operations: 20,
+        executions: 20,
+        prints: "POST /pay: 20 x 201 executed, 20 x 201 replayed\n",
+        ..CORRECT
+    },
+    Case {
+        name: "reads and an ignored path",
+        client: |drill| {
+            for method in ["GET", "HEAD", "OPTIONS"] {
+                Req::new(method, "/pay")
+                    .begin(&drill.address)
+                    .response_to(method);
+            }
+            attempt(drill, &Req::post("//login/alice/"));
+            retry(drill, |_| Req::pay("k"));
+        },
+        executions: 5,
+        ..CORRECT
+    },
+    Case {
+        name: "upgrades",
+        client: |drill| {
+            let upgrade = |protocol| {
+                Req::pay(protocol)
+                    .header("Connection", "Upgrade")
+                    .header("Upgrade", protocol)
+            };
+            assert_eq!(upgrade("websocket").send(&drill.address).status, 501);
+            retry(drill, |_| upgrade("h2c"));
+        },
+        ..CORRECT
+    },
+];
+
+fn keyless() -> Req {
+    Req::post("/pay").auth("secret")
+}
+
+/// Sends `request`, and follows a 308. Returns `None` if the response is lost.
+fn attempt(drill: &Drill, request: &Req) -> Option<Response> {
+    let response = request.begin(&drill.address).try_response_to("POST")?;
+    if response.status != 308 {
+        return Some(response);
+    }
+
+    let path = response
+        .header("Location")
+        .unwrap()
+        .strip_prefix(&drill.url)
+        .unwrap();
+    attempt(drill, &Req::post(path).auth("a").key("secret"))
+}
+
+/// Sends the request for each attempt's number until one gets a response.
+fn retry(drill: &Drill, request: impl Fn(usize) -> Req) {
+    assert!((0..10).any(|number| attempt(drill, &request(number)).is_some()));
+}
+
+fn pay_concurrently(drill: &Drill, clients: usize) {
+    parallel(clients, |client| {
+        retry(drill, |_| Req::pay(&client.to_string()))
+    });
+}
+
+fn redirect(exchange: &mut Exchange, scheme: &str) {
+    let url = format!(
+        "{scheme}://{}/pay/",
+        exchange.request.header("Host").unwrap()
+    );
+    exchange.respond(308, &[("Location", &url)], b"");
+}
+
+/// Starts a hop that gives payments to `instances` in turn, and fills in a missing key.
+fn balancer(instances: &[Proxy]) -> Upstream {
+    let addresses: Vec<_> = instances.iter().map(Proxy::address).cloned().collect();
+    let requests = AtomicUsize::new(0);
+
+    Upstream::start(Script::on_request(move |exchange| {
+        let number = requests.fetch_add(1, Ordering::SeqCst);
+        let request = match exchange.request.header("Idempotency-Key") {
+            Some(key) => keyless().header("Idempotency-Key", key),
+            None => keyless().key(&number.to_string()),
+        };
+
+        let response = request.send(&addresses[number % addresses.len()]);
+        let headers = [("Idempotency-Status", response.idempotency_status())];
+        exchange.respond(response.status, &headers, &response.body);
+    }))
+}
+
+#[test]
+fn wrong_setups_fail_and_correct_ones_pass() {
+    for case in CASES {
+        println!("case: {}", case.name);
+        let upstream = Upstream::start(Script::on_request(case.api));
+        let config = Proxy::builder(&upstream)
+            .route(&format!("name = 'pay'\npath = '/pay'\n{}", case.route))
+            .route("name = 'other'\npath = '/{*rest}'\nmode = 'off'");
+        let instances: Vec<_> = (0..case.balanced_instances.max(1))
+            .map(|_| config.start())
+            .collect();
+        let balancer = balancer(&instances);
+        let target = match case.balanced_instances {
+            0 => instances[0].address().clone(),
+            _ => Address::Tcp(balancer.address()),
+        };
+
+        let mut drill = Drill::start(&target, case.operations, &["--ignore", "/login/{user}"]);
+        (case.client)(&drill);
+        let output = drill.ctrl_c().expect_failures(case.failures);
+
+        assert_eq!(upstream.executions_total(), case.executions);
+        assert!(output.contains(case.prints), "{output}");
+        assert!(!output.contains("secret"), "{output}");
+        assert!(!output.contains("protected"), "{output}");
+    }
+}
+
+#[test]
+fn write_whose_client_has_left_is_still_judged() {
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = Proxy::builder(&upstream).start();
+    let mut drill = Drill::start(proxy.address(), 1, &[]);
+
+    let client = Req::pay("k").begin(&drill.address);
+    upstream.wait_requests(1);
+    client.reset();
+    drill.ctrl_c().wait_for("waiting for the target");
+    latch.open();
+
+    drill.expect_failures(&["not-replayed"]);
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn drill_ends_with_its_command() {
+    let target = Address::Tcp(([127, 0, 0, 1], refused_port()).into());
+
+    let mut drill = Drill::start(&target, 1, &["--", "printenv", "ONCEGATE_DRILL_URL"]);
+    let output = drill.expect_failures(&["wrong-count"]);
+    assert_eq!(output.lines().next(), Some(drill.url.as_str()));
+
+    for command in ["false", "/does/not/exist"] {
+        Drill::start(&target, 1, &["--", command])
+            .expect_failures(&["wrong-count", "command-failed"]);
+    }
+
+    let empty = run_cli(&[
+        "drill",
+        "--target=http://127.0.0.1",
+        "--operations=0",
+        "--",
+        "true",
+    ]);
+    assert_eq!(empty.code, 1, "{empty:?}");
+}
+
+#[test]
+fn endless_command_is_stopped_after_too_many_losses() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).start();
+    let mut drill = Drill::start(proxy.address(), 1, &["--", "sleep", "120"]);
+
+    retry(&drill, |number| Req::pay(&number.to_string()));
+
+    drill.expect_failures(&["not-replayed", "wrong-count", "command-failed"]);
+    assert_eq!(upstream.executions_total(), 2);
+}
+
+#[test]
+fn https_target_is_verified_and_gets_the_chosen_host() {
+    let ca = TestCa::new();
+    ca.issue("target", "127.0.0.1");
+    let script = Script::on_request(|exchange| redirect(exchange, "https"));
+    let target = Upstream::start_tls(ca.server_config("target", &[], false), script);
+    let start = |trusted: &TestCa, args: &[&str]| {
+        let mut command = Drill::command(&target.https_url(), 1);
+        Drill::spawn(
+            command
+                .args(args)
+                .env("SSL_CERT_FILE", trusted.path("ca.crt")),
+        )
+    };
+
+    let untrusting = start(&TestCa::new(), &[]);
+    assert_eq!(Req::pay("k").send(&untrusting.address).status, 502);
+
+    let own_host = target.address().to_string();
+    for (args, host) in [(&[][..], own_host.as_str()), (&["--keep-host"], HOST)] {
+        let drill = start(&ca, args);
+        let response = Req::pay("k").send(&drill.address);
+
+        assert_eq!(target.last_request().header("Host"), Some(host));
+        assert_eq!(
+            response.headers("Location"),
+            [format!("{}/pay/", drill.url)]
+        );
+    }
+}
+
+#[test]
+fn event_stream_is_relayed_before_it_ends() {
+    let (upstream, latch) = Upstream::events(b"data: first\n\n", b"");
+    let drill = Drill::start(&Address::Tcp(upstream.address()), 1, &[]);
+
+    Req::get("/events")
+        .begin(&drill.address)
+        .read_until(b"first");
+    latch.open();
+}
