@@ -1,7 +1,8 @@
 # An example payments API with oncegate as its sidecar and Redis as the store. From this directory:
 #
 #   docker compose up --build
-#   curl -i http://localhost:8080/api/payments -H 'Authorization: Bearer demo' -H 'Idempotency-Key: order-1' -d '{"amount": 4200}'
+#   curl -i http://localhost:8080/api/payments -H 'Authorization: Bearer demo' \
+#       -H 'Idempotency-Key: 8e03978e-40d5-43e8-bc93-6894a57f9324' -d '{"amount": 4200}'
 #
 # Send the request twice. The second response has `Idempotent-Replayed: true`, and
 # `curl http://localhost:8080/api/payments` lists one payment.

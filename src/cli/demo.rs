@@ -239,7 +239,8 @@ fn next_steps_with_own_api() -> String {
 
 /// Returns three commands, which produce an execution, a replay and a 422.
 fn example_requests(proxy: &str) -> String {
-    let curl = format!("curl -i http://{proxy}/payments -H 'Idempotency-Key: example-1'");
+    let key = "8e03978e-40d5-43e8-bc93-6894a57f9324";
+    let curl = format!("curl -i http://{proxy}/payments -H 'Idempotency-Key: {key}'");
 
     let mut commands = String::new();
     for amount in [4200, 4200, 9900] {

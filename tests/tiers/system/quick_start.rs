@@ -55,6 +55,14 @@ fn commands_print_the_documented_output() {
     let proxy = Proxy::spawn_with(&ProxyBuilder::new(&api_url), &args);
     proxy.wait_ready();
 
+    let set_key = code_blocks("README.md", "sh")
+        .into_iter()
+        .find(|block| block.starts_with("KEY="))
+        .unwrap();
+    let print_key = format!("{set_key}\nprintf %s $KEY");
+    let key = Command::new("sh").args(["-c", &print_key]).output();
+    let key = String::from_utf8(key.unwrap().stdout).unwrap();
+
     let transcript = code_blocks("README.md", "console")
         .concat()
         .replace(":8080", &format!(":{}", proxy.port()));
@@ -66,6 +74,7 @@ fn commands_print_the_documented_output() {
     for (command, documented) in steps {
         let output = Command::new("sh")
             .args(["-c", command])
+            .env("KEY", &key)
             .env("no_proxy", "*")
             .output()
             .unwrap();

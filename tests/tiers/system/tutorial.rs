@@ -202,7 +202,7 @@ fn has_lines(output: &str, expected: &str) -> bool {
 fn tutorial_enforces_every_route_with_its_final_hash_key() {
     let mut terminal = Terminal::open();
     terminal.follow(&read_repo_file("docs/tutorial.md"));
-    // Two in shadow mode, and one each for Alice and Bob.
+    // Two in shadow mode, one after enforcing, and one in the drill.
     terminal.expect_payments(4);
 
     let config = terminal.file("oncegate.toml");
@@ -216,7 +216,7 @@ fn tutorial_enforces_every_route_with_its_final_hash_key() {
     );
     // The final file still finds the records that were written since it began to enforce.
     terminal.follow("```sh\noncegate run >oncegate.log 2>&1 &\n```");
-    terminal.expect("pay alice A-2 4200", "Idempotency-Status: replayed");
+    terminal.expect("./pay alice $KEY A-2", "Idempotency-Status: replayed");
     terminal.expect_payments(4);
 }
 

@@ -16,7 +16,7 @@ const ERRORS_AFTER_COMMIT: [StatusCode; 3] = [
 /// `Display` explains the consequence to the operator.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum Risk {
-    /// `scope = []`, without a `key.pattern` that could make keys hard to guess.
+    /// `scope = []`. No `key.pattern` can prove that keys are hard to guess.
     #[display(
         "with `scope = []`, anyone who sends the same key and request gets the stored response"
     )]
@@ -58,7 +58,7 @@ impl Risk {
         // The next three settings are normal on a route with `outcome = "webhook"`. A webhook has
         // one sender, which signs each event and redelivers it after any error.
         if !policy.outcome.is_webhook() {
-            if policy.scope.sources.is_empty() && policy.key.pattern.is_none() {
+            if policy.scope.sources.is_empty() {
                 risks.push(Self::SharedScope);
             }
             if let Some(status) = first_unsafe_release(policy) {
@@ -106,7 +106,7 @@ impl Risk {
     pub fn remedy(&self) -> &'static str {
         match self {
             Self::SharedScope => {
-                "list the caller's credential in `scope`, or require random keys with `key.pattern`"
+                "list the caller's credential in `scope`, or keep keys random and secret"
             }
             Self::ReleasedStatus(_) => {
                 "release only statuses that precede every change; list the others in \
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_scope_is_a_risk_without_a_key_pattern() {
+    fn empty_scope_is_a_risk_even_with_a_key_pattern() {
         let without_pattern = risks(|policy| policy.scope.sources.clear());
         assert_eq!(without_pattern, [Risk::SharedScope]);
 
@@ -172,7 +172,7 @@ mod tests {
             policy.scope.sources.clear();
             policy.key.pattern = Some(KeyPattern::new("[0-9a-f]{32}").unwrap());
         });
-        assert_eq!(with_pattern, []);
+        assert_eq!(with_pattern, [Risk::SharedScope]);
     }
 
     #[test]
@@ -263,7 +263,7 @@ mod tests {
     #[test]
     fn each_risk_has_a_kind_and_a_remedy_of_its_own() {
         for (risk, kind, remedy) in [
-            (Risk::SharedScope, "shared-scope", "`key.pattern`"),
+            (Risk::SharedScope, "shared-scope", "`scope`"),
             (
                 Risk::ReleasedStatus(StatusCode::OK),
                 "released-status",

@@ -50,7 +50,6 @@ fn only_warning(rest: &str) -> String {
 #[test]
 fn ordinary_configs_have_no_warnings() {
     assert_no_warnings("");
-    assert_no_warnings("[defaults]\nscope = []\nkey.pattern = '[0-9a-f-]+'");
     assert_no_warnings("[defaults]\nanonymous = 'share'");
     assert_no_warnings("[defaults]\nmethods = ['PUT']\nunknown = 'retry'");
     assert_no_warnings("[store]\nurl = 'redis://127.0.0.1'");
@@ -105,16 +104,16 @@ fn warns_about_lease_longer_than_retention() {
 #[test]
 fn warns_about_anonymous_with_empty_scope() {
     let expected = "`anonymous` has no effect with `scope = []`: all callers share one scope";
-    // Without a key pattern, the empty scope would get a warning of its own.
-    let pattern = "key.pattern = '[0-9a-f-]+'";
+    // Except for a webhook, the empty scope would get a warning of its own.
+    let webhook = "outcome = 'webhook'";
 
-    let in_defaults = format!("[defaults]\nscope = []\nanonymous = 'share'\n{pattern}");
+    let in_defaults = format!("[defaults]\nscope = []\nanonymous = 'share'\n{webhook}");
     assert_eq!(only_warning(&in_defaults), format!("7:13: {expected}"));
 
-    let in_route = format!("{ROUTE}scope = []\nanonymous = 'reject'\n{pattern}");
+    let in_route = format!("{ROUTE}scope = []\nanonymous = 'reject'\n{webhook}");
     assert_eq!(only_warning(&in_route), format!("9:13: {expected}"));
 
-    let inherited = format!("[defaults]\nanonymous = 'share'\n{ROUTE}scope = []\n{pattern}");
+    let inherited = format!("[defaults]\nanonymous = 'share'\n{ROUTE}scope = []\n{webhook}");
     assert_no_warnings(&inherited);
 }
 

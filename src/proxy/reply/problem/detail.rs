@@ -81,7 +81,17 @@ pub(super) fn key_invalid(policy: &Policy, error: KeyError) -> String {
         );
     }
 
-    format!("The {} is invalid: {error}.", key_location(policy))
+    let location = key_location(policy);
+    if error == KeyError::Pattern
+        && let Some(pattern) = &policy.key.pattern
+    {
+        return format!(
+            "The {location} is invalid: {error}, which is `{}`.",
+            pattern.source()
+        );
+    }
+
+    format!("The {location} is invalid: {error}.")
 }
 
 /// Describes how the route handles a retry after an unknown outcome.

@@ -1,6 +1,10 @@
 //! `oncegate init` generates a valid configuration.
 
-use crate::support::proxy::run_cli_in;
+use crate::support::{
+    client::Req,
+    proxy::{Proxy, run_cli, run_cli_in},
+    upstream::Upstream,
+};
 
 #[test]
 fn starter_config_is_valid_and_never_overwrites_a_file() {
@@ -38,6 +42,32 @@ fn starter_config_is_valid_and_never_overwrites_a_file() {
     assert_eq!(second_run.code, 1, "{second_run:?}");
     assert!(second_run.stderr.contains("--out"), "{second_run:?}");
     assert_eq!(std::fs::read_to_string(&file).unwrap(), "mine");
+}
+
+#[test]
+fn starter_route_rejects_missing_and_short_keys_and_a_refreshed_token() {
+    let starter = run_cli(&["init"]).stdout.replace("\n# ", "\n");
+    let (_, routes) = starter.split_once("[[route]]").unwrap();
+    let (route, _) = routes.split_once("\n\n").unwrap();
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).route(route).start();
+    let payment = |token| Req::post("/api/payments").auth(token);
+
+    proxy
+        .send(&payment("a"))
+        .expect(400, "key-missing", "not-executed");
+
+    let short = proxy.send(&payment("a").key("order-1"));
+    short.expect(400, "key-invalid", "not-executed");
+    assert!(short.text().contains("`.{20,}`"), "{}", short.text());
+
+    let key = "8e03978e-40d5-43e8-bc93-6894a57f9324";
+    proxy
+        .send(&payment("a").key(key))
+        .expect(201, "", "executed");
+    let refreshed = proxy.send(&payment("b").key(key));
+    assert_eq!(refreshed.problem_type(), "caller-changed");
+    assert_eq!(upstream.executions_total(), 1);
 }
 
 #[test]
