@@ -6,7 +6,7 @@ use std::{
 };
 
 use http::Response;
-use oncegate_core::idempotency::record::response::STATUS_HEADER;
+use oncegate_core::idempotency::policy::STATUS_HEADER;
 
 use super::fields::Fields;
 use crate::cli::output::pluralize;
