@@ -6,19 +6,10 @@
 groups:
   - name: oncegate
     rules:
-      # Instances that share a store count the same records, so use max. The counter covers an incomplete index,
-      # but only from when it was last complete, because earlier outcomes are in the gauge or were resolved.
+      # Instances that share a store count the same records, so use max.
+      # A probe or a late response has 15 minutes to resolve an outcome.
       - alert: OncegateOutcomeUnknown
-        expr: >-
-          max by (job, route) (oncegate_unknown_records) > 0
-          or ceil(sum by (job, route) (
-            (
-              clamp_min(oncegate_unknown_outcomes_total - last_over_time(
-                (oncegate_unknown_outcomes_total and on (job, instance) oncegate_unknown_index_complete == 1)[10m:5s]
-              ), 0)
-              or increase(oncegate_unknown_outcomes_total[10m])
-            ) and on (job, instance) oncegate_unknown_index_complete == 0
-          )) > 0
+        expr: max by (job, route) (oncegate_unknown_records and oncegate_unknown_oldest_age_seconds > 900)
         labels:
           severity: page
         annotations:
@@ -44,28 +35,6 @@ groups:
           summary: "{{ $labels.instance }} cannot count all unknown records"
           description: "The index of unresolved records is unreadable, still being rebuilt, or has more than 20,000 entries. Run `oncegate doctor` and `oncegate keys list --state unknown`."
           runbook: docs/troubleshooting.md#unknown-outcomes-cannot-be-counted
-
-      - alert: OncegateRetriesBlocked
-        expr: sum by (job, instance, route) (increase(oncegate_requests_total{outcome="unknown_blocked"}[10m])) > 0
-        labels:
-          severity: page
-        annotations:
-          summary: "Retries on route {{ $labels.route }} are blocked by an unknown outcome"
-          description: "Find the record with `oncegate keys list --state unknown`, check whether your API executed the request, then resolve it (docs/guides/unknown-outcomes.md)."
-          runbook: docs/troubleshooting.md#outcome-unknown
-
-      # One instance can get few requests, so this adds up those of a job. `_defaults` may get only requests without a key.
-      - alert: OncegateRouteProtectsNothing
-        expr: >-
-          sum by (job, route) (increase(oncegate_requests_total{mode="enforce", route!="_defaults"}[1h])) > 0
-          unless sum by (job, route) (increase(oncegate_protected_successes_total[1h])) > 0
-        for: 1h
-        labels:
-          severity: ticket
-        annotations:
-          summary: "Route {{ $labels.route }} has had requests for an hour, but has protected none"
-          description: "No request with a key has got a stored or replayed 2xx or 3xx, so retries may be executing again. Run `oncegate report`, which says what arrived instead."
-          runbook: docs/troubleshooting.md#a-route-protects-nothing
 
       # These four also cover events before the instance's first scrape.
       - alert: OncegateSuspectedDuplicates

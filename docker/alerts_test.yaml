@@ -10,11 +10,15 @@ tests:
         values: '0 50+0x30 0'
       - series: 'oncegate_unknown_records{job="oncegate",instance="proxy-2",route="pay"}'
         values: '0 50+0x30 0'
+      - series: 'oncegate_unknown_oldest_age_seconds{job="oncegate",instance="proxy-1",route="pay"}'
+        values: '0+60x31 0'
+      - series: 'oncegate_unknown_oldest_age_seconds{job="oncegate",instance="proxy-2",route="pay"}'
+        values: '0+60x31 0'
     alert_rule_test:
-      - eval_time: 0m
+      - eval_time: 15m
         alertname: OncegateOutcomeUnknown
         exp_alerts: []
-      - eval_time: 30m
+      - eval_time: 16m
         alertname: OncegateOutcomeUnknown
         exp_alerts:
           - exp_labels:
@@ -28,56 +32,6 @@ tests:
       - eval_time: 32m
         alertname: OncegateOutcomeUnknown
         exp_alerts: []
-
-  - interval: 1m
-    input_series:
-      - series: 'oncegate_unknown_outcomes_total{job="oncegate",instance="proxy-1",route="pay",reason="response_lost"}'
-        values: '0 0 1+0x10'
-      - series: 'oncegate_unknown_index_complete{job="oncegate",instance="proxy-1"}'
-        values: '0+0x5 1'
-    alert_rule_test:
-      - eval_time: 0m
-        alertname: OncegateOutcomeUnknown
-        exp_alerts: []
-      - eval_time: 5m
-        alertname: OncegateOutcomeUnknown
-        exp_alerts:
-          - exp_labels:
-              job: oncegate
-              route: pay
-              severity: page
-            exp_annotations:
-              summary: "Requests with an unknown outcome on route pay: 1"
-              description: "The API may or may not have executed it. By default, retries get 409 until the record is resolved or expires. Run `oncegate keys list --state unknown` and follow docs/guides/unknown-outcomes.md."
-              runbook: docs/troubleshooting.md#outcome-unknown
-      - eval_time: 6m
-        alertname: OncegateOutcomeUnknown
-        exp_alerts: []
-
-  # 32 outcomes were resolved before a store outage. One more becomes unknown during it.
-  - interval: 1m
-    input_series:
-      - series: 'oncegate_unknown_outcomes_total{job="oncegate",instance="proxy-1",route="pay",reason="response_lost"}'
-        values: '0 0 32 32 32 32 32 33+0x5'
-      - series: 'oncegate_unknown_records{job="oncegate",instance="proxy-1",route="pay"}'
-        values: '0+0x12'
-      - series: 'oncegate_unknown_index_complete{job="oncegate",instance="proxy-1"}'
-        values: '1+0x3 0+0x8'
-    alert_rule_test:
-      - eval_time: 6m
-        alertname: OncegateOutcomeUnknown
-        exp_alerts: []
-      - eval_time: 7m
-        alertname: OncegateOutcomeUnknown
-        exp_alerts:
-          - exp_labels:
-              job: oncegate
-              route: pay
-              severity: page
-            exp_annotations:
-              summary: "Requests with an unknown outcome on route pay: 1"
-              description: "The API may or may not have executed it. By default, retries get 409 until the record is resolved or expires. Run `oncegate keys list --state unknown` and follow docs/guides/unknown-outcomes.md."
-              runbook: docs/troubleshooting.md#outcome-unknown
 
   - interval: 1m
     input_series:
@@ -125,72 +79,6 @@ tests:
               runbook: docs/troubleshooting.md#unknown-outcomes-cannot-be-counted
       - eval_time: 21m
         alertname: OncegateUnknownCountIncomplete
-        exp_alerts: []
-
-  - interval: 1m
-    input_series:
-      - series: 'oncegate_requests_total{job="oncegate",instance="proxy-1",route="pay",mode="enforce",outcome="unknown_blocked"}'
-        values: '0 0 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1'
-      - series: 'oncegate_requests_total{job="oncegate",instance="proxy-1",route="pay",mode="enforce",outcome="executed"}'
-        values: '0+10x20'
-    alert_rule_test:
-      - eval_time: 0m
-        alertname: OncegateRetriesBlocked
-        exp_alerts: []
-      - eval_time: 5m
-        alertname: OncegateRetriesBlocked
-        exp_alerts:
-          - exp_labels:
-              job: oncegate
-              instance: proxy-1
-              route: pay
-              severity: page
-            exp_annotations:
-              summary: "Retries on route pay are blocked by an unknown outcome"
-              description: "Find the record with `oncegate keys list --state unknown`, check whether your API executed the request, then resolve it (docs/guides/unknown-outcomes.md)."
-              runbook: docs/troubleshooting.md#outcome-unknown
-      - eval_time: 20m
-        alertname: OncegateRetriesBlocked
-        exp_alerts: []
-
-  - interval: 1m
-    input_series:
-      # Its clients send no key until minute 90.
-      - series: 'oncegate_requests_total{job="oncegate",instance="proxy-1",route="pay",mode="enforce",outcome="passthrough"}'
-        values: '0+5x100'
-      - series: 'oncegate_protected_successes_total{job="oncegate",instance="proxy-1",route="pay"}'
-        values: '0+0x89 1+1x10'
-      # Another instance protects some of its requests.
-      - series: 'oncegate_requests_total{job="oncegate",instance="proxy-1",route="refund",mode="enforce",outcome="key_missing"}'
-        values: '0+5x100'
-      - series: 'oncegate_protected_successes_total{job="oncegate",instance="proxy-1",route="refund"}'
-        values: '0+0x100'
-      - series: 'oncegate_protected_successes_total{job="oncegate",instance="proxy-2",route="refund"}'
-        values: '0+1x100'
-      # It gets a single request from a stranger.
-      - series: 'oncegate_requests_total{job="oncegate",instance="proxy-1",route="idle",mode="enforce",outcome="invalid"}'
-        values: '0 1+0x99'
-      - series: 'oncegate_requests_total{job="oncegate",instance="proxy-1",route="watched",mode="shadow",outcome="passthrough"}'
-        values: '0+5x100'
-      - series: 'oncegate_requests_total{job="oncegate",instance="proxy-1",route="_defaults",mode="enforce",outcome="passthrough"}'
-        values: '0+5x100'
-    alert_rule_test:
-      - eval_time: 59m
-        alertname: OncegateRouteProtectsNothing
-        exp_alerts: []
-      - eval_time: 61m
-        alertname: OncegateRouteProtectsNothing
-        exp_alerts:
-          - exp_labels:
-              job: oncegate
-              route: pay
-              severity: ticket
-            exp_annotations:
-              summary: "Route pay has had requests for an hour, but has protected none"
-              description: "No request with a key has got a stored or replayed 2xx or 3xx, so retries may be executing again. Run `oncegate report`, which says what arrived instead."
-              runbook: docs/troubleshooting.md#a-route-protects-nothing
-      - eval_time: 91m
-        alertname: OncegateRouteProtectsNothing
         exp_alerts: []
 
   - interval: 1m

@@ -11,6 +11,7 @@ pub(crate) mod auth;
 mod console;
 mod error;
 mod extract;
+mod problems;
 mod readiness;
 mod records;
 mod server;
@@ -46,7 +47,7 @@ use crate::{
     jwt::Verifier,
     report::Report,
     runtime::shutdown::{Phase, Shutdown},
-    store::{self, Store},
+    store::{self, Store, checks::unresolved::LatestCount},
     telemetry::{log::with_sources, metrics::Metrics, timestamp},
 };
 
@@ -103,6 +104,7 @@ pub(crate) struct Admin {
     reloads: mpsc::Sender<ReloadRequest>,
     metrics: Arc<Metrics>,
     report: Box<dyn Fn() -> Report + Send + Sync>,
+    unknown: LatestCount,
     /// The store and routes in use, as `/overview` shows them.
     configuration: ArcSwap<Value>,
 }
@@ -116,6 +118,7 @@ impl Admin {
         reloads: mpsc::Sender<ReloadRequest>,
         metrics: Arc<Metrics>,
         report: Box<dyn Fn() -> Report + Send + Sync>,
+        unknown: LatestCount,
     ) -> Arc<Self> {
         let readiness_check = ReadinessCheck::new(Arc::clone(&store), shutdown.clone());
         Arc::new(Self {
@@ -127,6 +130,7 @@ impl Admin {
             reloads,
             metrics,
             report,
+            unknown,
             configuration: ArcSwap::default(),
         })
     }
@@ -321,7 +325,18 @@ async fn overview(State(admin): State<Arc<Admin>>) -> impl IntoResponse {
 }
 
 async fn report(State(admin): State<Arc<Admin>>) -> Json<Report> {
-    Json((admin.report)())
+    let refusal = admin.readiness_check.store_reason().await;
+    let store_problems = [
+        refusal.map(problems::store_unavailable),
+        problems::data_loss(admin.store.last_data_loss(), timestamp::now()),
+        problems::unresolved(admin.unknown.get()),
+    ];
+
+    let mut report = (admin.report)();
+    report
+        .problems
+        .splice(..0, store_problems.into_iter().flatten());
+    Json(report)
 }
 
 async fn not_found() -> ApiError {

@@ -267,18 +267,18 @@ impl App {
 
         // Build the admin API and the sources of its metrics.
         let report = Box::new(move || proxy.report());
+        let unknown = unresolved::spawn_watcher(Arc::clone(&store), &metrics, shutdown.clone());
         let admin = Admin::new(
             Arc::clone(&store),
             shutdown.clone(),
             reloads,
             Arc::clone(&metrics),
             report,
+            unknown,
         );
         admin.set_token(&settings.admin);
         admin.configure(&settings.store, &settings.routes, verifier.clone());
         scrape_metrics::register_server(&metrics, &server);
-        // This task polls the claimed and unknown records for metrics and warnings.
-        unresolved::spawn_watcher(Arc::clone(&store), &metrics, shutdown.clone());
 
         // Start serving.
         let address = proxy_listener.local_address().to_owned();

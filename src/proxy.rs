@@ -20,7 +20,7 @@ pub(crate) mod access_log;
 pub(crate) mod body;
 mod error;
 mod limits;
-mod new_key_retries;
+mod observe;
 mod passthrough;
 pub(crate) mod protect;
 mod random;
@@ -31,7 +31,6 @@ pub(crate) mod request;
 mod samples;
 pub(crate) mod service;
 mod shadow;
-mod suspected_duplicates;
 
 use std::{
     collections::BTreeMap,
@@ -143,9 +142,8 @@ pub struct ConfigSnapshot {
     pub tracer: Tracer,
     /// Metrics for each route, indexed by its position in `routes`.
     route_metrics: Vec<Arc<RouteMetrics>>,
-    /// What traffic has shown about each route, such as whether a request with a key has succeeded.
-    /// `report` uses it to tell operators whether the route works. Indexed like `route_metrics`.
-    evidence: Vec<Arc<report::Evidence>>,
+    /// Indexed like `route_metrics`. [`Proxy`] replaces them with those that outlast reloads.
+    observations: Vec<Arc<observe::RouteObservations>>,
     /// The callers that the upstream has identified for the scope `forward-auth`. A reload discards
     /// them, because the upstream may have changed.
     identities: protect::forward_auth::IdentityCache,
@@ -168,7 +166,7 @@ impl ConfigSnapshot {
             .all()
             .map(|route| metrics.route(&route.name, route.policy.mode))
             .collect();
-        let evidence = routes.all().map(|_| Arc::default()).collect();
+        let observations = routes.all().map(|_| Arc::default()).collect();
         let lookup_services = settings
             .lookup_services
             .iter()
@@ -185,7 +183,7 @@ impl ConfigSnapshot {
             identities: protect::forward_auth::IdentityCache::default(),
             untrusted_peer_warning: Once::new(),
             route_metrics,
-            evidence,
+            observations,
         }
     }
 
@@ -219,19 +217,9 @@ impl ConfigSnapshot {
         &self.route_metrics[route.index]
     }
 
-    /// Returns the evidence for `route`, which must belong to this snapshot.
-    fn evidence(&self, route: &Route) -> &Arc<report::Evidence> {
-        &self.evidence[route.index]
-    }
-
-    /// Keeps the evidence of the `previous` snapshot for each route that is unchanged in its name,
-    /// its mode, the requests that it gets, and how it finds their keys and callers.
-    fn keep_evidence(&mut self, previous: &Self) {
-        for route in self.routes.all() {
-            if let Some(same) = previous.routes.same_route(route, &self.routes) {
-                self.evidence[route.index] = Arc::clone(previous.evidence(same));
-            }
-        }
+    /// Returns the observations for `route`, which must belong to this snapshot.
+    fn observations(&self, route: &Route) -> &observe::RouteObservations {
+        &self.observations[route.index]
     }
 }
 
@@ -258,8 +246,7 @@ pub struct Proxy {
     probe_checks: protect::probe::check::ProbeChecks,
     /// Tests whether a response was right to release its key: a probe must not find the operation.
     release_checks: protect::probe::release_check::ReleaseChecks,
-    /// Notices a retry that executed again because its credential had changed.
-    recent_executions: suspected_duplicates::RecentExecutions,
+    observations: observe::Observations,
     /// Counts each route's running executions, for `max_executions`.
     execution_limiter: Arc<limits::RouteLimiter>,
     /// Counts each route's waiting duplicates.
@@ -290,7 +277,7 @@ pub struct Proxy {
 impl Proxy {
     /// Creates a proxy and resizes `memory` to the configured `limits.body_memory`.
     pub fn new(
-        config: ConfigSnapshot,
+        mut config: ConfigSnapshot,
         store: Arc<Store>,
         hash_key: HashKey,
         shutdown: Shutdown,
@@ -301,6 +288,9 @@ impl Proxy {
         let routing_memory =
             MemoryBudget::new(config.settings.body_memory / ROUTING_MEMORY_DIVISOR);
         let shadow = shadow::ShadowState::new(config.settings.body_memory);
+
+        let observations = observe::Observations::default();
+        config.observations = observations.of_routes(&config.routes);
 
         Arc::new(Self {
             config: ArcSwap::from_pointee(config),
@@ -313,7 +303,7 @@ impl Proxy {
             probes: protect::probe::ProbeTable::default(),
             probe_checks: protect::probe::check::ProbeChecks::default(),
             release_checks: protect::probe::release_check::ReleaseChecks::default(),
-            recent_executions: suspected_duplicates::RecentExecutions::new(),
+            observations,
             execution_limiter: Arc::default(),
             waiter_limiter: Arc::default(),
             abandoned: limits::AbandonedLimiter::default(),
@@ -329,7 +319,7 @@ impl Proxy {
 
     /// Replaces the configuration for new requests. Running requests are unaffected.
     pub(crate) fn reload(&self, mut config: ConfigSnapshot) {
-        config.keep_evidence(&self.config.load());
+        config.observations = self.observations.of_routes(&config.routes);
 
         let body_memory = config.settings.body_memory;
         self.memory.resize(body_memory);
@@ -374,9 +364,7 @@ impl Proxy {
         ];
 
         samples.extend(config.tracer.samples());
-        for route in &self.metrics.shadow_routes() {
-            samples.extend(self.shadow.report.samples(route));
-        }
+        samples.extend(self.observations.shadow_samples());
         samples
     }
 }

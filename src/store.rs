@@ -28,7 +28,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use oncegate_core::idempotency::{RecordId, StoredRecord};
+use oncegate_core::idempotency::{RecordId, StoredRecord, WallMillis};
+use parking_lot::Mutex;
 use tokio::{sync::Notify, time::timeout};
 
 pub use self::{
@@ -59,7 +60,10 @@ pub(crate) use self::{
 };
 use crate::{
     runtime::memory_budget::MemoryBudget,
-    telemetry::metrics::{StoreMetrics, StoreOp},
+    telemetry::{
+        metrics::{StoreMetrics, StoreOp},
+        timestamp,
+    },
 };
 
 /// How many times a read starts on a record that keeps changing while it is being read.
@@ -86,6 +90,7 @@ pub struct Store {
     recheck: Arc<Notify>,
     /// The count of data losses, from the latest [`Health::data_losses`].
     data_losses: AtomicU64,
+    last_data_loss: Mutex<Option<WallMillis>>,
 }
 
 impl Store {
@@ -107,6 +112,7 @@ impl Store {
             metrics: OnceLock::new(),
             recheck: Arc::default(),
             data_losses: AtomicU64::new(0),
+            last_data_loss: Mutex::default(),
         }
     }
 
@@ -296,6 +302,9 @@ impl Store {
             return;
         };
         self.usage.finish_check(health.space);
+        if health.data_losses > self.data_loss_count() {
+            *self.last_data_loss.lock() = Some(timestamp::now());
+        }
         self.data_losses.store(health.data_losses, Relaxed);
         tracker.apply(&health, &self.suspensions);
     }
@@ -322,6 +331,11 @@ impl Store {
     /// Returns [`Health::data_losses`] as of the last check.
     pub fn data_loss_count(&self) -> u64 {
         self.data_losses.load(Relaxed)
+    }
+
+    /// Returns when this instance last learned of a data loss.
+    pub(crate) fn last_data_loss(&self) -> Option<WallMillis> {
+        *self.last_data_loss.lock()
     }
 }
 

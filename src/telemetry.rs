@@ -7,7 +7,6 @@ pub mod log;
 mod log_limiter;
 pub(crate) mod metrics;
 pub(crate) mod otlp;
-pub(crate) mod shadow_stats;
 pub(crate) mod timestamp;
 pub(crate) mod trace_context;
 

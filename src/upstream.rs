@@ -31,7 +31,10 @@ mod settings;
 mod socket;
 
 use std::{
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 
@@ -208,6 +211,7 @@ pub struct Upstream {
     /// The request bodies that are still being sent after their response has arrived.
     uploads: Arc<Uploads>,
     permits: Permits,
+    is_unreachable: AtomicBool,
 }
 
 impl Upstream {
@@ -219,6 +223,7 @@ impl Upstream {
             permits: Permits::new(settings.max_connections),
             uploads: Arc::default(),
             settings,
+            is_unreachable: AtomicBool::new(false),
         }
     }
 
@@ -271,11 +276,27 @@ impl Upstream {
                 && !endpoint.health.is_down()
                 && let Some(idle) = endpoint.take_idle(requirements, requirements.started)
             {
+                self.set_unreachable(false);
                 return Ok(Connection::reused(idle, endpoint));
             }
             Box::pin(self.connect_to_any(chosen, requirements))
         };
-        connecting.await
+
+        let result = connecting.await;
+        self.set_unreachable(result.is_err());
+        result
+    }
+
+    /// Returns whether the latest [`checkout`](Self::checkout) failed.
+    pub(crate) fn is_unreachable(&self) -> bool {
+        self.is_unreachable.load(Relaxed)
+    }
+
+    fn set_unreachable(&self, is_unreachable: bool) {
+        // Reading first keeps the workers from writing to shared memory for every request.
+        if self.is_unreachable() != is_unreachable {
+            self.is_unreachable.store(is_unreachable, Relaxed);
+        }
     }
 
     fn reuse_for(&self, freshness: Freshness) -> Reuse {

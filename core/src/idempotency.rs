@@ -2,12 +2,11 @@
 //!
 //! Each module imports only those before it: [`message`] reads HTTP messages, [`policy`] holds a
 //! route's settings, [`identity`] identifies an operation, [`record`] is what is stored about it,
-//! and [`protocol`] changes that record. [`probe`], [`shadow`] and [`new_key_retries`] build on
-//! them.
+//! and [`protocol`] changes that record. [`probe`], [`shadow`] and [`effect`] build on them.
 
+pub mod effect;
 pub mod identity;
 pub mod message;
-pub mod new_key_retries;
 pub mod policy;
 pub mod probe;
 pub mod protocol;

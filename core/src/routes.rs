@@ -21,10 +21,8 @@
 mod host;
 pub mod id_settings;
 mod method_override;
-pub mod near_miss;
 mod path;
 mod reachability;
-mod reload;
 mod route;
 pub mod samples;
 mod template;

@@ -144,10 +144,7 @@ impl ReadinessCheck {
         }
 
         if store_check == StoreCheck::Include {
-            let ping = self.ping_store().await;
-            if let Err(reason) = ping {
-                reasons.push(reason);
-            }
+            reasons.extend(self.store_reason().await);
         }
 
         if let Some(verifier) = self.verifier.load().as_ref()
@@ -156,6 +153,14 @@ impl ReadinessCheck {
             reasons.push(NotReady::NoSigningKeys);
         }
         reasons
+    }
+
+    /// Returns why the store makes this instance refuse new keys, if it does.
+    pub(super) async fn store_reason(&self) -> Option<NotReady> {
+        if !self.has_protected_routes.load(Relaxed) {
+            return None;
+        }
+        self.ping_store().await.err()
     }
 
     /// Answers `/startupz`. Returns `None` if this instance can use its store, and otherwise the

@@ -50,6 +50,7 @@ impl Fixture {
             reloads,
             Metrics::new(),
             Box::new(Report::default),
+            LatestCount::default(),
         );
         admin.set_token(&settings_with_token(token));
 

@@ -1,10 +1,8 @@
-//! `oncegate report`: prints what each route guarantees, from a running instance or from JSON logs.
+//! `oncegate report`: prints the problems and counts of a running instance.
 
-mod logs;
-mod text;
+use std::{cmp::Reverse, collections::BTreeMap, slice};
 
-use std::path::PathBuf;
-
+use oncegate_core::idempotency::shadow::ShadowStats;
 use serde_json::json;
 
 use super::{
@@ -13,33 +11,21 @@ use super::{
     error::CliError,
     output::{self, Format},
 };
-use crate::report::Report;
+use crate::report::{Finding, Report, Requests, RouteReport, requests};
 
-/// Show what each route guarantees, and its problems
+/// Show an instance's problems, and the counts of each route
 ///
-/// For each route, shows whether traffic has shown that it protects anything: protected, observed
-/// (in shadow mode), unverified, problem or off. An unverified route says what arrived instead.
+/// Covers one instance since its startup. For each route, also shows what happens after a lost
+/// response, and in shadow mode what enforcing would have done. With `log.path = true`, lists the
+/// busiest paths that matched no route.
 ///
-/// Also shows how many requests had a key, what happens after a lost response, and the problems
-/// found in real traffic, each with a remedy. For a shadow route, shows what enforcing it would
-/// have done. With `log.path = true`, lists the busiest paths that matched no route.
-///
-/// By default, asks one instance about the time since its startup. Use --log to add up shadow
-/// results and suspected duplicates over several instances or restarts.
+/// A report without problems does not show that retries are safe. Test that with `oncegate drill`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     #[command(flatten)]
     connection: AdminArgs,
 
-    /// Read a JSON log instead of querying the admin API (repeatable; - for standard input)
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["config", "admin"])]
-    log: Vec<PathBuf>,
-
-    /// Only report on this route, and check only it (repeatable)
-    #[arg(long, value_name = "NAME")]
-    route: Vec<String>,
-
-    /// Exit with 1 if a route has a problem or is unverified, or if none is protected or observed
+    /// Exit with 1 if the instance or a route has a problem
     #[arg(long)]
     check: bool,
 
@@ -49,43 +35,187 @@ pub(super) struct Args {
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
-    let mut report: Report = if args.log.is_empty() {
-        args.connection.client()?.get("/report")?
-    } else {
-        logs::read(&args.log)?
-    };
-    select_routes(&mut report, &args.route)?;
+    let report: Report = args.connection.client()?.get("/report")?;
 
     let printed = match args.format {
-        Format::Text => output::print(&text::render(&report)),
+        Format::Text => output::print(&render(&report)),
         Format::Json => output::print_json(&json!(report)),
     };
 
-    // `check` needs the names because `[defaults]` may get no traffic. Unlike other routes, it
-    // fails for being unverified only if `--route` names it.
-    let failures = report.check(&args.route);
-    if args.check && !failures.is_empty() {
-        let reasons = failures.join("; ");
-        return Err(CliError::failed(format!("the check failed: {reasons}")));
+    if args.check && report.problem_count() > 0 {
+        return Err(CliError::failed(summary(&report)));
     }
     Ok(printed)
 }
 
-/// Removes the routes that are not in `names`, unless that is empty.
-///
-/// # Errors
-/// Fails if a name is not in the report, because a mistyped name must not pass the check.
-fn select_routes(report: &mut Report, names: &[String]) -> Result<(), CliError> {
-    for name in names {
-        if !report.routes.iter().any(|route| route.name == *name) {
-            return Err(CliError::failed(format!(
-                "the report has no route `{name}`; omit --route to see all"
-            )));
-        }
+fn render(report: &Report) -> String {
+    let mut text = format!("This instance, since {}\n", report.since);
+    if let Some(id) = &report.store_id {
+        text += &format!("Store ID: {}\n", id.escape_debug());
     }
 
-    if !names.is_empty() {
-        report.routes.retain(|route| names.contains(&route.name));
+    text += &format!("\n{}\n", summary(report));
+    text += &findings_text("problem", &report.problems);
+    text += &findings_text("note", &report.notes);
+
+    for route in &report.routes {
+        text += &route_text(route);
     }
-    Ok(())
+    if !report.unmatched.is_empty() {
+        text += &unmatched_text(&report.unmatched);
+    }
+    text
+}
+
+fn summary(report: &Report) -> String {
+    match report.problem_count() {
+        0 => "No problems found".to_owned(),
+        1 => "1 problem found".to_owned(),
+        count => format!("{count} problems found"),
+    }
+}
+
+fn unmatched_text(counts: &BTreeMap<String, u64>) -> String {
+    let mut busiest_first: Vec<_> = counts.iter().collect();
+    busiest_first.sort_by_key(|(_request, count)| Reverse(**count));
+
+    let mut text = "\nBusiest paths that matched no route\n".to_owned();
+    for (request, count) in busiest_first {
+        // Clients choose the paths, so they must not be able to control the terminal.
+        text += &format!("  {count:>10}  {}\n", request.escape_debug());
+    }
+    text
+}
+
+fn route_text(route: &RouteReport) -> String {
+    let mut text = format!("\n{} ({})\n", route.name.escape_debug(), route.mode);
+
+    if let Some(counts) = &route.requests {
+        text += &counts_text(counts);
+    }
+    if let Some(stats) = &route.shadow {
+        text += &predictions_text(stats);
+        text += &unevaluated_text(stats);
+        text += &duplicates_text(stats);
+    }
+    for header in &route.key_like_headers {
+        text += &format!("  requests without a key had the header `{header}`\n");
+    }
+
+    text += &findings_text(
+        "after a lost response",
+        slice::from_ref(&route.lost_response),
+    );
+    text += &findings_text("problem", &route.problems);
+    text += &findings_text("note", &route.notes);
+    text
+}
+
+fn counts_text(counts: &Requests) -> String {
+    let mut text = format!(
+        "  executed: {}, duplicates prevented: {}, unknown: {}, without a key: {}\n",
+        counts.executed, counts.prevented, counts.unknown, counts.without_key
+    );
+    if counts.cancelled > 0 {
+        text += &format!("  cancelled: {}\n", counts.cancelled);
+    }
+    for (problem_type, count) in &counts.rejected {
+        text += &format!("  rejected with {problem_type}: {count}\n");
+    }
+    text
+}
+
+fn findings_text(label: &str, findings: &[Finding]) -> String {
+    let mut text = String::new();
+    for finding in findings {
+        text += &format!("  {label}: {}\n", finding.message);
+        if let Some(remedy) = &finding.remedy {
+            text += &format!("    {remedy}\n");
+        }
+    }
+    text
+}
+
+/// Returns a row for each thing that enforce mode would have done, with its count and share.
+fn predictions_text(stats: &ShadowStats) -> String {
+    // The total is the number of requests that have a prediction.
+    let total = stats.observed();
+    let mut text = String::new();
+    let mut add_row = |count: u64, prediction: &str| {
+        if count > 0 {
+            let percent = count as f64 * 100.0 / total as f64;
+            text += &format!("  {count:>10}  {percent:5.1} %  would have been {prediction}\n");
+        }
+    };
+
+    add_row(stats.would_execute, "executed (first use of the key)");
+    add_row(stats.would_replay, "replayed");
+    add_row(stats.would_block, "blocked (original still in progress)");
+    for (reason, count) in &stats.would_reject {
+        let prediction = format!("rejected: {reason}{}", reason_hint(reason));
+        add_row(*count, prediction.trim_end());
+    }
+    text
+}
+
+/// Counts the requests for which shadow mode has no prediction.
+fn unevaluated_text(stats: &ShadowStats) -> String {
+    let mut text = String::new();
+    if stats.without_key > 0 {
+        let count = requests(stats.without_key);
+        text += &format!("  {count} had no key and would have been forwarded unprotected\n");
+    }
+    if stats.not_observed > 0 {
+        let count = requests(stats.not_observed);
+        let causes = "store slow or unavailable, or too many concurrent requests";
+        text += &format!("  {count} could not be evaluated ({causes})\n");
+    }
+    text
+}
+
+/// Lists the duplicates that shadow mode forwarded, with a row for each pair of the original's
+/// outcome and the duplicate's status, such as `running -> 201`.
+fn duplicates_text(stats: &ShadowStats) -> String {
+    let mut text = String::new();
+
+    let total = stats.total_duplicates();
+    if total > 0 {
+        let grouping = "grouped by original outcome and duplicate's status";
+        text += &format!("  duplicates that reached the API: {total}, {grouping}\n");
+    }
+
+    for (pair, count) in &stats.duplicates {
+        text += &format!("  {count:>10}  {pair}");
+        if is_probable_double_execution(pair) {
+            text += "   probably executed twice";
+        }
+        text.push('\n');
+    }
+    text
+}
+
+/// Returns the explanation to print after the problem type `reason`, or `""` if there is none.
+fn reason_hint(reason: &str) -> &'static str {
+    match reason {
+        "key-reused" => " (same key, different request)",
+        "key-missing" => " (key.required)",
+        "caller-unknown" => " (none of the credentials listed in `scope`)",
+        "caller-changed" => " (key first used with a different credential or tenant header)",
+        "outcome-unknown" => " (the original may or may not have executed)",
+        "request-too-large" => " (max_request_body)",
+        _ => "",
+    }
+}
+
+/// Returns whether the duplicate got a 2xx while the original had succeeded, was running, or had an
+/// unknown outcome. `pair` is the original's outcome and the duplicate's status, such as
+/// `running -> 201`.
+fn is_probable_double_execution(pair: &str) -> bool {
+    let Some((original, duplicate)) = pair.split_once(" -> ") else {
+        return false;
+    };
+
+    let is_success = |status: &str| status.starts_with('2');
+    let original_may_have_run = is_success(original) || matches!(original, "running" | "unknown");
+    original_may_have_run && is_success(duplicate)
 }

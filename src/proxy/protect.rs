@@ -112,6 +112,7 @@ async fn bypass(operation: &Operation<'_>, access: &mut AccessLog) -> Result<Rep
 
     let head = context.outbound_head(RequestKind::Protected)?;
     let body = body::full(operation.body.clone());
+    context.proxy.observations.record_bypass();
 
     // As with a protected request, the call continues if an HTTP/1 client disconnects.
     let ForwardResult { response, .. } =

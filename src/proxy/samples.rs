@@ -17,7 +17,7 @@ use super::{
     reply::cors,
     request::{
         RequestContext,
-        client::{ClientConnection, ClientState, HalfCloseGrace},
+        client::{ClientConnection, HalfCloseGrace},
         validate::validate_head,
     },
 };
@@ -148,10 +148,6 @@ impl ClientConnection for ConnectedClient {
 
     fn certificate(&self) -> Option<&ClientCertificate> {
         None
-    }
-
-    fn state(&self) -> ClientState {
-        ClientState::Open
     }
 
     fn disconnected(&self) -> BoxFuture<'_, ()> {

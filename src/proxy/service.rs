@@ -10,15 +10,12 @@ mod admit;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use http::{HeaderName, Request, Response, StatusCode, header, request::Parts};
+use http::{Request, Response, StatusCode, header, request::Parts};
 use http_body_util::BodyExt as _;
 use hyper::upgrade::OnUpgrade;
-use oncegate_core::{
-    idempotency::{
-        Admission, Rejection, RequestHead,
-        identity::caller::{PeerTrust, strip_untrusted_headers},
-    },
-    routes::Route,
+use oncegate_core::idempotency::{
+    Admission, Rejection, RequestHead,
+    identity::caller::{PeerTrust, strip_untrusted_headers},
 };
 
 use self::admit::{Admitted, admit, is_enforced};
@@ -32,7 +29,6 @@ use super::{
     reply::{
         IdempotencyStatus, Reply, add_idempotency_headers, cors::CorsRequest, problem::Problem,
     },
-    report,
     request::{
         RequestContext,
         client::ClientConnection,
@@ -150,11 +146,10 @@ pub(crate) async fn respond(
     } = admit(&context, &mut upload, is_draining, access).await;
     context.set_route(&route);
 
-    count_unmatched_path(&context, &route);
-
-    // `unread_key_header` is set if the request is passed through for lack of a key, but has a
-    // header such as `X-Idempotency-Key` in which the route did not look for one.
-    let unread_key_header = report::count_request(&context, &route, &admission);
+    context
+        .proxy
+        .observations
+        .record_request(&context, &route, &admission);
 
     // A rejected request gets an `Idempotency-Status` in every mode. Even a route that is off
     // rejects some requests, such as a cancellation.
@@ -198,10 +193,7 @@ pub(crate) async fn respond(
             let upload = Resumed::new(buffered, upload).boxed_unsync();
             let ForwardResult { response, .. } =
                 passthrough::forward(&mut context, upload, upgrade, access).await;
-            return match unread_key_header {
-                Some(header) => observe_unread_key(response, header, &context.config, route),
-                None => response,
-            };
+            return response;
         }
     };
 
@@ -209,7 +201,14 @@ pub(crate) async fn respond(
         Ok(reply) => reply,
         Err(error) => Box::pin(error.into_reply(&context, &route, &mut upload, access)).await,
     };
-    report::count_reply(&context.config, &route, &reply, access.problem_type());
+    if let Some(problem_type) = access.problem_type()
+        && reply.outcome.is_rejection()
+    {
+        context
+            .config
+            .observations(&route)
+            .record_rejection(problem_type);
+    }
 
     access.outcome = reply.outcome;
     if needs_idempotency_status {
@@ -288,33 +287,4 @@ fn seems_enforced(config: &ConfigSnapshot, request: &Parts) -> bool {
 fn add_idempotency_status(reply: &mut Reply, request: &Parts, access: &mut AccessLog) {
     add_idempotency_headers(reply.response.headers_mut(), reply.status, &request.headers);
     access.set_idempotency_status(reply.status);
-}
-
-/// Counts the request's path if it matches no route, so that `oncegate report` can list the busiest
-/// such paths. Paths may contain secrets, so this requires `log.path`.
-fn count_unmatched_path(context: &RequestContext, route: &Route) {
-    // Only `[defaults]`, which gets the requests that match no route, has no path template.
-    let is_unmatched = route.template().is_none();
-    if context.config.settings.log_path && is_unmatched {
-        // The paths are kept with shadow mode's counts, but are counted in every mode.
-        let request = &context.inbound.parts;
-        let mut unmatched = context.proxy.shadow.report.unmatched();
-        unmatched.add(request.method.as_str(), request.uri.path());
-    }
-}
-
-/// Lets the report observe the response to a request that was forwarded unprotected, although it
-/// seems to have a key in `header`. The report counts it only if the upstream accepts the request.
-fn observe_unread_key(
-    response: Response<Body>,
-    header: HeaderName,
-    config: &ConfigSnapshot,
-    route: Arc<Route>,
-) -> Response<Body> {
-    let unread_key = report::UnreadKey {
-        evidence: Arc::clone(config.evidence(&route)),
-        route,
-        header,
-    };
-    unread_key.observe(response)
 }

@@ -10,15 +10,16 @@ mod observer;
 mod pending;
 mod upload;
 
-use std::{pin::pin, sync::Arc};
+use std::sync::Arc;
 
 use http::{Response, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::upgrade::OnUpgrade;
 use oncegate_core::{
     idempotency::{
-        Disposition, IdempotencyKey, Intent, Outcome, Rejection, protocol::decide,
-        record::UnknownReason, shadow,
+        Disposition, IdempotencyKey, Intent, Outcome, Rejection, effect::Effect,
+        policy::response_conditions::ResponseFields, protocol::decide, record::UnknownReason,
+        shadow,
     },
     routes::Route,
 };
@@ -34,9 +35,8 @@ use super::{
     body::{Body, MemoryBudget, Upload},
     limits,
     passthrough::{self, ForwardOutcome, ForwardResult},
-    request::{self, InboundHead, RequestContext, client, key_forwarding},
+    request::{self, InboundHead, RequestContext, key_forwarding},
 };
-use crate::telemetry::shadow_stats::ShadowRegistry;
 
 /// The maximum number of concurrent observations. Further requests are forwarded without one.
 const MAX_OBSERVED_REQUESTS: usize = 1024;
@@ -46,8 +46,6 @@ const MEMORY_DIVISOR: u64 = 4;
 
 /// The state shared by all shadow-mode requests.
 pub(super) struct ShadowState {
-    /// The counts of each route's predictions.
-    pub(super) report: ShadowRegistry,
     /// Each running [`Observer`] holds one of these.
     permits: Arc<Semaphore>,
     /// The memory budget for bodies that must be buffered to compute their fingerprint. It is
@@ -58,7 +56,6 @@ pub(super) struct ShadowState {
 impl ShadowState {
     pub(super) fn new(body_memory: u64) -> Self {
         Self {
-            report: ShadowRegistry::default(),
             permits: Arc::new(Semaphore::new(MAX_OBSERVED_REQUESTS)),
             memory: MemoryBudget::new(body_memory / MEMORY_DIVISOR),
         }
@@ -94,8 +91,7 @@ struct Forwarded {
     status: Option<StatusCode>,
     /// Whether enforcement would have completed the record, released it or marked it unknown.
     disposition: Disposition,
-    /// Whether the upstream's response goes to a client that is still connected.
-    is_delivered: bool,
+    effect: Effect,
 }
 
 impl Forwarded {
@@ -106,7 +102,7 @@ impl Forwarded {
             reason: UnknownReason::ResponseLost,
             response: None,
         },
-        is_delivered: false,
+        effect: Effect::Unknown,
     };
 }
 
@@ -122,21 +118,23 @@ pub(super) async fn forward(
     let (sender, receiver) = oneshot::channel();
     let upload = start_observer(context, Arc::clone(&route), key, upload, receiver);
     let inbound = Arc::clone(&context.inbound);
-    let connection = Arc::clone(&context.client);
 
-    let forwarding = pin!(passthrough::forward(context, upload, upgrade, access));
-    // This also finds out whether the client has disconnected in the meantime.
-    let awaited = client::await_response(&*connection, forwarding).await;
-    let ForwardResult { response, outcome } = awaited.response;
+    let ForwardResult { response, outcome } =
+        passthrough::forward(context, upload, upgrade, access).await;
 
     let status = match outcome {
         ForwardOutcome::Responded => Some(response.status()),
         ForwardOutcome::NotSent | ForwardOutcome::Lost => None,
     };
+    let disposition = predict_disposition(&route, &inbound, &response, outcome);
+    let fields = status.map(|_| ResponseFields {
+        headers: response.headers(),
+        content: None,
+    });
     let forwarded = Forwarded {
         status,
-        disposition: predict_disposition(&route, &inbound, &response, outcome),
-        is_delivered: outcome == ForwardOutcome::Responded && !awaited.has_client_left,
+        effect: Effect::of(&route.policy, &disposition, fields),
+        disposition,
     };
     // The receiver is gone if the observation was skipped.
     let _ = sender.send(forwarded);
@@ -154,6 +152,7 @@ fn start_observer(
     forwarded: oneshot::Receiver<Forwarded>,
 ) -> Body {
     let proxy = &context.proxy;
+    let observations = context.config.observations(&route);
 
     // Shadow records take space too, and enforcing routes have priority as the store fills up.
     if limits::refuses_new_keys(
@@ -163,13 +162,13 @@ fn start_observer(
         Intent::Execute,
     ) {
         let reason = "the rest of the store is reserved for enforcing routes";
-        proxy.shadow.report.record_not_observed(&route.name, reason);
+        observations.record_not_observed(&route, reason);
         return upload.boxed_unsync();
     }
 
     let Ok(permit) = Arc::clone(&proxy.shadow.permits).try_acquire_owned() else {
         let reason = "too many concurrent shadow observations";
-        proxy.shadow.report.record_not_observed(&route.name, reason);
+        observations.record_not_observed(&route, reason);
         return upload.boxed_unsync();
     };
 

@@ -13,12 +13,12 @@
 
 use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
-use futures_util::{FutureExt, future::BoxFuture};
+use futures_util::future::BoxFuture;
 use oncegate_core::idempotency::identity::caller::ClientCertificate;
 use tokio::{io::Interest, time::sleep};
 
 use super::{backlog::Backlogs, socket::Socket};
-use crate::proxy::request::client::{ClientConnection, ClientState, HalfCloseGrace};
+use crate::proxy::request::client::{ClientConnection, HalfCloseGrace};
 
 /// How long a client that has closed its write side is assumed to be still reading.
 ///
@@ -110,15 +110,6 @@ impl ClientConnection for Client {
 
     fn certificate(&self) -> Option<&ClientCertificate> {
         self.certificate.as_ref()
-    }
-
-    fn state(&self) -> ClientState {
-        match self.peek_input().now_or_never() {
-            // `None` means that the peek would have to wait, so nothing has arrived.
-            None | Some(Ok(Input::Data)) => ClientState::Open,
-            Some(Ok(Input::End)) => ClientState::Closed,
-            Some(Err(_)) => ClientState::Reset,
-        }
     }
 
     /// Waits for a disconnect before the response starts. Completes on a reset, or

@@ -12,7 +12,6 @@ mod process;
 mod route;
 mod series;
 mod store;
-mod tally;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -34,7 +33,6 @@ pub(crate) use self::{
     route::{RouteEvent, RouteMetrics, RouteTotals},
     series::{GaugeGuard, Sample},
     store::StoreMetrics,
-    tally::Misses,
 };
 use self::{
     route::RouteFamilies,
@@ -194,16 +192,6 @@ impl Metrics {
             labels.insert(Arc::clone(&key.name.0));
         }
         labels
-    }
-
-    /// Returns the names of all routes that have been in shadow mode since startup.
-    pub fn shadow_routes(&self) -> BTreeSet<Arc<str>> {
-        let routes = self.routes.lock();
-        routes
-            .keys()
-            .filter(|key| key.mode == Some(Mode::Shadow))
-            .map(|key| Arc::clone(&key.name.0))
-            .collect()
     }
 
     /// Counts an unknown outcome resolved by an operator. An unrecognized `route` is counted as

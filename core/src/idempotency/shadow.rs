@@ -15,10 +15,7 @@ use std::time::Duration;
 use http::{HeaderMap, StatusCode};
 use sha2::{Digest as _, Sha256};
 
-pub use self::{
-    stats::{LoggedRequest, ShadowStats},
-    unmatched_paths::UnmatchedPaths,
-};
+pub use self::{stats::ShadowStats, unmatched_paths::UnmatchedPaths};
 use super::{
     RequestHead,
     identity::{
@@ -93,24 +90,23 @@ impl ShadowDecision {
     ///
     /// The string is empty for every other decision: an execution, or a rejection such as that of a
     /// reused key. The statistics count a request as a duplicate only if the text is not empty.
-    pub fn first_outcome(&self) -> String {
-        let outcome = match self {
+    pub fn first_outcome(&self) -> &str {
+        match self {
             Self::Replay {
                 first_status: Some(status),
             } => status.as_str(),
             Self::Replay { first_status: None } | Self::Reject(OUTCOME_UNKNOWN) => "unknown",
             Self::Block => "running",
             Self::Execute | Self::Reject(_) => "",
-        };
-        outcome.to_owned()
+        }
     }
 }
 
 /// The [`Rejection::label`] for a retry of an unknown outcome.
 const OUTCOME_UNKNOWN: &str = "outcome-unknown";
 
-/// The log target for shadow decisions, which `oncegate report` filters on. It names the binary
-/// and not this crate, so that log filters and existing logs match it.
+/// The log target for shadow decisions. It names the binary and not this crate, so that log filters
+/// match it.
 pub const LOG_TARGET: &str = "oncegate::shadow";
 
 /// The label used in place of a [`ShadowDecision::label`] if no decision could be predicted.

@@ -26,7 +26,7 @@ export function untrusted(text) {
 }
 
 /** The route name under which the admin API reports the requests that match no route. */
-export const DEFAULTS = "_defaults";
+const DEFAULTS = "_defaults";
 
 /** Returns the name under which a route is shown. */
 export const routeLabel = (name) => (name === DEFAULTS ? "All other requests" : name);

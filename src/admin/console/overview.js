@@ -2,31 +2,15 @@
 // polls.
 
 import { recordPages, request } from "./api.js";
-import { DEFAULTS, byId, element, relativeTime, routeLabel, showRows, svgElement } from "./dom.js";
+import { byId, element, relativeTime, routeLabel, svgElement } from "./dom.js";
 
 export const POLL_SECONDS = 5;
 const TIMELINE_SECONDS = 300;
 /** How much of its interval a bar of a timeline covers. */
 const BAR_WIDTH_RATIO = 0.8;
 
-/** The label of each count in the totals of a route. */
-const SERIES = {
-  executed: "Executed",
-  prevented: "Prevented",
-  rejected: "Rejected",
-  unknown: "Unknown",
-  cancelled: "Cancelled",
-};
-const SERIES_NAMES = Object.keys(SERIES);
-
-/** The label and the color of each value of a route's `protection`. */
-const PROTECTION = {
-  problem: { label: "Problem", tone: "error" },
-  unverified: { label: "Unverified", tone: "warning" },
-  protected: { label: "Protected", tone: "success" },
-  observed: { label: "Observed", tone: "primary" },
-  off: { label: "Off", tone: "neutral" },
-};
+/** The counts that a timeline shows. Each is also the CSS class that gives it a color. */
+const SERIES_NAMES = ["executed", "prevented", "rejected", "unknown", "cancelled"];
 
 /** Recent `/overview` responses, oldest first, each with its arrival `time` in seconds. */
 let samples = [];
@@ -35,15 +19,13 @@ export async function refreshOverview() {
   let failure = "";
   try {
     const [overview, report] = await Promise.all([request("overview"), request("report")]);
-    showProtection(report.routes);
-    showHealth(overview);
-    showConfiguration(overview.configuration);
-    showRoutes(overview);
-    showReport(report);
-    showShadow(report.routes.filter((route) => route.shadow));
+    addSample(overview);
+    showFindings(report, overview);
+    showInstance(overview);
+    showRoutes(report.routes, overview.configuration.routes);
   } catch (error) {
     failure = `${error.message} The figures below are out of date.`;
-    showFigure("protection", "Not known", "warning");
+    byId("findings").replaceChildren();
     showFigure("health", "Unreachable", "error");
   }
 
@@ -80,104 +62,93 @@ function showFigure(id, text, tone) {
   byId(id).className = `figure ${tone}`;
 }
 
-function showProtection(routes) {
-  const counts = {};
-  for (const protection of Object.keys(PROTECTION)) counts[protection] = 0;
-  for (const route of routes.filter(isExpectedToProtect)) counts[route.protection] += 1;
-
-  const { label, tone } = overallProtection(routes, counts);
-  showFigure("protection", label, tone);
-
-  const parts = [];
-  for (const [protection, count] of Object.entries(counts)) {
-    const description = protection === "problem" ? "with problems" : protection;
-    if (count) parts.push(`${count} ${description}`);
-  }
-  byId("protection-detail").textContent = parts.length
-    ? `Routes: ${parts.join(", ")}`
-    : "No request has been protected";
-}
-
-/**
- * Sums up the routes, given how many have each `protection`. The result is green only if
- * `oncegate report --check` would pass, and a route enforces.
- */
-function overallProtection(routes, counts) {
-  const hasProblems = routes.some((route) => route.problems.length);
-  if (hasProblems) return { label: "Problems found", tone: "error" };
-
-  if (counts.protected) {
-    if (counts.unverified) return { label: "Partly verified", tone: "warning" };
-    if (counts.observed) return { label: "Partly protected", tone: "primary" };
-    return { label: "Protected", tone: "success" };
+/** Shows the problems of the instance and of all routes, and then the instance's notes. */
+function showFindings({ problems, notes, routes }, { ready }) {
+  const nodes = problems.map((problem) => finding("Problem", "notice error", problem));
+  for (const route of routes) {
+    const label = `Problem in ${routeLabel(route.name)}`;
+    nodes.push(...route.problems.map((problem) => finding(label, "notice error", problem)));
   }
 
-  if (counts.unverified) return { label: "Unverified", tone: "warning" };
-  if (counts.observed) return { label: "Only observing", tone: "warning" };
-
-  // `counts` omits unverified defaults.
-  const hasUnverifiedDefaults = routes.some((route) => route.protection === "unverified");
-  if (hasUnverifiedDefaults) return { label: "Unverified", tone: "warning" };
-  return { label: "Not protected", tone: "error" };
+  if (!nodes.length) {
+    // Green would distract from a note such as an unreachable API.
+    const tone = ready && !notes.length ? "success" : "neutral";
+    nodes.push(element("strong", { class: `notice ${tone}` }, "No problems found"));
+  }
+  byId("findings").replaceChildren(...nodes, ...notes.map(note));
 }
 
-/**
- * Returns false for defaults that have protected nothing, because all traffic may match the other
- * routes.
- */
-function isExpectedToProtect({ name, protection }) {
-  return name !== DEFAULTS || !["unverified", "off"].includes(protection);
-}
-
-function showHealth({ ready, reasons, version }) {
+function showInstance({ ready, reasons, version, since, routes, configuration: { store } }) {
   showFigure("health", ready ? "Ready" : "Not ready", ready ? "neutral" : "error");
-
   const details = [...reasons, `oncegate ${version} at ${location.host}`];
   byId("health-detail").textContent = details.join(" · ");
-}
 
-function showConfiguration({ store, routes }) {
   const storeDetails = [`Store: ${store.kind}`, store.address, `namespace ${store.namespace}`];
   byId("store").textContent = storeDetails.filter(Boolean).join(" · ");
+  byId("since").replaceChildren("on this instance, which started ", relativeTime(since));
 
-  const rows = routes.map(({ name, mode, methods, host, path }) => {
-    const pattern = path === null ? "Any" : `${host ?? ""}${path}`;
-    const cells = [routeLabel(name), mode, methods.join(", "), pattern];
-    return element("tr", {}, ...cells.map((text) => element("td", {}, text)));
-  });
-  showRows(byId("route-rows"), rows);
+  const prevented = Object.values(routes).reduce((sum, totals) => sum + totals.prevented, 0);
+  showFigure("prevented", prevented.toLocaleString(), prevented ? "success" : "neutral");
 }
 
-/** Shows the server's findings as they are, like `oncegate report`. */
-function showReport({ routes, notes }) {
-  byId("guarantees").replaceChildren(...routes.map(routeCard));
-  byId("report-notes").replaceChildren(...notes.map((note) => finding("Note", "", note)));
+function showRoutes(routes, configured) {
+  // A reload between the two requests can leave a route in only one of the lists.
+  const cards = routes.flatMap((route) =>
+    configured.filter(({ name }) => name === route.name).map((rule) => routeCard(route, rule)),
+  );
+  byId("routes").replaceChildren(...cards);
 }
 
-function routeCard(route) {
-  const isExpected = isExpectedToProtect(route);
-  const { label, tone } = PROTECTION[route.protection];
-  const badge = element("span", { class: `badge ${isExpected ? tone : "neutral"}` }, label);
+function routeCard(route, { methods, host, path }) {
+  const tone = route.mode === "enforce" ? "primary" : "neutral";
+  const badge = element("span", { class: `badge ${tone}` }, route.mode);
+  const headers = route.key_like_headers.map((name) =>
+    element("p", {}, "Requests without a key had the header ", element("code", {}, name), "."),
+  );
 
-  const details = [route.mode];
-  if (route.requests) {
-    const { with_key, without_key } = route.requests;
-    details.push(
-      `${with_key.toLocaleString()} with a key, ${without_key.toLocaleString()} without`,
-    );
+  return element(
+    "article",
+    { class: "card stack" },
+    element("h3", {}, `${routeLabel(route.name)} `, badge),
+    element("code", { class: "muted" }, `${methods.join(", ")} ${host ?? ""}${path ?? ""}`),
+    ...countsChart(counts(route).filter(({ count }) => count > 0)),
+    ...headers,
+    ...timeline(route.name, samples.at(-1).time),
+    finding("After a lost response", "", route.lost_response),
+    ...route.notes.map(note),
+  );
+}
+
+function counts({ requests, shadow }) {
+  const row = (label, tone, count) => ({ label, tone, count });
+  const rows = (label, tone, byName) =>
+    Object.entries(byName).map(([name, count]) => row(`${label}: ${name}`, tone, count));
+
+  if (requests) {
+    return [
+      row("Executed", "executed", requests.executed),
+      row("Duplicates prevented", "prevented", requests.prevented),
+      row("Unknown", "unknown", requests.unknown),
+      row("Cancelled", "cancelled", requests.cancelled),
+      ...rows("Rejected", "rejected", requests.rejected),
+      row("Without a key", "neutral", requests.without_key),
+    ];
   }
-
-  const card = element("article", { class: "card stack" });
-  card.append(element("h3", {}, badge, ` ${routeLabel(route.name)}`));
-  card.append(element("p", { class: "muted" }, details.join(" · ")));
-
-  if (route.lost_response) card.append(finding("After a lost response", "", route.lost_response));
-  for (const problem of route.problems) card.append(finding("Problem", "notice error", problem));
-  const causeClass = isExpected ? "notice warning" : "";
-  for (const cause of route.causes) card.append(finding("So far", causeClass, cause));
-  for (const note of route.notes) card.append(finding("Note", "notice warning", note));
-  return card;
+  if (shadow) {
+    return [
+      row("Would execute", "executed", shadow.would_execute),
+      row("Would replay", "prevented", shadow.would_replay),
+      row("Would block", "prevented", shadow.would_block),
+      ...rows("Would reject", "rejected", shadow.would_reject),
+      ...rows("Reached the API again", "error", shadow.duplicates),
+      row("Not observed", "neutral", shadow.not_observed),
+      row("Without a key", "neutral", shadow.without_key),
+    ];
+  }
+  return [];
 }
+
+const note = (content) => finding("Note", "notice warning", content);
 
 function finding(label, className, { message, remedy }) {
   const title = element("strong", {}, `${label}: `);
@@ -195,53 +166,28 @@ function withCode(text) {
   return text.split("`").map((part, index) => (index % 2 ? element("code", {}, part) : part));
 }
 
-function showRoutes({ since, routes }) {
+function addSample({ since, routes }) {
   const time = performance.now() / 1000;
   // A different `since` means that the instance restarted and its totals were reset.
   samples = samples.filter(
     (sample) => sample.since === since && time - sample.time <= TIMELINE_SECONDS,
   );
   samples.push({ since, time, routes });
-  byId("since").replaceChildren("on this instance, which started ", relativeTime(since));
-
-  const prevented = Object.values(routes).reduce((sum, totals) => sum + totals.prevented, 0);
-  showFigure("prevented", prevented.toLocaleString(), prevented ? "success" : "neutral");
-
-  const cards = [];
-  for (const [route, totals] of Object.entries(routes)) {
-    const hasRequests = SERIES_NAMES.some((series) => totals[series] > 0);
-    if (!hasRequests) continue;
-
-    const title = element("h3", {}, routeLabel(route));
-    const charts = [totalsChart(totals), ...timeline(route, time)];
-    cards.push(element("article", { class: "card stack" }, title, ...charts));
-  }
-  if (!cards.length) {
-    cards.push(
-      element("p", { class: "card placeholder" }, "No protected request has arrived yet."),
-    );
-  }
-  byId("routes").replaceChildren(...cards);
 }
 
-/** Draws one horizontal bar per series. */
-function totalsChart(totals) {
-  const largest = Math.max(...SERIES_NAMES.map((series) => totals[series]));
+/** Draws one horizontal bar per row. Returns no nodes if there are none. */
+function countsChart(rows) {
+  const largest = Math.max(...rows.map(({ count }) => count));
 
-  const chart = element("div");
-  for (const series of SERIES_NAMES) {
-    const count = totals[series];
-    // Most routes have no clients that cancel.
-    if (series === "cancelled" && !count) continue;
-
+  const bars = rows.map(({ label, tone, count }) => {
     // The minimum width keeps a small count visible next to a large one.
-    const percent = count ? Math.max(1, (100 * count) / largest) : 0;
+    const percent = Math.max(1, (100 * count) / largest);
     const fill = svgElement("rect", { width: `${percent}%`, height: "100%" });
     const bar = svgElement("svg", { "aria-hidden": true }, fill);
     const total = element("strong", {}, count.toLocaleString());
-    chart.append(element("div", { class: `total ${series}` }, SERIES[series], bar, total));
-  }
-  return chart;
+    return element("div", { class: `total ${tone}` }, label, bar, total);
+  });
+  return bars.length ? [element("div", {}, ...bars)] : [];
 }
 
 /**
@@ -286,38 +232,4 @@ function timeline(route, now) {
 
 function totalIn(sample, route, series) {
   return sample.routes[route]?.[series] ?? 0;
-}
-
-const SHADOW_COLUMNS = [
-  "would_execute",
-  "would_replay",
-  "would_block",
-  "would_reject",
-  "without_key",
-  "not_observed",
-  "duplicates",
-];
-
-function showShadow(routes) {
-  byId("shadow-empty").hidden = routes.length > 0;
-  byId("shadow-table").hidden = routes.length === 0;
-
-  const rows = routes.map(({ name, shadow }) => {
-    const cells = SHADOW_COLUMNS.map((column) => shadowCell(shadow[column]));
-    return element("tr", {}, element("td", {}, routeLabel(name)), ...cells);
-  });
-  showRows(byId("shadow-rows"), rows);
-}
-
-/** `value` is a count, or an object with a count per label. */
-function shadowCell(value) {
-  if (typeof value === "number") return element("td", {}, value.toLocaleString());
-
-  const counts = Object.entries(value);
-  if (!counts.length) return element("td", {}, "0");
-
-  const lines = counts.map(([label, count]) =>
-    element("div", {}, `${count.toLocaleString()} × ${label}`),
-  );
-  return element("td", {}, ...lines);
 }

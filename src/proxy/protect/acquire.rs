@@ -95,9 +95,6 @@ impl<'a> Acquirer<'a> {
                 unknown_for = current.as_ref().and_then(|current| current.unknown_for());
                 // The access log shows the time since the record was last written.
                 access.age = current.as_ref().map(|current| current.idle);
-                if current.is_some() {
-                    self.record_repeated_key();
-                }
             }
 
             // Rare steps are boxed to keep the per-request future small.
@@ -120,14 +117,6 @@ impl<'a> Acquirer<'a> {
                 Step::Bypass => return Ok(Acquired::Bypass),
                 Step::Reject(rejection) => return Err(io.reject(rejection, unknown_for)),
             };
-        }
-    }
-
-    /// Tells `proxy::new_key_retries` that the key already has a record. That shows that some
-    /// client keeps its key when it retries, as it should.
-    fn record_repeated_key(&self) {
-        if let Some(followed) = &self.operation.followed {
-            followed.record_repeated_key();
         }
     }
 

@@ -8,9 +8,8 @@
 //! 1. `upstream_call` sends the request and reads the response, while the lease is renewed.
 //! 2. `outcome` decides the [`Disposition`]: whether the claim is completed, released or marked as
 //!    unknown, and what is stored of the response.
-//! 3. The *observers* are told the outcome. They look for mistakes in a deployment, such as a probe
-//!    that does not work, and do not affect this request.
-//! 4. The [`ClaimGuard`] stores the outcome.
+//! 3. The [`ClaimGuard`] stores the outcome.
+//! 4. `proxy::observe` is told the execution's [`Effect`].
 //! 5. `recipient` sends the client what it has not received yet.
 //!
 //! The response reaches the client in one of three ways:
@@ -20,10 +19,6 @@
 //!   it is being buffered, and only its end waits for the store.
 //! - If it cannot be buffered, for example because it is too large, the outcome is stored without a
 //!   body. `streaming` then forwards the body.
-//!
-//! An API may report a failure in the body of a 200, which a route recognizes with the conditions
-//! in `outcome.release_if` and `outcome.unknown_if`. An [`OutcomeCheck`] says whether all of them
-//! could be tested, so that the observers do not take an untested 200 for a success.
 
 mod buffered_request;
 mod outcome;
@@ -40,11 +35,8 @@ use http::{HeaderValue, StatusCode};
 use http_body::Body as _;
 use oncegate_core::{
     idempotency::{
-        Claim, Disposition, NotStored, RecordId, UnknownReason,
-        new_key_retries::{Acceptance, OutcomeCheck},
-        policy::response_conditions::ResponseFields,
-        probe::shape::Sample,
-        record::response::is_success,
+        Claim, Disposition, NotStored, RecordId, UnknownReason, effect::Effect,
+        policy::response_conditions::ResponseFields, probe::shape::Sample,
     },
     routes::Route,
 };
@@ -69,15 +61,9 @@ use crate::{
         access_log::{AccessLog, Timings},
         error::ProxyError,
         limits::{self, RoutePermit},
-        new_key_retries::FollowedRequest,
-        reply::{IdempotencyStatus, Reply, Trailers},
-        report,
-        request::{
-            InboundHead,
-            client::{self, HalfCloseGrace},
-            key_forwarding,
-        },
-        suspected_duplicates::RequestHash,
+        observe::ObservedRequest,
+        reply::{Reply, Trailers},
+        request::{InboundHead, client::HalfCloseGrace, key_forwarding},
     },
     telemetry::{
         metrics::{self, RouteEvent, RouteMetrics},
@@ -140,15 +126,8 @@ pub(super) async fn execute(
     let task = Box::pin(execution.run(guard, request, release_check, sender));
     context.proxy.outcome_tasks.spawn(task);
 
-    // Besides waiting for the task's answer, this finds out whether the client has disconnected.
-    let awaited = client::await_response(&*context.client, receiver).await;
     // The channel closes if the task panics. The guard then cleans up the record.
-    let Ok(Answer {
-        result,
-        outcome_check,
-        timings,
-    }) = awaited.response
-    else {
+    let Ok(Answer { result, timings }) = receiver.await else {
         return Err(ProxyError::NoResponse(UnknownReason::InternalError));
     };
     access.timings.upstream += timings.upstream;
@@ -159,13 +138,7 @@ pub(super) async fn execute(
         Executed::StaleLease => return Ok(Executed::StaleLease),
     };
 
-    // `proxy::new_key_retries` needs to know whether the client has missed the response.
-    if !awaited.has_client_left
-        && let Some(followed) = &operation.followed
-    {
-        followed.record_delivery();
-    }
-    observe_reply(operation, &reply, outcome_check);
+    key_forwarding::warn_about_resending_proxy(operation.route, reply.response.headers());
 
     // A body of unknown length may still be arriving, so it is aborted if the client disconnects.
     // A client that has closed only its sending side may still be reading. For it, the body is
@@ -177,18 +150,6 @@ pub(super) async fn execute(
     }
 
     Ok(Executed::Reply(reply))
-}
-
-/// Looks for two mistakes in the route's settings.
-fn observe_reply(operation: &Operation<'_>, reply: &Reply, outcome_check: OutcomeCheck) {
-    // `reference` or `stamp` may name a field that successful requests do not have.
-    let status = reply.response.status();
-    if reply.status == IdempotencyStatus::Executed && is_success(status) {
-        operation.count_fields(Acceptance::of(status, outcome_check));
-    }
-
-    // The key may be forwarded to another proxy, which then considers the request safe to resend.
-    key_forwarding::warn_about_resending_proxy(operation.route, reply.response.headers());
 }
 
 /// Returns the text that adds the stamp to the request. Counts a request that is sent without a
@@ -226,11 +187,7 @@ struct Execution {
     body_hash: Option<HeaderValue>,
     /// The hash of the request's value of the field in `replay.echo`. Stored with the response.
     echo_hash: Option<HeaderValue>,
-    /// Set if `proxy::suspected_duplicates` looks for a retry of this request with other
-    /// credentials.
-    request_hash: Option<RequestHash>,
-    /// Set if `proxy::new_key_retries` looks for a retry of this request with a new key.
-    followed: Option<Arc<FollowedRequest>>,
+    observed: ObservedRequest,
     /// Set if the route's probe is due for a check, which tests that it finds this operation.
     /// Sending a [`Sample`] of the response starts the check, and dropping the sender cancels it.
     probe_check: Option<oneshot::Sender<Sample>>,
@@ -250,8 +207,12 @@ impl Execution {
             inbound: Arc::clone(&context.inbound),
             body_hash: operation.body_hash.clone(),
             echo_hash: operation.echo_hash(),
-            request_hash: operation.request_hash,
-            followed: operation.followed.clone(),
+            observed: context.proxy.observations.prepare(
+                operation.route,
+                operation.key,
+                &operation.claim_request,
+                operation.is_caller_verified,
+            ),
             probe_check: probe::check::prepare(operation, claim),
         }
     }
@@ -288,25 +249,15 @@ impl Execution {
         // 2. Decide how the claim ends.
         let Classified {
             mut disposition,
-            outcome_check,
+            effect,
         } = self.classify(&result);
-
-        // 3. Tell the observers. If the store is short of space, also reduce what is stored.
-        if let Some(followed) = self.followed.take() {
-            followed.record_execution(&disposition, outcome_check);
-        }
-        self.start_probe_or_release_check(&result, &disposition, outcome_check, release_check);
+        self.start_probe_or_release_check(&result, &disposition, effect, release_check);
         self.omit_response_if_short_of_space(&mut disposition);
-        self.notify_suspected_duplicates(guard.claim(), &disposition, outcome_check);
 
-        // 4. Store the outcome. `status` is `Executed` only if the store has acknowledged it.
-        let stores_success = disposition.stores_success();
+        // 3. Store the outcome. `status` is `Executed` only if the store has acknowledged it.
         let write_started = Instant::now();
         let response_memory = result.reservation();
         let status = guard.finish(disposition, response_memory).await;
-        if stores_success && status == IdempotencyStatus::Executed {
-            report::count_success(&self.config, &self.route);
-        }
 
         // The permit was held until now, so that responses cannot pile up in memory when the store
         // is slower than the upstream.
@@ -315,13 +266,18 @@ impl Execution {
         self.parent_span
             .record_step("finish", write_started, status.as_str());
 
+        // 4. Hand the execution over for the report.
+        self.proxy
+            .observations
+            .record_execution(&self.config, &self.route, &self.observed, effect);
+
         // 5. Answer the client.
         let timings = Timings {
             upstream: upstream_time,
             store: write_started.elapsed(),
             ..Timings::default()
         };
-        self.respond(recipient, result, status, outcome_check, timings, running);
+        self.respond(recipient, result, status, timings, running);
     }
 
     fn metrics(&self) -> &RouteMetrics {
@@ -407,7 +363,7 @@ impl Execution {
         &mut self,
         result: &UpstreamResult,
         disposition: &Disposition,
-        outcome_check: OutcomeCheck,
+        effect: Effect,
         release_check: Option<ReleaseCheck>,
     ) {
         let probe_check = self.probe_check.take();
@@ -418,10 +374,9 @@ impl Execution {
         match disposition {
             Disposition::Complete(_) => {
                 // The probe must find the operation only if it has certainly happened. After a 202
-                // it may still be pending, and a body that was not tested may report a failure.
-                let has_happened = head.status.is_success()
-                    && head.status != StatusCode::ACCEPTED
-                    && outcome_check == OutcomeCheck::Complete;
+                // it may still be pending.
+                let has_happened =
+                    effect == Effect::Succeeded && head.status != StatusCode::ACCEPTED;
                 if has_happened && let Some(check) = probe_check {
                     let sample = Sample::new(head.status, &head.headers, result.content());
 
@@ -453,27 +408,6 @@ impl Execution {
         if is_omitted {
             let limit = metrics::Limit::StoredResponse;
             proxy.metrics.limits_reached.inc(limit);
-        }
-    }
-
-    /// Tells `proxy::suspected_duplicates` about the execution, so that it notices a retry with
-    /// other credentials.
-    fn notify_suspected_duplicates(
-        &self,
-        claim: &Claim,
-        disposition: &Disposition,
-        outcome_check: OutcomeCheck,
-    ) {
-        if let Some(request_hash) = self.request_hash {
-            let executions = &self.proxy.recent_executions;
-            executions.record(
-                &self.config,
-                &self.route,
-                request_hash,
-                claim,
-                disposition,
-                outcome_check,
-            );
         }
     }
 
@@ -518,8 +452,7 @@ mod tests {
             inbound: Arc::clone(&context.inbound),
             body_hash: None,
             echo_hash: None,
-            request_hash: None,
-            followed: None,
+            observed: ObservedRequest::default(),
             probe_check: None,
         };
 

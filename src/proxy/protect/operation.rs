@@ -1,8 +1,4 @@
 //! Reads a protected request into an [`Operation`].
-//!
-//! Its record ID and fingerprint identify the operation, and are in `claim_request`. The stamp and
-//! the echo exist only on routes that configure them. `body_hash`, `request_hash` and `followed`
-//! serve only to warn the operator, through metrics, logs and the route's report.
 
 use std::sync::Arc;
 
@@ -13,7 +9,6 @@ use oncegate_core::{
         Caller, ClaimRequest, Fingerprint, IdempotencyKey, Intent, Message, RecordId, Rejection,
         RequestDetails, Stamp,
         identity::{echo::Echo, stamp::Insertion},
-        new_key_retries::Acceptance,
         policy::{BodyFormat, FingerprintRules},
         record::{details::References, reference},
     },
@@ -25,11 +20,9 @@ use crate::{
     proxy::{
         access_log::AccessLog,
         body::{self, Upload},
-        new_key_retries::FollowedRequest,
         random::random_token,
         reply::{self, Trailers},
         request::{RequestContext, request_head},
-        suspected_duplicates::RequestHash,
     },
     runtime::blocking,
     telemetry::{metrics::RouteMetrics, timestamp},
@@ -63,16 +56,7 @@ pub(super) struct Operation<'a> {
     /// The edit that adds the stamp to the body, if the route has a `stamp` and this request can
     /// carry it. The stamp itself is in `claim_request.details`.
     pub(super) stamp_insertion: Option<Insertion>,
-    /// Detects a client that retries with new credentials, and so becomes another caller. The hash
-    /// covers the key and the fingerprint, but not the caller, so both requests have the same one.
-    ///
-    /// This is `None` if the caller is verified, for example by a JWT, or if the key is derived
-    /// from the request. An equal request from another caller is then no sign of a retry.
-    pub(super) request_hash: Option<RequestHash>,
-    /// Detects a client that retries with a new key. It notes how this request ends, for comparison
-    /// with a later one that has the same fingerprint. This is `None` if the request is not
-    /// tracked, for example because the route's list of recent requests is full.
-    pub(super) followed: Option<Arc<FollowedRequest>>,
+    pub(super) is_caller_verified: bool,
 }
 
 impl<'a> Operation<'a> {
@@ -144,10 +128,6 @@ impl<'a> Operation<'a> {
             None
         };
 
-        let executions = &proxy.recent_executions;
-        let request_hash = executions.hash(route, caller, key, claim_request.fingerprint);
-        let followed = FollowedRequest::begin(&context.config, route, caller, key, &claim_request);
-
         Ok(Self {
             context,
             route,
@@ -158,41 +138,13 @@ impl<'a> Operation<'a> {
             body_hash,
             echo,
             stamp_insertion,
-            request_hash,
-            followed: followed.map(Arc::new),
+            is_caller_verified: caller.is_verified(),
         })
     }
 
     /// Returns the metrics of the request's route.
     pub(super) fn metrics(&self) -> &'a RouteMetrics {
         self.context.config.route_metrics(self.route)
-    }
-
-    /// Counts whether this request had the fields that its route names in `reference` and `stamp`.
-    /// The report warns about a field that no request has, because the setting is probably wrong.
-    ///
-    /// Call this only after a 2xx or 3xx. Anyone can send a request that the upstream refuses, so
-    /// its fields say nothing about real clients. `acceptance` is `Doubtful` if the response may be
-    /// a refusal despite its status, as a redirect to a login page is.
-    pub(super) fn count_fields(&self, acceptance: Acceptance) {
-        let may_be_refusal = acceptance == Acceptance::Doubtful;
-        let tally = &self.metrics().tally;
-        // This omits the fields inherited from `[defaults]`, which may be meant for other routes.
-        let own_fields = &self.route.own_fields;
-
-        // `collect_details` always returns `Plain` references, which are not yet encrypted.
-        let details = self.claim_request.details.as_deref();
-        if let Some(References::Plain(found)) = details.map(|details| &details.references) {
-            for field in &own_fields.references {
-                let is_present = found.iter().any(|reference| reference.source == *field);
-                tally.references.record(field, is_present, may_be_refusal);
-            }
-        }
-
-        if let Some(field) = &own_fields.stamp {
-            let is_stamped = self.stamp_insertion.is_some();
-            tally.stamps.record(field, is_stamped, may_be_refusal);
-        }
     }
 
     /// Returns the hash of [`Self::echo`], which is stored with the response.

@@ -10,10 +10,8 @@
 use http::StatusCode;
 use oncegate_core::{
     idempotency::{
-        Overload, Rejection, StoredResponse,
-        new_key_retries::{Acceptance, OutcomeCheck},
-        policy::AuthorizeRequest,
-        record::response::{BODY_HASH_HEADER, is_success},
+        Overload, Rejection, StoredResponse, policy::AuthorizeRequest,
+        record::response::BODY_HASH_HEADER,
     },
     routes::Route,
 };
@@ -31,7 +29,6 @@ use crate::{
             self, IdempotencyStatus, Reply,
             content_coding::{self, DecodedBody},
         },
-        report,
         request::RequestContext,
     },
     telemetry::metrics::{RequestOutcome, RouteEvent},
@@ -109,7 +106,9 @@ pub(super) async fn replay(
         response = body.attach_to(response);
     }
 
-    count_status(operation, response.status());
+    if response.status().is_server_error() {
+        operation.metrics().record(RouteEvent::ReplayedServerError);
+    }
 
     // The metrics count a replay separately if it first had to wait for another request.
     let outcome = if access.timings.waited.is_zero() {
@@ -178,23 +177,5 @@ fn count_other_body(operation: &Operation<'_>, stored: &StoredResponse) {
         .any(|(name, stored_hash)| name == BODY_HASH_HEADER && stored_hash != body_hash);
     if has_other_body {
         operation.metrics().record(RouteEvent::ReplayedOtherBody);
-    }
-}
-
-/// Counts a replayed server error or success, for the route's report.
-fn count_status(operation: &Operation<'_>, status: StatusCode) {
-    if status.is_server_error() {
-        operation.metrics().record(RouteEvent::ReplayedServerError);
-    }
-
-    // A success includes a redirect, which is how a server answers a form that it has accepted.
-    if is_success(status) {
-        report::count_success(&operation.context.config, operation.route);
-
-        // `count_fields` notes whether the request has the route's reference and stamp fields. A
-        // missing field is a problem only if the upstream accepted the request. Some APIs refuse a
-        // request in the body of a 200, and the stored body is not searched for that here.
-        let outcome_check = OutcomeCheck::without_body(&operation.route.policy);
-        operation.count_fields(Acceptance::of(status, outcome_check));
     }
 }

@@ -4,13 +4,8 @@
 //!
 //! A client may *half-close* its connection: it closes only its sending side, and still reads the
 //! response (RFC 9112 §9.6). The socket shows no difference between that and a client that has
-//! left, so the proxy has to judge by timing. It does so for two separate purposes:
-//!
-//! - To stop work for a client that has left, it waits for a *grace period* after the close, in
-//!   which the response may still make progress. See [`ClientConnection::disconnected`] and
-//!   [`AbortOnDisconnect`].
-//! - To estimate whether a client has received its response, [`await_response`] checks how soon
-//!   after the request the close came. This stops nothing.
+//! left, so the proxy has to judge by timing. It waits for a *grace period* after the close, in
+//! which the response may still make progress.
 
 mod address;
 
@@ -41,16 +36,6 @@ pub(crate) enum HalfCloseGrace {
     ResponseTimeout,
 }
 
-/// Whether a client has closed its connection, as far as is known without waiting.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ClientState {
-    Open,
-    /// The client has closed or half-closed the connection.
-    Closed,
-    /// The connection was reset or has failed, so the client has certainly left.
-    Reset,
-}
-
 /// The connection that a request arrived on.
 pub(crate) trait ClientConnection: Send + Sync {
     /// Returns the peer's address, or `None` on a Unix socket.
@@ -61,9 +46,6 @@ pub(crate) trait ClientConnection: Send + Sync {
 
     /// Returns the identity in the verified client certificate.
     fn certificate(&self) -> Option<&ClientCertificate>;
-
-    /// Returns the current state of the connection.
-    fn state(&self) -> ClientState;
 
     /// Waits until the connection is reset, or has been half-closed for two seconds.
     fn disconnected(&self) -> BoxFuture<'_, ()>;
@@ -135,49 +117,5 @@ impl http_body::Body for AbortOnDisconnect {
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
-    }
-}
-
-/// A client that half-closes is assumed to do so within this time of its request. One that closes
-/// later is assumed to have stopped waiting for the response.
-const HALF_CLOSE_WINDOW: Duration = Duration::from_millis(25);
-
-/// A response, and whether its client has stopped waiting for it.
-pub(in crate::proxy) struct Awaited<T> {
-    pub(in crate::proxy) response: T,
-    pub(in crate::proxy) has_client_left: bool,
-}
-
-/// Waits for `response`, and finds out whether `client` has disconnected meanwhile.
-///
-/// The connection's state is read at the end of [`HALF_CLOSE_WINDOW`], and again when the response
-/// is ready. A close within the window counts as a half-close, and a later one as a disconnect.
-pub(in crate::proxy) async fn await_response<T>(
-    client: &dyn ClientConnection,
-    mut response: impl Future<Output = T> + Unpin,
-) -> Awaited<T> {
-    if let Ok(response) = tokio::time::timeout(HALF_CLOSE_WINDOW, &mut response).await {
-        // The window has not ended, so a close still counts as a half-close.
-        return Awaited {
-            response,
-            has_client_left: client.state() == ClientState::Reset,
-        };
-    }
-
-    let state_after_window = client.state();
-    let response = response.await;
-    let final_state = client.state();
-
-    let has_client_left = match (state_after_window, final_state) {
-        (ClientState::Reset, _) | (_, ClientState::Reset) => true,
-        // The client closed the connection too late for a half-close.
-        (ClientState::Open, ClientState::Closed) => true,
-        // The client closed it right after the request, so it may still be reading.
-        (ClientState::Closed, ClientState::Closed) => false,
-        (ClientState::Open | ClientState::Closed, ClientState::Open) => false,
-    };
-    Awaited {
-        response,
-        has_client_left,
     }
 }

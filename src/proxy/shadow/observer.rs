@@ -6,35 +6,24 @@
 //! record*, which is separate from the real record and keeps only a status. If the key has no
 //! shadow record yet, the prediction is to execute, and the task stores the request's outcome.
 //! Otherwise the existing record determines the prediction.
-//!
-//! A retry with a new key or a new credential can get another record ID, and then looks like a
-//! first request. Two *detectors* look for such retries among this instance's recent requests, and
-//! the task passes its request to both.
 
 mod build_claim;
-mod report;
 
 use std::sync::Arc;
 
 use oncegate_core::{
     idempotency::{
-        Claim, Disposition, Expect, Rejection, StoredRecord, SwapResult,
-        new_key_retries::OutcomeCheck, protocol::decide, shadow::ShadowDecision,
+        Claim, Disposition, Expect, Rejection, StoredRecord, SwapResult, protocol::decide,
+        shadow::ShadowDecision,
     },
     routes::Route,
 };
 use tokio::sync::oneshot;
 
-use self::{
-    build_claim::{BuiltClaim, NoClaim},
-    report::RouteEvidence,
-};
+use self::build_claim::{BuiltClaim, NoClaim};
 use super::{Forwarded, pending::PendingRequest};
 use crate::{
-    proxy::{
-        ConfigSnapshot, Proxy, new_key_retries::FollowedRequest, reply::IdempotencyStatus,
-        request::InboundHead, suspected_duplicates::RequestHash,
-    },
+    proxy::{ConfigSnapshot, Proxy, request::InboundHead},
     store::StoreError,
 };
 
@@ -51,15 +40,6 @@ enum ClaimResult {
     /// The key already has a record, which leads to this prediction. The task leaves that record
     /// unchanged, even if enforcement would take it over and the prediction is `Execute`.
     Repeated(ShadowDecision),
-}
-
-impl ClaimResult {
-    fn prediction(&self) -> &ShadowDecision {
-        match self {
-            Self::Won => &ShadowDecision::Execute,
-            Self::Repeated(prediction) => prediction,
-        }
-    }
 }
 
 /// Determines how enforcement would have handled one request.
@@ -83,46 +63,71 @@ impl Observer {
             Ok(pending) => self.build_claim(pending).await,
             Err(rejection) => Err(NoClaim::Rejected(rejection)),
         };
-        let BuiltClaim {
-            claim,
-            request_hash,
-            followed,
-        } = match built {
+        let BuiltClaim { claim, observed } = match built {
             Ok(built) => built,
             Err(no_claim) => {
-                self.report_unclaimed(no_claim, forwarded).await;
+                self.record_unclaimed(no_claim, forwarded).await;
                 return;
             }
         };
 
         // 2. Claim the shadow record, which determines the prediction.
+        let observations = self.config.observations(&self.route);
         let time_limit = self.config.settings.store_timeout * CLAIM_TIMEOUT_FACTOR;
         let claimed = tokio::time::timeout(time_limit, self.claim_record(&claim)).await;
         let Ok(Some(claimed)) = claimed else {
-            self.report_not_observed("the store is unavailable or is not accepting new keys");
+            let reason = "the store is unavailable or is not accepting new keys";
+            observations.record_not_observed(&self.route, reason);
             return;
         };
 
         // 3. Wait for the upstream's response.
         let forwarded = forwarded.await.unwrap_or(Forwarded::DROPPED);
 
-        // 4. Pass the request to the two detectors. A value is `None` if its detector ignores the
-        // request.
-        if let Some(followed) = followed {
-            self.detect_new_key(followed, &claimed, &forwarded);
-        }
-        if let Some(hash) = request_hash {
-            self.detect_new_credential(hash, &claim, &claimed, &forwarded);
-        }
-
-        // 5. Store the outcome, and count the request for the route's report. `evidence` says
-        // whether the request shows that the route works.
-        let evidence = match &claimed {
-            ClaimResult::Won => self.finish_claim(&claim, forwarded.disposition).await,
-            ClaimResult::Repeated(prediction) => RouteEvidence::of_repeat(prediction),
+        // 4. Store the outcome.
+        let prediction = match claimed {
+            ClaimResult::Won => {
+                self.store_outcome(&claim, forwarded.disposition).await;
+                ShadowDecision::Execute
+            }
+            ClaimResult::Repeated(prediction) => prediction,
         };
-        let prediction = claimed.prediction();
-        self.report_prediction(Some(&claim.id), prediction, forwarded.status, evidence);
+
+        // 5. Hand the request over for the report.
+        if prediction == ShadowDecision::Execute {
+            self.proxy.observations.record_execution(
+                &self.config,
+                &self.route,
+                &observed,
+                forwarded.effect,
+            );
+        }
+        observations.record_prediction(&self.route, Some(&claim.id), &prediction, forwarded.status);
+    }
+
+    /// Counts a request for which no claim was attempted.
+    async fn record_unclaimed(&self, cause: NoClaim, forwarded: oneshot::Receiver<Forwarded>) {
+        let observations = self.config.observations(&self.route);
+        let headers = &self.inbound.parts.headers;
+
+        match cause {
+            // These failures are temporary, and say nothing about the request itself.
+            NoClaim::Rejected(Rejection::IdentityUnavailable | Rejection::Overloaded(_)) => {
+                let reason = "the caller's identity could not be looked up";
+                observations.record_not_observed(&self.route, reason);
+            }
+            NoClaim::Rejected(rejection) => {
+                if rejection == Rejection::KeyMissing {
+                    observations.record_key_like_header(headers);
+                }
+
+                let status = forwarded.await.unwrap_or(Forwarded::DROPPED).status;
+                let prediction = ShadowDecision::Reject(rejection.label());
+                observations.record_prediction(&self.route, None, &prediction, status);
+            }
+            NoClaim::NoKey => observations.record_without_key(headers),
+            NoClaim::NotObserved(reason) => observations.record_not_observed(&self.route, reason),
+        }
     }
 
     /// Claims the shadow record. Returns `None` if every try failed.
@@ -168,84 +173,16 @@ impl Observer {
         ClaimResult::Repeated(ShadowDecision::from_decision(&decision))
     }
 
-    /// Tells the detector of retries with a new key how the request has ended. That detector looks
-    /// for an execution whose response did not reach the client, and which was then sent again.
-    fn detect_new_key(
-        &self,
-        followed: FollowedRequest,
-        claimed: &ClaimResult,
-        forwarded: &Forwarded,
-    ) {
-        match claimed {
-            ClaimResult::Won => {
-                followed.record_execution(&forwarded.disposition, self.outcome_check());
-            }
-            ClaimResult::Repeated(_) => followed.record_repeated_key(),
-        }
-
-        if forwarded.is_delivered {
-            followed.record_delivery();
-        }
-    }
-
-    /// Passes the request to the detector of retries with a new credential.
-    fn detect_new_credential(
-        &self,
-        hash: RequestHash,
-        claim: &Claim,
-        claimed: &ClaimResult,
-        forwarded: &Forwarded,
-    ) {
-        // The detector looks for duplicates that enforcement would let through, so it needs only
-        // the requests that would be executed.
-        if *claimed.prediction() != ShadowDecision::Execute {
-            return;
-        }
-
-        let disposition = &forwarded.disposition;
-        let check = self.outcome_check();
-        let executions = &self.proxy.recent_executions;
-        executions.record(&self.config, &self.route, hash, claim, disposition, check);
-    }
-
-    /// Tells the detectors whether a 2xx could hide a failure. It could if the route's `outcome`
-    /// conditions look for failures in the response body, which shadow mode does not read.
-    fn outcome_check(&self) -> OutcomeCheck {
-        OutcomeCheck::without_body(&self.route.policy)
-    }
-
-    /// Stores the outcome of a request that has won its claim. Returns `Success` if a 2xx or 3xx
-    /// was stored, and otherwise the `Idempotency-Status` that describes what happened.
-    async fn finish_claim(&self, claim: &Claim, disposition: Disposition) -> RouteEvidence {
-        let stores_success = disposition.stores_success();
-        let idempotency_status = match disposition {
-            Disposition::Complete(_) => IdempotencyStatus::Executed,
-            Disposition::Release => IdempotencyStatus::Released,
-            Disposition::Unknown { .. } => IdempotencyStatus::Unknown,
-        };
-
-        let is_stored = self.store_outcome(claim, disposition).await;
-
-        if !is_stored {
-            RouteEvidence::Failure(IdempotencyStatus::Unrecorded.as_str())
-        } else if stores_success {
-            RouteEvidence::Success
-        } else {
-            RouteEvidence::Failure(idempotency_status.as_str())
-        }
-    }
-
-    /// Stores the outcome in the shadow record, and returns whether it has been stored. If the
-    /// store fails, the record stays claimed, and a retry finds the request still in progress.
-    async fn store_outcome(&self, claim: &Claim, disposition: Disposition) -> bool {
+    /// Stores the outcome in the shadow record. If the store fails, the record stays claimed, and a
+    /// retry finds the request still in progress.
+    async fn store_outcome(&self, claim: &Claim, disposition: Disposition) {
         let store = &self.proxy.store;
         let write = claim.finish(disposition);
 
         for _ in 0..MAX_WRITE_TRIES {
             let expect = Expect::HeldBy(claim.token);
             match store.swap(&claim.id, expect, &write).await {
-                Ok(SwapResult::Applied | SwapResult::Recreated) => return true,
-                Ok(SwapResult::Conflict { .. }) => return false,
+                Ok(_) => return,
                 Err(error) => {
                     tracing::debug!(
                         record_id = %claim.id, %error,
@@ -254,7 +191,5 @@ impl Observer {
                 }
             }
         }
-
-        false
     }
 }

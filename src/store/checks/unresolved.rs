@@ -180,6 +180,17 @@ impl Snapshot {
         }
     }
 
+    fn count(&self, now: WallMillis) -> UnknownCount {
+        let mut totals = UnknownTotals::default();
+        for record in self.records.values() {
+            totals.add(record, now);
+        }
+        UnknownCount {
+            totals,
+            is_complete: self.is_complete,
+        }
+    }
+
     /// Returns whether this snapshot has an expired claim whose ID is not in `previous`.
     fn has_new_expired_claim(&self, previous: &Self) -> bool {
         self.records
@@ -203,7 +214,7 @@ impl Snapshot {
 }
 
 /// The result of [`count`].
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct UnknownCount {
     /// The totals over all routes.
     pub totals: UnknownTotals,
@@ -213,16 +224,16 @@ pub struct UnknownCount {
 
 /// Makes one count, independently of the background task.
 pub async fn count(store: &Store) -> UnknownCount {
-    let snapshot = Snapshot::read(store).await;
-    let now = timestamp::now();
+    Snapshot::read(store).await.count(timestamp::now())
+}
 
-    let mut totals = UnknownTotals::default();
-    for record in snapshot.records.values() {
-        totals.add(record, now);
-    }
-    UnknownCount {
-        totals,
-        is_complete: snapshot.is_complete,
+/// Gives access to the background task's latest count.
+#[derive(Default)]
+pub(crate) struct LatestCount(Arc<ArcSwap<Gauges>>);
+
+impl LatestCount {
+    pub(crate) fn get(&self) -> UnknownCount {
+        self.0.load().count
     }
 }
 
@@ -239,7 +250,11 @@ struct Watcher {
 
 /// Registers the gauges and starts the task. It stops, and drops `store`, when shutdown closes the
 /// listener.
-pub(crate) fn spawn_watcher(store: Arc<Store>, metrics: &Arc<Metrics>, shutdown: Shutdown) {
+pub(crate) fn spawn_watcher(
+    store: Arc<Store>,
+    metrics: &Arc<Metrics>,
+    shutdown: Shutdown,
+) -> LatestCount {
     let gauges = Arc::new(ArcSwap::from_pointee(Gauges::default()));
 
     let sampled_gauges = Arc::clone(&gauges);
@@ -253,7 +268,7 @@ pub(crate) fn spawn_watcher(store: Arc<Store>, metrics: &Arc<Metrics>, shutdown:
     let watcher = Watcher {
         store,
         metrics: Arc::clone(metrics),
-        gauges,
+        gauges: Arc::clone(&gauges),
         // `Watcher::count` takes an incomplete previous snapshot as a sign of an outage, and may
         // then wait. The first count follows no outage, so this snapshot is marked as complete.
         previous: Snapshot {
@@ -268,6 +283,7 @@ pub(crate) fn spawn_watcher(store: Arc<Store>, metrics: &Arc<Metrics>, shutdown:
             () = shutdown.reached(Phase::Draining) => {}
         }
     });
+    LatestCount(gauges)
 }
 
 impl Watcher {
@@ -426,7 +442,7 @@ const ROUTE_GAUGES: [RouteGauge; 4] = [
 #[derive(Default)]
 struct Gauges {
     routes: BTreeMap<Arc<str>, UnknownTotals>,
-    is_complete: bool,
+    count: UnknownCount,
 }
 
 impl Gauges {
@@ -444,7 +460,7 @@ impl Gauges {
 
         Self {
             routes,
-            is_complete: snapshot.is_complete,
+            count: snapshot.count(now),
         }
     }
 
@@ -464,7 +480,7 @@ impl Gauges {
         samples.push(Sample::gauge(
             "oncegate_unknown_index_complete",
             "1 if the last count of unknown records covered the whole store, otherwise 0",
-            f64::from(self.is_complete),
+            f64::from(self.count.is_complete),
         ));
         samples
     }

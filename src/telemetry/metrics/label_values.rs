@@ -82,6 +82,34 @@ impl RequestOutcome {
         }
     }
 
+    /// Returns whether the request got an error instead of being forwarded, and was neither a
+    /// prevented duplicate nor cancelled.
+    pub fn is_rejection(self) -> bool {
+        match self {
+            Self::Mismatch
+            | Self::KeyMissing
+            | Self::Invalid
+            | Self::Denied
+            | Self::RejectedOverload
+            | Self::RejectedStore
+            | Self::RejectedIdentity
+            | Self::RejectedLimit
+            | Self::Unreachable
+            | Self::Draining => true,
+            Self::Executed
+            | Self::Cancelled
+            | Self::Passthrough
+            | Self::Bypassed
+            | Self::Abandoned
+            | Self::Replayed
+            | Self::Waited
+            | Self::Conflict
+            | Self::UnknownBlocked
+            | Self::NotStored
+            | Self::CallerChanged => false,
+        }
+    }
+
     /// Returns whether the request was a duplicate that would have reached the upstream without
     /// oncegate.
     pub fn is_prevented_duplicate(self) -> bool {

@@ -23,7 +23,6 @@ use super::{
         Labels, PerLabel, labels, overhead_histogram, register, register_histogram,
         request_histogram, series,
     },
-    tally::RouteTally,
 };
 
 /// The events whose counters have only a `route` label. The doc comment of a variant is its
@@ -33,9 +32,6 @@ pub enum RouteEvent {
     /// Duplicate requests that were replayed or blocked instead of forwarded
     #[strum(serialize = "oncegate_duplicates_prevented")]
     PreventedDuplicate,
-    /// Requests with a key on an enforcing route that got a stored or replayed 2xx or 3xx
-    #[strum(serialize = "oncegate_protected_successes")]
-    ProtectedSuccess,
     /// Requests that executed again with the same key and fingerprint, under another credential
     #[strum(serialize = "oncegate_suspected_duplicates")]
     SuspectedDuplicate,
@@ -177,15 +173,15 @@ impl LazyHistogram {
 #[derive(Debug, serde::Serialize)]
 pub struct RouteTotals {
     /// Requests that claimed their key and were sent to the upstream, whatever the result.
-    executed: u64,
+    pub(crate) executed: u64,
     /// Duplicates that were replayed or blocked.
-    prevented: u64,
+    pub(crate) prevented: u64,
     /// Other requests that got an error instead of being forwarded.
     rejected: u64,
     /// Executions with an unknown outcome.
-    unknown: u64,
+    pub(crate) unknown: u64,
     /// Requests that got a 410 because they, or an earlier request, cancelled their operation.
-    cancelled: u64,
+    pub(crate) cancelled: u64,
 }
 
 /// The metrics of one route in one mode, preserved across configuration reloads.
@@ -211,9 +207,6 @@ pub struct RouteMetrics {
     pub(crate) resolved: PerLabel<ResolvedBy, Counter>,
     /// The verdicts of probes for operations that have just executed, which test the probe itself.
     pub(crate) probe_checks: PerLabel<ProbeVerdict, Counter>,
-    /// Counts that are not Prometheus series, such as the requests with and without a key. The
-    /// report on the route reads them.
-    pub(crate) tally: RouteTally,
 }
 
 impl RouteMetrics {
@@ -247,45 +240,24 @@ impl RouteMetrics {
             probe_checks: PerLabel::new(|verdict| {
                 series(&families.probe_checks, &[route, ("verdict", verdict)])
             }),
-            tally: RouteTally::default(),
         }
     }
 
-    pub(super) fn totals(&self) -> RouteTotals {
-        use RequestOutcome::{
-            Abandoned, Bypassed, CallerChanged, Cancelled, Conflict, Denied, Draining, Executed,
-            Invalid, KeyMissing, Mismatch, NotStored, Passthrough, RejectedIdentity, RejectedLimit,
-            RejectedOverload, RejectedStore, Replayed, UnknownBlocked, Unreachable, Waited,
-        };
-
+    pub(crate) fn totals(&self) -> RouteTotals {
+        let count = |outcome| self.requests.get(outcome).get();
+        let outcomes = RequestOutcome::VARIANTS.iter().copied();
         let reasons = UnknownReasonKind::VARIANTS.iter();
-        let unknown: u64 = reasons.map(|reason| self.unknown.get(*reason).get()).sum();
-        let mut totals = RouteTotals {
-            executed: 0,
-            prevented: 0,
-            rejected: 0,
-            unknown,
-            cancelled: 0,
-        };
 
-        for &outcome in RequestOutcome::VARIANTS {
-            let count = self.requests.get(outcome).get();
-            match outcome {
-                Executed => totals.executed += count,
-                Cancelled => totals.cancelled += count,
-                // No total has the requests that were forwarded unprotected, or whose client
-                // disconnected before the response.
-                Passthrough | Bypassed | Abandoned => {}
-                Replayed | Waited | Conflict | UnknownBlocked | NotStored | CallerChanged => {
-                    totals.prevented += count;
-                }
-                Mismatch | KeyMissing | Invalid | Denied | RejectedOverload | RejectedStore
-                | RejectedIdentity | RejectedLimit | Unreachable | Draining => {
-                    totals.rejected += count;
-                }
-            }
+        RouteTotals {
+            executed: count(RequestOutcome::Executed),
+            prevented: self.count(RouteEvent::PreventedDuplicate),
+            rejected: outcomes
+                .filter(|outcome| outcome.is_rejection())
+                .map(count)
+                .sum(),
+            unknown: reasons.map(|reason| self.unknown.get(*reason).get()).sum(),
+            cancelled: count(RequestOutcome::Cancelled),
         }
-        totals
     }
 
     /// Counts a request once its outcome is decided. `overhead` is the latency added by oncegate.

@@ -7,7 +7,6 @@ use serde_json::{Value, json};
 use crate::support::{
     backend::{Backend, each_durable_store, each_store},
     client::{Req, Response, parallel},
-    metrics::Scrape,
     proxy::{ADMIN_TOKEN, Proxy, log_field, run_cli},
     sync::Latch,
     upstream::{Script, Upstream},
@@ -347,10 +346,6 @@ fn active_claim(backend: &Backend) {
     let late = first.response();
     late.expect(201, "", "unrecorded");
     assert_eq!(late.text(), "the first");
-
-    // A response that was not stored is no evidence of protection.
-    let successes = Scrape::fetch(&proxy).sum("oncegate_protected_successes_total");
-    assert_eq!(successes, 1.0);
 
     let report = proxy.wait_log("the report", |event| {
         log_field(event, "message")

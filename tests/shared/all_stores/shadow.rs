@@ -111,7 +111,7 @@ fn retries(backend: &Backend) {
 
     let text = report(&proxy, &[]);
     assert!(
-        text.contains("pay (shadow): 6 requests with a key"),
+        text.contains("3   50.0 %  would have been executed"),
         "{text}"
     );
     assert!(

@@ -31,6 +31,7 @@ pub mod proxy;
 pub mod redis;
 pub mod redis_topology;
 pub mod repo;
+pub mod report;
 pub mod sync;
 pub mod tls;
 pub mod upstream;

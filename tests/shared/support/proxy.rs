@@ -378,8 +378,7 @@ impl Proxy {
         )
     }
 
-    /// Asserts that `oncegate report --check` passes, which needs a protected request on each
-    /// route, and that no route has a suspected duplicate.
+    /// Asserts that `oncegate report --check` passes, and that no route has a suspected duplicate.
     #[track_caller]
     pub fn expect_no_problem(&self) {
         let output = self.report(&["--check"]);

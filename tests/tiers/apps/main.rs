@@ -112,25 +112,11 @@ impl<A: App> Deployment<A> {
         }
     }
 
-    /// Asserts that `oncegate report --check` passes, if oncegate is deployed. Every route must
-    /// have protected a request since the last fault that killed oncegate.
+    /// Asserts that `oncegate report --check` passes, if oncegate is deployed.
     fn expect_no_problem(&self) {
         if let Some(proxy) = &*self.faults.proxy.lock().unwrap() {
             proxy.expect_no_problem();
         }
-    }
-
-    /// Like [`Self::expect_no_problem`], for a file of which the clients use only these `routes`.
-    fn expect_protected(&self, routes: &[&str]) {
-        let mut args = vec!["--check"];
-        for route in routes {
-            args.extend(["--route", *route]);
-        }
-
-        let proxy = self.faults.proxy.lock().unwrap();
-        let output = proxy.as_ref().unwrap().report(&args);
-        assert_eq!(output.code, 0, "{output:?}");
-        assert_eq!(output.stdout.matches("[protected]").count(), routes.len());
     }
 
     /// Runs one client for each operation, and returns its successful body, or `None` if it gave up

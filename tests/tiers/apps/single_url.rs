@@ -319,5 +319,5 @@ fn every_identical_graphql_mutation_is_made_exactly_once() {
     last_voucher
         .send(&deployment.address)
         .expect(200, "", "executed");
-    deployment.expect_protected(&["create-transfer", "graphql"]);
+    deployment.expect_no_problem();
 }

@@ -101,12 +101,10 @@ const scenarios = {
     assert.equal(await page.getByRole("navigation").count(), 0);
     await screenshot(page, "wrong-token");
     await signIn(page);
-    await waitForText(page, "No protected request has arrived yet.");
-    // An instance that is ready has not shown yet that it protects anything.
+    await waitForText(page, "No problems found");
     await waitForFigure(page, "health", "Ready");
-    await waitForFigure(page, "protection", "Unverified");
-    assert.equal(await page.getByText("After a lost response").count(), 0);
-    await screenshot(page, "unverified");
+    assert.equal(await page.locator(".total").count(), 0);
+    await screenshot(page, "idle");
     assert.deepEqual(await page.context().storageState(), { cookies: [], origins: [] });
 
     let resume;
@@ -124,6 +122,7 @@ const scenarios = {
     await goTo(page, "Overview");
     await page.reload();
     await waitForText(page, "Not ready");
+    await waitForText(page, "Problem: new keys are refused (store: ");
     await screenshot(page, "store-down");
 
     await button(page, "Sign out").click();
@@ -178,33 +177,21 @@ const scenarios = {
       const body = JSON.stringify({ order_id: key });
       return fetch(`http://127.0.0.1:${argument}${path}`, { method: "POST", headers, body });
     };
-    const badges = () => page.locator("#guarantees h3").allTextContents();
 
     const page = await open(browser);
     await signIn(page);
-    await waitForFigure(page, "protection", "Unverified");
-    await waitForText(page, "Executed1Prevented1Rejected0Unknown1");
-    assert.equal(await page.locator(".summary h2").first().textContent(), "Protection");
+    await waitForText(page, "Executed1Duplicates prevented1Unknown1");
     assert.equal(await page.locator(".timeline").count(), 0);
 
     // `lost` was first used with another body.
     for (const key of [..."abcdefgh", ..."abc", "lost", "lost"]) await send("/pay", "a", key);
-    await waitForText(page, "Executed9Prevented4Rejected2Unknown1");
+    await waitForText(page, "Executed9Duplicates prevented4Unknown1Rejected: key-reused2");
     await waitForFigure(page, "prevented", "4");
-    await waitForFigure(page, "protection", "Partly verified");
     await page.locator(".timeline rect.prevented").first().waitFor();
     await waitForText(page, "an operator decides");
-    await waitForText(page, "1 request had no key in header:idempotency-key");
-    assert.deepEqual(await badges(), [
-      "Protected create-payment",
-      "Unverified create-refund",
-      "Unverified All other requests",
-    ]);
-
-    const shadowCells = await page.locator("#shadow-rows td").allTextContents();
-    assert.deepEqual(shadowCells, ["create-refund", "0", "0", "0", "0", "1", "0", "0"]);
-    const modes = await page.locator("#route-rows td:nth-child(2)").allTextContents();
-    assert.deepEqual(modes, ["enforce", "shadow", "enforce"]);
+    await waitForText(page, "Without a key1Requests without a key had the header x-idempotency-key");
+    const titles = await page.locator("#overview-page h3").allTextContents();
+    assert.deepEqual(titles, ["create-payment enforce", "create-refund shadow", "All other requests enforce"]);
     await waitForText(page, /^Store: redis · 127\.0\.0\.1:\d+\/0 · namespace oncegate$/);
     assert.ok(!(await page.locator("body").textContent()).includes("_defaults"));
 
@@ -212,27 +199,27 @@ const scenarios = {
     const light = await background();
     await page.emulateMedia({ colorScheme: "dark" });
     assert.notEqual(await background(), light);
-    await screenshot(page, "overview");
 
     await send("/refund", "a", "refund");
-    await waitForFigure(page, "protection", "Partly protected");
-
-    // The same payment, under a refreshed token.
-    await send("/pay", "refreshed", "a");
-    await waitForFigure(page, "protection", "Problems found");
-    await page.locator("#guarantees .error", { hasText: "at least 1 request executed again" }).waitFor();
+    await send("/refund", "a", "refund");
+    await page.locator("#findings .error", { hasText: "Problem in create-refund: 1 request repeated" }).waitFor();
+    assert.equal(await page.getByText("No problems found").count(), 0);
+    await page.screenshot({ path: `${screenshotDir}/overview.png`, fullPage: true, caret: "initial" });
 
     await expectToFitPhone(page);
     await page.screenshot({ path: `${screenshotDir}/narrow-overview.png`, fullPage: true, caret: "initial" });
   },
 
-  async summary(browser) {
+  async unreachable(browser) {
     const page = await open(browser);
     await signIn(page);
-    await waitForFigure(page, "protection", argument);
+    await waitForText(page, "the API was unreachable");
+    assert.equal(await page.locator("#findings .success").count(), 0);
+    await screenshot(page, "api-down");
 
-    const isGreen = await page.locator("#protection.success").count();
-    assert.equal(Boolean(isGreen), argument === "Protected");
+    await page.route(/\/report$/, (route) => route.abort());
+    await waitForFigure(page, "health", "Unreachable");
+    assert.equal(await page.getByText("No problems found").count(), 0);
   },
 
   async demo(browser) {

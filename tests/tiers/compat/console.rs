@@ -179,7 +179,11 @@ fn overview_shows_traffic_and_shadow_findings() {
     make_unknown(&proxy, &upstream, &lost);
     proxy.send(&lost).expect(409, "outcome-unknown", "unknown");
     proxy
-        .send(&Req::post("/refund").auth("a"))
+        .send(
+            &Req::post("/refund")
+                .auth("a")
+                .header("X-Idempotency-Key", "k"),
+        )
         .expect(201, "", "");
 
     browse("overview", &proxy, &proxy.port().to_string());
@@ -188,21 +192,13 @@ fn overview_shows_traffic_and_shadow_findings() {
 }
 
 #[test]
-fn first_tile_is_green_only_if_a_route_enforces() {
-    for (mode, summary) in [
-        ("enforce", "Protected"),
-        ("shadow", "Only observing"),
-        ("off", "Not protected"),
-    ] {
-        let upstream = Upstream::payments();
-        let proxy = Proxy::builder(&upstream)
-            .defaults(&format!("mode = '{mode}'"))
-            .route("name = 'pay'\npath = '/pay'")
-            .start();
-        assert_eq!(proxy.send(&Req::pay("k")).status, 201);
+fn overview_shows_an_unreachable_api_and_instance() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).start();
+    upstream.stop();
+    assert_eq!(proxy.send(&Req::pay("k")).status, 502);
 
-        browse("summary", &proxy, summary);
-    }
+    browse("unreachable", &proxy, "");
 }
 
 #[test]

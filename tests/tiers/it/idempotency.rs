@@ -21,7 +21,6 @@ mod probe_control;
 mod probe_lookup_service;
 mod probe_search;
 mod probe_time;
-mod protection;
 mod record_identity;
 mod release_checks;
 mod replay;

@@ -8,7 +8,6 @@ mod forged_subject;
 mod forward_auth;
 mod jwks;
 mod jwt;
-mod new_key_retries;
 mod query_scope;
 mod replay_authorization;
 mod scope;

@@ -25,6 +25,7 @@ mod completion;
 mod purge;
 mod quarantine;
 mod readiness;
+mod report;
 mod request_hash;
 mod shadow;
 mod shutdown;

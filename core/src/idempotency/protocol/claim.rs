@@ -14,9 +14,8 @@ use crate::idempotency::{
         keyring::HashKey,
     },
     record::{
-        ClaimToken, Record, RouteName, State, UnknownReason, WallMillis,
-        details::RequestDetails,
-        response::{StoredResponse, is_success},
+        ClaimToken, Record, RouteName, State, UnknownReason, WallMillis, details::RequestDetails,
+        response::StoredResponse,
     },
 };
 
@@ -125,16 +124,6 @@ pub enum Disposition {
         /// The upstream's response, if any, stored for the operator to inspect.
         response: Option<StoredResponse>,
     },
-}
-
-impl Disposition {
-    /// Returns whether this completes the record with a 2xx or 3xx.
-    pub fn stores_success(&self) -> bool {
-        match self {
-            Self::Complete(stored) => stored.status.is_some_and(is_success),
-            Self::Release | Self::Unknown { .. } => false,
-        }
-    }
 }
 
 impl Claim {
@@ -324,26 +313,5 @@ mod tests {
         assert_ne!(attempt(1, 7), attempt(2, 7));
         assert!(attempt(1, 7).is_same_request(attempt(2, 7)));
         assert!(!attempt(1, 7).is_same_request(attempt(1, 8)));
-    }
-
-    #[test]
-    fn only_a_completed_2xx_or_3xx_stores_a_success() {
-        let response = |status| StoredResponse {
-            status: http::StatusCode::from_u16(status).ok(),
-            headers: Vec::new(),
-            body: StoredBody::NotLoaded,
-        };
-
-        for (status, expected) in [(200, true), (303, true), (400, false), (500, false)] {
-            let completed = Disposition::Complete(response(status));
-            assert_eq!(completed.stores_success(), expected, "{status}");
-        }
-
-        let unknown = Disposition::Unknown {
-            reason: UnknownReason::ResponseLost,
-            response: Some(response(200)),
-        };
-        assert!(!unknown.stores_success());
-        assert!(!Disposition::Release.stores_success());
     }
 }

@@ -17,50 +17,12 @@ use std::collections::BTreeMap;
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 
-use super::NOT_OBSERVED;
+use super::ShadowDecision;
 use crate::idempotency::{protocol::rejection::Rejection, record::response::is_success};
 
 /// How many different pairs of statuses, such as `201 -> 409`, are counted for duplicates. The
 /// upstream chooses the statuses, so their number needs a limit. Further pairs count as `other`.
 const MAX_STATUS_PAIRS: usize = 64;
-
-/// One request on a shadow route, as its log line describes it. The fields are text, so that
-/// `oncegate report` can also count the requests in a log.
-#[derive(Clone, Copy, Debug)]
-pub struct LoggedRequest<'a> {
-    /// The [label](super::ShadowDecision::label) of the decision, or [`NOT_OBSERVED`].
-    pub decision: &'a str,
-    /// For a rejection, its [reason](super::ShadowDecision::reason), such as `key-reused`.
-    pub reason: &'a str,
-    /// For a duplicate, the [outcome](super::ShadowDecision::first_outcome) of the first request
-    /// with its key: a status, `running` or `unknown`. It is empty for any other request.
-    pub first_outcome: &'a str,
-    /// The status of the upstream's response, if there was one.
-    pub status: Option<u16>,
-}
-
-impl LoggedRequest<'_> {
-    fn is_duplicate(&self) -> bool {
-        !self.first_outcome.is_empty()
-    }
-
-    fn is_repeat(&self) -> bool {
-        self.is_duplicate() || self.reason == Rejection::CallerChanged.label()
-    }
-
-    /// Returns whether the upstream refused this repeat with a 4xx, and the first request is not
-    /// known to have succeeded. Anyone can cause that by sending a request twice with invented
-    /// credentials, so it is not reported as a problem.
-    ///
-    /// A 4xx after a success is not harmless: enforce mode would have replayed the success.
-    fn is_harmless(&self) -> bool {
-        let first_status = self.first_outcome.parse::<StatusCode>();
-        let first_has_succeeded = first_status.is_ok_and(is_success);
-        let is_refused = matches!(self.status, Some(400..500));
-
-        is_refused && !first_has_succeeded
-    }
-}
 
 /// Shadow mode counters for one route.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,34 +44,40 @@ pub struct ShadowStats {
     /// Counts of duplicates that reached the upstream. Each map key is the first request's outcome
     /// followed by the duplicate's status, such as `201 -> 201`.
     pub duplicates: BTreeMap<String, u64>,
-    /// Repeats that reached the upstream, except for [harmless](LoggedRequest::is_harmless) ones.
+    /// Repeats that reached the upstream, except for those that it refused both times.
     /// The report lists a problem if there are any. It has no JSON member for this count.
     #[serde(skip)]
     pub accepted_repeats: u64,
 }
 
 impl ShadowStats {
-    /// Counts `request`. Returns `false` and counts nothing if its decision is not recognized.
-    pub fn add(&mut self, request: LoggedRequest<'_>) -> bool {
-        match request.decision {
-            "would_execute" => self.would_execute += 1,
-            "would_replay" => self.would_replay += 1,
-            "would_block" => self.would_block += 1,
-            "would_reject" => {
-                let reason = request.reason.to_owned();
-                *self.would_reject.entry(reason).or_default() += 1;
+    /// Counts a request. `status` is that of the upstream's response, if there was one.
+    pub fn add(&mut self, decision: &ShadowDecision, status: Option<StatusCode>) {
+        let mut has_first_succeeded = false;
+        match *decision {
+            ShadowDecision::Execute => self.would_execute += 1,
+            ShadowDecision::Replay { first_status } => {
+                self.would_replay += 1;
+                has_first_succeeded = first_status.is_some_and(is_success);
             }
-            NOT_OBSERVED => self.not_observed += 1,
-            _ => return false,
+            ShadowDecision::Block => self.would_block += 1,
+            ShadowDecision::Reject(reason) => {
+                *self.would_reject.entry(reason.to_owned()).or_default() += 1;
+            }
         }
 
-        if request.is_duplicate() {
-            self.count_duplicate(request.first_outcome, request.status);
+        let is_duplicate = !decision.first_outcome().is_empty();
+        if is_duplicate {
+            self.count_duplicate(decision.first_outcome(), status.map(u16::from));
         }
-        if request.is_repeat() && !request.is_harmless() {
+
+        // Anyone can be refused twice, by inventing credentials. A refusal after a success does
+        // count, because enforce mode would have replayed the success.
+        let is_repeat = is_duplicate || decision.reason() == Rejection::CallerChanged.label();
+        let is_refused = status.is_some_and(|status| status.is_client_error());
+        if is_repeat && (has_first_succeeded || !is_refused) {
             self.accepted_repeats += 1;
         }
-        true
     }
 
     fn count_duplicate(&mut self, first_outcome: &str, status: Option<u16>) {
@@ -139,27 +107,26 @@ impl ShadowStats {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{ShadowDecision::*, *};
+
+    fn status(code: u16) -> Option<StatusCode> {
+        StatusCode::from_u16(code).ok()
+    }
+
+    fn replay(code: u16) -> ShadowDecision {
+        Replay {
+            first_status: status(code),
+        }
+    }
 
     #[test]
     fn stats_count_decisions_and_duplicates() {
         let mut stats = ShadowStats::default();
-        for (decision, reason, first_outcome, status, is_counted) in [
-            ("would_execute", "", "", Some(201), true),
-            ("would_replay", "", "201", Some(201), true),
-            ("would_replay", "", "201", Some(409), true),
-            ("would_block", "", "running", None, true),
-            ("would_reject", "key-reused", "", Some(201), true),
-            ("something", "", "201", Some(201), false),
-        ] {
-            let result = stats.add(LoggedRequest {
-                decision,
-                reason,
-                first_outcome,
-                status,
-            });
-            assert_eq!(result, is_counted, "{decision}");
-        }
+        stats.add(&Execute, status(201));
+        stats.add(&replay(201), status(201));
+        stats.add(&replay(201), status(409));
+        stats.add(&Block, None);
+        stats.add(&Reject("key-reused"), status(201));
 
         assert_eq!(stats.observed(), 5);
         assert_eq!(stats.total_duplicates(), 3);
@@ -179,13 +146,8 @@ mod tests {
     #[test]
     fn status_pairs_are_bounded() {
         let mut stats = ShadowStats::default();
-        for status in 100..900 {
-            stats.add(LoggedRequest {
-                decision: "would_replay",
-                reason: "",
-                first_outcome: "201",
-                status: Some(status),
-            });
+        for code in 100..900 {
+            stats.add(&replay(201), status(code));
         }
 
         // The additional entry is `other`.
@@ -195,26 +157,20 @@ mod tests {
 
     #[test]
     fn duplicate_that_only_ever_got_refusals_is_not_accepted() {
-        // The last column is 1 for a repeat that is not harmless.
-        for (decision, reason, first_outcome, status, expected) in [
-            ("would_execute", "", "", Some(201), 0),
-            ("would_replay", "", "201", Some(201), 1),
-            ("would_replay", "", "201", Some(409), 1),
-            ("would_replay", "", "400", Some(201), 1),
-            ("would_replay", "", "400", Some(400), 0),
-            ("would_block", "", "running", Some(401), 0),
-            ("would_block", "", "running", Some(500), 1),
-            ("would_block", "", "running", None, 1),
-            ("would_reject", "caller-changed", "", Some(201), 1),
-            ("would_reject", "caller-changed", "", Some(403), 0),
+        for (decision, status, expected) in [
+            (Execute, status(201), 0),
+            (replay(201), status(201), 1),
+            (replay(201), status(409), 1),
+            (replay(400), status(201), 1),
+            (replay(400), status(400), 0),
+            (Block, status(401), 0),
+            (Block, status(500), 1),
+            (Block, None, 1),
+            (Reject("caller-changed"), status(201), 1),
+            (Reject("caller-changed"), status(403), 0),
         ] {
             let mut stats = ShadowStats::default();
-            stats.add(LoggedRequest {
-                decision,
-                reason,
-                first_outcome,
-                status,
-            });
+            stats.add(&decision, status);
 
             assert_eq!(stats.accepted_repeats, expected, "{stats:?}");
         }

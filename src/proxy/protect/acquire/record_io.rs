@@ -494,8 +494,7 @@ mod tests {
             body_hash: None,
             echo: None,
             stamp_insertion: None,
-            request_hash: None,
-            followed: None,
+            is_caller_verified: false,
         };
         let mut loser = RecordIo::new(&operation, BootTime::now());
 

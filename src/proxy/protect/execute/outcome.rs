@@ -14,7 +14,8 @@ use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Method, header, response};
 use oncegate_core::idempotency::{
     Disposition, HeaderList, NotStored, Outcome, StoredBody, StoredResponse,
-    new_key_retries::OutcomeCheck,
+    effect::Effect,
+    policy::response_conditions::ResponseFields,
     protocol::decide,
     record::response::{
         BODY_HASH_HEADER, ECHO_HASH_HEADER, is_replayable, replayable_headers, set_trace_link,
@@ -31,9 +32,7 @@ use crate::proxy::{
 pub(super) struct Classified {
     /// How the claim ends: completed, released or unknown.
     pub(super) disposition: Disposition,
-    /// Whether every condition could be tested. If not, even a 2xx may be a failure, so it does not
-    /// count as proof that the operation succeeded.
-    pub(super) outcome_check: OutcomeCheck,
+    pub(super) effect: Effect,
 }
 
 impl Execution {
@@ -58,17 +57,13 @@ impl Execution {
         let outcome = self.outcome(result, content.as_deref());
         let disposition = decide::on_outcome(policy, &request_head(&self.inbound), outcome);
 
-        let is_response_without_content = result.head().is_some() && content.is_none();
-        let outcome_check = if is_response_without_content {
-            // This is still `Complete` if no condition reads the content.
-            OutcomeCheck::without_body(policy)
-        } else {
-            OutcomeCheck::Complete
-        };
-
+        let response = result.head().map(|head| ResponseFields {
+            headers: &head.headers,
+            content: content.as_deref(),
+        });
         Classified {
+            effect: Effect::of(policy, &disposition, response),
             disposition,
-            outcome_check,
         }
     }
 

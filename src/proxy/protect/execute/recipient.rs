@@ -12,7 +12,7 @@
 use std::{mem, time::Duration};
 
 use http::{Response, StatusCode};
-use oncegate_core::idempotency::{Overload, Rejection, new_key_retries::OutcomeCheck};
+use oncegate_core::idempotency::{Overload, Rejection};
 use tokio::sync::oneshot;
 
 use super::{
@@ -34,8 +34,6 @@ use crate::{
 /// What the execution task sends to the request that started it.
 pub(super) struct Answer {
     pub(super) result: Result<Executed, ProxyError>,
-    /// Whether the response was tested against all of `outcome.release_if` and `unknown_if`.
-    pub(super) outcome_check: OutcomeCheck,
     /// How long the task has waited for the upstream and the store.
     pub(super) timings: Timings,
 }
@@ -76,14 +74,7 @@ impl Recipient {
             upstream: upstream_time,
             ..Timings::default()
         };
-        // Only a condition on the response's body can remain untested. A 504 has no upstream
-        // response, and a route with such a condition never sends a slow response early.
-        let outcome_check = OutcomeCheck::Complete;
-        let _ = sender.send(Answer {
-            result,
-            outcome_check,
-            timings,
-        });
+        let _ = sender.send(Answer { result, timings });
     }
 
     /// Returns the number of body bytes that `recording` has sent.
@@ -104,7 +95,6 @@ impl Execution {
         recipient: Recipient,
         result: UpstreamResult,
         status: IdempotencyStatus,
-        outcome_check: OutcomeCheck,
         timings: Timings,
         running: RunningGuard,
     ) {
@@ -117,11 +107,7 @@ impl Execution {
         // A failed send is ignored. It means that no client is waiting for the value any more.
         match recipient {
             Recipient::Waiting(sender) => {
-                let _ = sender.send(Answer {
-                    result,
-                    outcome_check,
-                    timings,
-                });
+                let _ = sender.send(Answer { result, timings });
             }
             Recipient::AwaitingTail { tail_sender, .. } => {
                 // The early head said `Idempotency-Status: executed`, so a fully buffered response

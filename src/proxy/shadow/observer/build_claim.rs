@@ -14,25 +14,19 @@ use oncegate_core::{
 use super::Observer;
 use crate::{
     proxy::{
-        new_key_retries::FollowedRequest,
+        observe::ObservedRequest,
         random::random_token,
         request,
         shadow::{pending::PendingRequest, upload::ObservedBody},
-        suspected_duplicates::RequestHash,
     },
     runtime::blocking,
     telemetry::timestamp,
 };
 
-/// A shadow claim that has not been written yet, and what two detectors of duplicates need later.
+/// A shadow claim that has not been written yet.
 pub(super) struct BuiltClaim {
     pub(super) claim: Claim,
-    /// Lets `suspected_duplicates` recognize a retry with another credential. It is `None` if that
-    /// detector ignores the request.
-    pub(super) request_hash: Option<RequestHash>,
-    /// Lets `new_key_retries` recognize a retry with another key. It is `None` if that detector
-    /// ignores the request.
-    pub(super) followed: Option<FollowedRequest>,
+    pub(super) observed: ObservedRequest,
 }
 
 /// Why no shadow claim is attempted.
@@ -125,7 +119,6 @@ impl Observer {
         parsed.unwrap_or(Err(NoClaim::NotObserved("oncegate is shutting down")))
     }
 
-    /// Creates the shadow claim, and tells `new_key_retries` that its request has begun.
     fn new_claim(
         &self,
         caller: &Caller,
@@ -146,7 +139,6 @@ impl Observer {
             // A `request-hash` key has its own retention, `key.window`.
             window: key.window(&policy.key),
         };
-        let followed = FollowedRequest::begin(&self.config, &self.route, caller, key, &request);
 
         // A shadow claim is never renewed, so `claim_request` extends its lease to `max_execution`.
         let max_execution = self.config.upstream.settings().max_execution;
@@ -157,12 +149,11 @@ impl Observer {
         let taken_over_record = None;
         let claim = hmac_request.to_claim(random_token(), taken_over_record);
 
-        let executions = &self.proxy.recent_executions;
-        BuiltClaim {
-            claim,
-            request_hash: executions.hash(&self.route, caller, key, fingerprint),
-            followed,
-        }
+        let observed =
+            self.proxy
+                .observations
+                .prepare(&self.route, key, &claim, caller.is_verified());
+        BuiltClaim { claim, observed }
     }
 }
 

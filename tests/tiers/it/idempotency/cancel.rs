@@ -651,7 +651,7 @@ fn operators_see_cancellations_and_no_execution() {
     assert_eq!(upstream.connections(), 0);
 
     let report = get(&proxy, "/report").json();
-    assert_eq!(report["routes"][0]["protection"], "unverified");
+    assert_eq!(report["routes"][0]["requests"]["cancelled"], 2);
 
     let totals = &get(&proxy, "/overview").json()["routes"]["_defaults"];
     let expected =

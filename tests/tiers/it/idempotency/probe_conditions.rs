@@ -2,7 +2,6 @@
 
 use super::{
     probe_checks::wait_for_checks,
-    report::{kinds, route},
     unreadable_responses::{BODY_LIMIT, GZIP, UNREADABLE, gzip, respond},
 };
 use crate::{
@@ -10,6 +9,7 @@ use crate::{
     support::{
         client::Req,
         proxy::{Proxy, ProxyBuilder, run_cli},
+        report::{kinds, route},
         upstream::{Exchange, Script, Upstream},
     },
 };
@@ -263,4 +263,23 @@ fn check_and_explain_are_inconclusive_too() {
         "{text}"
     );
     assert_eq!(upstream.executions("k"), 1);
+}
+
+#[test]
+fn refusal_in_a_header_does_not_fail_the_control() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.respond(200, &[("X-Error", "denied")], b"{}");
+    }));
+    let lines = "outcome.unknown_if = ['header:X-Error']\nunknown = 'probe'\n\
+                 probe.path = '/pay/{key}'";
+    let proxy = Proxy::builder(&upstream).defaults(lines).start();
+
+    let stranger = Req::post("/pay").auth("invented").key("k");
+    assert_eq!(proxy.send(&stranger).status, 200);
+    proxy
+        .send(&stranger)
+        .expect(409, "outcome-unknown", "unknown");
+
+    proxy.wait_log_text("control: a header matches");
+    proxy.expect_no_problem();
 }

@@ -6,7 +6,6 @@ use serde_json::{Value, json};
 
 use super::{
     probe_checks::wait_for_checks,
-    report::{kinds, route},
     transfers::{BY_STAMP, BY_TIME, Transfers, transfer},
 };
 use crate::{
@@ -15,6 +14,7 @@ use crate::{
         client::Req,
         metrics::Scrape,
         proxy::{Proxy, ProxyBuilder},
+        report::{kinds, route},
         upstream::{Script, Upstream},
     },
 };

@@ -2,13 +2,13 @@
 
 use serde_json::Value;
 
-use super::report::{kinds, route};
 use crate::{
     all_stores::probe::{by_method, not_found},
     support::{
         client::Req,
         metrics::Scrape,
         proxy::Proxy,
+        report::{kinds, route},
         upstream::{Script, Upstream},
     },
 };

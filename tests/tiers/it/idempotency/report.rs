@@ -1,4 +1,4 @@
-//! `oncegate report` says what each route guarantees, and `--check` fails if one has a problem.
+//! The counts, problems and notes of each route in `oncegate report`.
 
 use serde_json::{Value, json};
 
@@ -9,28 +9,10 @@ use crate::{
         client::Req,
         metrics::Scrape,
         proxy::{Proxy, log_field, run_cli},
+        report::{self, kinds, route},
         upstream::{Script, Upstream},
     },
 };
-
-/// Returns the report on one route, after checking that `--check` agrees with it.
-pub(super) fn route(proxy: &Proxy, name: &str) -> Value {
-    let output = proxy.report(&["--check", "--route", name, "--format", "json"]);
-    let route = serde_json::from_str::<Value>(&output.stdout).unwrap()["routes"][0].take();
-
-    let is_healthy = route["protection"] == "protected" || route["protection"] == "observed";
-    assert_eq!(output.code, i32::from(!is_healthy), "{output:?}");
-    route
-}
-
-pub(super) fn kinds(findings: &Value) -> Vec<&str> {
-    findings
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|finding| finding["kind"].as_str().unwrap())
-        .collect()
-}
 
 #[test]
 fn every_route_is_listed_with_its_requests_and_guarantee() {
@@ -41,6 +23,8 @@ fn every_route_is_listed_with_its_requests_and_guarantee() {
         .route("name = 'watched'\npath = '/watched'\nmode = 'shadow'")
         .route("name = 'off'\npath = '/off'\nmode = 'off'")
         .start();
+    proxy.expect_no_problem();
+
     let post = |path| Req::post(path).auth("a");
     for request in [
         Req::pay("k"),
@@ -55,32 +39,134 @@ fn every_route_is_listed_with_its_requests_and_guarantee() {
     proxy.send(&post("/mail"));
     proxy.send(&post("/mail").body(r#"{"id": 1}"#));
     assert_eq!(upstream.executions_total(), 5);
-    let counts = |with_key: u32, without_key: u32| {
-        json!({
-            "with_key": with_key, "without_key": without_key
-        })
-    };
-    for (name, protection, requests, lost_response) in [
-        ("pay", "protected", counts(3, 1), Some("operator")),
-        ("mail", "protected", counts(1, 1), Some("executes-again")),
-        ("watched", "unverified", counts(0, 0), None),
-        ("off", "off", Value::Null, Some("unprotected")),
-        ("_defaults", "unverified", counts(0, 1), None),
+
+    let expected = json!({
+        "executed": 1, "prevented": 1, "unknown": 0, "cancelled": 0, "without_key": 1,
+        "rejected": { "key-invalid": 1, "key-missing": 1 }
+    });
+    assert_eq!(route(&proxy, "pay")["requests"], expected);
+    for (name, without_key, lost_response) in [
+        ("mail", Some(1), "executes-again"),
+        ("watched", None, "unprotected"),
+        ("off", None, "unprotected"),
+        ("_defaults", Some(1), "operator"),
     ] {
         let route = route(&proxy, name);
-        assert_eq!(route["protection"], protection, "{name}");
-        assert_eq!(route["requests"], requests, "{name}");
-        assert_eq!(route["lost_response"]["kind"].as_str(), lost_response);
+        assert_eq!(route["requests"]["without_key"].as_u64(), without_key);
+        assert_eq!(route["lost_response"]["kind"], lost_response);
+    }
+
+    proxy.reload(&proxy.config).unwrap();
+    let text = proxy.report(&[]).stdout;
+    let expected = "No problems found
+
+pay (enforce)
+  executed: 1, duplicates prevented: 1, unknown: 0, without a key: 1
+  rejected with key-invalid: 1
+  rejected with key-missing: 1
+  after a lost response: an operator";
+    assert!(text.contains(expected), "{text}");
+}
+
+#[test]
+fn header_that_looks_like_a_key_is_named() {
+    let upstream = Upstream::payments();
+    for mode in ["enforce", "shadow"] {
+        for setting in ["", "key.required = true", "key.sources = ['json:/id']"] {
+            let proxy = Proxy::builder(&upstream)
+                .route(&format!(
+                    "name = 'pay'\npath = '/pay'\nmode = '{mode}'\n{setting}"
+                ))
+                .start();
+
+            proxy.send(
+                &Req::post("/pay")
+                    .auth("a")
+                    .header("X-Idempotency-Key", "secret"),
+            );
+
+            proxy.wait_until(&format!("{mode}, {setting}"), || {
+                route(&proxy, "pay")["key_like_headers"] == json!(["x-idempotency-key"])
+            });
+            assert!(!proxy.report(&[]).stdout.contains("secret"));
+            proxy.expect_no_problem();
+        }
+    }
+}
+
+#[test]
+fn invented_names_do_not_make_the_report_grow() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).start();
+
+    for number in 0..10 {
+        let name = format!("idempoten{number}{}", "x".repeat(200));
+        proxy.send(&Req::post("/pay").header(&name, "1"));
+        proxy.send(&Req::new(&name, "/pay").key("k"));
     }
 
     let text = proxy.report(&[]).stdout;
-    assert!(text.contains(
-        "pay (enforce): 3 requests with a key, 1 without\n  after a lost response: an operator"
-    ));
+    assert_eq!(text.matches("idempoten9x").count(), 2, "{text}");
     assert!(
-        text.contains("cannot see") && !text.contains("no duplicate"),
+        !text.contains("idempoten6x") && !text.contains(&"x".repeat(64)),
         "{text}"
     );
+}
+
+#[test]
+fn refused_strangers_cause_no_problem() {
+    let doubts = ["suspected-duplicates", "reference-missing"];
+    for (mode, status, length, notes) in [
+        ("enforce", 400, 20, &[][..]),
+        ("enforce", 401, 20, &[]),
+        ("enforce", 200, 20, &[]),
+        ("enforce", 200, 100_000, &doubts),
+        ("enforce", 302, 0, &doubts),
+        ("shadow", 400, 20, &[]),
+        ("shadow", 401, 20, &[]),
+    ] {
+        let upstream = Upstream::start(Script::on_request(move |exchange| {
+            let mut body = br#"{"errors":[1]}"#.to_vec();
+            body.resize(length, b' ');
+            exchange.respond(status, &[], &body);
+        }));
+        let proxy = Proxy::builder(&upstream)
+            .route(&format!(
+                "name = 'pay'\npath = '/pay'\nmode = '{mode}'\nreference = ['json:/absent']\n\
+                 outcome.unknown_if = ['json:/errors']\nmax_response_body = '64KiB'"
+            ))
+            .start();
+
+        for number in (0..10).chain(0..10) {
+            let request = Req::post("/pay").auth(&number.to_string()).key("k");
+            if mode == "shadow" {
+                send_and_count(&proxy, &request);
+            } else {
+                proxy.send(&request);
+            }
+        }
+
+        let route = route(&proxy, "pay");
+        assert_eq!(route["problems"], json!([]), "{mode} {status} {length}");
+        assert_eq!(kinds(&route["notes"]), notes, "{mode} {status} {length}");
+    }
+}
+
+#[test]
+fn unreachable_api_is_a_note_until_it_is_reached() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).start();
+
+    upstream.stop();
+    assert_eq!(proxy.send(&Req::pay("k")).status, 502);
+    assert_eq!(
+        kinds(&report::fetch(&proxy)["notes"]),
+        ["upstream-unreachable"]
+    );
+
+    upstream.restart();
+    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+    assert_eq!(report::fetch(&proxy)["notes"], json!([]));
 }
 
 #[test]
@@ -116,8 +202,11 @@ fn own_field_that_ten_requests_could_not_supply_is_a_problem() {
             ))
     };
     let proxy = builder("json:/typo").start();
-    let send = |path: &str, count: usize| {
-        (0..count).for_each(|_| drop(proxy.send(&Req::post(path).auth("a").key(path))))
+    let mut keys = 0..;
+    let mut send = |path: &str, count: usize| {
+        for key in keys.by_ref().take(count) {
+            proxy.send(&Req::post(path).auth("a").key(&key.to_string()));
+        }
     };
     send("/inherits", 10);
     send("/other", 10);
@@ -140,11 +229,9 @@ fn own_field_that_ten_requests_could_not_supply_is_a_problem() {
     let form = Req::post("/own")
         .without("Content-Type")
         .header("Content-Type", "application/x-www-form-urlencoded");
-    for _ in 0..10 {
-        proxy.send(&form.clone().auth("a").key("form").body("a=1"));
-    }
+    proxy.send(&form.auth("a").key("form").body("a=1"));
     proxy.expect_no_problem();
-    assert_eq!(upstream.executions_total(), 4);
+    assert_eq!(upstream.executions_total(), 32);
 }
 
 #[test]
@@ -206,10 +293,6 @@ fn unparsable_requests_are_counted_logged_and_noted() {
     );
     assert_eq!(upstream.requests().len(), 0);
 
-    proxy.send(&Req::pay("k")).expect(201, "", "");
-    proxy.wait_until("the defaults are observed", || {
-        route(&proxy, "_defaults")["protection"] == "observed"
-    });
     let output = proxy.report(&["--check"]);
     assert!(
         output.code == 0
@@ -236,7 +319,10 @@ fn probe_confirms_and_then_recovers() {
     let api = Transfers::start();
     let builder = Proxy::builder(&api.upstream).defaults(BY_STAMP);
     let proxy = builder.start();
-    assert_eq!(route(&proxy, "_defaults")["lost_response"], Value::Null);
+    assert_eq!(
+        route(&proxy, "_defaults")["lost_response"]["kind"],
+        "unchecked"
+    );
     let confirms = after_a_check(&proxy, "first")["lost_response"].take();
     assert!(
         confirms["kind"] == "confirms-only" && confirms.to_string().contains("probe.settle"),
@@ -389,8 +475,5 @@ fn configuration_in_which_every_route_is_off_is_a_warning_and_a_note() {
     let warning = proxy.wait_event("no route enforces or shadows, so nothing is protected");
     assert_eq!(warning["level"], "WARN");
 
-    let output = proxy.report(&["--check", "--format", "json"]);
-    let report: Value = serde_json::from_str(&output.stdout).unwrap();
-    assert_eq!(output.code, 1, "{output:?}");
-    assert_eq!(kinds(&report["notes"]), ["all-off", "coverage"]);
+    assert_eq!(kinds(&report::fetch(&proxy)["notes"]), ["all-off"]);
 }

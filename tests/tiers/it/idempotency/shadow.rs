@@ -1,14 +1,12 @@
 //! Shadow mode forwards every request unchanged and counts the decisions that enforcement would
 //! have made.
 
-use serde_json::Value;
-
 use crate::{
     all_stores::shadow::{PAY, report, send_and_count, shadow_stats},
     support::{
         client::Req,
         metrics::Scrape,
-        proxy::{Proxy, ProxyBuilder, run_cli},
+        proxy::{Proxy, ProxyBuilder},
         upstream::{Script, Upstream, refused_port},
     },
 };
@@ -215,48 +213,14 @@ fn enforce_mode_ignores_shadow_records() {
 }
 
 #[test]
-fn report_can_be_built_from_logs() {
+fn predictions_are_logged_without_the_key() {
     let upstream = Upstream::payments();
     let proxy = proxy_builder(&upstream).start();
     let secret = "4711-secret-key";
     send_and_count(&proxy, &Req::pay(secret));
     send_and_count(&proxy, &Req::pay(secret));
     proxy.wait_log_text("would_replay");
-    let log = proxy.log_text();
-    assert!(!log.contains(secret));
-    let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(file.path(), log).unwrap();
-    let path = file.path().to_str().unwrap();
-    let output = run_cli(&["report", "--log", path, "--log", path, "--format", "json"]);
-    let json: Value = serde_json::from_str(&output.stdout).unwrap();
-    let pay = &json["routes"][0]["shadow"];
-    assert_eq!(
-        (&pay["would_execute"], &pay["would_replay"]),
-        (&2.into(), &2.into()),
-        "{output:?}"
-    );
-    assert_eq!(pay["duplicates"]["201 -> 201"], 2);
-    assert_eq!(run_cli(&["report", "--log", "/does/not/exist"]).code, 1);
-    assert_eq!(
-        run_cli(&["report", "--log", path, "--admin", "127.0.0.1:1"]).code,
-        2
-    );
-}
-
-#[test]
-fn report_rejects_non_json_log() {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(
-        file.path(),
-        "2026-12-01T10:00:02.000Z  INFO shadow route=pay verdict=\"would_execute\"\n",
-    )
-    .unwrap();
-    let output = run_cli(&["report", "--log", file.path().to_str().unwrap()]);
-    assert_eq!((output.code, output.stdout.as_str()), (1, ""), "{output:?}");
-    assert!(
-        output.stderr.contains("log.format = \"json\""),
-        "{output:?}"
-    );
+    assert_eq!(proxy.log_count(secret), 0);
 }
 
 #[test]

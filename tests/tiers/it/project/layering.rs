@@ -17,7 +17,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("http_client", "tls"),
     ("routes", "idempotency"),
     ("data_loss", "idempotency"),
-    ("report", "idempotency routes"),
+    ("report", "idempotency"),
     ("telemetry", "idempotency tls http_client"),
     ("jwt", "idempotency tls http_client telemetry"),
     (

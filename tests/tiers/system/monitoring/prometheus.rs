@@ -293,11 +293,6 @@ fn dashboard_and_alert_queries_match_real_series() {
     for query in all {
         prometheus.wait_for(&query);
     }
-    for alert in ["OncegateOutcomeUnknown", "OncegateRetriesBlocked"] {
-        prometheus.wait_for(&format!(
-            "ALERTS{{alertname=\"{alert}\",alertstate=\"firing\"}}"
-        ));
-    }
 }
 
 fn firing(alert: &str, proxy: &Proxy) -> String {

@@ -1,0 +1,98 @@
+//! The report's problems that concern the store.
+
+use std::time::Duration;
+
+use oncegate_core::idempotency::WallMillis;
+
+use super::readiness::NotReady;
+use crate::{
+    report::{Finding, INCIDENT_PERIOD},
+    store::checks::unresolved::UnknownCount,
+    telemetry::timestamp,
+};
+
+/// How long a probe or a late response has to resolve an unknown outcome. The alert
+/// `OncegateOutcomeUnknown` waits as long.
+const MAX_UNKNOWN_AGE: Duration = Duration::from_secs(15 * 60);
+
+pub(super) fn store_unavailable(reason: NotReady) -> Finding {
+    let message = format!("new keys are refused ({})", reason.description());
+    Finding::new("store-unavailable", message)
+        .remedy("run `oncegate doctor`, and see docs/troubleshooting.md")
+}
+
+pub(super) fn data_loss(detected_at: Option<WallMillis>, now: WallMillis) -> Option<Finding> {
+    let detected_at = detected_at.filter(|time| now.since(*time) <= INCIDENT_PERIOD)?;
+
+    let message = format!(
+        "the store was found to have lost records at {}",
+        timestamp::rfc3339_seconds(detected_at)
+    );
+    let remedy = "retries of earlier requests execute again, so check the API for duplicates";
+    Some(Finding::new("data-loss", message).remedy(remedy))
+}
+
+pub(super) fn unresolved(unknown: UnknownCount) -> Option<Finding> {
+    let UnknownCount {
+        totals,
+        is_complete,
+    } = unknown;
+    if totals.oldest_age <= MAX_UNKNOWN_AGE {
+        return None;
+    }
+
+    let bound = if is_complete { "" } else { "at least " };
+    let outcomes = if totals.count == 1 {
+        "outcome is"
+    } else {
+        "outcomes are"
+    };
+    let age = humantime::format_duration(Duration::from_secs(totals.oldest_age.as_secs()));
+    let message = format!(
+        "{bound}{} {outcomes} unknown, and the oldest is {age} old",
+        totals.count
+    );
+    let remedy = "resolve them in the console, or with `oncegate keys` \
+         (docs/guides/unknown-outcomes.md)";
+    Some(Finding::new("unresolved", message).remedy(remedy))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::checks::unresolved::UnknownTotals;
+
+    #[test]
+    fn data_loss_is_a_problem_for_a_day() {
+        let after = |millis| data_loss(Some(WallMillis(0)), WallMillis(millis));
+
+        assert!(
+            after(86_400_000)
+                .unwrap()
+                .message
+                .ends_with("1970-01-01T00:00:00Z")
+        );
+        assert_eq!(after(86_400_001), None);
+    }
+
+    #[test]
+    fn unknown_outcome_is_a_problem_after_15_minutes() {
+        let after = |seconds| {
+            let totals = UnknownTotals {
+                count: 2,
+                oldest_age: Duration::from_secs(seconds),
+                ..UnknownTotals::default()
+            };
+            unresolved(UnknownCount {
+                totals,
+                is_complete: false,
+            })
+        };
+
+        assert_eq!(after(900), None);
+        assert_eq!(
+            after(901).unwrap().message,
+            "at least 2 outcomes are unknown, and the oldest is 15m 1s old"
+        );
+    }
+}

@@ -1,0 +1,33 @@
+//! Reads the JSON of `oncegate report`.
+
+use serde_json::Value;
+
+use crate::proxy::Proxy;
+
+/// Returns the report, after asserting that `--check` fails exactly if it has a problem.
+pub fn fetch(proxy: &Proxy) -> Value {
+    let output = proxy.report(&["--check", "--format", "json"]);
+    let report: Value = serde_json::from_str(&output.stdout).unwrap();
+
+    let routes = report["routes"].as_array().unwrap().iter();
+    let has_problem = routes
+        .chain([&report])
+        .any(|part| !kinds(&part["problems"]).is_empty());
+    assert_eq!(output.code, i32::from(has_problem), "{output:?}");
+    report
+}
+
+/// Returns the report on one route.
+pub fn route(proxy: &Proxy, name: &str) -> Value {
+    let report = fetch(proxy);
+    let mut routes = report["routes"].as_array().unwrap().iter();
+    routes.find(|route| route["name"] == name).unwrap().clone()
+}
+
+/// Returns the `kind` of each problem or note in an array.
+pub fn kinds(findings: &Value) -> Vec<&str> {
+    let findings = findings.as_array().unwrap().iter();
+    findings
+        .map(|finding| finding["kind"].as_str().unwrap())
+        .collect()
+}

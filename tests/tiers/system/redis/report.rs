@@ -1,0 +1,85 @@
+//! The problems of an instance, in `oncegate report`.
+
+use crate::support::{
+    client::Req,
+    metrics::Scrape,
+    proxy::Proxy,
+    redis::RedisServer,
+    report::{self, kinds},
+    upstream::{Script, Upstream},
+};
+
+/// Waits until the instance has exactly the `expected` problems, and returns the report's text.
+fn wait_for_problems(proxy: &Proxy, expected: &[&str]) -> String {
+    proxy.wait_until(&format!("the problems are {expected:?}"), || {
+        kinds(&report::fetch(proxy)["problems"]) == expected
+    });
+    proxy.report(&[]).stdout
+}
+
+#[test]
+fn data_loss_outlasts_its_quarantine() {
+    let (redis, upstream) = (RedisServer::start(), Upstream::payments());
+    let proxy = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .set("store", "quarantine = '3s'")
+        .start();
+    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+    proxy.expect_no_problem();
+
+    redis.command(&["FLUSHDB"]);
+
+    let text = wait_for_problems(&proxy, &["data-loss"]);
+    assert!(text.contains("lost records at 20"), "{text}");
+    assert_eq!(upstream.executions("k"), 1);
+}
+
+#[test]
+fn outage_gives_the_reason_of_readyz_and_counts_bypasses() {
+    let (mut redis, upstream) = (RedisServer::start(), Upstream::payments());
+    let proxy = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .defaults("store_down = 'bypass'")
+        .start();
+
+    redis.kill();
+    proxy.wait_until("the store is unreachable", || {
+        proxy.admin_get("/readyz").json()["reasons"][0] == "store: unreachable"
+    });
+    let text = wait_for_problems(&proxy, &["store-unavailable"]);
+    assert!(text.contains("(store: unreachable)"), "{text}");
+
+    for _ in 0..2 {
+        proxy
+            .send_until_not(&Req::pay("k"), "store-unavailable")
+            .expect(201, "", "unprotected");
+    }
+    let text = wait_for_problems(&proxy, &["store-unavailable", "bypassed"]);
+    assert!(text.contains("problem: 2 requests bypassed"), "{text}");
+    assert_eq!(upstream.executions("k"), 2);
+}
+
+#[test]
+fn only_an_old_unknown_outcome_is_a_problem() {
+    let redis = RedisServer::start();
+    let upstream = Upstream::start(Script::on_request(|exchange| exchange.close()));
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+    for key in ["a", "b"] {
+        proxy
+            .send(&Req::pay(key))
+            .expect(502, "outcome-unknown", "unknown");
+    }
+    proxy.wait_until("both are counted", || {
+        Scrape::fetch(&proxy).sum("oncegate_unknown_records") == 2.0
+    });
+    proxy.expect_no_problem();
+
+    // Bytes 114 to 121 of a record are its start time, which this moves to the year 2013.
+    redis.command(&["SETRANGE", &redis.record_keys()[0], "117", "A"]);
+
+    let text = wait_for_problems(&proxy, &["unresolved"]);
+    assert!(
+        text.contains("2 outcomes are unknown") && text.contains("years"),
+        "{text}"
+    );
+}
