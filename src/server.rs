@@ -1,9 +1,4 @@
 //! The HTTP server that clients connect to.
-//!
-//! `listener` accepts connections, `connection` drives hyper on each one, and `request` passes each
-//! request to the [`Proxy`]. The other modules handle sockets, timeouts and safe connection
-//! closing. This file holds the state that they share, and *drains* the server at shutdown: it
-//! waits for running requests, then for their connections.
 
 mod activity;
 mod activity_io;
@@ -24,7 +19,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::{sync::Notify, time::timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use self::listener::{Listener, accept_loop};
+use self::listener::Listener;
 use crate::{
     proxy::{ConfigSnapshot, Proxy},
     runtime::{shutdown::Phase, workers::Workers},
@@ -91,12 +86,11 @@ impl Server {
     /// Serves connections on `workers` until shutdown has drained all requests or its grace period
     /// has expired.
     pub async fn serve(self: Arc<Self>, listener: Listener, workers: Arc<Workers>) {
-        accept_loop(&self, &listener, &workers).await;
+        self.accept_loop(&listener, &workers).await;
         drop(listener);
 
-        // `requests` tracks the running requests, and `outcome_tasks` the tasks that still have to
-        // store an outcome or release a claim. `TaskTracker::wait` completes only on a closed
-        // tracker. Closing does not prevent new tasks.
+        // `TaskTracker::wait` completes only on a closed tracker. Closing does not prevent new
+        // tasks.
         self.proxy.requests.close();
         self.proxy.outcome_tasks.close();
         self.connections.close();
@@ -155,7 +149,6 @@ impl Server {
         }
     }
 
-    /// Tells all connections to flush their output and close, and waits until they have.
     async fn close_connections(&self) {
         self.drained.cancel();
         self.connections.wait().await;

@@ -1,11 +1,7 @@
 //! Records what a client connection is doing, and derives its deadlines from that.
 //!
-//! Each connection has one [`Activity`]. `activity_io` reports reads and writes to it. A request
-//! reports through two guards: [`ActiveRequest`] lasts until the end of its response, and
-//! [`UploadGuard`] as long as its body is being read. `timeouts` enforces the deadlines.
-//!
-//! A *head* is the request line with the headers. A write is *blocked* while it waits for the
-//! client to read. The first row that applies gives the timeout:
+//! A write is *blocked* while it waits for the client to read. The first row that applies gives the
+//! timeout:
 //!
 //! | The connection | Timeout | Measured from |
 //! |---|---|---|
@@ -56,8 +52,6 @@ enum Upload {
     ReaderDropped,
 }
 
-/// The fields are in three groups: the whole connection, its input, and its output.
-///
 /// On HTTP/2, received bytes may belong to any request or to a control frame. Incomplete heads and
 /// bodies are therefore not tracked there: `head` is never `Partial`, and `upload` is always
 /// `Done`.
@@ -65,7 +59,7 @@ enum Upload {
 struct State {
     is_h2: bool,
     active_requests: usize,
-    /// When the connection last made progress. The header and idle timeouts start here.
+    /// The header and idle timeouts start here.
     last_progress: Instant,
 
     head: Head,
@@ -76,8 +70,7 @@ struct State {
     /// protocol.
     has_http_ended: bool,
 
-    /// Whether a write is waiting for the client to read. This can last long after hyper has
-    /// consumed the response body.
+    /// A write can stay blocked long after hyper has consumed the response body.
     is_blocked: bool,
     /// When the latest blocked write started waiting. Until there is one, this is when the
     /// connection was accepted.
@@ -92,7 +85,6 @@ impl State {
     }
 }
 
-/// What a connection is doing, and its timeouts.
 #[derive(Debug)]
 pub(super) struct Activity {
     state: Mutex<State>,
@@ -126,10 +118,7 @@ impl Activity {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }
-}
 
-/// The events of the connection.
-impl Activity {
     /// Marks the connection as HTTP/2. The caller must do this before the first read.
     pub(super) fn set_h2(&self) {
         self.state().is_h2 = true;
@@ -152,17 +141,14 @@ impl Activity {
         }
     }
 
-    /// Records whether the latest read had to wait for input.
     pub(super) fn set_read_pending(&self, is_pending: bool) {
         self.state().is_read_pending = is_pending;
     }
 
-    /// Records that the client has closed its write side.
     pub(super) fn record_end_of_input(&self) {
         self.state().has_http_ended = true;
     }
 
-    /// Records whether a write or flush had to wait for the client.
     pub(super) fn record_write<T>(&self, written: &Poll<T>) {
         let mut state = self.state();
         let was_blocked = state.is_blocked;
@@ -197,12 +183,10 @@ impl ActiveRequest {
         self.0.state().has_http_ended = true;
     }
 
-    /// Records that closing the connection marks the end of the response.
     pub(super) fn set_close_delimited(&self) {
         self.0.state().is_close_delimited = true;
     }
 
-    /// Returns whether the request body has not been read to its end.
     pub(super) fn is_uploading(&self) -> bool {
         self.0.state().upload != Upload::Done
     }
@@ -247,7 +231,6 @@ impl Drop for UploadGuard {
     }
 }
 
-/// The deadlines that follow from the events.
 impl Activity {
     /// Returns the time within which a new connection must start a request.
     pub(super) fn shortest_timeout(&self) -> Duration {
@@ -309,23 +292,14 @@ impl Activity {
         let has_no_io = state.is_read_pending && !state.is_blocked;
         let can_be_resumed = !state.is_h2 && !state.has_http_ended;
 
-        if is_between_requests && has_no_io && can_be_resumed {
-            Some(state.last_progress + PARK_AFTER)
-        } else {
-            None
-        }
+        (is_between_requests && has_no_io && can_be_resumed)
+            .then(|| state.last_progress + PARK_AFTER)
     }
-}
 
-/// The state, for modules that decide when and how to close a connection or stream.
-impl Activity {
-    /// Returns whether the client has closed its write side or the connection was upgraded to
-    /// another protocol.
     pub(super) fn has_http_ended(&self) -> bool {
         self.state().has_http_ended
     }
 
-    /// Returns whether closing the connection marks the end of the response.
     pub(super) fn is_close_delimited(&self) -> bool {
         self.state().is_close_delimited
     }
@@ -336,7 +310,6 @@ impl Activity {
         self.state().has_partial_request()
     }
 
-    /// Returns whether a write is waiting for the client to read.
     pub(super) fn is_blocked(&self) -> bool {
         self.state().is_blocked
     }
@@ -349,9 +322,6 @@ impl Activity {
 
     /// Returns the latest time at which a write is known to have been blocked: now if one still is,
     /// and otherwise [`Self::blocked_since`].
-    ///
-    /// A blocked write delays all HTTP/2 streams of the connection, even those that the client
-    /// wants to read. The `stall_timeout` module therefore resets no stream soon after this time.
     pub(super) fn last_blocked(&self) -> Instant {
         let state = self.state();
         if state.is_blocked {

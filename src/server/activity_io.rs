@@ -1,8 +1,4 @@
-//! Wraps a client connection's socket for hyper, and reports its reads and writes to [`Activity`],
-//! which derives the connection's timeouts from them.
-//!
-//! The wrapper can also hold input that has been read but not parsed: the bytes that were read to
-//! detect the HTTP version, or those that hyper returns when an idle connection frees its buffers.
+//! Wraps a client connection's socket for hyper, and reports its reads and writes to [`Activity`].
 
 use std::{
     io,
@@ -16,7 +12,6 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::activity::{Activity, is_cr_or_lf};
 
-/// A connection's I/O, which reports to its [`Activity`].
 pub(super) struct ActivityIo<I> {
     /// Input that was read from `io` but not parsed. Reads return it first.
     buffered: Bytes,
@@ -52,7 +47,6 @@ impl<I: AsyncRead + Unpin> ActivityIo<I> {
         !self.buffered.is_empty()
     }
 
-    /// Reads from the socket, and records what arrived.
     fn poll_read_and_record(
         &mut self,
         cx: &mut Context<'_>,

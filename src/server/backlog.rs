@@ -1,4 +1,4 @@
-//! Lets the memory budget *shed* (abort) protected responses that their clients do not read.
+//! Lets the memory budget shed protected responses that their clients do not read.
 //!
 //! A response's *backlog* is the data that has been passed to hyper but not written to the socket.
 //! hyper can hold that data long after it has dropped the body, so the body cannot tell when the
@@ -15,11 +15,9 @@
 //! 4. If the data is still in memory, as it is on HTTP/1, `monitor` completes. The `listener`
 //!    module then closes the connection.
 //!
-//! A socket is *blocked* while a write waits for the client to read. On HTTP/2, the *heads* (status
-//! and headers) of many responses can queue behind it, so each head gets a backlog too. No `Arc`
-//! can be attached to a head, so [`Backlogs`] keeps these alive until the socket is not blocked.
-
-mod tracker;
+//! On HTTP/2, the heads of many responses can queue behind a blocked socket, so each head gets a
+//! backlog too. No `Arc` can be attached to a head, so [`Backlogs`] keeps these alive until the
+//! socket is not blocked.
 
 use std::{
     collections::VecDeque,
@@ -28,24 +26,34 @@ use std::{
     task::{Context, Poll, ready},
 };
 
+use bytes::Bytes;
 use futures_util::task::AtomicWaker;
+use http::Response;
 use parking_lot::Mutex;
 use tokio::{task::coop, time::Instant};
 
-pub(super) use self::tracker::BacklogTracker;
 use super::{activity::Activity, stall_timeout::StreamProgress};
 use crate::{
-    proxy::Proxy,
-    runtime::memory_budget::{ResponseMemory, UnreadResponse, WaitingResponse},
+    proxy::{
+        Proxy,
+        body::{Body, StreamingMemory, header_bytes},
+    },
+    runtime::memory_budget::{ResponseMemory, UnreadResponse, WaitingResponse, with_guard},
     telemetry::metrics::Limit,
 };
 
 /// The limit on concurrent streams, and therefore on unsent responses, of an HTTP/2 connection.
 pub(super) const MAX_STREAMS: u16 = 200;
 
+/// The estimated bytes for an HTTP/1 connection's state and buffers, including 64 KiB of TLS
+/// output.
+const CONNECTION_OVERHEAD: usize = 128 << 10;
+/// The estimated bytes for an HTTP/2 stream's task and state, and for the unused part of the buffer
+/// that its body was read into.
+const STREAM_OVERHEAD: usize = 16 << 10;
+
 /// The unsent data, or the unsent HTTP/2 head, of one response.
 struct Backlog {
-    /// How much memory the response holds while the backlog exists.
     memory: ResponseMemory,
     /// The HTTP/2 stream whose reset frees the backlog, or `None` if only closing the connection
     /// does.
@@ -88,7 +96,6 @@ struct BacklogHandle {
     backlog: Weak<Backlog>,
     /// The backlogs of the connection, whose `monitor` must learn of the shedding.
     backlogs: Weak<Backlogs>,
-    /// A copy of the backlog's `stream`.
     stream: Option<Arc<StreamProgress>>,
     activity: Arc<Activity>,
     proxy: Arc<Proxy>,
@@ -117,7 +124,6 @@ impl UnreadResponse for BacklogHandle {
 }
 
 impl Backlogs {
-    /// Adds the backlog of a response's data.
     fn add_data(&self, backlog: &Arc<Backlog>) {
         let weak = Arc::downgrade(backlog);
         self.lists.lock().unregistered.push(weak);
@@ -130,7 +136,6 @@ impl Backlogs {
         }
     }
 
-    /// Adds a backlog for the head of an HTTP/2 response.
     fn add_head(&self, memory: ResponseMemory) {
         // Only closing the connection frees a queued head, so its backlog has no stream.
         let backlog = Backlog::new(memory, None);
@@ -186,7 +191,6 @@ impl Backlogs {
         None
     }
 
-    /// Registers `backlog` with the memory budget, which may shed it from then on.
     fn register(
         self: &Arc<Self>,
         backlog: &Arc<Backlog>,
@@ -227,5 +231,83 @@ impl Backlogs {
             cx.waker().wake_by_ref();
         }
         Poll::Pending
+    }
+}
+
+/// Ties the data of one response to its backlog.
+///
+/// A response gets a new backlog whenever hyper takes data and all earlier data has been sent. A
+/// response that only waits for the upstream thus has none, and the memory budget cannot shed it.
+pub(super) struct BacklogTracker {
+    backlogs: Arc<Backlogs>,
+    /// The response's HTTP/2 stream, or `None` on HTTP/1.
+    stream: Option<Arc<StreamProgress>>,
+    /// The size of the response's headers. It counts for as long as the body waits, because a
+    /// stored response's headers and body share a buffer.
+    head_bytes: usize,
+    /// The memory that a streaming body holds to produce its next frames. Zero for other bodies.
+    streaming: StreamingMemory,
+    /// The latest backlog, which exists only while some of its data is unsent.
+    current: Weak<Backlog>,
+}
+
+impl BacklogTracker {
+    /// Starts tracking a response that the current task is about to pass to hyper.
+    pub(super) fn start(backlogs: Arc<Backlogs>, response: &Response<Body>) -> Self {
+        let stream = StreamProgress::current();
+        let head_bytes = header_bytes(response.headers());
+        let is_h2 = stream.is_some();
+        if is_h2 {
+            backlogs.add_head(ResponseMemory {
+                reserved: 0,
+                overhead: STREAM_OVERHEAD + head_bytes,
+            });
+        }
+
+        let streaming = response.extensions().get().copied().unwrap_or_default();
+        Self {
+            backlogs,
+            stream,
+            head_bytes,
+            streaming,
+            current: Weak::new(),
+        }
+    }
+
+    /// Returns `data` for passing to hyper. The result has the same bytes, and keeps the backlog
+    /// alive until its last clone or slice is dropped.
+    pub(super) fn track(&mut self, data: Bytes) -> Bytes {
+        let backlog = match self.current.upgrade() {
+            Some(backlog) => backlog,
+            None => self.start_backlog(data.len()),
+        };
+        with_guard(data, backlog)
+    }
+
+    fn start_backlog(&mut self, first_frame_bytes: usize) -> Arc<Backlog> {
+        let memory = self.backlog_memory(first_frame_bytes);
+        let backlog = Backlog::new(memory, self.stream.clone());
+
+        self.current = Arc::downgrade(&backlog);
+        self.backlogs.add_data(&backlog);
+        backlog
+    }
+
+    /// Returns the memory that a backlog holds, which is fixed when it starts.
+    ///
+    /// Only the first frame counts, because a body yields all its buffered data as one frame. Any
+    /// later frames are streamed, and `self.streaming` covers their memory.
+    fn backlog_memory(&self, first_frame_bytes: usize) -> ResponseMemory {
+        let is_h2 = self.stream.is_some();
+        let transport_overhead = if is_h2 {
+            STREAM_OVERHEAD
+        } else {
+            CONNECTION_OVERHEAD
+        };
+
+        ResponseMemory {
+            reserved: first_frame_bytes + self.streaming.reserved,
+            overhead: transport_overhead + self.head_bytes + self.streaming.buffers,
+        }
     }
 }

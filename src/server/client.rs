@@ -1,15 +1,8 @@
 //! The client connection as a request sees it, and the detection of a disconnect.
 //!
-//! hyper does not read beyond a request while serving it, so [`Client`] peeks at the socket. It can
-//! find two kinds of close:
-//!
-//! - A TCP *reset*, or any other error, shows that the client has left.
-//! - A *half-close* (a FIN) shows only that the client will send nothing more. It may still be
-//!   reading, so this counts as a disconnect only after a delay.
-//!
-//! A peek cannot see a close behind unread data, such as the rest of an upload. tokio still reports
-//! that close in the socket's readiness, as the *close flags* `is_read_closed` and
-//! `is_write_closed`.
+//! hyper does not read beyond a request while serving it, so [`Client`] peeks at the socket. A peek
+//! cannot see a close behind unread data, such as the rest of an upload, but tokio still reports
+//! that close in the socket's readiness.
 
 use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
@@ -46,9 +39,7 @@ pub(super) struct Client {
     pub(super) socket: Arc<Socket>,
     /// The peer's address, or `None` on a Unix socket.
     pub(super) peer: Option<IpAddr>,
-    /// Tracks response data that hyper has accepted but not yet written to the socket.
     pub(super) backlogs: Arc<Backlogs>,
-    /// Whether the connection uses TLS.
     is_encrypted: bool,
     /// The identity in the verified client certificate.
     certificate: Option<ClientCertificate>,
@@ -153,8 +144,8 @@ impl ClientConnection for Client {
                     Err(_) => return,
                 }
 
-                // The data may stay unread until the response ends, so check the socket's close
-                // flags instead.
+                // The data may stay unread until the response ends, so check the socket's readiness
+                // instead.
                 let both_directions = Interest::READABLE | Interest::WRITABLE;
                 let Ok(ready) = self.socket.ready(both_directions).await else {
                     return;

@@ -1,12 +1,11 @@
-//! Serves one client connection over HTTP/1.1 ([`http1`]) or HTTP/2 ([`http2`]).
-//!
-//! This file holds what both versions share: the connection's state, and the start of a request.
+//! Serves one client connection over HTTP/1.1 or HTTP/2.
 
-pub(super) mod http1;
-pub(super) mod http2;
+mod http1;
+mod http2;
 
 use std::{convert::Infallible, sync::Arc};
 
+use futures_util::{FutureExt, future::BoxFuture};
 use http::{Request, Response};
 use hyper::body::Incoming;
 
@@ -28,8 +27,16 @@ pub(super) struct Connection<'a> {
 }
 
 impl Connection<'_> {
-    /// Counts `request` among the connection's requests in progress, and returns the future of its
-    /// response.
+    /// Serves requests until the connection closes.
+    pub(super) fn serve(&self, io: Io, is_h2: bool) -> BoxFuture<'_, ()> {
+        if is_h2 {
+            self.activity.set_h2();
+            self.serve_http2(io).boxed()
+        } else {
+            self.serve_http1(io).boxed()
+        }
+    }
+
     fn start_request(
         &self,
         request: Request<Incoming>,

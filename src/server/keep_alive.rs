@@ -26,7 +26,6 @@ use super::activity::UploadGuard;
 pub(super) enum KeepAliveCheck {
     /// The body has a known length or is an HTTP/2 stream, so its end is always unambiguous.
     NotChunked,
-    /// The body is chunked.
     Chunked {
         /// Whether the body was read to its end and had no trailers.
         is_safe: Arc<AtomicBool>,
@@ -43,8 +42,7 @@ impl KeepAliveCheck {
     }
 }
 
-/// A request body that reports its end to a [`KeepAliveCheck`], and to an [`UploadGuard`], which
-/// tells the connection's timeouts whether an upload is in progress.
+/// A request body that reports its end to a [`KeepAliveCheck`] and an [`UploadGuard`].
 #[derive(Debug)]
 pub(super) struct KeepAliveBody<B> {
     body: B,

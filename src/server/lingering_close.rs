@@ -30,7 +30,6 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum amount of input to discard.
 const MAX_BYTES: usize = 256 << 20;
 
-/// The most input that one read discards.
 const READ_BUFFER_BYTES: usize = 64 << 10;
 
 /// Shuts down the write side, then discards input until the client closes or a limit is reached.

@@ -1,8 +1,5 @@
 //! Accepts client connections, up to `server.max_connections`, and starts a task for each on a
 //! worker thread.
-//!
-//! The task lets `negotiate` perform the TLS handshake and detect the HTTP version, and then passes
-//! the connection to `connection`.
 
 use std::{
     fs, io,
@@ -13,7 +10,6 @@ use std::{
     time::Duration,
 };
 
-use futures_util::FutureExt;
 use tokio::{
     net::{TcpListener, UnixListener, UnixSocket, UnixStream},
     runtime::Handle,
@@ -25,7 +21,7 @@ use super::{
     activity::Activity,
     activity_io::ActivityIo,
     client::Client,
-    connection::{Connection, http1, http2},
+    connection::Connection,
     negotiate::{Negotiated, negotiate},
     socket::Socket,
 };
@@ -167,51 +163,140 @@ async fn remove_stale_socket(path: &Path) -> io::Result<()> {
     fs::remove_file(path)
 }
 
-/// Accepts connections and spawns each on a worker, until shutdown reaches [`Phase::Draining`],
-/// in which only running requests continue.
-pub(super) async fn accept_loop(server: &Arc<Server>, listener: &Listener, workers: &Workers) {
-    let shutdown = &server.proxy.shutdown;
-    let error_log = LogLimiter::<60>::new();
+impl Server {
+    /// Accepts connections and spawns each on a worker, until shutdown reaches [`Phase::Draining`].
+    pub(super) async fn accept_loop(self: &Arc<Self>, listener: &Listener, workers: &Workers) {
+        let shutdown = &self.proxy.shutdown;
+        let error_log = LogLimiter::<60>::new();
 
-    loop {
-        tokio::select! {
-            () = wait_for_capacity(server) => {}
-            () = shutdown.reached(Phase::Draining) => return,
-        }
-        let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
-            () = shutdown.reached(Phase::Draining) => return,
-        };
-
-        match accepted {
-            Ok(connection) => spawn_connection(Arc::clone(server), connection, workers),
-            // A backoff here would let a client that resets many connections delay all others.
-            Err(error) if is_connection_error(&error) => {
-                tracing::debug!(%error, "connection closed before it was accepted");
+        loop {
+            tokio::select! {
+                () = self.wait_for_capacity() => {}
+                () = shutdown.reached(Phase::Draining) => return,
             }
-            // Usually the process is out of file descriptors. The backoff gives other connections
-            // time to close.
-            Err(error) => {
-                if error_log.allow() {
-                    tracing::warn!(
-                        %error,
-                        "failed to accept a connection; raise the open file limit or lower \
-                         server.max_connections (logged once per minute)"
-                    );
+            let accepted = tokio::select! {
+                accepted = listener.accept() => accepted,
+                () = shutdown.reached(Phase::Draining) => return,
+            };
+
+            match accepted {
+                Ok(connection) => Arc::clone(self).spawn_connection(connection, workers),
+                // A backoff here would let a client that resets many connections delay all others.
+                Err(error) if is_connection_error(&error) => {
+                    tracing::debug!(%error, "connection closed before it was accepted");
                 }
-                sleep(ACCEPT_BACKOFF).await;
+                // Usually the process is out of file descriptors. The backoff gives other
+                // connections time to close.
+                Err(error) => {
+                    if error_log.allow() {
+                        tracing::warn!(
+                            %error,
+                            "failed to accept a connection; raise the open file limit or lower \
+                             server.max_connections (logged once per minute)"
+                        );
+                    }
+                    sleep(ACCEPT_BACKOFF).await;
+                }
             }
         }
     }
-}
 
-/// Waits until fewer than `server.max_connections` are open. Only the accept loop adds connections.
-async fn wait_for_capacity(server: &Server) {
-    while server.connections.len() >= server.proxy.config.load().settings.max_connections {
-        // Stalled uploads would otherwise keep their connections until `server.body_timeout`.
-        server.proxy.memory.shed_stalled_uploads();
-        // The loop checks again after a notification and after the timeout alike.
-        let _ = timeout(SHED_INTERVAL, server.capacity_changed.notified()).await;
+    /// Waits until fewer than `server.max_connections` are open. Only the accept loop adds
+    /// connections.
+    async fn wait_for_capacity(&self) {
+        while self.connections.len() >= self.proxy.config.load().settings.max_connections {
+            // Stalled uploads would otherwise keep their connections until `server.body_timeout`.
+            self.proxy.memory.shed_stalled_uploads();
+            let _ = timeout(SHED_INTERVAL, self.capacity_changed.notified()).await;
+        }
+    }
+
+    fn spawn_connection(self: Arc<Self>, connection: NewConnection, workers: &Workers) {
+        let NewConnection { socket, peer } = connection;
+        // The connection counts towards `server.max_connections` until this token is dropped.
+        let connection_token = self.connections.token();
+        // The connection counts towards the worker's load until `worker` is dropped.
+        let worker = workers.assign();
+        // A worker without a runtime of its own uses the main runtime, on which this code runs.
+        let runtime = worker.runtime.clone().unwrap_or_else(Handle::current);
+
+        // The connection's future is created inside the task, because a future that is moved into
+        // an async block is stored twice.
+        runtime.spawn(async move {
+            // `accept` has registered the socket with the main runtime, which would otherwise keep
+            // handling its I/O events.
+            let socket = if worker.runtime.is_some() {
+                socket.move_to_current_runtime()
+            } else {
+                Ok(socket)
+            };
+            match socket {
+                Ok(socket) => self.serve_connection(socket, peer).await,
+                Err(error) => tracing::warn!(
+                    %error,
+                    "failed to move a connection to its worker thread; closing it"
+                ),
+            }
+
+            // The accept loop must not count this connection when it wakes.
+            drop(connection_token);
+            drop(worker);
+            self.capacity_changed.notify_one();
+        });
+    }
+
+    /// Negotiates TLS and the HTTP version, and then serves requests until the connection closes.
+    ///
+    /// Each stage is boxed separately, so that an idle connection holds only the memory of its
+    /// current stage.
+    async fn serve_connection(&self, socket: Socket, peer: Option<IpAddr>) {
+        let config = self.proxy.config.load_full();
+        let settings = &config.settings;
+        let socket = Arc::new(socket);
+        let client = Client::new(Arc::clone(&socket), peer);
+        let activity = Activity::start(settings.header_timeout, settings.idle_timeout);
+
+        let negotiation = Box::pin(timeout(
+            activity.shortest_timeout(),
+            negotiate(settings.tls.as_ref(), socket, client),
+        ));
+        let negotiated = tokio::select! {
+            negotiated = negotiation => negotiated,
+            // No request has started, so the connection can be closed immediately.
+            () = self.proxy.shutdown.reached(Phase::Draining) => return,
+        };
+        let Ok(Some(Negotiated {
+            sniffed,
+            is_h2,
+            io,
+            client,
+        })) = negotiated
+        else {
+            return;
+        };
+
+        let io = ActivityIo::new(sniffed, io, Arc::clone(&activity));
+        let connection = Connection {
+            server: self,
+            settings,
+            client: Arc::new(client),
+            activity,
+        };
+        let serving = connection.serve(io, is_h2);
+
+        let client = &connection.client;
+        tokio::select! {
+            // `monitor` must be polled after each poll of `serving`.
+            biased;
+            () = serving => {}
+            () = client.backlogs.monitor(&self.proxy, &connection.activity) => {
+                // A normal close would leave the unread output in the kernel's memory.
+                client.socket.reset_on_close();
+                tracing::debug!(
+                    "reset a client connection to free the memory of an unread response"
+                );
+            }
+        }
     }
 }
 
@@ -222,100 +307,4 @@ fn is_connection_error(error: &io::Error) -> bool {
         error.kind(),
         ConnectionAborted | ConnectionRefused | ConnectionReset | Interrupted
     )
-}
-
-/// Serves a connection in a new task on the least loaded worker.
-fn spawn_connection(server: Arc<Server>, connection: NewConnection, workers: &Workers) {
-    let NewConnection { socket, peer } = connection;
-    // The connection counts towards `server.max_connections` until this token is dropped.
-    let connection_token = server.connections.token();
-    // The connection counts towards the worker's load until `worker` is dropped.
-    let worker = workers.assign();
-    // A worker without a runtime of its own uses the main runtime, on which this code runs.
-    let runtime = worker.runtime.clone().unwrap_or_else(Handle::current);
-
-    // The connection's future is created inside the task, because a future that is moved into an
-    // async block is stored twice.
-    runtime.spawn(async move {
-        // `accept` has registered the socket with the main runtime, which would otherwise keep
-        // handling its I/O events.
-        let socket = if worker.runtime.is_some() {
-            socket.move_to_current_runtime()
-        } else {
-            Ok(socket)
-        };
-        match socket {
-            Ok(socket) => serve_connection(&server, socket, peer).await,
-            Err(error) => tracing::warn!(
-                %error,
-                "failed to move a connection to its worker thread; closing it"
-            ),
-        }
-
-        // The accept loop must not count this connection when it wakes.
-        drop(connection_token);
-        drop(worker);
-        server.capacity_changed.notify_one();
-    });
-}
-
-/// Negotiates TLS and the HTTP version, and then serves requests until the connection closes.
-///
-/// Each stage is boxed separately, so that an idle connection holds only the memory of its current
-/// stage.
-async fn serve_connection(server: &Server, socket: Socket, peer: Option<IpAddr>) {
-    let config = server.proxy.config.load_full();
-    let settings = &config.settings;
-    let socket = Arc::new(socket);
-    let client = Client::new(Arc::clone(&socket), peer);
-    // This tracks the connection's traffic, to enforce its header and idle timeouts.
-    let activity = Activity::start(settings.header_timeout, settings.idle_timeout);
-
-    let negotiation = Box::pin(timeout(
-        activity.shortest_timeout(),
-        negotiate(settings.tls.as_ref(), socket, client),
-    ));
-    let negotiated = tokio::select! {
-        negotiated = negotiation => negotiated,
-        // No request has started, so the connection can be closed immediately.
-        () = server.proxy.shutdown.reached(Phase::Draining) => return,
-    };
-    // If the negotiation has timed out or failed, returning closes the connection.
-    let Ok(Some(Negotiated {
-        sniffed: already_read,
-        is_h2,
-        io,
-        client,
-    })) = negotiated
-    else {
-        return;
-    };
-
-    let io = ActivityIo::new(already_read, io, Arc::clone(&activity));
-    let connection = Connection {
-        server,
-        settings,
-        client: Arc::new(client),
-        activity,
-    };
-    let serving = if is_h2 {
-        connection.activity.set_h2();
-        http2::serve(&connection, io).boxed()
-    } else {
-        http1::serve(&connection, io).boxed()
-    };
-
-    let client = &connection.client;
-    tokio::select! {
-        // `monitor` must be polled after each poll of `serving`.
-        biased;
-        () = serving => {}
-        // `backlogs` are the responses that the client has not read yet. This completes if the
-        // memory budget has shed one that only closing the connection can free.
-        () = client.backlogs.monitor(&server.proxy, &connection.activity) => {
-            // A normal close would leave the unread output in the kernel's memory.
-            client.socket.reset_on_close();
-            tracing::debug!("reset a client connection to free the memory of an unread response");
-        }
-    }
 }

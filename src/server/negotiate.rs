@@ -24,8 +24,7 @@ pub(super) struct Negotiated {
     pub(super) client: Client,
 }
 
-/// Performs the TLS handshake, if configured, and detects the HTTP version. Returns `None` if
-/// either fails.
+/// Returns `None` if the handshake or the first read fails.
 pub(super) async fn negotiate(
     tls: Option<&tls::server::Server>,
     socket: Arc<Socket>,

@@ -1,11 +1,5 @@
 //! Passes one request from hyper to the proxy, and decides whether its connection stays open after
 //! the response.
-//!
-//! The response body is wrapped so that the access log, timeouts, memory budget and shutdown can
-//! follow it to its end.
-//!
-//! A response is *close-delimited* if only the close of the connection marks the end of its body.
-//! That happens only on HTTP/1.0.
 
 use std::{
     convert::Infallible,
@@ -59,11 +53,7 @@ pub(super) fn handle(
 ) -> Pin<Box<impl Future<Output = Result<Response<Body>, Infallible>> + Send>> {
     let version = request.version();
     let has_http1_body = version != Version::HTTP_2 && !request.body().is_end_stream();
-    let upload_guard = if has_http1_body {
-        Some(active.begin_upload())
-    } else {
-        None
-    };
+    let upload_guard = has_http1_body.then(|| active.begin_upload());
     let mut guard = RequestGuard {
         access: AccessLog::new(&request, &proxy, client.peer),
         active,
@@ -71,12 +61,9 @@ pub(super) fn handle(
     };
 
     let (parts, body) = request.into_parts();
-    // This wrapper notes how the body ends, which decides whether the connection can be reused.
     let body = KeepAliveBody::new(body, version, upload_guard);
     let delivery = Delivery::new(&parts, &proxy, &client, body.keep_alive());
     let body = CheckedBody::for_request(body, &parts);
-    // `prepare` takes a snapshot of the configuration and validates the head. `cors` adds the CORS
-    // headers to the response, and is `None` if no origin is configured.
     let (prepared, cors) = service::prepare(proxy, client, Request::from_parts(parts, body));
 
     // This is an async block, because an `async fn` would store its arguments twice.
@@ -105,11 +92,7 @@ struct Delivery {
 impl Delivery {
     fn new(head: &Parts, proxy: &Proxy, client: &Client, keep_alive: KeepAliveCheck) -> Self {
         let version = head.version;
-        let http10_socket = if version == Version::HTTP_10 {
-            Some(Arc::clone(&client.socket))
-        } else {
-            None
-        };
+        let http10_socket = (version == Version::HTTP_10).then(|| Arc::clone(&client.socket));
         // hyper honours `TE: trailers` on HTTP/1.1, but always sends trailers on HTTP/2.
         let trailers = if version == Version::HTTP_2 && !reply::wants_trailers(&head.headers) {
             Trailers::Drop
@@ -147,9 +130,8 @@ impl Delivery {
         }
         guard.access.record_response(response.status());
 
-        // The memory budget may shed (abort) a protected response that the client does not read,
-        // but only if the client can tell. For a close-delimited body, that takes a TCP reset,
-        // which a Unix socket does not have.
+        // The memory budget may shed a protected response only if the client can tell. For a
+        // close-delimited body, that takes a TCP reset, which a Unix socket does not have.
         let can_signal_abort = self.is_tcp || !is_close_delimited;
         let backlog = if guard.access.is_protected() && can_signal_abort {
             Some(BacklogTracker::start(self.backlogs, &response))
@@ -182,8 +164,6 @@ impl Delivery {
             return true;
         }
 
-        // If a chunked request body had trailers or was not read to its end, a proxy in front of
-        // oncegate may disagree about where the next request starts (request smuggling).
         if !self.keep_alive.is_safe() {
             return true;
         }
@@ -205,8 +185,7 @@ fn is_close_delimited(version: Version, response: &Response<Body>) -> bool {
 /// A response body that owns the [`RequestGuard`].
 struct GuardedBody {
     body: Body,
-    /// Tracks the *backlog*: data that hyper has taken but not sent. `None` if the response must
-    /// not be shed.
+    /// `None` if the response must not be shed.
     backlog: Option<BacklogTracker>,
     /// An error delayed by one poll so that the output before it is flushed. hyper aborts the
     /// connection on a body error, and the client might otherwise not even receive the head.

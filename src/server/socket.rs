@@ -1,7 +1,4 @@
 //! The TCP or Unix socket of a client connection.
-//!
-//! One [`Socket`] has two users. hyper reads and writes it through [`SocketIo`]. Requests only peek
-//! at it, to notice a disconnect while hyper is not reading.
 
 use std::{
     io,
@@ -21,7 +18,6 @@ use tokio_util::either::Either;
 
 use crate::failpoint::{self, Point};
 
-/// An accepted client socket.
 #[derive(Debug)]
 pub(super) enum Socket {
     Tcp(TcpStream),
@@ -107,10 +103,7 @@ impl Socket {
     pub(super) async fn peek_first_byte(&self) -> io::Result<Option<u8>> {
         let mut buffer = [0_u8; 1];
         let peeked = self.peek(&mut buffer).await?;
-        if peeked == 0 {
-            return Ok(None);
-        }
-        Ok(Some(buffer[0]))
+        Ok((peeked > 0).then_some(buffer[0]))
     }
 
     /// Reads available input into `buf`. Fails with `WouldBlock` if there is none.
@@ -174,7 +167,6 @@ impl SocketIo {
             match write(&self.0) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 result => {
-                    // Crash tests can kill the process here. In normal builds, this does nothing.
                     failpoint::hit(Point::ResponseSent);
                     return Poll::Ready(result);
                 }

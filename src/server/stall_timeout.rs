@@ -32,9 +32,6 @@ use super::activity::Activity;
 use crate::{BoxError, proxy::body::Body, runtime::atomic_instant::AtomicInstant};
 
 /// Tracks how long a stream has been waiting for the client to accept a chunk.
-///
-/// The `backlog` module also uses it, to choose and reset a stream when the memory budget must free
-/// an unread response.
 #[derive(Debug, Default)]
 pub(super) struct StreamProgress {
     /// Whether hyper has taken a chunk and not yet asked for the next one.
@@ -72,12 +69,10 @@ impl StreamProgress {
         self.task.get().is_none_or(AbortHandle::is_finished)
     }
 
-    /// Records that hyper has asked for the next chunk.
     fn record_chunk_requested(&self) {
         self.is_waiting.store(false, Relaxed);
     }
 
-    /// Records that hyper has taken a chunk.
     fn record_chunk_taken(&self) {
         self.last_chunk.touch();
         self.is_waiting.store(true, Relaxed);
@@ -85,10 +80,7 @@ impl StreamProgress {
 
     /// Returns when the current stall began, or `None` if no chunk is waiting for the client.
     fn stalled_since(&self) -> Option<Instant> {
-        if !self.is_waiting.load(Relaxed) {
-            return None;
-        }
-        Some(self.last_chunk())
+        self.is_waiting.load(Relaxed).then(|| self.last_chunk())
     }
 }
 
@@ -97,7 +89,6 @@ impl StreamProgress {
 pub(super) struct StreamExecutor {
     /// How long a client may take to accept a chunk.
     pub(super) timeout: Duration,
-    /// The state of the connection, which shows when writes to its socket were last blocked.
     pub(super) activity: Arc<Activity>,
 }
 
@@ -107,8 +98,9 @@ where
 {
     fn execute(&self, stream: F) {
         let progress = Arc::<StreamProgress>::default();
-        let executor = self.clone();
-        let timed = executor.limit_stalls(Box::pin(stream), Arc::clone(&progress));
+        let timed = self
+            .clone()
+            .limit_stalls(Box::pin(stream), Arc::clone(&progress));
 
         let task = tokio::spawn(PROGRESS.scope(Arc::clone(&progress), timed));
         progress.task.get_or_init(|| task.abort_handle());

@@ -1,13 +1,8 @@
 //! Enforces the header, idle and write-stall timeouts of a client connection.
 //!
-//! [`TimedConnection`] polls hyper, and stops when a deadline has passed. The connection's
-//! [`Activity`] computes the two deadlines from what the connection is doing: one at which it times
-//! out, and one at which an idle connection is *parked*, that is, its buffers are freed.
-//!
 //! `header_timeout` starts at the first byte of a request, and `idle_timeout` applies between
 //! requests. hyper's `header_read_timeout` cannot separate the two, because it also runs while a
-//! keep-alive connection is idle. The write-stall timeout applies while a client reads none of its
-//! response.
+//! keep-alive connection is idle.
 
 use std::{
     pin::Pin,
@@ -39,7 +34,6 @@ impl<C> TimedConnection<C> {
         }
     }
 
-    /// Returns the hyper connection and discards the timer.
     pub(super) fn into_inner(self) -> C
     where
         C: Unpin,
@@ -47,7 +41,6 @@ impl<C> TimedConnection<C> {
         *Pin::into_inner(self.connection)
     }
 
-    /// Borrows the hyper connection, for example to start a graceful shutdown.
     pub(super) fn connection(&mut self) -> Pin<&mut C> {
         self.connection.as_mut()
     }
@@ -58,7 +51,6 @@ impl<C> TimedConnection<C> {
 pub(super) enum StopReason {
     /// The connection ended. Without an error, all output was sent.
     Closed(hyper::Result<()>),
-    /// The header, idle or write-stall timeout has expired.
     TimedOut,
     /// The connection is still open, but has been idle long enough to free its buffers.
     Idle,
