@@ -32,7 +32,6 @@ impl AtomicInstant {
         self.millis.store(millis, Relaxed);
     }
 
-    /// Returns the time at which this value was created.
     pub(crate) fn created(&self) -> Instant {
         self.created
     }

@@ -32,12 +32,10 @@ impl BootTime {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// Returns the milliseconds since boot.
     pub(crate) fn as_millis(self) -> u64 {
         u64::try_from(self.0.as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Returns the time that is `millis` milliseconds after boot.
     pub(crate) fn from_millis(millis: u64) -> Self {
         Self(Duration::from_millis(millis))
     }

@@ -5,20 +5,9 @@
 //! also reserves its *overhead*, which is the memory that it uses besides its body, such as its
 //! task and connection buffers.
 //!
-//! To make room, the budget *sheds* transfers that are waiting for their clients: it aborts them,
-//! which frees their memory. There are two kinds:
-//!
-//! - An *upload* waits for its client to send the rest of a request body.
-//! - A *waiting response* waits for its client to read it.
-//!
-//! Either is *stalled* once it has made no progress for two seconds.
-//!
-//! A *share* is the part of the limit that one kind of use may take. For example, waiting responses
-//! may together hold 3/4 of it. [`shares`] calculates them all.
-//!
-//! The budget is under *pressure* while more than half of the limit is in use.
+//! To make room, the budget *sheds* transfers that are waiting for their clients: it aborts uploads
+//! and unread responses, which frees their memory.
 
-mod guarded_bytes;
 mod reservation;
 mod responses;
 mod shares;
@@ -29,10 +18,10 @@ use std::sync::{
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
+use bytes::Bytes;
 use tokio::{sync::Notify, time::Instant};
 
 pub(crate) use self::{
-    guarded_bytes::with_guard,
     reservation::Reservation,
     responses::UnreadResponse,
     shares::{LARGE_REQUEST_BYTES, Need, SMALL_RESPONSE_BYTES},
@@ -132,8 +121,7 @@ impl MemoryBudget {
         Reservation::empty(Arc::clone(&self.counters))
     }
 
-    /// Returns how many bytes to reserve for one transfer's `overhead`. The result is at most 1/32
-    /// of the limit, so that overhead alone does not exhaust a very small budget.
+    /// Returns how many bytes to reserve for one transfer's `overhead`.
     pub(crate) fn cap_overhead(&self, overhead: usize) -> usize {
         let max_overhead = self.counters.shares().one_overhead();
         overhead.min(usize::try_from(max_overhead).unwrap_or(usize::MAX))
@@ -141,7 +129,7 @@ impl MemoryBudget {
 
     /// Reserves memory for a store write that continues in the background. `unreserved_bytes` is
     /// the part of the response to be stored that no other reservation covers. The write cannot be
-    /// refused, so this may exceed the limit.
+    /// rejected, so this may exceed the limit.
     pub(crate) fn reserve_for_background_write(&self, unreserved_bytes: usize) -> Reservation {
         let mut reservation = self.reserve();
         let overhead = self.cap_overhead(BACKGROUND_WRITE_OVERHEAD);
@@ -149,10 +137,10 @@ impl MemoryBudget {
         reservation
     }
 
-    /// Completes once the budget is under pressure.
+    /// Completes once more than half of the limit is in use.
     ///
-    /// A duplicate request that waits for the original's outcome stops waiting when this completes,
-    /// which frees its body. Its task has to run for that, so pressure starts well below the limit.
+    /// A concurrent retry stops waiting when this completes, which frees its body. Its task has to
+    /// run for that, so pressure starts well below the limit.
     pub(crate) async fn pressure(&self) {
         loop {
             // This is created before the check, so that a notification just after the check is not
@@ -168,13 +156,11 @@ impl MemoryBudget {
 
 /// An unfinished request body.
 pub(crate) struct PartialUpload {
-    /// The data that has been received.
     pub(crate) blocks: Vec<Vec<u8>>,
     /// The reservation for the data and for the request's overhead.
     pub(crate) reservation: Reservation,
 }
 
-/// Uploads that wait for their clients.
 impl MemoryBudget {
     /// Awaits `input`, the client's next data, for an `upload` that has received `body_length`
     /// bytes. Meanwhile the budget owns the upload, so that any thread can shed it and free its
@@ -228,7 +214,6 @@ pub(crate) struct ResponseMemory {
 /// Keeps a response eligible for shedding, and its overhead reserved, until dropped.
 #[must_use]
 pub(crate) struct WaitingResponse {
-    /// Identifies the response among the waiting ones.
     id: u64,
     overhead: Reservation,
 }
@@ -239,12 +224,9 @@ impl Drop for WaitingResponse {
     }
 }
 
-/// Responses that wait for their clients.
 impl MemoryBudget {
     /// Registers a response that waits for its client, and reserves its overhead. Sheds responses,
     /// possibly including this one, if together they hold more than their share.
-    ///
-    /// `response` is the handle through which the budget asks for its progress, and sheds it.
     pub(crate) fn add_waiting_response(
         &self,
         response: impl UnreadResponse + 'static,
@@ -253,8 +235,6 @@ impl MemoryBudget {
         let mut overhead = self.reserve();
         overhead.grow_beyond_limit(self.cap_overhead(memory.overhead));
 
-        // A response counts only up to a cap. Otherwise one that is larger than the share of all
-        // waiting responses would always be shed, and could never be delivered.
         let total_bytes = memory.reserved as u64 + overhead.bytes;
         let counted_bytes = total_bytes.min(self.counters.shares().one_waiting_response());
         let id = self
@@ -264,6 +244,26 @@ impl MemoryBudget {
         self.counters.shed_excess_responses();
 
         WaitingResponse { id, overhead }
+    }
+}
+
+/// Returns `bytes` with a `guard` attached, such as their reservation. The guard is dropped with
+/// the last clone or slice of the result.
+pub(crate) fn with_guard(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
+    Bytes::from_owner(GuardedBytes {
+        bytes,
+        _guard: guard,
+    })
+}
+
+struct GuardedBytes<G> {
+    bytes: Bytes,
+    _guard: G,
+}
+
+impl<G> AsRef<[u8]> for GuardedBytes<G> {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
 }
 
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn refused_body_sheds_stalled_responses_for_its_retry() {
+    async fn rejected_body_sheds_stalled_responses_for_its_retry() {
         let budget = budget_in_mib(1000);
         let responses = three_responses(&budget, 250 * MIB);
 
@@ -422,7 +422,7 @@ mod tests {
         assert!(!budget.reserve().grow_or_shed(400 * MIB));
         assert_eq!(are_shed(&responses), [false; 3]);
 
-        // Once they are stalled, two are shed to free 400 MiB. The body is still refused, because
+        // Once they are stalled, two are shed to free 400 MiB. The body is still rejected, because
         // that memory is freed only later.
         advance(STALLED_AFTER).await;
         assert!(!budget.reserve().grow_or_shed(400 * MIB));
@@ -455,8 +455,6 @@ mod tests {
         let mut running = budget.reserve();
         assert!(running.grow_or_shed(64 * MIB));
 
-        // The budget is full. `cover` grows a reservation to fit a `Need`, and may exceed the limit
-        // only for a small body.
         let mut larger_replay = budget.reserve();
         assert!(!larger_replay.cover(replay_of(SMALL + 1)));
 

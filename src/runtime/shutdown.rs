@@ -54,8 +54,6 @@ impl Shutdown {
     /// Steps through the phases, waiting for `delay` and then `grace`. A concurrent
     /// [`advance`](Self::advance) shortens the waits.
     pub async fn run(&self, delay: Duration, grace: Duration) {
-        // Each wait ends when its time is up, or earlier if another task advances the phase. The
-        // next step is the same in both cases, so the results of the timeouts are ignored.
         self.advance(Phase::NotReady);
         let _ = tokio::time::timeout(delay, self.reached(Phase::Draining)).await;
 

@@ -77,13 +77,8 @@ impl Workers {
         let mut all = Vec::new();
         let mut threads = Vec::new();
         for index in 1..=count {
-            let (runtime, thread) = match spawn_worker(index, stop.clone()) {
-                Ok(started) => started,
-                Err(error) => {
-                    stop.cancel();
-                    return Err(error);
-                }
-            };
+            let (runtime, thread) =
+                spawn_worker(index, stop.clone()).inspect_err(|_| stop.cancel())?;
             all.push(Arc::new(Worker {
                 runtime: Some(runtime),
             }));

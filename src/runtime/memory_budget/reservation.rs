@@ -1,14 +1,4 @@
 //! One body's part of the memory budget, and how it grows.
-//!
-//! If the budget is full, a growing reservation *sheds* transfers that are waiting for their
-//! clients: it aborts them to free their memory. There are two kinds:
-//!
-//! - An *upload* is a request body that is still being received. Shedding frees its buffer at once.
-//! - A *waiting response* is one that its client has not read yet. Shedding frees it only when its
-//!   own task next runs.
-//!
-//! A transfer is *stalled* if it has made no progress for two seconds. A *share* is the fraction of
-//! the budget's limit that one kind of body may use.
 
 use std::sync::{
     Arc,
@@ -27,13 +17,12 @@ use super::{
 #[derive(Debug)]
 #[must_use]
 pub struct Reservation {
-    /// The totals of the whole budget, and the transfers that it can shed.
     pub(super) counters: Arc<Counters>,
     /// The reserved memory, which is included in `counters.used`.
     pub(super) bytes: u64,
-    /// The length of the body if it is a *large request*, one over [`LARGE_REQUEST_BYTES`], and
-    /// otherwise zero. It is included in `counters.large`, which only enforces the share of large
-    /// requests. The memory of such a body is reserved in `bytes`, like any other.
+    /// The length of a request body over [`LARGE_REQUEST_BYTES`], and otherwise zero. It is
+    /// included in `counters.large`, which only enforces the share of such bodies. Their memory is
+    /// reserved in `bytes`, like any other.
     large_bytes: u64,
 }
 
@@ -46,7 +35,6 @@ impl Reservation {
         }
     }
 
-    /// Returns how many bytes are reserved.
     pub(crate) fn bytes(&self) -> usize {
         usize::try_from(self.bytes).unwrap_or(usize::MAX)
     }
@@ -66,7 +54,6 @@ impl Reservation {
     ///
     /// A failure undoes nothing: `bytes` and `large_bytes` stay counted until the drop.
     pub(crate) fn cover(&mut self, need: Need) -> bool {
-        // A large request must first fit into the share of all large requests.
         if let Need::Request { body_length, .. } = need
             && body_length as u64 > LARGE_REQUEST_BYTES
         {
@@ -86,15 +73,14 @@ impl Reservation {
         }
 
         // A small body gets a second try with a higher limit, so that larger ones cannot block it.
-        // `raised_limit` is `None` for any other body.
         match self.counters.shares().raised_limit(need) {
             Some(raised_limit) => self.grow_within(missing, raised_limit),
             None => false,
         }
     }
 
-    /// Raises `large_bytes` to `body_length`, and returns whether that fits into the share of large
-    /// requests. Sheds other large uploads, stalled or not, if necessary.
+    /// Raises `large_bytes` to `body_length`, and returns whether that fits into the share. Sheds
+    /// other uploads over [`LARGE_REQUEST_BYTES`], stalled or not, if necessary.
     fn count_as_large_request(&mut self, body_length: u64) -> bool {
         let missing = body_length.saturating_sub(self.large_bytes);
         let share = self.counters.shares().large_requests();
@@ -129,8 +115,6 @@ impl Reservation {
                 return true;
             }
 
-            // The upload that has waited longest is shed if it is stalled, or if all uploads
-            // together exceed their share.
             let has_shed = self.counters.uploads.shed_oldest(shares.waiting_uploads());
             if !has_shed {
                 break;
@@ -159,8 +143,6 @@ impl Reservation {
             self.bytes += additional;
         }
 
-        // Once more than half of the budget is in use, duplicate requests that wait for an outcome
-        // are told to stop waiting, which frees their bodies.
         if self.counters.is_under_pressure() {
             self.counters.pressure.notify_waiters();
         }
@@ -188,11 +170,9 @@ impl Drop for Reservation {
 
 /// Adds `amount` to `counter` unless the sum would exceed `max`. Returns whether it did.
 fn try_add(counter: &AtomicU64, amount: u64, max: u64) -> bool {
-    let added = counter.fetch_update(Relaxed, Relaxed, |current| {
-        match current.checked_add(amount) {
-            Some(sum) if sum <= max => Some(sum),
-            Some(_) | None => None,
-        }
-    });
-    added.is_ok()
+    counter
+        .fetch_update(Relaxed, Relaxed, |current| {
+            current.checked_add(amount).filter(|sum| *sum <= max)
+        })
+        .is_ok()
 }

@@ -1,6 +1,5 @@
-//! Orders the responses that are waiting for their clients, so that the longest-waiting one is
-//! *shed* (aborted to free its memory) first. A response is *stalled* if its client has read
-//! nothing for [`STALLED_AFTER`]. Its wait starts anew whenever the client reads part of it.
+//! Orders the responses that wait for their clients, so that the one with the oldest progress is
+//! shed first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -107,16 +106,10 @@ impl WaitingResponses {
         }
     }
 
-    /// Removes the longest-waiting response if it is stalled.
     fn take_oldest_if_stalled(&self) -> Option<Entry> {
         let mut queue = self.0.lock();
-        let oldest = queue.oldest()?;
-
-        if oldest.is_stalled() {
-            queue.remove(oldest.id)
-        } else {
-            None
-        }
+        let oldest = queue.oldest().filter(|oldest| oldest.is_stalled())?;
+        queue.remove(oldest.id)
     }
 }
 
@@ -127,7 +120,6 @@ impl Position {
 }
 
 impl Queue {
-    /// Adds `entry` and returns its ID.
     fn insert(&mut self, entry: Entry) -> u64 {
         self.last_id += 1;
         let id = self.last_id;

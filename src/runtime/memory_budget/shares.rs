@@ -1,24 +1,11 @@
 //! Calculates how much of a memory budget each kind of body may use.
-//!
-//! The budget's *limit* is its size in bytes. The sizes that follow from it are of two kinds:
-//!
-//! - A *share* is the part of the limit that one use may take, so that it leaves room for others.
-//!   For example, request bodies over 1 MiB may together hold half of the limit.
-//! - A *raised limit* lets a small body into a budget that is already full.
-//!
-//! Nothing is enforced here. The budget compares its usage with these sizes, and then refuses a
-//! body or *sheds* a transfer, which means that it aborts the transfer to free its memory.
-//!
-//! A *transfer* is an upload (a request body that is still arriving) or a waiting response (one
-//! that its client has yet to read). Its *overhead* is the memory that it uses besides its body,
-//! such as its task and connection buffers.
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 
 /// The largest body of a *small* request.
 const SMALL_REQUEST_BYTES: u64 = 16 * KIB;
-/// A request body over this size is *large*.
+/// Request bodies over this size have a share of their own.
 pub(crate) const LARGE_REQUEST_BYTES: u64 = MIB;
 /// The largest body of a *small* response, which is buffered and replayed even in a full budget.
 pub(crate) const SMALL_RESPONSE_BYTES: u64 = 64 * KIB;
@@ -26,24 +13,22 @@ pub(crate) const SMALL_RESPONSE_BYTES: u64 = 64 * KIB;
 /// What memory is needed for, with sizes in bytes. The body's length decides whether it is small.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Need {
-    /// A request body.
     Request {
         body_length: usize,
         /// The memory for the body and the request's overhead.
         total_bytes: usize,
     },
-    /// The replay of a stored response.
     Replay {
         body_length: u64,
         /// All memory that the replay takes, including any for decompression.
         total_bytes: usize,
     },
-    /// A response from the upstream.
-    UpstreamResponse { body_length: usize },
+    UpstreamResponse {
+        body_length: usize,
+    },
 }
 
 impl Need {
-    /// Returns the size that the reservation must have.
     pub(super) fn total_bytes(self) -> usize {
         match self {
             Self::Request { total_bytes, .. } | Self::Replay { total_bytes, .. } => total_bytes,
@@ -52,7 +37,8 @@ impl Need {
     }
 }
 
-/// The shares of a budget of `limit` bytes. Each method returns bytes.
+/// The parts of a budget of `limit` bytes that each use may take, so that it leaves room for
+/// others. Each method returns bytes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shares {
     pub(super) limit: u64,
@@ -82,8 +68,8 @@ impl Shares {
         Some(self.limit.saturating_add(excess))
     }
 
-    /// Returns what large request bodies may hold together, so that a few of them cannot block all
-    /// others. Beyond this, a large upload is shed or the new body is refused.
+    /// Returns what request bodies over [`LARGE_REQUEST_BYTES`] may hold together, so that a few of
+    /// them cannot block all others. Beyond this, one is shed or the new body is rejected.
     pub(super) fn large_requests(self) -> u64 {
         self.limit / 2
     }
@@ -95,14 +81,13 @@ impl Shares {
         self.limit / 16
     }
 
-    /// Returns how much overhead *closing* uploads may hold together. An upload is closing from
-    /// when it is shed until its task next runs and frees the overhead.
+    /// Returns how much overhead uploads may still hold together after they were shed.
     ///
-    /// Beyond this, another upload that has received `body_length` bytes is refused instead of
-    /// waiting for more data. A small one gets a higher threshold, so that it is refused last.
+    /// Beyond this, another upload that has received `body_length` bytes is rejected instead of
+    /// waiting for more data. A small one gets a higher threshold, so that it is rejected last.
     pub(super) fn closing_uploads(self, body_length: usize) -> u64 {
         // To fit into a small budget, one upload may have to shed several others. The minimum keeps
-        // their overhead from getting that upload refused.
+        // their overhead from getting that upload rejected.
         let share = (self.limit / 16).max(4 * MIB);
         if is_small_request(body_length) {
             3 * share
@@ -137,7 +122,6 @@ impl Shares {
     }
 
     /// Returns the usage above which the budget is under [pressure](super::MemoryBudget::pressure).
-    /// A request that waits for another with the same key then gives up, which frees its body.
     pub(super) fn pressure_threshold(self) -> u64 {
         self.limit / 2
     }

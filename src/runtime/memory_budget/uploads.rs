@@ -1,18 +1,5 @@
-//! Holds the buffers of uploads while they wait for their client, so that any thread can *shed* an
-//! upload: free its buffer immediately and make it fail.
-//!
-//! An *upload* is a request body that is being received. Its *buffer* is a [`PartialUpload`]:
-//! the blocks received so far and their reservation in the memory budget. Its *overhead* is the
-//! memory that it uses besides those blocks, such as its connection's buffers. An upload is
-//! *large* if its body exceeds `LARGE_REQUEST_BYTES` (1 MiB).
-//!
-//! An upload's task puts the buffer into the queue whenever it waits for more data. The wait ends
-//! in one of three ways:
-//!
-//! - Data arrives, and the task takes the buffer back.
-//! - The task is cancelled, which drops the buffer.
-//! - The upload is shed, which drops the buffer too. Only the task can free the overhead, so the
-//!   upload is *closing* until the task next runs.
+//! Holds the buffers of uploads while they wait for their client, so that any thread can shed an
+//! upload and free its buffer immediately.
 
 use std::{collections::BTreeMap, mem, time::Duration};
 
@@ -34,7 +21,8 @@ struct Queue {
     entries: BTreeMap<Position, Entry>,
     /// The memory that the entries use together.
     bytes: u64,
-    /// The overhead of all closing uploads.
+    /// The overhead of uploads that were shed. Only an upload's task can free it, so the upload is
+    /// *closing* until that task next runs.
     closing_bytes: u64,
     last_id: u64,
 }
@@ -70,7 +58,12 @@ impl WaitingUploads {
             overhead,
             _shed: sender,
         };
-        let guard = self.enqueue(last_progress, entry);
+        let position = self.0.lock().insert(last_progress, entry);
+        let guard = WaitGuard {
+            uploads: self,
+            position,
+            overhead,
+        };
 
         let output = tokio::select! {
             output = input => output,
@@ -82,18 +75,6 @@ impl WaitingUploads {
         Some((buffer, output))
     }
 
-    fn enqueue(&self, last_progress: Instant, entry: Entry) -> WaitGuard<'_> {
-        let overhead = entry.overhead;
-        let position = self.0.lock().insert(last_progress, entry);
-
-        WaitGuard {
-            uploads: self,
-            position,
-            overhead,
-        }
-    }
-
-    /// Sheds every stalled upload.
     pub(super) fn shed_stalled(&self) {
         loop {
             let mut queue = self.0.lock();
@@ -119,8 +100,8 @@ impl WaitingUploads {
         may_shed
     }
 
-    /// Sheds the large upload with the oldest progress, even if it is not stalled. Returns whether
-    /// there was one.
+    /// Sheds the upload over `LARGE_REQUEST_BYTES` with the oldest progress, even if it is not
+    /// stalled. Returns whether there was one.
     pub(super) fn shed_oldest_large(&self) -> bool {
         let mut queue = self.0.lock();
         let Some(oldest) = queue.oldest_large() else {
@@ -131,7 +112,6 @@ impl WaitingUploads {
         true
     }
 
-    /// Returns the overhead of all closing uploads.
     pub(super) fn closing_bytes(&self) -> u64 {
         self.0.lock().closing_bytes
     }
