@@ -1,8 +1,4 @@
 //! The process lifecycle: startup, configuration reload and graceful shutdown.
-//!
-//! [`App`] connects the store, the proxy and the admin API. [`run`] drives it in response to
-//! signals and admin requests, and [`reload`] reconfigures it. This file has, in this order, the
-//! start of an `App`, the log lines that announce it, and its shutdown.
 
 mod certificates;
 mod changes;
@@ -12,7 +8,6 @@ mod error;
 mod fd_limit;
 mod reload;
 mod scrape_metrics;
-mod signals;
 mod systemd;
 pub(crate) mod trial_probe;
 
@@ -88,7 +83,6 @@ struct Resources {
 }
 
 impl Resources {
-    /// `permission` states whether the ID settings may differ from the store's.
     async fn acquire(
         settings: &Settings,
         permission: ChangePermission,
@@ -151,7 +145,6 @@ async fn bind_proxy(listen: &ListenAddress) -> Result<Listener, AppError> {
         })
 }
 
-/// Returns `None` if `listen` is `None`, which disables the admin API.
 async fn bind_admin(listen: Option<&str>) -> Result<Option<TcpListener>, AppError> {
     let Some(address) = listen else {
         return Ok(None);
@@ -204,12 +197,12 @@ impl App {
         let workers = Arc::new(workers);
 
         // This instance never reloads: the receiver of reload requests is dropped at once, so the
-        // admin API refuses them. Only a reload reads the revision, so an empty one is enough.
+        // admin API rejects them. Only a reload reads the revision, so an empty one is enough.
         let (reloads, _) = mpsc::channel(1);
         let revision = Revision::default();
 
         // The store keeps its current ID settings and the ones before them, so that a deploy can be
-        // rolled back. This instance may start with either.
+        // reverted. This instance may start with either.
         let permission = ChangePermission::RollbackOnly;
         let (app, _id_check) =
             Self::start_on(settings, revision, permission, reloads, &workers).await?;
@@ -243,8 +236,6 @@ impl App {
         let shutdown = Shutdown::default();
         let upstream = Arc::new(Upstream::new(settings.upstream.clone()));
         let verifier = settings.jwt.clone().map(Verifier::new);
-        // After a reload, a new tracer continues the counters of the previous one. At startup there
-        // is none.
         let no_previous_tracer = Tracer::default();
         let tracer = Tracer::start(&settings.telemetry, &no_previous_tracer);
         let snapshot = ConfigSnapshot::new(
@@ -371,7 +362,6 @@ impl App {
     }
 }
 
-/// How often an instance that is not ready yet checks its store and its JWT signing keys.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Logs "ready" once the store and the JWT signing keys are available, unless shutdown starts
@@ -405,7 +395,6 @@ async fn log_when_ready(
             }
         }
 
-        // This sleeps until the next poll, and wakes early if shutdown starts.
         let shutdown_started = shutdown.reached(Phase::NotReady);
         let _ = tokio::time::timeout(READY_POLL_INTERVAL, shutdown_started).await;
     }
@@ -455,8 +444,6 @@ impl App {
         result
     }
 
-    /// Spawns the task that advances `self.shutdown` through its phases: readiness fails at once,
-    /// the listener closes after `delay`, and `Phase::GraceExpired` follows `grace` later.
     fn begin_shutdown(&self, delay: Duration, grace: Duration) {
         let shutdown = self.shutdown.clone();
         tokio::spawn(async move { shutdown.run(delay, grace).await });

@@ -23,11 +23,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(super) struct CertificateWatcher {
     ticks: Interval,
-    /// The error from the previous poll.
     last_error: Option<PollError>,
 }
 
-/// Why a poll could not use the files.
 #[derive(Debug)]
 struct PollError {
     error: ReloadError,
@@ -58,29 +56,23 @@ impl CertificateWatcher {
 
             // The read runs on a blocking thread, because a network file system can hang. The next
             // poll waits for this read.
-            let read = tokio::task::spawn_blocking(move || current.reload());
-            let result = match read.await {
-                Ok(result) => result,
-                Err(error) => {
-                    tracing::error!(%error, "failed to check the server.tls files for changes");
-                    continue;
-                }
-            };
-
-            match result {
-                Ok(None) => self.last_error = None,
-                Ok(Some(new)) => {
+            match tokio::task::spawn_blocking(move || current.reload()).await {
+                Ok(Ok(None)) => self.last_error = None,
+                Ok(Ok(Some(new))) => {
                     self.last_error = None;
                     return new;
                 }
-                Err(error) => self.report_error(error),
+                Ok(Err(error)) => self.log_error(error),
+                Err(error) => {
+                    tracing::error!(%error, "failed to check the server.tls files for changes");
+                }
             }
         }
     }
 
     /// Logs an error once it has occurred in two consecutive polls. The certificate and key are
     /// separate files, so they briefly mismatch during a normal rotation.
-    fn report_error(&mut self, error: ReloadError) {
+    fn log_error(&mut self, error: ReloadError) {
         let previous = match &mut self.last_error {
             Some(previous) if previous.error == error => previous,
             Some(_) | None => {
@@ -121,7 +113,6 @@ pub(super) fn configured(settings: &Settings) -> impl Iterator<Item = (&'static 
         .filter_map(|(section, validity)| Some((section, validity?)))
 }
 
-/// Sets the metric that shows when each of the [`configured`] certificates expires.
 pub(super) fn publish_expiry(settings: &Settings, metrics: &Metrics) {
     let expiries = configured(settings).map(|(section, validity)| (section, validity.not_after));
     metrics.set_certificate_expiry(expiries);

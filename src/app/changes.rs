@@ -1,7 +1,5 @@
-//! Describes what a reload has changed.
-//!
-//! In this file, a *key* is the name of a setting, such as `server.listen`. Apart from a route's
-//! mode, the description names only keys and no values, because values may be secrets.
+//! Describes what a reload has changed. Apart from a route's mode, the description has no values,
+//! because they may be secrets.
 
 use std::collections::BTreeSet;
 

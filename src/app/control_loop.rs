@@ -1,21 +1,19 @@
 //! Runs an [`App`] as a process: starts it, handles signals and admin requests, and shuts it down.
-//!
-//! To *drain* is to shut down gracefully: readiness fails at once, the listener closes after
-//! `server.shutdown_delay`, and running requests then get `server.shutdown_grace` to finish.
 
 use std::{
+    io,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use tokio::sync::mpsc;
+use tokio::{
+    signal::unix::{Signal, SignalKind, signal},
+    sync::mpsc,
+};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    App, AppError,
-    certificates::CertificateWatcher,
-    fd_limit, log_diagnostics,
-    signals::{SignalEvent, Signals},
+    App, AppError, certificates::CertificateWatcher, fd_limit, log_diagnostics,
     systemd::SystemdNotifier,
 };
 use crate::{
@@ -31,7 +29,6 @@ use crate::{
 /// The process exits within `server.shutdown_delay` + `server.shutdown_grace` + this margin.
 const EXIT_MARGIN: Duration = Duration::from_secs(1);
 
-/// Something that the control loop reacts to.
 enum Event {
     Signal(SignalEvent),
     /// The admin API has received `POST /drain`.
@@ -46,7 +43,6 @@ enum Event {
     ProxyEnded(Result<(), AppError>),
 }
 
-/// A drain that has started.
 #[derive(Clone, Copy)]
 struct Drain {
     started: Instant,
@@ -60,9 +56,7 @@ struct Drain {
 /// creation.
 struct ControlLoop {
     app: App,
-    /// The drain, once it has started.
     drain: Option<Drain>,
-    /// Whether SIGTERM or SIGINT has been received.
     has_stop_signal: bool,
     /// How the store's ID settings turned out to differ. If this is set, the process drains and
     /// then exits with this error.
@@ -139,7 +133,6 @@ fn log_starting(source: &ConfigSource, loaded: &LoadedConfig) {
         pid = std::process::id(),
         "oncegate starting"
     );
-    // In a test build with crash injection, this logs a warning. Otherwise it does nothing.
     failpoint::announce();
     log_diagnostics(&loaded.warnings);
 
@@ -175,7 +168,6 @@ impl ControlLoop {
         tokio::select! {
             signal = self.signals.next() => Event::Signal(signal),
             new = self.certificates.changed(current_tls) => Event::CertificateChanged(new),
-            // `watch` completes only if the ID settings differ.
             mismatch = self.id_check.watch(), if self.mismatch.is_none() => {
                 Event::IdSettingsDiffer(mismatch)
             }
@@ -202,7 +194,6 @@ impl ControlLoop {
         self.start_draining();
     }
 
-    /// Starts the drain, unless it has already started.
     fn start_draining(&mut self) {
         if self.drain.is_some() {
             return;
@@ -281,6 +272,51 @@ impl ControlLoop {
         match self.mismatch {
             Some(mismatch) => Err(AppError::ConfigChanged(mismatch)),
             None => proxy_result,
+        }
+    }
+}
+
+/// What a signal asks the process to do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SignalEvent {
+    Stop,
+    Reload,
+}
+
+#[derive(Debug)]
+struct Signals {
+    terminate: Signal,
+    interrupt: Signal,
+    hangup: Signal,
+}
+
+impl Signals {
+    /// Installs the handlers, after which these signals no longer terminate the process.
+    fn install() -> io::Result<Self> {
+        Ok(Self {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+            hangup: signal(SignalKind::hangup())?,
+        })
+    }
+
+    /// Waits for the next signal. Cancel-safe.
+    async fn next(&mut self) -> SignalEvent {
+        // `recv` returns `None` only after runtime shutdown, when this future is no longer polled.
+        tokio::select! {
+            _ = self.terminate.recv() => SignalEvent::Stop,
+            _ = self.interrupt.recv() => SignalEvent::Stop,
+            _ = self.hangup.recv() => SignalEvent::Reload,
+        }
+    }
+
+    /// Waits for SIGTERM or SIGINT, and discards any SIGHUP in the meantime. Cancel-safe.
+    async fn wait_for_stop(&mut self) {
+        loop {
+            match self.next().await {
+                SignalEvent::Stop => return,
+                SignalEvent::Reload => {}
+            }
         }
     }
 }

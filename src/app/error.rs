@@ -46,7 +46,6 @@ impl From<OpenError> for AppError {
 /// Why a reload was not applied.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ReloadError {
-    /// The file has errors.
     #[error("the file is not valid; keeping the previous configuration")]
     Invalid(Diagnostics),
     /// The configuration does not set `store.url`, although it has to.
@@ -54,7 +53,7 @@ pub(super) enum ReloadError {
     NoStore(&'static str),
     /// The file cannot be read in time, or the running instance cannot apply it.
     #[error("{0}; keeping the previous configuration")]
-    Refused(String),
+    Rejected(String),
 }
 
 impl ReloadError {
@@ -67,12 +66,11 @@ impl ReloadError {
                 let rendered = diagnostics.render(use_color);
                 format!("{self}\n\n{}", rendered.trim_end())
             }
-            Self::NoStore(_) | Self::Refused(_) => self.to_string(),
+            Self::NoStore(_) | Self::Rejected(_) => self.to_string(),
         }
     }
 }
 
-/// Returns what the operator can do about a failure to bind a listener.
 fn bind_hint(error: &io::Error) -> &'static str {
     let kind = error.kind();
     if kind == io::ErrorKind::AddrInUse {

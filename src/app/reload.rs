@@ -1,21 +1,7 @@
 //! Applies a new configuration or certificate to a running [`App`].
 //!
-//! A reload takes these steps. If one fails, the running configuration is unchanged.
-//!
-//! 1. Load and validate the file.
-//! 2. Check its leases against the `store.timeout` in use.
-//! 3. Load its JWT signing keys.
-//! 4. Log in to the store, if the credentials have changed.
-//! 5. Adopt its ID settings, unless they would give an operation another record ID. This can write
-//!    them to the store, so it comes after every other step that can fail.
-//! 6. Apply the settings.
-//!
-//! | Setting | A change takes effect |
-//! |---|---|
-//! | `server.listen`, `admin.listen` | After a restart. |
-//! | The credentials in `[store]` | For new connections to the store. |
-//! | The rest of `[store]`, such as `timeout`, `namespace` and `hash_key` | After a restart. |
-//! | Everything else | For new connections and requests. |
+//! A reload that fails changes nothing. The listen addresses, and all of `[store]` but its
+//! credentials, change only with a restart.
 
 use std::{mem, sync::Arc, time::Duration};
 
@@ -64,7 +50,6 @@ impl App {
         }
     }
 
-    /// Takes the steps that the top of this file lists.
     async fn try_reload(
         &mut self,
         source: &ConfigSource,
@@ -83,6 +68,8 @@ impl App {
 
         let verifier = self.load_signing_keys(new).await?;
         self.try_store_login(new).await?;
+
+        // This can write to the store, so it comes after every other step that can fail.
         self.adopt_id_settings(new, id_check).await?;
 
         // This neither fails nor awaits, so a reload is applied completely or not at all.
@@ -95,7 +82,7 @@ impl App {
         let timeout = self.settings.store.timeout;
         for route in new.routes.enforcing() {
             if route.policy.lease < min_lease(timeout) {
-                return Err(ReloadError::Refused(format!(
+                return Err(ReloadError::Rejected(format!(
                     "`lease` of route `{}` must be at least four times `store.timeout`, which \
                      stays {timeout:?} until a restart",
                     route.name
@@ -119,8 +106,7 @@ impl App {
             Some(old) => old.reconfigure(jwt_settings),
         };
 
-        let has_keys = verifier.wait_for_keys().await;
-        if has_keys {
+        if verifier.wait_for_keys().await {
             return Ok(Some(verifier));
         }
 
@@ -134,7 +120,7 @@ impl App {
         }
 
         let reason = "cannot load signing keys from the new `jwt.jwks`";
-        Err(ReloadError::Refused(reason.to_owned()))
+        Err(ReloadError::Rejected(reason.to_owned()))
     }
 
     /// Logs in to the store if `new` changes its credentials. Open connections stay authenticated,
@@ -146,7 +132,7 @@ impl App {
 
         if let Err(error) = check_credentials(with_new_credentials).await {
             let reason = format!("cannot log in to the store with the new credentials: {error}");
-            return Err(ReloadError::Refused(reason));
+            return Err(ReloadError::Rejected(reason));
         }
 
         tracing::info!("the store accepts the new credentials");
@@ -190,7 +176,7 @@ impl App {
         id_check
             .reload(after_reload, &after_restart)
             .await
-            .map_err(ReloadError::Refused)
+            .map_err(ReloadError::Rejected)
     }
 
     /// Applies a configuration that has passed all checks, and describes what has changed.
@@ -214,7 +200,6 @@ impl App {
             );
         }
 
-        // A revision has hashes of the file and of its settings, which show what was edited.
         let changed_keys = old_revision.changed_keys(&self.revision);
         let warnings = loaded
             .warnings
@@ -312,18 +297,11 @@ async fn load_config(source: ConfigSource) -> Result<LoadedConfig, ReloadError> 
         Ok(loaded)
     });
 
-    let Ok(joined) = tokio::time::timeout(LOAD_TIMEOUT, task).await else {
-        return Err(ReloadError::Refused(
-            "reading the file timed out".to_owned(),
-        ));
-    };
-    let Ok(result) = joined else {
-        return Err(ReloadError::Refused(
-            "the task reading the file failed".to_owned(),
-        ));
-    };
-
-    result.map_err(ReloadError::Invalid)
+    tokio::time::timeout(LOAD_TIMEOUT, task)
+        .await
+        .map_err(|_| ReloadError::Rejected("reading the file timed out".to_owned()))?
+        .map_err(|_| ReloadError::Rejected("the task reading the file failed".to_owned()))?
+        .map_err(ReloadError::Invalid)
 }
 
 /// Resets the settings in `new` that need a restart to their values `in_use`. Returns the names of

@@ -65,7 +65,6 @@ impl SystemdNotifier {
         self.send(&format!("READY=1\nSTATUS=serving at {address}"));
     }
 
-    /// Reports that a reload has started.
     pub(super) fn reloading(&self) {
         self.send("RELOADING=1\nSTATUS=reloading");
     }
@@ -151,9 +150,6 @@ fn parse_number(text: &OsStr) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    //! Tests for parsing systemd's environment variables. Integration tests cover the
-    //! notifications.
-
     use super::*;
 
     /// Returns the timeout of process 7, given `$WATCHDOG_USEC` and `$WATCHDOG_PID`.

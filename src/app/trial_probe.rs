@@ -1,9 +1,5 @@
 //! Runs a route's probe for a sample request, without a proxy or a store
 //! (`oncegate explain --probe`).
-//!
-//! The probe's URL is a template with *placeholders*, which are filled with values from the
-//! request. The setting `probe.settle` is how long an outcome must have been unknown before the
-//! answer "not executed" lets a retry execute.
 
 use std::collections::HashMap;
 
@@ -69,12 +65,9 @@ impl TrialProbe<'_> {
             .upstream
             .as_ref()
             .and_then(|url| settings.proxy.lookup_services.get(url));
-        // The probe goes to the lookup service if the route names one, and otherwise to the API.
         let destination = lookup_service.unwrap_or(api);
         let authority = self.head.authority;
-        // `run_for_operator` sends the probe as if a local client had sent the sample request, and
-        // describes each step in `steps`. Wherever the probe goes, its headers are rewritten with
-        // the settings of `api`.
+        // Wherever the probe goes, its headers are rewritten with the settings of `api`.
         let outcome =
             run_for_operator(api, destination, route, &parts, authority, subject, steps).await;
         redact(steps, &credentials);
@@ -105,7 +98,6 @@ impl TrialProbe<'_> {
         Ok(parts)
     }
 
-    /// Collects the values for the probe's placeholders.
     fn subject(&self, parts: &Parts) -> Subject {
         let attempt = FirstAttempt {
             started_at: self.started_at.unwrap_or_else(timestamp::now),
@@ -178,7 +170,6 @@ impl TrialProbe<'_> {
     }
 }
 
-/// Replaces every occurrence of one of the `credentials` with an ellipsis.
 fn redact(lines: &mut [String], credentials: &[String]) {
     for line in lines {
         for credential in credentials {
@@ -187,7 +178,6 @@ fn redact(lines: &mut [String], credentials: &[String]) {
     }
 }
 
-/// Says what a retry would get after the probe has stored `response`.
 fn describe_executed(response: &StoredResponse) -> String {
     if let Some(status) = response.status
         && let StoredBody::Full { bytes, .. } = &response.body
