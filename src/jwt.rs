@@ -1,14 +1,8 @@
 //! Verifies JWT Bearer tokens for routes with `scope = ["jwt:CLAIM"]`.
 //!
-//! [`Verifier`] is the entry point. It checks the signature, issuer, audience and validity period.
-//! `key_set` parses the issuer's keys, `refresh` keeps them up to date, and `verify` checks a token
-//! against them. [`oncegate_core::idempotency::identity::caller`] derives the caller from the
-//! verified claims.
-//!
 //! In this module, a *claim* is a field of a token, such as `sub`, and a *key* is a public signing
-//! key. The issuer publishes its keys as a JSON Web Key Set (JWKS).
-//!
-//! For the CLI, [`unverified_claims`] reads a caller's token without verifying it.
+//! key. [`oncegate_core::idempotency::identity::caller`] derives the caller from the verified
+//! claims.
 
 mod key_set;
 mod refresh;
@@ -166,10 +160,7 @@ impl Verifier {
     /// # Errors
     /// Returns [`NO_KEYS`] if the cache is empty or has expired.
     pub fn readiness(&self) -> Result<(), &'static str> {
-        match self.cache.cached() {
-            Some(_) => Ok(()),
-            None => Err(NO_KEYS),
-        }
+        self.cached_keys().map(drop).map_err(|_| NO_KEYS)
     }
 
     /// Waits for the first JWKS load, with a timeout, and returns whether keys are available.

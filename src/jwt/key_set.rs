@@ -21,9 +21,7 @@ pub(super) const ALGORITHMS: [Algorithm; 5] = [ES256, ES384, RS256, PS256, EdDSA
 /// checked against every key of the right type.
 const MAX_KEYS: usize = 100;
 
-/// The size of one coordinate of a P-256 key.
 const P256_COORDINATE_BYTES: usize = 32;
-/// The size of one coordinate of a P-384 key.
 const P384_COORDINATE_BYTES: usize = 48;
 const ED25519_KEY_BYTES: usize = 32;
 const RSA_MODULUS_BITS: RangeInclusive<usize> = 2048..=8192;
@@ -39,16 +37,13 @@ pub(crate) struct KeySet {
 /// An error parsing a JWKS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum KeySetError {
-    /// The document is not a JSON object with a `keys` array.
     #[error("not a JSON Web Key Set: expected a JSON object with a `keys` array")]
     Malformed,
-    /// The set contains no supported signing key.
     #[error(
         "the JWKS has no usable signing key; supported types are P-256, P-384, RSA (2048 to 8192 \
          bits) and Ed25519"
     )]
     NoUsableKeys,
-    /// The set has more than 100 entries.
     #[error("the JWKS has more than 100 keys")]
     TooManyKeys,
 }
@@ -89,7 +84,6 @@ impl KeySet {
         })
     }
 
-    /// Returns the number of usable keys.
     pub(crate) fn count(&self) -> usize {
         self.keys.len()
     }

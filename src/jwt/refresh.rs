@@ -1,18 +1,7 @@
-//! Caches the issuer's JSON Web Key Set (JWKS) for the `Verifier`, and refreshes it in a background
-//! task.
+//! Caches the issuer's JWKS, and refreshes it in the background.
 //!
-//! The cache is refreshed by a *load*, which reads the file or downloads the URL once. A load
-//! starts in one of two ways:
-//!
-//! - The *periodic* task loads on a timer. [`KeyCache::refresh_now`] makes it load early, after the
-//!   configuration has been reloaded.
-//! - A token with an unknown signing key causes a load *on demand*, in a task of its own
-//!   ([`KeyCache::refresh_on_demand`]). Any client can send such a token, so these loads are
-//!   rate-limited.
-//!
-//! Only one load runs at a time. If it fails, the cached keys stay in use for up to
-//! [`MAX_KEY_AGE`]. A well-formed JWKS without usable keys is the exception: the issuer has revoked
-//! its keys, so the cache is cleared.
+//! If a load fails, the cached keys stay in use for up to [`MAX_KEY_AGE`]. A well-formed JWKS
+//! without usable keys is the exception: the issuer has revoked its keys, so the cache is cleared.
 
 mod document;
 
@@ -46,14 +35,14 @@ pub(crate) const NO_KEYS: &str = "jwt: no signing keys available";
 /// How long cached keys stay in use without a successful load.
 const MAX_KEY_AGE: Duration = Duration::from_secs(24 * 3600);
 
-/// Minimum interval between loads on demand.
+/// Any client can cause a load with a token that has an unknown signing key, so such loads are
+/// rate-limited.
 const ON_DEMAND_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The retry delay doubles after each failure, up to `MAX_BACKOFF`.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-/// A key set and the time it was loaded.
 #[derive(Debug)]
 pub(super) struct CachedKeys {
     pub(super) keys: KeySet,
@@ -67,7 +56,6 @@ struct RefreshState {
     last_on_demand: Option<Instant>,
     /// Number of consecutive failed loads.
     failures: u32,
-    /// Limits the log to one failure per hour.
     error_log: LogLimiter<3600>,
     /// The text of the last valid JWKS, so that loading an unchanged one is not logged.
     last_json: Vec<u8>,
@@ -82,7 +70,6 @@ struct Shared {
     state: Mutex<RefreshState>,
     /// Whether the last load failed. It is outside `state`, so that it can be read during a load.
     failing: AtomicBool,
-    /// Wakes the periodic task. See [`KeyCache::refresh_now`].
     refresh_requested: Notify,
     /// Number of finished loads, including failures.
     loads: watch::Sender<u64>,
@@ -96,7 +83,6 @@ pub(super) struct KeyCache {
 }
 
 impl KeyCache {
-    /// Creates an empty cache and spawns its periodic task.
     pub(super) fn start(source: JwksSource) -> Arc<Self> {
         let shared = Arc::new(Shared {
             source,
@@ -116,13 +102,9 @@ impl KeyCache {
     /// Returns the cached keys, unless they are older than [`MAX_KEY_AGE`].
     pub(super) fn cached(&self) -> Option<Arc<CachedKeys>> {
         let cached = self.shared.cached.load_full()?;
-        if cached.loaded_at.elapsed() > MAX_KEY_AGE {
-            return None;
-        }
-        Some(cached)
+        (cached.loaded_at.elapsed() <= MAX_KEY_AGE).then_some(cached)
     }
 
-    /// Returns whether the last load failed.
     pub(super) fn is_failing(&self) -> bool {
         self.shared.failing.load(Relaxed)
     }
@@ -153,7 +135,6 @@ impl KeyCache {
 }
 
 impl Shared {
-    /// Loads the JWKS now, and again whenever that is due or requested.
     async fn refresh_periodically(self: Arc<Self>) {
         loop {
             let mut state = self.state.lock().await;
@@ -167,7 +148,6 @@ impl Shared {
         }
     }
 
-    /// Implements [`KeyCache::refresh_on_demand`].
     async fn load_on_demand(&self, previous: &Arc<CachedKeys>) {
         let mut state = self.state.lock().await;
 
@@ -264,8 +244,6 @@ fn backoff(failures: u32) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    //! Tests for JWKS caching and refresh, using files and paused time.
-
     use serde_json::json;
     use tempfile::TempDir;
 

@@ -1,7 +1,4 @@
 //! Checks a token's signature, validity period, issuer and audience with the `jsonwebtoken` crate.
-//!
-//! Here a *claim* is a field of the token's payload, and a *key* is one of the issuer's public
-//! keys. A token can name its key with the key ID `kid` in its header.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -135,7 +132,7 @@ impl From<jsonwebtoken::errors::Error> for TokenError {
     }
 }
 
-/// A token's payload. Duplicate names are rejected, because oncegate and the upstream might pick
+/// A token's payload. Repeated names are rejected, because oncegate and the upstream might pick
 /// different values.
 #[derive(Default)]
 struct Claims(BTreeMap<String, Value>);
@@ -175,12 +172,11 @@ impl Claims {
             Some(_) => return Err(TokenError::Malformed),
         };
 
-        let mut claims = Vec::new();
-        for (name, value) in self.0 {
-            if let Some(value) = identifying_value(value) {
-                claims.push((name, value));
-            }
-        }
+        let claims = self
+            .0
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, identifying_value(value)?)))
+            .collect();
         Ok(VerifiedToken { issuer, claims })
     }
 }

@@ -1,4 +1,4 @@
-//! Reads a JSON Web Key Set (JWKS) from its file or URL, and determines when to read it again.
+//! Reads a JWKS from its file or URL, and determines when to read it again.
 
 use std::{path::Path, time::Duration};
 
@@ -11,7 +11,6 @@ use crate::{
     jwt::{JwksSource, JwksUrl, key_set::KeySetError},
 };
 
-/// Timeout for one JWKS download.
 pub(crate) const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 const MAX_JWKS_BYTES: usize = 256 << 10;
@@ -23,7 +22,6 @@ const DEFAULT_TTL: Duration = Duration::from_secs(5 * 60);
 const MIN_TTL_SECS: u64 = 60;
 const MAX_TTL_SECS: u64 = 10 * 60;
 
-/// How often a JWKS file is read again.
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A JWKS that has been read or downloaded, but not parsed.
@@ -57,7 +55,6 @@ pub(super) enum LoadError {
 }
 
 impl Document {
-    /// Reads the file or downloads the URL once.
     pub(super) async fn fetch(source: &JwksSource) -> Result<Self, LoadError> {
         match source {
             JwksSource::File(path) => Ok(Self {
