@@ -1,5 +1,4 @@
 //! TLS for both sides of the proxy: [`Client`] connects to servers, and [`server`] accepts clients.
-//! This file holds what they share: the errors in their settings, and the parsing of PEM.
 //!
 //! All connections use rustls with the aws-lc-rs provider, and TLS 1.2 or 1.3. Early data (0-RTT)
 //! is disabled because it can be replayed, which could execute a request twice.
@@ -27,9 +26,7 @@ pub(crate) use self::{
     verifier::Verification,
 };
 
-/// The ALPN protocol ID of HTTP/2.
 pub(crate) const ALPN_H2: &[u8] = b"h2";
-/// The ALPN protocol ID of HTTP/1.1.
 pub(crate) const ALPN_H1: &[u8] = b"http/1.1";
 
 /// An invalid value in [`ClientSettings`] or [`server::ServerSettings`].
@@ -88,7 +85,6 @@ impl Credentials {
     }
 }
 
-/// Returns the CA certificates in the PEM text `ca`.
 fn roots(ca: &[u8]) -> Result<RootCertStore, SettingsError> {
     let trusted = certificates(ca).map_err(|reason| SettingsError::new(Setting::Ca, reason))?;
 

@@ -12,11 +12,9 @@ pub(crate) fn explain_error(
     config_table: &str,
 ) -> Option<String> {
     let error = find_tls_error(error)?;
-    let advice = advice(error, config_table);
-    Some(format!("{advice} ({error})"))
+    Some(format!("{} ({error})", advice(error, config_table)))
 }
 
-/// Returns the likely cause of `error` and what to change.
 fn advice(error: &Error, config_table: &str) -> String {
     const OLD_SERVER: &str = "the server may have only old cipher suites or TLS versions; enable \
          TLS 1.3 on it, or TLS 1.2 with ECDHE and AES-GCM or ChaCha20";
@@ -133,8 +131,6 @@ mod tests {
 
     #[test]
     fn advice_tells_old_servers_from_missing_client_certificates() {
-        // Each row has the server's alert, whether the advice mentions cipher suites, and whether
-        // it mentions the client certificate.
         for (alert, names_suites, names_certificate) in [
             (AlertDescription::HandshakeFailure, true, true),
             (AlertDescription::ProtocolVersion, true, false),

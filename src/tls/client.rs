@@ -1,25 +1,34 @@
 //! The TLS client for connections to the upstream, the store and other servers.
 
-mod cert_acceptance;
-
-use std::{io, sync::Arc};
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use rustls::{
-    ClientConfig, ConfigBuilder, RootCertStore,
-    client::WantsClientCert,
+    ClientConfig, ClientConnection, ConfigBuilder, IoState, ProtocolVersion, RootCertStore,
+    SignatureScheme,
+    client::{ResolvesClientCert, WantsClientCert},
     pki_types::{InvalidDnsNameError, ServerName},
+    sign::CertifiedKey,
 };
 use tokio::{
-    io::{AsyncRead, AsyncWrite},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite},
     time::{Instant, timeout},
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-use self::cert_acceptance::{CertRequests, acceptance_timeout, wait_for_acceptance};
 use super::{
     Credentials, Setting, SettingsError, Validity, Verification, provider, roots,
     verifier::Verifier,
 };
+
+/// Minimum time to wait for a TLS 1.3 server to accept or reject the client certificate.
+const MIN_CERT_ACCEPTANCE_WAIT: Duration = Duration::from_millis(100);
 
 /// Unvalidated settings for a TLS [`Client`]. Certificates and keys are PEM. The type has no
 /// `Debug`, which would print the private key.
@@ -37,6 +46,35 @@ pub struct ClientSettings {
     pub verification: Verification,
 }
 
+impl ClientSettings {
+    fn configure_verification(
+        &self,
+    ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, SettingsError> {
+        // Choosing the versions fails only if the provider does not support them, and this provider
+        // does. No setting is at fault, so the `Setting` in that error is arbitrary.
+        let builder = ClientConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .map_err(|error| SettingsError::new(Setting::Ca, error))?;
+
+        let ca = self.ca.as_deref();
+        match self.verification {
+            Verification::Standard => {
+                let roots = match ca {
+                    Some(ca) => roots(ca)?,
+                    None => system_roots()?,
+                };
+                Ok(builder.with_root_certificates(roots))
+            }
+            Verification::Issuer | Verification::IssuerAndName | Verification::None => {
+                let verifier = Arc::new(Verifier::new(self.verification, ca)?);
+                Ok(builder
+                    .dangerous()
+                    .with_custom_certificate_verifier(verifier))
+            }
+        }
+    }
+}
+
 /// A validated TLS client configuration. Two clients are equal if their settings are. `Debug` omits
 /// the settings, which include the private key.
 #[derive(Clone, derive_more::Debug)]
@@ -48,7 +86,6 @@ pub struct Client {
     /// The parsed [`ClientSettings::server_name`].
     name: Option<ServerName<'static>>,
     config: Arc<ClientConfig>,
-    /// Remembers whether the server asks for a client certificate.
     cert_requests: CertRequests,
 }
 
@@ -66,7 +103,7 @@ impl Client {
     /// # Errors
     /// Fails if a setting cannot be parsed, or the certificate and key do not form a pair.
     pub fn new(settings: ClientSettings) -> Result<Self, SettingsError> {
-        let builder = configure_verification(&settings)?;
+        let builder = settings.configure_verification()?;
 
         let mut validity = None;
         let mut config = match (&settings.cert, &settings.key) {
@@ -148,7 +185,9 @@ impl Client {
 
         let (_, session) = stream.get_ref();
         if self.cert_requests.may_still_reject(session) {
-            let wait = acceptance_timeout(started.elapsed());
+            // A rejection arrives after one round trip, which is about the duration of the
+            // handshake.
+            let wait = MIN_CERT_ACCEPTANCE_WAIT.max(started.elapsed().saturating_mul(2));
             let answer = timeout(wait, wait_for_acceptance(&mut stream)).await;
 
             // A timeout is not an error, because a server that accepts may send nothing.
@@ -157,34 +196,6 @@ impl Client {
             }
         }
         Ok(stream)
-    }
-}
-
-/// Starts a client configuration that verifies servers as `settings` require.
-fn configure_verification(
-    settings: &ClientSettings,
-) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, SettingsError> {
-    // Choosing the versions fails only if the provider does not support them, and this provider
-    // does. No setting is at fault, so the `Setting` in that error is arbitrary.
-    let builder = ClientConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()
-        .map_err(|error| SettingsError::new(Setting::Ca, error))?;
-
-    let ca = settings.ca.as_deref();
-    match settings.verification {
-        Verification::Standard => {
-            let roots = match ca {
-                Some(ca) => roots(ca)?,
-                None => system_roots()?,
-            };
-            Ok(builder.with_root_certificates(roots))
-        }
-        Verification::Issuer | Verification::IssuerAndName | Verification::None => {
-            let verifier = Arc::new(Verifier::new(settings.verification, ca)?);
-            Ok(builder
-                .dangerous()
-                .with_custom_certificate_verifier(verifier))
-        }
     }
 }
 
@@ -202,6 +213,80 @@ fn system_roots() -> Result<RootCertStore, SettingsError> {
 
 fn server_name(text: &str) -> Result<ServerName<'static>, InvalidDnsNameError> {
     ServerName::try_from(text.to_owned())
+}
+
+/// Wraps a certificate resolver to record that a server requested a client certificate.
+#[derive(Debug)]
+struct RecordingResolver {
+    resolver: Arc<dyn ResolvesClientCert>,
+    cert_requested: Arc<AtomicBool>,
+}
+
+impl ResolvesClientCert for RecordingResolver {
+    fn resolve(&self, hints: &[&[u8]], schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        self.cert_requested.store(true, Relaxed);
+        self.resolver.resolve(hints, schemes)
+    }
+
+    fn has_certs(&self) -> bool {
+        self.resolver.has_certs()
+    }
+}
+
+/// Whether the server has requested a client certificate in any handshake so far. rustls tells
+/// this only to the resolver, which all connections with the same configuration share.
+#[derive(Clone, Debug)]
+struct CertRequests(Arc<AtomicBool>);
+
+impl CertRequests {
+    /// Makes every handshake that uses `config` record such a request.
+    fn watch(config: &mut ClientConfig) -> Self {
+        let cert_requested = Arc::new(AtomicBool::new(false));
+        config.client_auth_cert_resolver = Arc::new(RecordingResolver {
+            resolver: Arc::clone(&config.client_auth_cert_resolver),
+            cert_requested: Arc::clone(&cert_requested),
+        });
+        Self(cert_requested)
+    }
+
+    /// Returns whether the server may still reject the certificate, although the handshake of
+    /// `session` has finished.
+    fn may_still_reject(&self, session: &ClientConnection) -> bool {
+        let is_tls13 = session.protocol_version() == Some(ProtocolVersion::TLSv1_3);
+        is_tls13 && self.0.load(Relaxed)
+    }
+}
+
+/// Waits for a session ticket or application data, either of which implies that the server accepted
+/// the client certificate. Passes TLS records to the session directly, so that application data
+/// stays unread for the caller.
+async fn wait_for_acceptance<S: AsyncRead + Unpin>(stream: &mut TlsStream<S>) -> io::Result<()> {
+    let (io, session) = stream.get_mut();
+    let mut buffer = [0; 4096];
+    loop {
+        let state = process_records(session)?;
+        if state.plaintext_bytes_to_read() > 0 || session.tls13_tickets_received() > 0 {
+            return Ok(());
+        }
+
+        let length = io.read(&mut buffer).await?;
+        if length == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+
+        let mut input = &buffer[..length];
+        while !input.is_empty() {
+            session.read_tls(&mut input)?;
+            process_records(session)?;
+        }
+    }
+}
+
+/// Processes the TLS records that `session` has received. Fails if one is a fatal alert or invalid.
+fn process_records(session: &mut ClientConnection) -> io::Result<IoState> {
+    session
+        .process_new_packets()
+        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
 #[cfg(test)]
@@ -243,7 +328,6 @@ mod tests {
             server_name: Some("not a name".to_owned()),
             ..settings(&ca, None, None)
         };
-        // Each row has the settings (CA, certificate and key), and the one that is invalid.
         let cases = [
             (settings(b"hello", None, None), Setting::Ca),
             (settings(&key, None, None), Setting::Ca),

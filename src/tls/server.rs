@@ -1,7 +1,4 @@
 //! TLS termination for the listener, with optional client certificates and certificate reloading.
-//!
-//! HTTP/2 is negotiated with ALPN. Session resumption is disabled when client certificates are
-//! enabled, so that every connection's certificate is verified.
 
 use std::{io, path::PathBuf, sync::Arc};
 
@@ -93,6 +90,27 @@ impl ServerSettings {
         })
     }
 
+    fn client_verifier(&self) -> Result<Arc<dyn ClientCertVerifier>, SettingsError> {
+        let is_optional = match self.client_auth {
+            ClientAuth::None => return Ok(Arc::new(NoClientAuth)),
+            ClientAuth::Optional => true,
+            ClientAuth::Required => false,
+        };
+        let Some(ca) = &self.client_ca else {
+            let reason = "`client_ca` is required to verify client certificates";
+            return Err(SettingsError::new(Setting::Ca, reason));
+        };
+
+        let roots = Arc::new(roots(&ca.bytes)?);
+        let mut builder = WebPkiClientVerifier::builder_with_provider(roots, provider());
+        if is_optional {
+            builder = builder.allow_unauthenticated();
+        }
+        builder
+            .build()
+            .map_err(|error| SettingsError::new(Setting::Ca, error))
+    }
+
     /// Returns the file to report if `setting` is invalid after a reload.
     fn file_of(&self, setting: Setting) -> PathBuf {
         let pem = match setting {
@@ -151,7 +169,7 @@ impl Server {
     pub fn new(settings: ServerSettings) -> Result<Self, SettingsError> {
         let credentials = Credentials::parse(&settings.cert.bytes, &settings.key.bytes)?;
         let validity = credentials.validity();
-        let verifier = client_verifier(&settings)?;
+        let verifier = settings.client_verifier()?;
 
         // Choosing the versions fails only if the provider does not support them, and this provider
         // does. No setting is at fault, so the `Setting` in that error is arbitrary.
@@ -224,30 +242,6 @@ impl Server {
             identity,
         })
     }
-}
-
-/// Returns the verifier of client certificates that `settings` require.
-fn client_verifier(
-    settings: &ServerSettings,
-) -> Result<Arc<dyn ClientCertVerifier>, SettingsError> {
-    let is_optional = match settings.client_auth {
-        ClientAuth::None => return Ok(Arc::new(NoClientAuth)),
-        ClientAuth::Optional => true,
-        ClientAuth::Required => false,
-    };
-    let Some(ca) = &settings.client_ca else {
-        let reason = "`client_ca` is required to verify client certificates";
-        return Err(SettingsError::new(Setting::Ca, reason));
-    };
-
-    let roots = Arc::new(roots(&ca.bytes)?);
-    let mut builder = WebPkiClientVerifier::builder_with_provider(roots, provider());
-    if is_optional {
-        builder = builder.allow_unauthenticated();
-    }
-    builder
-        .build()
-        .map_err(|error| SettingsError::new(Setting::Ca, error))
 }
 
 /// Converts the error with which rustls rejects the server's certificate or key.
@@ -383,7 +377,6 @@ mod tests {
 
         let server = Server::new(settings(&cert, &key)).unwrap();
 
-        // These are the two dates in Unix seconds.
         let expected = Validity {
             not_before: 1_577_836_800,
             not_after: 1_609_459_200,

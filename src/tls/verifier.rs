@@ -6,14 +6,11 @@
 //! module accepts them if they are *trusted directly*: the certificate is itself in the CA file, or
 //! a CA in that file without name constraints has signed it.
 //!
-//! The *leaf* is the server's own certificate. Unless verification is off, it must pass two checks:
+//! Unless verification is off, the leaf certificate must pass two checks:
 //!
 //! 1. The leaf is trusted directly, or its chain is valid by the standard rules.
 //! 2. One of its alternative names (`subjectAltName`) matches the host. If the leaf is trusted
 //!    directly, its common name may match instead. [`Verification::Issuer`] skips this check.
-//!
-//! The code has the leaf in two forms. `leaf_der` is its encoding, which rustls takes. `leaf` is
-//! parsed by `x509_parser`, which also reads the certificates that rustls rejects.
 //!
 //! The handshake's signatures are verified with the leaf's raw public key, because the usual
 //! functions of rustls would reject a v1 certificate.
@@ -167,7 +164,6 @@ impl ServerCertVerifier for Verifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        // `assertion()` creates the value with which a verifier tells rustls that it accepts.
         if self.verification == Verification::None {
             return Ok(ServerCertVerified::assertion());
         }
@@ -247,10 +243,8 @@ fn is_signed_by(
 
 /// Returns whether a `subjectAltName` matches `host`, by the standard rules.
 fn has_alternative_name(leaf_der: &CertificateDer<'_>, host: &ServerName<'_>) -> bool {
-    let Ok(parsed) = ParsedCertificate::try_from(leaf_der) else {
-        return false;
-    };
-    verify_server_name(&parsed, host).is_ok()
+    ParsedCertificate::try_from(leaf_der)
+        .is_ok_and(|parsed| verify_server_name(&parsed, host).is_ok())
 }
 
 /// Returns whether the common name matches `host`. Any alternative name of the host's type, IP
