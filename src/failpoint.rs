@@ -1,8 +1,7 @@
 //! Injects crashes, panics and deliberate bugs for the crash tests.
 //!
-//! A *failpoint* is a place in the code that calls `hit` with its [`Point`]. Failpoints exist only
-//! with the `failpoints` cargo feature and in unit tests. In other builds these functions compile
-//! to nothing. Three environment variables control them:
+//! Failpoints exist only with the `failpoints` cargo feature and in unit tests. Three environment
+//! variables control them:
 //!
 //! - `ONCEGATE_CRASH_AT`: the [`Point`] at which the process kills itself with SIGKILL.
 //! - `ONCEGATE_PANIC_AT`: the [`Point`] at which the current task panics.

@@ -1,8 +1,5 @@
 //! The failpoint implementation, compiled only with the `failpoints` feature and in unit tests.
 //!
-//! A *failpoint* is a place in the code that calls [`hit`] with its [`Point`]. Tests select one
-//! with an environment variable, so that the process crashes or panics there.
-//!
 //! `ONCEGATE_CRASH_AT` and `ONCEGATE_PANIC_AT` accept a point (`dispatched`), its nth occurrence
 //! (`dispatched:2`), or a sequence (`dispatched,before-commit:3`). With a sequence, the crash or
 //! panic happens at the last point, after the others have been reached in order.
@@ -42,7 +39,6 @@ pub(crate) enum Stage {
     After,
 }
 
-/// The version string printed by `--version`.
 pub(crate) const VERSION: &str = concat!(
     env!("CARGO_PKG_VERSION"),
     " built with the `failpoints` feature: for tests only"
@@ -61,7 +57,6 @@ const OPERATIONS: [(&str, WriteKind); 9] = [
     ("resolution", WriteKind::Resolution),
 ];
 
-/// The failures requested through environment variables.
 static PLAN: LazyLock<Result<Plan, String>> =
     LazyLock::new(|| Plan::parse(|name| std::env::var(name).ok()));
 
@@ -135,7 +130,6 @@ pub(crate) fn hit(point: Point) {
     }
 }
 
-/// Returns whether `ONCEGATE_DEFECT` selects `defect`.
 pub(crate) fn is_injected(defect: Defect) -> bool {
     PLAN.as_ref().is_ok_and(|plan| plan.defect == Some(defect))
 }
@@ -145,7 +139,6 @@ pub fn names() -> impl Iterator<Item = String> {
     named_points().into_iter().map(|(name, _)| name)
 }
 
-/// Returns every failpoint with its name.
 fn named_points() -> Vec<(String, Point)> {
     let mut points = Vec::new();
     for (name, operation) in OPERATIONS {
@@ -169,7 +162,6 @@ fn print_stderr(text: &str) {
 }
 
 impl Plan {
-    /// Parses the environment variables, whose values `read_variable` returns.
     fn parse(read_variable: impl Fn(&str) -> Option<String>) -> Result<Self, String> {
         let trigger = |variable: &str| match read_variable(variable) {
             Some(text) => Trigger::parse(variable, &text),
@@ -178,10 +170,9 @@ impl Plan {
         let crash = trigger("ONCEGATE_CRASH_AT")?;
         let panic = trigger("ONCEGATE_PANIC_AT")?;
 
-        let defect = match read_variable("ONCEGATE_DEFECT") {
-            Some(name) => Some(parse_defect(&name)?),
-            None => None,
-        };
+        let defect = read_variable("ONCEGATE_DEFECT")
+            .map(|name| parse_defect(&name))
+            .transpose()?;
         Ok(Self {
             crash,
             panic,
