@@ -107,7 +107,6 @@ fn open_error(path: &Path, error: FileError) -> OpenError {
 }
 
 impl EmbeddedBackend {
-    /// Starts the writer thread.
     fn start(writer: Writer, timeout: Duration) -> io::Result<Self> {
         let (queue, commands) = mpsc::sync_channel(QUEUE_CAPACITY);
         let (running, closed) = mpsc::channel();
@@ -166,7 +165,6 @@ impl EmbeddedBackend {
     }
 }
 
-/// Returns `Frozen`, the error of a store that accepts no writes until the process restarts.
 fn writer_stopped() -> StoreError {
     StoreError::Frozen("the embedded store's writer thread has stopped".to_owned())
 }
@@ -180,9 +178,8 @@ impl Backend for EmbeddedBackend {
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
         let purpose = if change.kind.starts_execution() {
-            // The writer refuses a claim that is still queued at this deadline with `Busy`, which
-            // says that it was not written. The deadline precedes the timeout of `wait_for`, after
-            // which the result would be `Indeterminate`.
+            // The deadline precedes the timeout of `wait_for`, after which the result would be
+            // `Indeterminate` instead of `Busy`.
             let deadline = Instant::now() + self.timeout * 3 / 4;
             Purpose::Claim { deadline }
         } else {
@@ -228,7 +225,6 @@ impl Backend for EmbeddedBackend {
 
             after = step.continue_after;
             if after.is_none() {
-                // No rows follow, so there is no next page either.
                 break;
             }
         }

@@ -58,13 +58,10 @@ struct Shard {
     expiries: BTreeSet<(StoreTime, RecordId)>,
     /// The IDs of the claimed and unknown records.
     unresolved: BTreeSet<RecordId>,
-    /// The tokens of claims that someone other than their holder has ended. The former holder must
-    /// not recreate such a claim.
     tombstones: Tombstones,
 }
 
 impl Shard {
-    /// Applies `change` if `when` holds.
     fn write(
         &mut self,
         id: &RecordId,
@@ -121,7 +118,6 @@ impl Shard {
         self.entries.insert(*id, entry);
     }
 
-    /// Removes up to [`SWEPT_PER_WRITE`] expired rows.
     fn sweep(&mut self, now: StoreTime) {
         for _ in 0..SWEPT_PER_WRITE {
             let Some(&(expires_at, id)) = self.expiries.first() else {
@@ -143,10 +139,7 @@ impl Shard {
         which: Selection,
         after: Option<RecordId>,
     ) -> Box<dyn Iterator<Item = (&RecordId, &Entry)> + '_> {
-        let start = match after {
-            Some(id) => Bound::Excluded(id),
-            None => Bound::Unbounded,
-        };
+        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
         let range = (start, Bound::Unbounded);
 
         match which {

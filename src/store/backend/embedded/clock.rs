@@ -49,9 +49,7 @@ pub(super) struct ClockSample {
 /// A clock that never goes backwards, even across restarts.
 #[derive(Clone, Debug)]
 pub(super) struct Clock {
-    /// The store's time at startup.
     time_at_start: Duration,
-    /// The time since boot at startup.
     since_boot_at_start: Duration,
 }
 

@@ -1,17 +1,4 @@
 //! Opens, recovers, checkpoints and closes the SQLite database.
-//!
-//! The database consists of the *database file* and its write-ahead log (WAL). A commit only
-//! appends the changed pages to the WAL, as one *frame* each. A *checkpoint* copies them into the
-//! database file, and starts a new WAL.
-//!
-//! SQLite does not notice if the WAL is missing or belongs to another store, and would silently
-//! lose the latest records. So that [`integrity`] can detect this at startup, the first commit of
-//! each WAL writes a [`Generation`], which has two parts:
-//!
-//! - A count of checkpoints. A WAL matches if it has the database file's count or the next one.
-//! - The flag `needs_wal`, which says that the database file is incomplete without its WAL.
-//!   [`Database::attach_wal`] sets it at startup, and [`Database::detach_wal`] clears it on a clean
-//!   close.
 
 use std::{io, path::Path};
 
@@ -25,7 +12,7 @@ use super::{
     error::FileError,
     files::{Files, is_missing_or_empty},
     generation::Generation,
-    integrity::{self, APPLICATION_ID, PAGE_SIZE, wal},
+    integrity::{self, APPLICATION_ID, PAGE_SIZE},
     tables::{self, Entry},
 };
 
@@ -222,9 +209,8 @@ impl Database {
         self.checkpoint()
     }
 
-    /// Makes a checkpoint if the WAL has reached [`CHECKPOINT_FRAMES`].
     pub(super) fn checkpoint_if_due(&mut self) -> rusqlite::Result<()> {
-        if wal::accepted_frames(&self.connection)? >= CHECKPOINT_FRAMES {
+        if integrity::accepted_frames(&self.connection)? >= CHECKPOINT_FRAMES {
             self.checkpoint()?;
         }
         Ok(())
@@ -256,8 +242,6 @@ impl Database {
 fn create(files: &Files) -> Result<(), FileError> {
     let application_id = i32::from_be_bytes(APPLICATION_ID);
     let random = getrandom::u32().map_err(io::Error::other)?;
-    // The count of checkpoints starts at a random number, so that the WAL of another store does not
-    // match this one.
     let generation = Generation::from_user_version(random.cast_signed()).self_contained();
     let user_version = generation.to_user_version();
 

@@ -1,6 +1,4 @@
 //! The store's two files: the database at `PATH`, and its write-ahead log (WAL) at `PATH-wal`.
-//!
-//! This module checks their location, locks the database, and detects a removed or replaced file.
 
 use std::{
     fs::{self, File, Metadata, OpenOptions, TryLockError},
@@ -108,7 +106,7 @@ pub(super) struct Files {
 impl Files {
     /// Opens and locks the database file, creating an empty one if there is no store at `path`.
     pub(super) fn lock(path: &Path) -> Result<Self, FileError> {
-        // This check comes first, so that a refused store does not get an empty database file.
+        // This check comes first, so that a rejected store does not get an empty database file.
         check_no_orphan_wal(path)?;
 
         // The file holds stored responses, so only its owner may read it. SQLite gives the WAL the
@@ -193,12 +191,10 @@ impl Files {
         Ok(())
     }
 
-    /// Returns whether the open database is still at its path.
     pub(super) fn is_database_in_place(&self) -> bool {
         is_at(&self.database_metadata, &self.path)
     }
 
-    /// Returns whether the open WAL is still at its path.
     pub(super) fn is_wal_in_place(&self) -> bool {
         self.wal_metadata
             .as_ref()

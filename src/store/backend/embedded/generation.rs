@@ -59,7 +59,6 @@ impl Generation {
         bits.cast_signed()
     }
 
-    /// Returns this generation for a file that needs its WAL.
     #[must_use]
     pub(super) fn needing_wal(self) -> Self {
         Self {
@@ -68,7 +67,6 @@ impl Generation {
         }
     }
 
-    /// Returns this generation for a file that is complete without a WAL.
     #[must_use]
     pub(super) fn self_contained(self) -> Self {
         Self {

@@ -31,10 +31,8 @@ use crate::{
 
 const MIB: u64 = 1 << 20;
 
-/// The permission bits of the group and of other users.
 const ACCESS_BY_OTHERS: u32 = 0o077;
 
-/// The number of syncs that are timed.
 const SYNC_SAMPLES: usize = 20;
 
 /// The data that is written before each of those syncs. It has the size of a database page.
@@ -122,7 +120,6 @@ fn check_file(path: &Path, max_size: u64) -> Result<Finding, FileError> {
     Ok(Finding::ok(check, message))
 }
 
-/// Says whether an instance is using the database file that has this `metadata`.
 fn describe_whether_in_use(metadata: &fs::Metadata, wal_path: &Path) -> io::Result<String> {
     let Some(is_in_use) = is_locked(metadata) else {
         return Ok("cannot determine whether it is in use".to_owned());

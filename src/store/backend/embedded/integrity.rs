@@ -1,26 +1,20 @@
 //! Checks that the database and its write-ahead log (WAL) are complete and belong together.
 //!
-//! A commit is appended to the WAL. A *checkpoint* later copies the WAL into the database file, and
-//! a new WAL starts. The latest records are therefore only in the WAL, and SQLite would lose them
-//! without an error in three cases:
+//! The latest records are only in the WAL, and SQLite would lose them without an error in three
+//! cases:
 //!
 //! | Fault | What SQLite does | How it is detected |
 //! |---|---|---|
 //! | The WAL is missing. | Treats it as empty. | The file has the flag `needs_wal`. |
 //! | The WAL is from another store or backup. | Applies it. | The checkpoint counts do not match. |
-//! | The WAL is damaged. | Stops reading there. | [`wal::check`] |
+//! | The WAL is damaged. | Stops reading there. | [`check_wal`] |
 //!
-//! The flag and the count form a [`Generation`], which is stored as SQLite's `user_version`. The
-//! flag is set from startup until a clean close. Each WAL begins with a commit of its generation,
-//! which reaches the file with the next checkpoint. If the file's count is 7, its own WAL thus has
-//! the count 8, or 7 once a checkpoint has begun to copy that WAL.
+//! [`Generation`] holds the flag and the count.
 //!
 //! [`check_header`] runs before SQLite opens the files, and [`Header::check_contents`] afterwards.
 //! Neither of them writes. <https://www.sqlite.org/fileformat.html> describes both file formats.
 
-pub(super) mod wal;
-
-use std::{fs::File, io, os::unix::fs::FileExt, path::Path};
+use std::{fs::File, io, ops::Range, os::unix::fs::FileExt, path::Path};
 
 use rusqlite::Connection;
 
@@ -34,7 +28,7 @@ use super::{
 pub(super) const PAGE_SIZE: u64 = 4096;
 
 /// SQLite's `application_id`: a fixed prefix, and a format version. A file with any other version
-/// is refused.
+/// is rejected.
 pub(super) const APPLICATION_ID: [u8; 4] = [b'o', b'c', b'g', 1];
 
 /// Larger databases are not scanned for damaged pages, because that would delay startup.
@@ -46,6 +40,17 @@ const DATABASE_MAGIC: &[u8] = b"SQLite format 3\0";
 const PAGE_COUNT_OFFSET: usize = 28;
 const USER_VERSION_OFFSET: usize = 60;
 const APPLICATION_ID_OFFSET: usize = 68;
+
+// The header of the WAL. Its salt is a random value that changes whenever the WAL starts again.
+const WAL_HEADER_LEN: usize = 32;
+const WAL_MAGIC: [u8; 3] = [0x37, 0x7F, 0x06];
+const WAL_SALT: Range<usize> = 16..24;
+const WAL_CHECKSUM_OFFSET: usize = 24;
+
+// The header of a frame. Only the last frame of a commit has a database size other than zero.
+const FRAME_HEADER_LEN: usize = 24;
+const FRAME_DATABASE_SIZE: Range<usize> = 4..8;
+const FRAME_SALT: Range<usize> = 8..16;
 
 /// The state of the database file alone, before SQLite applies the WAL.
 pub(super) struct Header {
@@ -115,7 +120,7 @@ impl Header {
 
         // Without `needs_wal`, the file has every record, so damage to a WAL cannot lose one.
         if self.file_generation.needs_wal {
-            wal::check(connection, wal_path)?;
+            check_wal(connection, wal_path)?;
         }
         if self.actual_len <= MAX_SCANNED_BYTES {
             check_pages(connection)?;
@@ -123,7 +128,6 @@ impl Header {
         Ok(current)
     }
 
-    /// Fails if the file is shorter than its header says.
     fn check_length(&self) -> Result<(), FileError> {
         if self.actual_len < self.expected_len {
             let damage = format!(
@@ -136,13 +140,97 @@ impl Header {
     }
 }
 
+/// Fails if SQLite has discarded a part of the WAL that may hold acknowledged commits.
+fn check_wal(connection: &Connection, wal_path: &Path) -> Result<(), FileError> {
+    let wal = File::open(wal_path)?;
+    let accepted = accepted_frames(connection)?;
+    if is_wal_damaged(&wal, accepted)? {
+        let damage = format!("its write-ahead log {} is corrupt", wal_path.display());
+        return Err(FileError::Damaged(damage));
+    }
+    Ok(())
+}
+
+/// Returns the number of committed frames that SQLite has accepted from the WAL.
+pub(super) fn accepted_frames(connection: &Connection) -> rusqlite::Result<u32> {
+    // This mode makes no checkpoint. The second column of the result is the number of frames.
+    connection
+        .prepare_cached("PRAGMA wal_checkpoint(NOOP)")?
+        .query_row([], |columns| columns.get(1))
+}
+
+/// Returns whether the WAL's header is invalid, or SQLite discarded an acknowledged commit by
+/// reading only the first `accepted` frames.
+///
+/// This counts the commits that follow those frames:
+///
+/// - One is harmless. A power loss can leave the last commit incomplete, but that commit was never
+///   acknowledged.
+/// - Two or more are damage. Each commit is synced before the next begins, so the first of them was
+///   once complete.
+fn is_wal_damaged(wal: &File, accepted: u32) -> io::Result<bool> {
+    const FRAME_LEN: u64 = FRAME_HEADER_LEN as u64 + PAGE_SIZE;
+
+    let Some(header) = read_at::<WAL_HEADER_LEN>(wal, 0)? else {
+        return Ok(true);
+    };
+    if !is_wal_header_valid(&header) {
+        return Ok(true);
+    }
+
+    let mut discarded_commits: usize = 0;
+    let mut offset = WAL_HEADER_LEN as u64 + u64::from(accepted) * FRAME_LEN;
+    while let Some(frame) = read_at::<FRAME_HEADER_LEN>(wal, offset)? {
+        let ends_commit = frame[FRAME_DATABASE_SIZE] != [0; 4];
+        // Frames from before the last checkpoint have a different salt.
+        let is_current = frame[FRAME_SALT] == header[WAL_SALT];
+        if ends_commit && is_current {
+            discarded_commits += 1;
+        }
+        offset += FRAME_LEN;
+    }
+    Ok(discarded_commits > 1)
+}
+
+/// Verifies the magic number and the checksum. SQLite ignores the whole WAL if either is wrong.
+fn is_wal_header_valid(header: &[u8; WAL_HEADER_LEN]) -> bool {
+    if !header.starts_with(&WAL_MAGIC) {
+        return false;
+    }
+
+    // The lowest bit of the byte after `WAL_MAGIC` selects the byte order of the checksummed words.
+    let is_big_endian = header[WAL_MAGIC.len()] & 1 == 1;
+    let decode_word = if is_big_endian {
+        u32::from_be_bytes
+    } else {
+        u32::from_le_bytes
+    };
+
+    // Section 4.2 of the file format defines the checksum, which consists of two sums.
+    let (checksummed, stored_checksum) = header.split_at(WAL_CHECKSUM_OFFSET);
+    let (words, _) = checksummed.as_chunks::<4>();
+    let mut first: u32 = 0;
+    let mut second: u32 = 0;
+    for pair in words.chunks_exact(2) {
+        first = first
+            .wrapping_add(decode_word(pair[0]))
+            .wrapping_add(second);
+        second = second
+            .wrapping_add(decode_word(pair[1]))
+            .wrapping_add(first);
+    }
+
+    let checksum = [first.to_be_bytes(), second.to_be_bytes()];
+    stored_checksum == checksum.as_flattened()
+}
+
 /// Runs SQLite's own check of every page, up to the first problem.
 fn check_pages(connection: &Connection) -> Result<(), FileError> {
-    let report: String =
+    let result: String =
         connection.query_row("PRAGMA integrity_check(1)", [], |columns| columns.get(0))?;
-    if report != "ok" {
+    if result != "ok" {
         // The description of the problem can follow a heading.
-        let damage = report.lines().last().unwrap_or_default();
+        let damage = result.lines().last().unwrap_or_default();
         return Err(FileError::Damaged(damage.to_owned()));
     }
     Ok(())

@@ -1,8 +1,8 @@
 //! The schema of the embedded store, and its queries.
 //!
-//! A *row* is an encoded record. One of up to [`HEAD_LEN`] bytes is stored whole in the column
-//! `head`. A longer one is *large*, and is split so that a query can skip its response. `head` then
-//! has just enough to decode everything but the response, and `tail` has the rest.
+//! A row of up to [`HEAD_LEN`] bytes is stored whole in the column `head`. A longer one is split so
+//! that a query can skip its response: `head` then has just enough to decode everything but the
+//! response, and `tail` has the rest.
 
 use std::time::Duration;
 
@@ -94,8 +94,7 @@ pub(super) fn put(
     // The extra second rounds up, so that `expired` never returns a record early.
     let expires_at = to_seconds(retention_end).saturating_add(1);
 
-    let is_large = row.len() > HEAD_LEN;
-    let (head, tail) = if is_large {
+    let (head, tail) = if row.len() > HEAD_LEN {
         let (head, tail) = row.split_at(codec::SUMMARY_LEN);
         (head, Some(tail))
     } else {
@@ -123,7 +122,6 @@ fn to_entry(columns: &rusqlite::Row<'_>, now: StoreTime) -> Result<Entry> {
     let tail_len: Option<u32> = columns.get(3)?;
     let tail = columns.get_ref(4)?.as_blob_or_null()?.unwrap_or_default();
 
-    // `idle` is the time since the last write.
     let idle = now.since(updated_at);
     let is_expired = match codec::decode_header(&id, head) {
         Ok(header) => idle >= header.retention,
@@ -143,7 +141,7 @@ fn to_entry(columns: &rusqlite::Row<'_>, now: StoreTime) -> Result<Entry> {
     Ok(Entry { id, row: Some(row) })
 }
 
-/// How much of a large row to read. Any other row is always read whole.
+/// How much of a row over [`HEAD_LEN`] bytes to read. Any other row is always read whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Load {
     Head,
@@ -212,7 +210,6 @@ pub(super) const OPEN_CLAIMS: &str = "
     FROM records
     WHERE state != 'completed' AND state = 'claimed'";
 
-/// Returns the heads of all claimed rows.
 pub(super) fn open_claims(connection: &Connection, now: StoreTime) -> Result<Vec<Entry>> {
     connection
         .prepare(OPEN_CLAIMS)?
@@ -220,7 +217,6 @@ pub(super) fn open_claims(connection: &Connection, now: StoreTime) -> Result<Vec
         .collect()
 }
 
-/// Deletes the row for `id`, if there is one.
 pub(super) fn delete(connection: &Connection, id: &RecordId) -> Result<()> {
     let mut statement = connection.prepare_cached("DELETE FROM records WHERE id = ?")?;
     statement.execute([id.0])?;
@@ -228,7 +224,7 @@ pub(super) fn delete(connection: &Connection, id: &RecordId) -> Result<()> {
 }
 
 /// Bounds the size of the records that [`expired`] returns for deletion, because SQLite reads every
-/// page of a large record to free it.
+/// page of a record to free it.
 const MAX_EXPIRED_BYTES: i64 = 8 << 20;
 
 /// Returns the IDs of up to `limit` expired records, including unreadable ones.

@@ -1,9 +1,7 @@
 //! Tests of the embedded store's batching, recovery, sweeping and clock.
 //!
 //! The helpers identify a record by a number, and a claim by the number of its owner. Dropping a
-//! [`Database`] simulates a crash, whereas dropping a [`Store`] closes the files cleanly. To
-//! *sweep* is to delete expired records. *Recovery* happens when a store is opened, and turns the
-//! claims of the previous process into unknown outcomes.
+//! [`Database`] simulates a crash, whereas dropping a [`Store`] closes the files cleanly.
 
 mod damaged_files;
 mod io_errors;
@@ -297,7 +295,6 @@ impl QueuedWrites {
     }
 }
 
-/// Returns whether the write was applied.
 fn is_applied(mut reply: ReplyReceiver<Written>) -> Result<bool, StoreError> {
     match reply.try_recv().unwrap()? {
         Written::Created | Written::Changed => Ok(true),
@@ -415,7 +412,7 @@ async fn full_queue_is_busy_until_it_drains() {
 
 #[tokio::test]
 async fn kill_keeps_acknowledged_writes() {
-    // These give compressed and large records, and enough data for two checkpoints.
+    // These give compressed and split rows, and enough data for two checkpoints.
     const BODY_SIZES: [usize; 5] = [100, 3000, 20_000, 70_000, 1 << 20];
 
     let dir = tempdir().unwrap();
@@ -435,7 +432,6 @@ async fn kill_keeps_acknowledged_writes() {
             bodies.insert(number, body);
         }
 
-        // Check after every 25 records.
         if number % 25 == 24 {
             assert_kill_would_keep(&store, &dir, &bodies, number).await;
         }

@@ -1,23 +1,15 @@
 //! The writer thread, which evaluates operations and commits their changes in batches (group
 //! commit).
 //!
-//! The thread repeats these steps:
-//!
-//! 1. Wait for a command, and check the files and the free space if that is due.
-//! 2. Evaluate the waiting commands against the committed state. A write whose precondition holds
-//!    is *staged* in memory. A write whose precondition fails gets its reply at once, and so does a
-//!    read, so a replay does not wait for the disk.
-//! 3. Commit the staged writes, and *sweep*: delete some expired records in the same transaction.
-//! 4. Reply to the staged writes.
+//! Commands are evaluated against the committed state. A write whose precondition holds gets its
+//! reply after the commit. A conflict or a read gets it at once, so a replay does not wait for the
+//! disk.
 //!
 //! After an I/O error the writer *freezes*: it still reads, but writes nothing until the process
 //! restarts. A write that fails for this reason gets one of two errors:
 //!
 //! - [`StoreError::Frozen`] if it never reached the file, so it certainly was not applied.
 //! - [`StoreError::Indeterminate`] if its own commit failed, so it may be in the file.
-
-mod command;
-mod immediate;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -27,10 +19,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use oncegate_core::idempotency::{RecordId, StoreTime};
+use oncegate_core::idempotency::{ClaimToken, RecordId, StoreTime, protocol::swap::Predicate};
+use tokio::sync::oneshot;
 
-use self::command::ReplySender;
-pub(super) use self::command::{Command, Purpose, ReplyReceiver, WriteRequest};
 use super::{
     database::Database,
     space::SpaceLimits,
@@ -39,8 +30,8 @@ use super::{
 use crate::{
     failpoint::{self, Point},
     store::{
-        StoreError,
-        backend::{Written, tombstones::Tombstones},
+        Health, StoreError,
+        backend::{Change, Row, Selection, When, Written, tombstones::Tombstones},
     },
 };
 
@@ -56,6 +47,81 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// A batch deletes up to this many expired records plus one per change, so that deletion keeps up
 /// under load.
 const SWEPT_PER_BATCH: usize = 64;
+
+/// The channel for one reply. Sending fails only if the caller has timed out or was cancelled, so
+/// the writer ignores that error.
+type ReplySender<T> = oneshot::Sender<Result<T, StoreError>>;
+pub(super) type ReplyReceiver<T> = oneshot::Receiver<Result<T, StoreError>>;
+
+/// Whether a write starts an execution. Only such a write is refused for lack of time or space, so
+/// that running executions can still store their outcomes.
+#[derive(Clone, Copy)]
+pub(super) enum Purpose {
+    /// A claim or takeover. It is refused if it is still queued at its `deadline`, which is shortly
+    /// before its caller times out. The caller thus learns that it was not written.
+    Claim {
+        deadline: Instant,
+    },
+    Other,
+}
+
+/// A [`When`], the precondition of a write, that owns its data.
+enum OwnedWhen {
+    Matches(Predicate),
+    HasHead(Vec<u8>),
+}
+
+/// The arguments of [`Backend::write`](crate::store::Backend::write), owned so that they can be
+/// queued.
+pub(super) struct WriteRequest {
+    id: RecordId,
+    when: OwnedWhen,
+    /// The encoded record, or `None` to delete the row.
+    row: Option<Bytes>,
+    tombstone: Option<ClaimToken>,
+    purpose: Purpose,
+    reply_to: ReplySender<Written>,
+}
+
+impl WriteRequest {
+    pub(super) fn new(
+        id: &RecordId,
+        when: When<'_>,
+        change: &Change<'_>,
+        purpose: Purpose,
+        reply_to: ReplySender<Written>,
+    ) -> Self {
+        let owned_when = match when {
+            When::Matches(predicate) => OwnedWhen::Matches(*predicate),
+            When::HasHead(head) => OwnedWhen::HasHead(head.to_vec()),
+        };
+
+        Self {
+            id: *id,
+            when: owned_when,
+            row: change.row.as_ref().map(|row| row.bytes.clone()),
+            tombstone: Tombstones::token_for(when, change),
+            purpose,
+            reply_to,
+        }
+    }
+
+    fn when(&self) -> When<'_> {
+        match &self.when {
+            OwnedWhen::Matches(predicate) => When::Matches(predicate),
+            OwnedWhen::HasHead(head) => When::HasHead(head),
+        }
+    }
+}
+
+/// An operation for the writer thread.
+pub(super) enum Command {
+    /// A conditional write of a record. If it is applied, it is committed with its batch.
+    Write(Box<WriteRequest>),
+    /// Any other operation, such as [`Writer::read`]. It does not wait for the batch, and sends its
+    /// own reply.
+    Immediate(Box<dyn FnOnce(&mut Writer) + Send>),
+}
 
 /// A change that is waiting for its commit.
 struct StagedChange {
@@ -109,7 +175,6 @@ enum State {
     Frozen { reason: String },
 }
 
-/// Everything that the writer thread owns.
 pub(super) struct Writer {
     database: Database,
     tombstones: Tombstones,
@@ -180,7 +245,6 @@ impl Writer {
         self.close();
     }
 
-    /// Measures the free space, checks the files, and starts a sweep.
     fn maintain(&mut self) {
         self.space.refresh(&self.database.files.path);
         self.freeze_if_file_is_gone();
@@ -251,8 +315,7 @@ impl Writer {
         }
 
         let now = self.database.clock.now();
-        let result = self.evaluate(&request, now);
-        let written = match result {
+        let written = match self.evaluate(&request, now) {
             Ok(written @ (Written::Created | Written::Changed)) => written,
             unchanged @ (Ok(Written::Conflict(_)) | Err(_)) => {
                 let _ = request.reply_to.send(unchanged);
@@ -294,7 +357,7 @@ impl Writer {
         Ok(written)
     }
 
-    /// Rejects a claim if the store is low on space or the claim's `deadline` has passed.
+    /// Refuses a claim if the store is low on space or the claim's `deadline` has passed.
     fn admit_claim(&self, deadline: Instant) -> Result<(), StoreError> {
         if let Some(low_capacity) = self.space.low_capacity(self.database.used_bytes) {
             return Err(StoreError::Suspended(low_capacity.reason));
@@ -306,9 +369,8 @@ impl Writer {
     }
 
     /// Commits the batch along with some deletions of expired records, then sends its replies.
-    /// Afterwards, it copies the write-ahead log into the store file (a checkpoint) if that is due.
     ///
-    /// A frozen writer rejects its writes here and not while staging them, because it can freeze in
+    /// A frozen writer refuses its writes here and not while staging them, because it can freeze in
     /// the middle of a batch.
     fn commit(&mut self, batch: Batch) -> rusqlite::Result<()> {
         let Batch {
@@ -399,6 +461,95 @@ impl Writer {
             State::Frozen { .. } => true,
             State::Idle | State::Sweeping => false,
         }
+    }
+}
+
+/// The result of [`Writer::list`].
+pub(super) struct ListStep {
+    pub(super) records: Vec<(RecordId, Row)>,
+    /// The last ID that was visited, if more rows follow it.
+    pub(super) continue_after: Option<RecordId>,
+}
+
+/// The operations for [`Command::Immediate`]. They see only committed records.
+impl Writer {
+    /// Returns the row for `id`, unless it has expired.
+    pub(super) fn read(&mut self, id: &RecordId, load: Load) -> Result<Option<Row>, StoreError> {
+        let now = self.database.clock.now();
+        tables::get(&self.database.connection, id, load, now)
+            .map_err(|error| self.freeze_after("read", &error))
+    }
+
+    /// Returns up to `limit` records with IDs greater than `after`. Expired rows are omitted but
+    /// count towards the limit, which bounds the work.
+    pub(super) fn list(
+        &mut self,
+        which: Selection,
+        after: Option<RecordId>,
+        limit: usize,
+    ) -> Result<ListStep, StoreError> {
+        let now = self.database.clock.now();
+        // One extra row is requested, which shows whether more follow.
+        let mut entries = tables::list(&self.database.connection, which, after, limit + 1, now)
+            .map_err(|error| self.freeze_after("read", &error))?;
+
+        let mut continue_after = None;
+        if entries.len() > limit {
+            entries.truncate(limit);
+            continue_after = entries.last().map(|entry| entry.id);
+        }
+
+        let records = entries
+            .into_iter()
+            .filter_map(|entry| Some((entry.id, entry.row?)))
+            .collect();
+        Ok(ListStep {
+            records,
+            continue_after,
+        })
+    }
+
+    /// Stores the ID settings `new`, if given, provided that the stored ones equal `expected`.
+    /// Returns those that are stored afterwards. The change is committed at once, not in a batch.
+    pub(super) fn swap_settings(
+        &mut self,
+        expected: Option<Bytes>,
+        new: Option<Bytes>,
+    ) -> Result<Option<Bytes>, StoreError> {
+        if let Some(new) = new
+            && self.database.settings == expected
+        {
+            self.check_writable()?;
+            self.database
+                .set_settings(new)
+                .map_err(|error| self.freeze_after("update", &error))?;
+        }
+        Ok(self.database.settings.clone())
+    }
+
+    pub(super) fn health(&self) -> Health {
+        let used = self.database.used_bytes;
+        Health {
+            low_capacity: self.space.low_capacity(used),
+            space: Some(self.space.measure(used)),
+            ..Health::default()
+        }
+    }
+
+    pub(super) fn check_writable(&self) -> Result<(), StoreError> {
+        match &self.state {
+            State::Idle | State::Sweeping => Ok(()),
+            State::Frozen { reason } => Err(frozen_error(reason)),
+        }
+    }
+
+    /// Freezes the writer after the failure of an immediate command, and returns that command's
+    /// error. It is [`StoreError::Indeterminate`] even for a read, because the command was
+    /// attempted and has no usable result. `action` is a verb for the message.
+    fn freeze_after(&mut self, action: &str, error: &rusqlite::Error) -> StoreError {
+        let message = format!("cannot {action} the store file: {error}");
+        self.freeze(&message);
+        StoreError::Indeterminate(message.into())
     }
 }
 

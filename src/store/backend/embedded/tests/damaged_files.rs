@@ -1,12 +1,5 @@
 //! Foreign, damaged and mismatched files are rejected and not modified. Files left by a crash are
 //! accepted.
-//!
-//! A store has two files: the database and its write-ahead log (WAL). An [`Image`] holds the bytes
-//! of both. A *frame* is one page in the WAL, and a *checkpoint* copies the frames into the
-//! database.
-//!
-//! The parent module has the other helpers, such as `paid`, a completed record, and `WALL`, the
-//! wall-clock time at which each test starts.
 
 use rusqlite::Connection;
 
@@ -285,8 +278,8 @@ fn damaged_record_id_is_rejected() {
     }
 }
 
-/// A large database is not scanned at startup, so the sweep, which deletes expired records, must
-/// detect this damage too.
+/// A database over `MAX_SCANNED_BYTES` is not scanned at startup, so the sweep must detect this
+/// damage too.
 #[test]
 fn sweeping_a_damaged_record_id_fails() {
     for files in stores_with_damaged_id() {

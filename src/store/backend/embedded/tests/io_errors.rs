@@ -1,6 +1,5 @@
 //! After an I/O error the store writes nothing more, still replays, and loses no acknowledged
-//! write. Such a store is *frozen*. The helpers and `WALL`, the time at which each test starts, are
-//! in the parent module.
+//! write.
 
 use std::{env, process};
 
@@ -173,9 +172,9 @@ async fn checkpoint_failure_stops_writes_without_data_loss() {
         let dir = tempdir().unwrap();
         let store = start(populated(&dir));
 
-        // A checkpoint copies the write-ahead log (WAL) into the database file. It is due at about
-        // 8 MiB, so each of these 9 MiB bodies triggers one. Each file has room for only one body.
-        // The second body fits in the reused WAL and is acknowledged, but its checkpoint fails.
+        // A checkpoint is due at about 8 MiB, so each of these 9 MiB bodies triggers one. Each file
+        // has room for only one body. The second body fits in the reused WAL and is acknowledged,
+        // but its checkpoint fails.
         let body = vec![7; 9 << 20];
         let limit = FileSizeLimit::set(12 << 20);
         for number in [10, 11] {
@@ -208,7 +207,6 @@ fn count_failures_to_open(dir: &TempDir) -> u64 {
 async fn failed_creation_or_recovery_is_repeated_at_the_next_start() {
     in_child_process(async {
         let crashed = tempdir().unwrap();
-        // Dropping a database without closing it simulates a crash.
         drop(populated(&crashed));
 
         for (files, expected_state) in [
