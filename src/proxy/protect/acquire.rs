@@ -106,6 +106,9 @@ impl<'a> Acquirer<'a> {
                 Step::MarkExpired(record) => Box::pin(io.mark_expired(&record)).await,
                 Step::Probe(attempt) => Box::pin(io.probe(attempt, access)).await,
                 Step::Resolve(record, response) => Box::pin(io.resolve(&record, response)).await,
+                Step::ConfirmCancellation(record) => {
+                    Box::pin(io.confirm_cancellation(*record)).await
+                }
                 // The claim is written. If it cannot be used, for example because a limit has been
                 // reached since, the event makes the state machine release it.
                 Step::Execute => match io.hand_over(&mut self.key_quota) {

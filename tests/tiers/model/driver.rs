@@ -124,6 +124,9 @@ impl Protocol {
                     awaited: true,
                 });
             }
+            acquire::Step::ConfirmCancellation(record) => {
+                self.confirm_cancellation(world, attempt, record.token.0[0]);
+            }
             acquire::Step::Execute => {
                 // If the state machine executes without having claimed, proceed so that the
                 // properties detect it.
@@ -227,10 +230,16 @@ impl Protocol {
                     event
                 }
             }
-            StoreOp::MarkLeaseExpired { .. } | StoreOp::Resolve { .. } if is_conflict => {
+            StoreOp::MarkLeaseExpired { .. }
+            | StoreOp::Resolve { .. }
+            | StoreOp::ConfirmCancellation { .. }
+                if is_conflict =>
+            {
                 acquire::Event::Conflict
             }
-            StoreOp::MarkLeaseExpired { .. } | StoreOp::Resolve { .. } => acquire::Event::Done,
+            StoreOp::MarkLeaseExpired { .. }
+            | StoreOp::Resolve { .. }
+            | StoreOp::ConfirmCancellation { .. } => acquire::Event::Done,
             StoreOp::Complete if self.is_cancellation(command.token) => {
                 return self.end_cancellation(world, attempt, &result);
             }
@@ -287,8 +296,11 @@ impl Protocol {
             }
             // Outcome writes are retried for as long as the process runs.
             StoreOp::Complete | StoreOp::MarkUnknown | StoreOp::Release => world.send(command),
-            // These writes are not needed for safety and are not retried.
-            StoreOp::MarkLeaseExpired { .. } | StoreOp::Renew { .. } | StoreOp::Resolve { .. } => {
+            // The request is rejected if one of these writes fails.
+            StoreOp::MarkLeaseExpired { .. }
+            | StoreOp::Renew { .. }
+            | StoreOp::Resolve { .. }
+            | StoreOp::ConfirmCancellation { .. } => {
                 self.report(world, command.token / MAX_CLAIMS, STORE_TIMEOUT);
             }
         }
@@ -421,6 +433,19 @@ impl Protocol {
             Event::Cancelled
         };
         Self::answer_cancelled(world);
+    }
+
+    fn confirm_cancellation(&self, world: &mut World, attempt: u8, holder: Token) {
+        if self.mutant == Some(Mutant::CancelledBeforeReplicated) {
+            return self.report(world, attempt, acquire::Event::Done);
+        }
+
+        world.set_phase(attempt, RequestPhase::Resolving);
+        world.send(Command {
+            token: world.token(attempt),
+            op: StoreOp::ConfirmCancellation { holder },
+            awaited: true,
+        });
     }
 
     fn answer_cancelled(world: &mut World) {

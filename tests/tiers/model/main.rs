@@ -3,8 +3,8 @@
 //! The model has several proxy instances, several client attempts and one record. It runs the real
 //! `Acquire` state machine, `RecordSlot::swap`, `finish` and `Claim` writes through every
 //! interleaving of lost and delayed store commands, crashes, lease expiry, late and lost responses,
-//! timeouts, takeovers, cancellations, operator actions and record expiry. Process pauses need no
-//! step of their own, because any step can be delayed.
+//! timeouts, takeovers, cancellations, failovers, operator actions and record expiry. Process
+//! pauses need no step of their own, because any step can be delayed.
 //!
 //! It assumes that a store which loses an acknowledged write reports every later claim as unsafe,
 //! and that the upstream executes each request it receives at most once.
@@ -35,7 +35,7 @@ use self::{
     mutants::Mutant,
     state::{
         Attempt, Budget, Command, EXPIRED, Event, LEASE, MAX_CLAIMS, OVER_HALF_LEASE, RETENTION,
-        RequestPhase, SETTLE, StoreOp, Suspension, Token, UpstreamState, World,
+        Replica, RequestPhase, SETTLE, StoreOp, Suspension, Token, UpstreamState, World,
     },
 };
 
@@ -173,6 +173,8 @@ enum Step {
     WaitTimeout(u8),
     Crash(u8),
     Suspend(Suspension),
+    /// The store loses the writes for whose replication nobody has waited.
+    Failover,
     HalfLeaseElapses,
     LeaseExpires,
     RetentionEnds,
@@ -190,6 +192,7 @@ impl Model for Protocol {
         vec![World {
             record: None,
             tombstones: 0,
+            replica: Replica::default(),
             suspension: None,
             attempts: vec![
                 Attempt {
@@ -324,6 +327,7 @@ impl Model for Protocol {
                     (world.record, world.responses[usize::from(world.period)]) = (None, None);
                 }
             }
+            Step::Failover => world.fail_over(),
             Step::HalfLeaseElapses => {
                 world.budget.half_leases -= 1;
                 world.advance_time(OVER_HALF_LEASE);
@@ -464,6 +468,9 @@ impl Protocol {
             steps.extend(
                 [Suspension::OtherRecordLost, Suspension::ThisRecordLost].map(Step::Suspend),
             );
+        }
+        if world.budget.failovers > 0 && world.is_replica_behind() {
+            steps.push(Step::Failover);
         }
         if world.budget.crashes > 0 {
             let instances: BTreeSet<u8> = self

@@ -49,6 +49,8 @@ pub(super) enum Mutant {
     CancelsWithoutProof,
     /// A cancellation is reported before the store has acknowledged it.
     CancelledBeforeStored,
+    /// A request reports a cancellation that it has only read.
+    CancelledBeforeReplicated,
     /// A cancellation is reported although the store refused its write.
     CancelledAlthoughFenced,
 }
@@ -117,6 +119,7 @@ impl Mutant {
             | Self::IgnoresTombstones
             | Self::CancelsWithoutProof
             | Self::CancelledBeforeStored
+            | Self::CancelledBeforeReplicated
             | Self::CancelledAlthoughFenced => false,
         };
         if !force {

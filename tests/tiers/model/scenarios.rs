@@ -87,6 +87,7 @@ const NO_FAULTS: Budget = Budget {
     wakes: 0,
     operators: 0,
     suspensions: 0,
+    failovers: 0,
     disconnects: 0,
 };
 
@@ -459,6 +460,31 @@ fn cancellation_races_with_two_attempts() {
             ..Protocol::new(unknown, in_flight, &TWO_WITH_CANCELLATION, budget)
         };
         assert_holds(&format!("cancellation of two attempts, {name}"), protocol);
+    }
+}
+
+#[test]
+fn repeated_cancellation_survives_a_failover_only_if_it_is_confirmed() {
+    let clients = [
+        client(0, RequestKind::Retry),
+        cancellation(1),
+        cancellation(1),
+    ];
+
+    for (name, unknown, lease_expiries) in [("retry", OnUnknown::Retry, 1), ("probe", probe(), 2)] {
+        let budget = Budget {
+            crashes: 1,
+            failovers: 1,
+            lease_expiries,
+            ..NO_FAULTS
+        };
+        let protocol = Protocol::new(unknown, REJECT, &clients, budget);
+
+        assert_holds(&format!("cancellation, {name}: failover"), protocol.clone());
+        assert_violates(
+            protocol.mutated(Mutant::CancelledBeforeReplicated),
+            CANCELLED_IS_FINAL,
+        );
     }
 }
 

@@ -46,6 +46,8 @@ pub(super) struct World {
     pub(super) record: Option<ModelRecord>,
     /// The tokens that have a tombstone, one bit each.
     pub(super) tombstones: u16,
+    /// What a failover would leave. It stays empty unless the budget has one.
+    pub(super) replica: Replica,
     pub(super) suspension: Option<Suspension>,
     pub(super) attempts: Vec<Attempt>,
     /// Pending store commands, as a sorted multiset. They may be delivered in any order, even after
@@ -68,6 +70,14 @@ pub(super) struct World {
     pub(super) budget: Budget,
     /// The effect of the last step, for properties to check.
     pub(super) event: Event,
+}
+
+/// The store as of the last write that waited for replication.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Replica {
+    record: Option<ModelRecord>,
+    tombstones: u16,
+    responses: [Option<Token>; 2],
 }
 
 /// Why the store reports claims as unsafe. A suspension lasts until the end of the run.
@@ -115,7 +125,7 @@ pub(super) enum RequestPhase {
     Reading,
     /// Waiting for a probe sent `age` ago.
     Probing { holder: Token, age: Age },
-    /// Waiting for the store to save the probe's response.
+    /// Waiting for the store to save the probe's response, or to confirm a cancellation.
     Resolving,
     /// Waiting for the store to mark an expired claim as unknown.
     MarkingUnknown,
@@ -177,6 +187,8 @@ pub(super) enum StoreOp {
     MarkLeaseExpired { holder: Token },
     /// Completes the record of `holder` with a probe's response, under the sender's token.
     Resolve { holder: Token },
+    /// Repeats the write of the cancellation of `holder`.
+    ConfirmCancellation { holder: Token },
 }
 
 /// The remaining number of each kind of fault or event, which bounds the state space.
@@ -194,6 +206,7 @@ pub(super) struct Budget {
     pub(super) wakes: u8,
     pub(super) operators: u8,
     pub(super) suspensions: u8,
+    pub(super) failovers: u8,
     /// Clients that disconnect during a cancellation.
     pub(super) disconnects: u8,
 }
@@ -289,8 +302,32 @@ impl World {
             .collect();
     }
 
+    pub(super) fn replicate(&mut self) {
+        if self.budget.failovers > 0 {
+            self.replica = Replica {
+                record: self.record,
+                tombstones: self.tombstones,
+                responses: self.responses,
+            };
+        }
+    }
+
+    pub(super) fn is_replica_behind(&self) -> bool {
+        self.replica.record != self.record
+    }
+
+    pub(super) fn fail_over(&mut self) {
+        let promoted = std::mem::take(&mut self.replica);
+        self.record = promoted.record;
+        self.tombstones = promoted.tombstones;
+        self.responses = promoted.responses;
+
+        self.budget.failovers -= 1;
+        self.replicate();
+    }
+
     pub(super) fn advance_time(&mut self, time: Age) {
-        if let Some(record) = &mut self.record {
+        for record in self.record.iter_mut().chain(&mut self.replica.record) {
             record.idle = add_age(record.idle, time, SETTLED);
         }
         for Attempt { phase, .. } in &mut self.attempts {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http::StatusCode;
 use oncegate_core::idempotency::{
     Claim, Disposition, Expect, Intent, Record, RecordSlot, State, StoreTime, StoredBody,
-    StoredRecord, StoredResponse, SwapResult, UnknownReason, Write,
+    StoredRecord, StoredResponse, SwapResult, UnknownReason, Write, protocol::swap::Transition,
 };
 
 use super::{
@@ -140,11 +140,23 @@ impl Protocol {
                     Write::Complete(unknown.resolved(claim.token, response_for(holder))),
                 )
             }
+            StoreOp::ConfirmCancellation { holder } => (
+                Expect::HeldBy(self.claim(holder).token),
+                self.claim(holder)
+                    .finish(Disposition::Complete(self.completion(holder))),
+            ),
         };
+        let waits = command.awaited && Transition::new(expect, &write).kind.needs_replication();
+        let written_token = write.record().map(|record| record.token.0[0]);
+
         let before = self.current(world);
         let result = self.swap(world, expect, write);
         self.record_event(world, command, before.as_ref(), &result);
         self.check_invariants(world, expect, before.as_ref());
+        if waits && world.record.map(|record| record.token) == written_token {
+            world.replicate();
+        }
+
         let is_released = world.tombstones & (1 << command.token) != 0;
         if is_released
             && result == SwapResult::Recreated
@@ -334,7 +346,8 @@ impl Protocol {
             | StoreOp::MarkUnknown
             | StoreOp::Release
             | StoreOp::MarkLeaseExpired { .. }
-            | StoreOp::Resolve { .. } => {}
+            | StoreOp::Resolve { .. }
+            | StoreOp::ConfirmCancellation { .. } => {}
         }
     }
 }

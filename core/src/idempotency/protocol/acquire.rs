@@ -8,6 +8,7 @@
 //! |---|---|
 //! | No record | `Claim`, `Execute` |
 //! | A completed record | `Claim`, `Replay` |
+//! | A cancellation | `Claim`, `ConfirmCancellation`, `Reject` |
 //! | A live claim | `Claim`, `Reject`; or `Claim`, `Wait`, and `Claim` again |
 //! | An unknown outcome | See the next table. |
 //!
@@ -89,6 +90,12 @@ pub enum Step {
     /// Complete this record with a probe's response, if its outcome is still unknown. Report `Done`
     /// or `Conflict`.
     Resolve(Box<Record>, StoredResponse),
+    /// Repeat the holder's write of this cancelled record, and report `Done` or `Conflict`.
+    ///
+    /// A read can return a cancellation that no replica has yet. A failover would leave only its
+    /// claim, which a delayed request could take over. The store acknowledges the repeated write
+    /// only once the record is replicated.
+    ConfirmCancellation(Box<Record>),
     /// The key is claimed, so carry out the request's [`Intent`]: send it to the upstream, or store
     /// its cancellation. This step is final, unless the driver cannot begin it. It then reports
     /// `Conflict` if this process turns out to be executing the key already, or `LimitReached` if a
@@ -224,6 +231,7 @@ enum Pending {
         settlement: Settlement,
     },
     Resolve,
+    ConfirmCancellation,
     Execute,
     Release(AfterRelease),
 }
@@ -385,7 +393,9 @@ impl Acquire {
             (Pending::Resolve, Event::Done | Event::Conflict) => self.try_again(situation),
             (Pending::Resolve, Event::StoreFailed(failure)) => Step::Reject(failure.rejection()),
 
-            // The event does not belong to the step, so it is not safe to execute.
+            (Pending::ConfirmCancellation, Event::Done) => Step::Reject(Rejection::Cancelled),
+
+            // A cancellation is unconfirmed, or the event does not belong to the step.
             (_, _) => Step::Reject(Rejection::StoreUnavailable),
         }
     }
@@ -497,6 +507,10 @@ impl Acquire {
         let record = current.record;
         match decision {
             Decision::Replay(response) => Step::Replay(response),
+            Decision::Reject(Rejection::Cancelled) => {
+                let step = Step::ConfirmCancellation(Box::new(record));
+                self.issue(Pending::ConfirmCancellation, step)
+            }
             Decision::Reject(rejection) => Step::Reject(rejection),
             Decision::Wait => self.wait(record.started_at, request),
             Decision::TakeOver(expect) => self.take_over_by_policy(expect, record, request),

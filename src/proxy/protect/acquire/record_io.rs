@@ -342,7 +342,9 @@ impl<'a> RecordIo<'a> {
     /// Rewrites an expired claim as an unknown outcome.
     pub(super) async fn mark_expired(&self, record: &Record) -> Event {
         let write = Write::MarkUnknown(record.with_lease_expired());
-        let event = self.replace_unknown(record, write).await;
+        let event = self
+            .update(Expect::OutcomeUnknown(record.token), write)
+            .await;
 
         if event == Event::Done {
             let metrics = self.operation.metrics();
@@ -386,7 +388,9 @@ impl<'a> RecordIo<'a> {
         resolved.retention = window.unwrap_or(record.retention);
 
         let write = Write::Complete(resolved);
-        let event = self.replace_unknown(record, write).await;
+        let event = self
+            .update(Expect::OutcomeUnknown(record.token), write)
+            .await;
 
         if event == Event::Done {
             self.operation.metrics().resolved.inc(ResolvedBy::Probe);
@@ -399,11 +403,14 @@ impl<'a> RecordIo<'a> {
         event
     }
 
-    /// Overwrites another request's record, provided that its outcome is still unknown. A claim
-    /// whose lease has expired counts as unknown.
-    async fn replace_unknown(&self, record: &Record, write: Write) -> Event {
+    pub(super) async fn confirm_cancellation(&self, record: Record) -> Event {
+        self.update(Expect::HeldBy(record.token), Write::Complete(record))
+            .await
+    }
+
+    /// Writes to another request's record.
+    async fn update(&self, expect: Expect, write: Write) -> Event {
         let RequestContext { proxy, config, .. } = self.operation.context;
-        let expect = Expect::OutcomeUnknown(record.token);
         let timeout = config.settings.store_timeout;
 
         match swap_with_retry(&proxy.store, self.id(), expect, &write, timeout).await {
@@ -412,10 +419,7 @@ impl<'a> RecordIo<'a> {
                 SwapResult::Conflict { .. } => Event::Conflict,
             },
             Err(error) => {
-                tracing::warn!(
-                    record_id = %self.id(), %error,
-                    "failed to update a record with an unknown outcome"
-                );
+                tracing::warn!(record_id = %self.id(), %error, "failed to update a record");
                 Event::StoreFailed(error.failure())
             }
         }

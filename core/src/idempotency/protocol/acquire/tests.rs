@@ -567,14 +567,20 @@ fn cancellation_claims_a_new_or_released_key_and_never_bypasses() {
 }
 
 #[test]
-fn cancelled_key_is_rejected_for_every_intent() {
-    let cancelled = found(State::Completed(StoredResponse::cancellation()), SECOND);
+fn cancelled_key_is_rejected_for_every_intent_once_the_store_confirms_it() {
+    let cancelled = State::Completed(StoredResponse::cancellation());
+    let confirm = Step::ConfirmCancellation(record(cancelled.clone()));
 
     for mut request in [
         Request::claiming(OnUnknown::Retry),
         Request::cancelling(OnUnknown::Retry),
     ] {
-        let step = request.next(cancelled.clone());
+        assert_eq!(request.next(found(cancelled.clone(), SECOND)), confirm);
+
+        for failure in [Event::Conflict, STORE_DOWN] {
+            assert_eq!(request.clone().next(failure), UNAVAILABLE);
+        }
+        let step = request.next(Event::Done);
         assert_eq!(step, Step::Reject(Rejection::Cancelled));
     }
 }
