@@ -71,10 +71,9 @@ const MAX_READ_ATTEMPTS: usize = 4;
 
 /// Linearizable record storage with expiry, timed by the backend's clock.
 ///
-/// Every operation finishes within `store.timeout`, except that a listing or a large response is
-/// transferred in steps that may queue and take one timeout each. Dropping a future leaves the
-/// result unknown, as with [`StoreError::Indeterminate`]. Every method fails with a [`StoreError`]
-/// if the backend does.
+/// Every round trip finishes within `store.timeout`. The steps of a listing or of a large response
+/// may also queue. Dropping a future leaves the result unknown, as with
+/// [`StoreError::Indeterminate`]. Every method fails with a [`StoreError`] if the backend does.
 pub struct Store {
     /// Empty while [`open_or_retry`] is still trying.
     backend: OnceLock<Box<dyn Backend>>,

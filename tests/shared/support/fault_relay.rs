@@ -2,14 +2,15 @@
 //! replies.
 
 use std::{
-    io::{Read, Write},
+    io::{self, Read, Write},
     net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream},
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
+        mpsc,
     },
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use super::{
@@ -22,6 +23,7 @@ struct State {
     stall_requests: bool,
     stall_replies: bool,
     refuse: bool,
+    reply_delay: Duration,
     /// The bandwidth of each connection towards the target, in bytes per second.
     request_rate: Option<u32>,
     /// When a request contains these bytes, its reply is dropped and the connection is closed.
@@ -101,6 +103,11 @@ impl FaultRelay {
         self.shared
             .state
             .update(|state| state.request_rate = Some(bytes_per_second));
+    }
+
+    /// Adds latency to the replies on new connections, without limiting their rate.
+    pub fn delay_replies(&self, delay: Duration) {
+        self.shared.state.update(|state| state.reply_delay = delay);
     }
 
     /// Delays all replies until `restore` is called.
@@ -274,7 +281,8 @@ fn relay_connection(shared: &Arc<Shared>, client: TcpStream, server: Socket) {
         }
         to_server.shutdown(Shutdown::Both);
     });
-    let (mut from_server, mut to_client) = (server, client);
+    let mut from_server = delayed(server, shared.state.lock().reply_delay);
+    let mut to_client = client;
     let replies = Arc::clone(shared);
     thread::spawn(move || {
         let mut buffer = vec![0; 64 * 1024];
@@ -295,4 +303,28 @@ fn relay_connection(shared: &Arc<Shared>, client: TcpStream, server: Socket) {
         }
         let _ = to_client.shutdown(Shutdown::Both);
     });
+}
+
+/// Returns a reader that yields each byte of `source` once `delay` has passed since its arrival.
+fn delayed(mut source: Socket, delay: Duration) -> Box<dyn Read + Send> {
+    if delay.is_zero() {
+        return Box::new(source);
+    }
+
+    let (sender, chunks) = mpsc::channel();
+    thread::spawn(move || {
+        let mut buffer = vec![0; 64 * 1024];
+        while let Ok(n @ 1..) = source.read(&mut buffer) {
+            let _ = sender.send((Instant::now() + delay, buffer[..n].to_vec()));
+        }
+    });
+
+    let (reader, mut writer) = io::pipe().unwrap();
+    thread::spawn(move || {
+        for (due, chunk) in chunks {
+            thread::sleep(due.saturating_duration_since(Instant::now()));
+            let _ = writer.write_all(&chunk);
+        }
+    });
+    Box::new(reader)
 }

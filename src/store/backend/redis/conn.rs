@@ -204,14 +204,12 @@ impl NodeConnections {
         self.small.connection.clone()
     }
 
-    /// Pings the small and the large connection.
+    /// Pings the small and the large connection at once, so that one `store.timeout` suffices.
     ///
     /// Each worker pings its own connection instead. Its I/O runs on the worker's thread, so from
     /// here a busy worker would look like an outage of Redis.
     pub(crate) async fn ping(&self) -> Result<(), StoreError> {
-        for batched in [&self.small, &self.large] {
-            batched.ping().await.map_err(to_store_error)?;
-        }
+        tokio::try_join!(self.small.ping(), self.large.ping()).map_err(to_store_error)?;
         Ok(())
     }
 

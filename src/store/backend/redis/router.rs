@@ -18,6 +18,7 @@ pub(super) mod supervisor;
 
 use std::sync::Arc;
 
+use futures_util::future::try_join_all;
 use oncegate_core::idempotency::RecordId;
 use redis::{cmd, pipe};
 use sha2::{Digest, Sha256};
@@ -193,25 +194,32 @@ impl Router {
 
     /// Checks that every primary is reachable and accepts writes.
     pub(super) async fn ping(&self) -> Result<(), StoreError> {
-        for primary in self.all_primaries()? {
-            let mut route = self.route_to_node(&primary.node);
-            // The ping is treated like a claim, so it fails whenever the node could not take one,
-            // for example because replicas are missing.
-            route.purpose = Purpose::Claim;
+        let primaries = self.all_primaries()?;
 
-            // Large transfers have a connection of their own, so both connections are pinged.
-            for size in [Size::Small, Size::Large] {
-                route.size = size;
-                let replies = route.send(pipe().ping()).await?;
-
-                // A `PING` does not test writes. Periodic checks do, and keep their last error with
-                // the node's connections.
-                if let Some(text) = replies.conns.write_error() {
-                    return Err(StoreError::Refused(text.into()));
-                }
-            }
+        let mut pings = Vec::new();
+        for primary in &primaries {
+            pings
+                .extend([Size::Small, Size::Large].map(|size| self.ping_node(&primary.node, size)));
         }
+        try_join_all(pings).await?;
         Ok(())
+    }
+
+    async fn ping_node(&self, node: &Arc<SupervisedNode>, size: Size) -> Result<(), StoreError> {
+        // The ping is treated like a claim, so it fails whenever the node could not take one, for
+        // example because replicas are missing.
+        let route = Route {
+            purpose: Purpose::Claim,
+            size,
+            ..self.route_to_node(node)
+        };
+        let replies = route.send(pipe().ping()).await?;
+
+        // A `PING` does not test writes, but the preflight checks do.
+        match replies.conns.write_error() {
+            Some(text) => Err(StoreError::Refused(text.into())),
+            None => Ok(()),
+        }
     }
 
     /// Runs one step of a `SCAN` over each primary in turn. A step visits about `count` keys.

@@ -57,7 +57,12 @@ impl Script {
         }
 
         // This path is rare, so its future is boxed to keep that of the caller small.
-        Box::pin(route.send(&call("EVAL", self.text, key, arguments))).await
+        Box::pin(
+            route
+                .renewed()
+                .send(&call("EVAL", self.text, key, arguments)),
+        )
+        .await
     }
 }
 

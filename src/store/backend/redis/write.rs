@@ -100,7 +100,7 @@ impl RedisBackend {
             return Box::pin(self.update(key, route, when, change)).await;
         };
         let written_on = self.write_new_claim(key, route, row, preconditions).await?;
-        let written = replicate(key, written_on, change, route.deadline).await?;
+        let written = replicate(key, written_on, change).await?;
 
         // After a reconnect, the monitor reports data loss if a claim that it tracks is missing.
         // Tracking starts only after replication. Before that, a failover may lose the claim

@@ -49,6 +49,28 @@ fn outage_returns_503_without_executing() {
 }
 
 #[test]
+fn latency_over_half_of_the_timeout_is_no_outage() {
+    let (redis, upstream) = (RedisServer::start(), Upstream::payments());
+    // Setting up an empty store takes many round trips.
+    drop(Proxy::builder(&upstream).store(&redis.url()).start());
+    let relay = FaultRelay::start(redis.address());
+    relay.delay_replies(Duration::from_millis(310));
+    let proxy = proxy_via(&upstream, &relay)
+        .set("store", "timeout = '600ms'")
+        .start();
+
+    // Each key takes two round trips, so together they outlast three heartbeats.
+    for key in 0..7 {
+        proxy
+            .send(&Req::pay(&format!("k{key}")))
+            .expect(201, "", "executed");
+    }
+
+    assert_eq!(upstream.executions_total(), 7);
+    assert_eq!(proxy.log_count("cannot be reached"), 0);
+}
+
+#[test]
 fn revoked_permission_stops_executions_until_restored() {
     let redis = RedisServer::start();
     let (upstream, latch) = Upstream::with_latch();

@@ -64,7 +64,7 @@ impl RecordKey<'_> {
         } else {
             Size::Small
         };
-        let route = Route { size, ..route };
+        let mut route = Route { size, ..route };
 
         if let Some(token) = replaceable_claim(when, change) {
             let expected = claimed_state_and_token(token);
@@ -78,6 +78,7 @@ impl RecordKey<'_> {
                     conns: replies.conns,
                 });
             }
+            route = route.renewed();
         }
 
         let leaves_tombstone = change.kind.leaves_tombstone();

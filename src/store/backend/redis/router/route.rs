@@ -99,6 +99,14 @@ enum Recipient {
 }
 
 impl Route<'_> {
+    /// Returns this route with a new `store.timeout`, for a further round trip.
+    pub(crate) fn renewed(self) -> Self {
+        Self {
+            deadline: Instant::now() + self.router.settings.timeout,
+            ..self
+        }
+    }
+
     /// Runs `commands` in order, normally in one round trip.
     ///
     /// While a slot migrates, each of its keys can be on either node, so each command needs its own

@@ -3,7 +3,6 @@
 use std::pin::pin;
 
 use oncegate_core::idempotency::{RecordId, record::codec};
-use tokio::time::Instant;
 
 use crate::store::{
     StoreError,
@@ -41,7 +40,6 @@ pub(super) async fn replicate(
     key: &RecordKey<'_>,
     WrittenOn { written, conns }: WrittenOn,
     change: &Change<'_>,
-    deadline: Instant,
 ) -> Result<Written, StoreError> {
     let must_wait = conns.waits_for_replicas()
         && change.kind.needs_replication()
@@ -50,6 +48,7 @@ pub(super) async fn replicate(
         return Ok(written);
     }
 
+    let deadline = key.route().deadline;
     // The wait is boxed, so that it does not enlarge the future of every request.
     let wait = Box::pin(async { with_deadline(deadline, pin!(conns.wait_for_replicas())).await });
     match wait.await {

@@ -75,7 +75,7 @@ impl RedisBackend {
             Written::Conflict(_) => {}
         }
 
-        replicate(key, written_on, change, route.deadline).await
+        replicate(key, written_on, change).await
     }
 
     /// Tells the monitor if the record `id` will be deleted, or completed. A completed record can
