@@ -94,10 +94,11 @@ fn record_id(router: &Router, key: &[u8]) -> Option<RecordId> {
     is_record_key.then_some(id)
 }
 
-/// Replaces a `NOPERM` error with its remedy.
+/// Replaces a `NOPERM` error with its remedy, unless Redis names another command in it.
 fn explain_missing_permission(error: StoreError) -> StoreError {
     if let StoreError::Refused(refusal) = &error
         && refusal.kind == RefusalKind::DeniedByAcl
+        && refusal.message.contains("'scan'")
     {
         let text =
             "the Redis user in store.url is not allowed to list keys: run ACL SETUSER <user> +scan";

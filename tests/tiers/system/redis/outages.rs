@@ -71,6 +71,18 @@ fn latency_over_half_of_the_timeout_is_no_outage() {
 }
 
 #[test]
+fn busy_server_is_logged_with_its_reply() {
+    let redis = RedisServer::start_with(&["--busy-reply-threshold", "100"]);
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+
+    redis.try_command(&["EVAL", "while true do end", "0"]);
+
+    proxy.wait_log_text("the store is not ready: BUSY");
+    assert_eq!(proxy.log_count("cannot be reached"), 0);
+}
+
+#[test]
 fn revoked_permission_stops_executions_until_restored() {
     let redis = RedisServer::start();
     let (upstream, latch) = Upstream::with_latch();

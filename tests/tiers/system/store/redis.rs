@@ -446,6 +446,15 @@ async fn missing_scan_permission_affects_only_listing() {
         expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
         store.ping().await.unwrap();
     }
+
+    // The lack of another permission is not blamed on `SCAN`.
+    server.command(&["ACL", "SETUSER", "oncegate", "+scan", "-ping"]);
+    let error = poll_until(async || {
+        let error = store.list(Selection::All, &Cursor::Start, 10).await.err();
+        error.filter(|error| matches!(error, StoreError::Refused(_)))
+    })
+    .await;
+    assert!(error.to_string().contains("'ping'"), "{error}");
 }
 
 #[tokio::test]

@@ -376,13 +376,13 @@ impl Supervisor {
                 Check::Ping => self.ping(conns).await,
                 Check::Preflight => self.repeat_preflight(conns).await,
             };
-            match result {
-                Ok(()) => failed_checks = 0,
-                Err(NodeError::Unreachable(_) | NodeError::NotReady(_)) => failed_checks += 1,
-                Err(failure @ NodeError::Unusable(_)) => return failure,
-            }
-            if failed_checks >= MAX_MISSED_HEARTBEATS {
-                return timed_out();
+            let Err(failure) = result else {
+                failed_checks = 0;
+                continue;
+            };
+            failed_checks += 1;
+            if failure.is_unusable() || failed_checks >= MAX_MISSED_HEARTBEATS {
+                return failure;
             }
         }
     }
@@ -445,7 +445,8 @@ impl Supervisor {
 
         let redis = self.describe();
         match failure {
-            NodeError::Unreachable(_) | NodeError::NotReady(_) => {
+            NodeError::NotReady(_) => tracing::error!(redis, "the store is not ready: {failure}"),
+            NodeError::Unreachable(_) => {
                 tracing::error!(redis, "the store (store.url) cannot be reached: {failure}")
             }
             NodeError::Unusable(_) => tracing::error!(redis, "the store cannot be used: {failure}"),
