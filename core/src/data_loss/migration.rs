@@ -12,6 +12,20 @@ pub type Slot = u16;
 /// The ID of a cluster node.
 pub type NodeId = String;
 
+/// What the latest check for migrations found out about a slot.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SlotState {
+    /// No node is known to be moving it.
+    #[default]
+    Stable,
+    /// It is moving, so it can become split at any time.
+    Moving,
+    /// Requests may miss some of its keys.
+    Split,
+    /// No node replied, so a migration may have started and been interrupted unnoticed.
+    Unchecked,
+}
+
 /// What one node reported about itself. No other node knows of its migrations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeView {
@@ -62,6 +76,12 @@ impl ClusterView {
             primaries,
             is_complete,
         }
+    }
+
+    /// Returns whether no primary replied.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.primaries.is_empty()
     }
 
     /// Returns whether requests may miss some keys of `slot`. If a primary did not reply, that
@@ -208,6 +228,12 @@ mod tests {
     #[test]
     fn slot_counts_as_split_if_no_node_replies() {
         assert!(ClusterView::new(Vec::new(), []).is_split(SLOT));
+    }
+
+    #[test]
+    fn view_is_empty_until_a_primary_replies() {
+        assert!(ClusterView::new(vec![replica("a")], []).is_empty());
+        assert!(!ClusterView::new(vec![holder("a")], []).is_empty());
     }
 
     #[test]

@@ -42,6 +42,7 @@ use super::{
     cause::LossCause,
     counter::{CounterReading, WrittenCounter},
     epoch::{Epoch, EpochList, EpochReply, LossKeys},
+    migration::SlotState,
     quarantine::{Quarantine, StoredQuarantine},
 };
 
@@ -123,10 +124,8 @@ pub struct PartitionState {
     pub counter: Option<WrittenCounter>,
     /// Whether the partition's primary has too little free memory for new claims.
     pub is_full: bool,
-    /// Whether the partition is migrating or split.
-    pub is_migrating: bool,
-    /// Whether the partition is split.
-    pub is_split: bool,
+    /// The state of the partition's slot in a cluster.
+    pub slot: SlotState,
 }
 
 impl PartitionState {
@@ -139,9 +138,15 @@ impl PartitionState {
         let is_quarantined = self
             .quarantine
             .is_some_and(|quarantine| quarantine.is_active(now()));
-        if is_quarantined || self.is_split {
+        if is_quarantined {
             return Err(Refusal::DataLoss);
         }
+        let is_migrating = match self.slot {
+            SlotState::Stable => false,
+            SlotState::Moving => true,
+            SlotState::Split => return Err(Refusal::DataLoss),
+            SlotState::Unchecked => return Err(Refusal::Unverified),
+        };
         let (Some(connection), Some(epoch)) = (self.verified_on, self.epoch) else {
             return Err(Refusal::Unverified);
         };
@@ -152,7 +157,7 @@ impl PartitionState {
         Ok(Preconditions {
             connection,
             epoch,
-            is_migrating: self.is_migrating,
+            is_migrating,
         })
     }
 
@@ -368,18 +373,21 @@ mod tests {
         state.epoch = None;
         assert_eq!(state.preconditions(|| NOW), Err(Refusal::Unverified));
 
-        state.is_split = true;
+        state.slot = SlotState::Split;
         assert_eq!(state.preconditions(|| NOW), Err(Refusal::DataLoss));
     }
 
     #[test]
-    fn migrating_partition_admits_claims_until_it_is_split() {
+    fn migrating_partition_admits_claims_until_it_is_unchecked_or_split() {
         let mut state = verified();
 
-        state.is_migrating = true;
+        state.slot = SlotState::Moving;
         assert!(state.preconditions(|| NOW).unwrap().is_migrating);
 
-        state.is_split = true;
+        state.slot = SlotState::Unchecked;
+        assert_eq!(state.preconditions(|| NOW), Err(Refusal::Unverified));
+
+        state.slot = SlotState::Split;
         assert_eq!(state.preconditions(|| NOW), Err(Refusal::DataLoss));
     }
 

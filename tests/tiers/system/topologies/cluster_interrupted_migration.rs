@@ -118,3 +118,40 @@ fn cancelled_migration_to_a_node_without_slots_causes_no_duplicate() {
     }
     expect_repaired(&cluster, &after, &upstream);
 }
+
+#[test]
+fn new_keys_are_refused_while_no_node_answers_the_check() {
+    let (mut cluster, upstream) = (RedisCluster::start(2, 0), Upstream::payments());
+    let proxy = proxy_on(&cluster.url(), &upstream)
+        .defaults("store_down = 'bypass'")
+        .start();
+    proxy.send(&Req::pay("old")).expect(201, "", "executed");
+
+    // The check's connections cannot be opened again, and the others stay logged in.
+    for node in &mut cluster.nodes {
+        node.command(&["CONFIG", "SET", "requirepass", "secret"]);
+        node.set_password(Some("secret"));
+
+        let clients = node.command(&["CLIENT", "LIST"]);
+        for client in clients
+            .lines()
+            .filter(|line| line.contains("cmd=cluster|nodes"))
+        {
+            let id = client.split(['=', ' ']).nth(1).unwrap();
+            node.command(&["CLIENT", "KILL", "ID", id]);
+        }
+    }
+    proxy.wait_not_ready();
+    proxy.wait_log_text("no primary answers CLUSTER NODES");
+    proxy
+        .send(&Req::pay("new"))
+        .expect(503, "store-unavailable", "not-executed");
+    proxy.send(&Req::pay("old")).expect(201, "", "replayed");
+
+    for node in &cluster.nodes {
+        node.command(&["CONFIG", "SET", "requirepass", ""]);
+    }
+    proxy.wait_ready();
+    proxy.send(&Req::pay("new")).expect(201, "", "executed");
+    assert_eq!(upstream.executions_total(), 2);
+}

@@ -13,7 +13,7 @@
 
 use std::{collections::HashMap, time::Instant};
 
-use oncegate_core::data_loss::migration::{ClusterView, NodeId, Slot};
+use oncegate_core::data_loss::migration::{ClusterView, NodeId, Slot, SlotState};
 use redis::pipe;
 
 use super::{Monitor, cluster_nodes::NodeReply};
@@ -41,6 +41,10 @@ pub(super) struct Migrations {
     listed_primaries: HashMap<NodeId, RedisEndpoint>,
     /// The slots whose keys the next round counts.
     watched: Vec<Slot>,
+    /// The slots that the last round found split.
+    split: Vec<Slot>,
+    /// Whether any primary replied in the last round.
+    has_reply: bool,
     /// The start of the last check that was completed.
     checked_at: Instant,
     log: SuspensionLog,
@@ -72,18 +76,13 @@ impl Monitor {
         }
 
         let started_at = Instant::now();
-        let split = migrations.find_split_slots(&self.router).await;
+        migrations.check(&self.router).await;
         migrations.checked_at = started_at;
 
         for partition in &self.router.partitions {
-            let slot = slot_of(partition);
-            let mut state = self.state(partition);
-            // Claims in a split partition are refused. A migrating partition can become split at
-            // any time, so each claim in it calls this function again after it has been written.
-            state.is_migrating = migrations.watched.contains(&slot);
-            state.is_split = split.contains(&slot);
+            self.state(partition).slot = migrations.state_of(slot_of(partition));
         }
-        migrations.log_split_slots(&split);
+        migrations.log_suspensions();
     }
 }
 
@@ -93,29 +92,47 @@ impl Migrations {
             discovery: Discovery::new(&[], ConnectOptions::for_redis(&router.settings)),
             listed_primaries: HashMap::new(),
             watched: Vec::new(),
+            split: Vec::new(),
+            has_reply: false,
             checked_at: opened_at,
             log: SuspensionLog::default(),
         }
     }
 
-    /// Returns the slots that are split. If a primary does not reply, its keys cannot be counted,
-    /// so every watched slot is taken to be split.
-    async fn find_split_slots(&mut self, router: &Router) -> Vec<Slot> {
-        let mut split = Vec::new();
+    fn state_of(&self, slot: Slot) -> SlotState {
+        if self.split.contains(&slot) {
+            SlotState::Split
+        } else if self.watched.contains(&slot) {
+            SlotState::Moving
+        } else if self.has_reply {
+            SlotState::Stable
+        } else {
+            SlotState::Unchecked
+        }
+    }
 
+    /// Finds the slots that are split. If a primary does not reply, its keys cannot be counted, so
+    /// every watched slot is taken to be split.
+    async fn check(&mut self, router: &Router) {
         for _ in 0..MAX_ROUNDS {
             self.select_nodes_to_ask(router);
+            let mut round = self.run_round().await;
+            // A pause of this process times out all queries, which alone must not suspend claims.
+            if round.cluster.is_empty() {
+                round = self.run_round().await;
+            }
             let Round {
                 cluster,
                 listed_primaries,
-            } = self.run_round().await;
+            } = round;
+            self.has_reply = !cluster.is_empty();
 
             // This round has counted keys only in the watched slots, so only they can be judged.
-            split = self.watched.clone();
-            split.retain(|slot| cluster.is_split(*slot));
+            self.split.clone_from(&self.watched);
+            self.split.retain(|slot| cluster.is_split(*slot));
 
             let partition_slots = router.partitions.iter().map(slot_of);
-            let next_watched = cluster.slots_to_watch(partition_slots, &split);
+            let next_watched = cluster.slots_to_watch(partition_slots, &self.split);
 
             // A newly listed primary may not have been asked yet, and the keys of a newly watched
             // slot have not been counted.
@@ -129,8 +146,6 @@ impl Migrations {
                 break;
             }
         }
-
-        split
     }
 
     /// Selects the nodes to ask: those to which the router is connected, and the listed primaries.
@@ -169,7 +184,16 @@ impl Migrations {
         }
     }
 
-    fn log_split_slots(&self, slots: &[Slot]) {
+    fn log_suspensions(&self) {
+        if self.has_reply {
+            self.log.log_inactive(SuspendReason::DataUnverified);
+        } else {
+            let message = "no primary answers CLUSTER NODES, so an interrupted slot migration \
+                 cannot be ruled out: check that the nodes accept new connections";
+            self.log.log_active(SuspendReason::DataUnverified, message);
+        }
+
+        let slots = &self.split;
         if slots.is_empty() {
             self.log.log_inactive(SuspendReason::DataLoss);
             return;

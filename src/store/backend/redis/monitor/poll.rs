@@ -281,8 +281,6 @@ impl Monitor {
             .iter()
             .any(|partition| !self.is_verified_on(partition, connection));
         if is_new_connection {
-            // This returns no error. If it gets no reply from a primary, it suspends claims in
-            // every partition that is known to be migrating.
             self.refresh_migrations().await;
         }
     }
