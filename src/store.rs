@@ -237,6 +237,9 @@ impl Store {
 
         match self.suspensions.reason() {
             Some(reason) => Err(StoreError::Suspended(reason)),
+            None if self.identity.is_unreadable() => {
+                Err(StoreError::Suspended(SuspendReason::SettingsUnreadable))
+            }
             None => Ok(()),
         }
     }
@@ -245,7 +248,9 @@ impl Store {
     /// suspended. A backend can have suspensions of its own, such as the quarantine of some Redis
     /// partitions.
     pub(crate) fn is_suspended_for(&self, reason: SuspendReason) -> bool {
-        if self.suspensions.is_suspended_for(reason) {
+        if self.suspensions.is_suspended_for(reason)
+            || (reason == SuspendReason::SettingsUnreadable && self.identity.is_unreadable())
+        {
             return true;
         }
         self.backend()

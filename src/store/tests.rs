@@ -9,6 +9,7 @@
 //! | `ConfigUnverified`: the ID settings are unchecked | No | No | Yes |
 //! | `DataLoss`: a quarantine | Yes | No | No |
 //! | `DataUnverified`: a loss is not ruled out yet | Yes | No | Yes |
+//! | `SettingsUnreadable`: a mark is not ruled out | Yes | No | Yes |
 //! | `Full`, `LowDisk` | Yes | Yes | Yes |
 
 use std::{collections::VecDeque, time::Duration};

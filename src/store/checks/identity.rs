@@ -27,7 +27,7 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering::SeqCst},
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     },
     time::Duration,
 };
@@ -196,6 +196,8 @@ pub(in crate::store) struct IdentityWatch {
     /// Until when a claim may be used without a new read. There is no limit before
     /// [`Store::watch_identity`] starts the periodic read.
     unmarked_until: Validity,
+    /// Whether the latest [`Store::look_for_mark`] has failed.
+    has_read_failed: AtomicBool,
     /// Allows one warning about a failed read every 90 seconds.
     failure_log: LogLimiter<90>,
 }
@@ -212,6 +214,7 @@ impl IdentityWatch {
         Self {
             latest: Mutex::new(latest),
             unmarked_until: Validity::unlimited(),
+            has_read_failed: AtomicBool::new(false),
             failure_log: LogLimiter::new(),
         }
     }
@@ -220,6 +223,11 @@ impl IdentityWatch {
     /// [`Store::watch_identity`] is called.
     pub(in crate::store) fn is_recently_unmarked(&self) -> bool {
         BootTime::now().as_millis() < self.unmarked_until.end_millis()
+    }
+
+    /// Returns whether reads have failed for so long that claims are refused.
+    pub(in crate::store) fn is_unreadable(&self) -> bool {
+        self.has_read_failed.load(SeqCst) && !self.is_recently_unmarked()
     }
 }
 
@@ -263,18 +271,12 @@ impl Store {
         Ok(stored)
     }
 
-    /// Reads the settings, and passes them to [`observe`](Self::observe).
-    async fn read_and_observe_settings(&self) -> Result<Option<Bytes>, StoreError> {
-        // A swap without a new value only reads.
-        self.swap_and_observe_settings(None, None).await
-    }
-
     /// Returns the stored settings. If the store has lost them, first writes back the latest ones,
     /// so that it keeps its identity, and a later change of the ID settings is still detected.
     pub(in crate::store) async fn read_or_restore_settings(
         &self,
     ) -> Result<Option<Bytes>, StoreError> {
-        let stored = self.read_and_observe_settings().await?;
+        let stored = self.swap_and_observe_settings(None, None).await?;
         if stored.is_some() {
             return Ok(stored);
         }
@@ -287,6 +289,22 @@ impl Store {
             .await
     }
 
+    /// Reads the settings, and warns if a failure to do so stops claims.
+    async fn look_for_mark(&self) {
+        let error = self.read_or_restore_settings().await.err();
+        self.identity.has_read_failed.store(error.is_some(), SeqCst);
+
+        if let Some(error) = error
+            && self.identity.is_unreadable()
+            && self.identity.failure_log.allow()
+        {
+            tracing::warn!(
+                error = with_sources(&error),
+                "cannot read the ID settings, which new keys need to rule out a moved store"
+            );
+        }
+    }
+
     /// Makes claims depend on a recent read of the settings, and reads them in the background until
     /// the store is dropped.
     pub(in crate::store) fn watch_identity(self: &Arc<Self>) {
@@ -295,9 +313,7 @@ impl Store {
         let weak_store = Arc::downgrade(self);
         tokio::spawn(async move {
             while let Some(store) = weak_store.upgrade() {
-                // An error needs no log line here. The health check reports an outage, and
-                // `confirm_unmarked` reports the claims that are refused because of it.
-                let _ = store.read_or_restore_settings().await;
+                store.look_for_mark().await;
                 drop(store);
                 tokio::time::sleep(READ_INTERVAL).await;
             }
@@ -310,9 +326,8 @@ impl Store {
     /// # Errors
     /// Returns [`StoreError::UnsafeClaim`] unless a new read finds no mark.
     pub(in crate::store) async fn confirm_unmarked(&self) -> Result<(), StoreError> {
-        let read = self.read_and_observe_settings().await;
+        self.look_for_mark().await;
 
-        // The read has passed what it found to `observe`, so the checks below see its result.
         if self.identity.is_recently_unmarked() {
             return Ok(());
         }
@@ -321,16 +336,7 @@ impl Store {
         }
 
         // The read failed, or took so long that it is no longer valid.
-        if let Err(error) = read
-            && self.identity.failure_log.allow()
-        {
-            tracing::warn!(
-                error = with_sources(&error),
-                "new keys are rejected: cannot read the ID settings to rule out that the store has \
-                 been moved"
-            );
-        }
-        Err(StoreError::UnsafeClaim(SuspendReason::ConfigUnverified))
+        Err(StoreError::UnsafeClaim(SuspendReason::SettingsUnreadable))
     }
 }
 
@@ -387,12 +393,14 @@ mod tests {
         faults.lock().settings_error = Some(|| StoreError::Unreachable("a test".into()));
         assert!(matches!(
             try_claim(&store, 1, 1).await,
-            Err(StoreError::UnsafeClaim(SuspendReason::ConfigUnverified))
+            Err(StoreError::UnsafeClaim(SuspendReason::SettingsUnreadable))
         ));
+        store.ping().await.unwrap_err();
 
         // The new read finds no mark.
         faults.lock().settings_error = None;
         assert_eq!(try_claim(&store, 2, 2).await.unwrap(), SwapResult::Applied);
+        store.ping().await.unwrap();
 
         store.identity.unmarked_until.revoke();
         // The new read finds a mark. Each claim in this test has its own key and token.

@@ -36,6 +36,9 @@ pub enum SuspendReason {
     /// the instances that used it earlier need time to notice.
     #[error("data not verified yet")]
     DataUnverified,
+    /// The settings cannot be read, so the store may have been marked as moved.
+    #[error("cannot read the ID settings")]
+    SettingsUnreadable,
     /// The store is nearly full. The remaining space is reserved for running executions.
     #[error("the store is full")]
     Full,
@@ -46,11 +49,12 @@ pub enum SuspendReason {
 
 impl SuspendReason {
     /// All variants.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::Moved,
         Self::ConfigUnverified,
         Self::DataLoss,
         Self::DataUnverified,
+        Self::SettingsUnreadable,
         Self::Full,
         Self::LowDisk,
     ];
@@ -67,6 +71,7 @@ impl SuspendReason {
             Self::ConfigUnverified => "store: configuration not verified yet",
             Self::DataUnverified => "store: data not verified yet",
             Self::DataLoss => "store: data loss detected, new keys suspended",
+            Self::SettingsUnreadable => "store: cannot read the ID settings",
             Self::Full => "store: full",
             Self::LowDisk => "store: low disk space",
         }
@@ -77,7 +82,11 @@ impl SuspendReason {
     pub(in crate::store) fn allows_replay(self) -> bool {
         match self {
             Self::Moved | Self::ConfigUnverified => false,
-            Self::DataUnverified | Self::DataLoss | Self::Full | Self::LowDisk => true,
+            Self::DataUnverified
+            | Self::SettingsUnreadable
+            | Self::DataLoss
+            | Self::Full
+            | Self::LowDisk => true,
         }
     }
 
@@ -85,7 +94,11 @@ impl SuspendReason {
     /// lost, moved to another store, or stored under another ID.
     pub(in crate::store) fn may_hide_records(self) -> bool {
         match self {
-            Self::Moved | Self::ConfigUnverified | Self::DataUnverified | Self::DataLoss => true,
+            Self::Moved
+            | Self::ConfigUnverified
+            | Self::DataUnverified
+            | Self::SettingsUnreadable
+            | Self::DataLoss => true,
             Self::Full | Self::LowDisk => false,
         }
     }
@@ -94,7 +107,7 @@ impl SuspendReason {
     fn is_error(self) -> bool {
         match self {
             Self::Moved | Self::DataLoss | Self::Full | Self::LowDisk => true,
-            Self::ConfigUnverified | Self::DataUnverified => false,
+            Self::ConfigUnverified | Self::DataUnverified | Self::SettingsUnreadable => false,
         }
     }
 }

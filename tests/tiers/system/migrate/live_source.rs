@@ -197,8 +197,14 @@ fn instance_that_cannot_read_the_mark_stops() {
 
     let new = Backend::Embedded.proxy(&upstream);
     expect_copied(migrate(&source.url(), &new, &[]), 1, 0);
-    expect_unavailable(&proxy, "new");
     proxy.wait_log_text("cannot read the ID settings");
+    let readiness = proxy.admin_get("/readyz");
+    assert_eq!(readiness.status, 503);
+    assert!(readiness.text().contains("cannot read the ID settings"));
+    let gauge = "oncegate_store_claims_suspended{reason=\"settings_unreadable\"}";
+    assert_eq!(Scrape::fetch(&proxy).get(gauge), 1.0);
+
+    expect_unavailable(&proxy, "new");
     assert_eq!(upstream.executions_total(), 1);
 }
 
