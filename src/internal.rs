@@ -35,7 +35,9 @@ pub mod store {
         Backend, ClusterAddress, Credentials, Cursor, Health, IndexProgress, ListedRecord,
         LoadError, Location, OpenError, Page, RedisAddress, RedisEndpoint, Rotation, Settings,
         Store, StoreError,
-        backend::{Change, Part, Row, RowPage, Selection, When, Written, memory::MemoryBackend},
+        backend::{
+            Change, MarkCopy, Part, Row, RowPage, Selection, When, Written, memory::MemoryBackend,
+        },
         checks::suspension::SuspendReason,
         open, open_with_budget,
     };

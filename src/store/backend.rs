@@ -187,6 +187,17 @@ pub enum Selection {
 /// The result of [`Backend::scan`].
 pub type RowPage = Page<(RecordId, Row)>;
 
+/// The result of [`Backend::read_mark_copy`].
+#[derive(Debug)]
+pub enum MarkCopy {
+    /// A node has this copy of settings that mark the store as moved.
+    Found(Bytes),
+    /// Some nodes replied, and none of them has a copy.
+    Absent,
+    /// No node replied, or the backend keeps no copies.
+    Unavailable,
+}
+
 /// Linearizable storage of rows with expiry, timed by the backend's own clock. A row is absent from
 /// the moment that its retention ends.
 ///
@@ -231,6 +242,17 @@ pub trait Backend: Send + Sync + 'static {
         expected: Option<&[u8]>,
         new: Option<&[u8]>,
     ) -> Result<Option<Bytes>, StoreError>;
+
+    /// Looks for the mark of a moved store without reading the settings. A sharded backend copies
+    /// marked settings to every shard before [`Self::swap_settings`] returns.
+    async fn read_mark_copy(&self) -> MarkCopy {
+        MarkCopy::Unavailable
+    }
+
+    /// Removes those copies, unless the settings are marked.
+    async fn remove_mark_copies(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
 
     /// Looks for data loss and low capacity. Called about once per second by a running proxy, and
     /// never by the `oncegate doctor` command.

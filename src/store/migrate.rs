@@ -246,20 +246,30 @@ impl<'a> Migration<'a> {
 
     /// Removes the source's mark, unless it is final. Returns whether there was one.
     pub(crate) async fn abort(&self) -> Result<bool, MigrateError> {
-        let source = Side::open(Role::Source, &self.from, Access::Read).await?;
+        let mut source = Side::open(Role::Source, &self.from, Access::Read).await?;
         if source.settings.is_none() {
             return Err(self.missing_source("has no ID settings"));
         }
 
-        match source.identity().moved {
-            None => Ok(false),
-            Some(Mark::Final { destination }) => Err(MigrateError::AlreadyMoved(destination)),
-            Some(Mark::Copying { .. } | Mark::RecordsLost) => {
-                let mut source = source.reopen_for_writing(&self.from).await?;
-                mark::remove(&mut source).await?;
-                Ok(true)
+        let was_marked = match source.identity().moved {
+            None => false,
+            Some(Mark::Final { destination }) => {
+                return Err(MigrateError::AlreadyMoved(destination));
             }
+            Some(Mark::Copying { .. } | Mark::RecordsLost) => {
+                source = source.reopen_for_writing(&self.from).await?;
+                mark::remove(&mut source).await?;
+                true
+            }
+        };
+
+        if let Err(error) = source.backend.remove_mark_copies().await {
+            (self.messages.warning)(&format!(
+                "a primary may still have a copy of the mark, which would stop the instances \
+                 during a failover. Run --abort again once all primaries are up ({error})"
+            ));
         }
+        Ok(was_marked)
     }
 
     fn missing_source(&self, symptom: &str) -> MigrateError {

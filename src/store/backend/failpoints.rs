@@ -12,7 +12,7 @@ use oncegate_core::idempotency::{
     record::codec,
 };
 
-use super::{Backend, Change, NewRow, Part, Row, RowPage, Selection, When, Written};
+use super::{Backend, Change, MarkCopy, NewRow, Part, Row, RowPage, Selection, When, Written};
 use crate::{
     failpoint::{self, Defect, Point, Stage},
     store::{Cursor, Health, IndexProgress, StoreError, checks::suspension::SuspendReason},
@@ -93,6 +93,14 @@ impl Backend for Failpoints {
         new: Option<&[u8]>,
     ) -> Result<Option<Bytes>, StoreError> {
         self.inner.swap_settings(expected, new).await
+    }
+
+    async fn read_mark_copy(&self) -> MarkCopy {
+        self.inner.read_mark_copy().await
+    }
+
+    async fn remove_mark_copies(&self) -> Result<(), StoreError> {
+        self.inner.remove_mark_copies().await
     }
 
     async fn health(&self) -> Result<Health, StoreError> {

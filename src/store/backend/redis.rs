@@ -23,6 +23,7 @@
 //!   `oncegate doctor`.
 
 mod conn;
+mod id_settings;
 mod index;
 mod info;
 mod inspect;
@@ -40,13 +41,12 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use oncegate_core::idempotency::RecordId;
-use redis::Cmd;
 use tokio::runtime::Handle;
 
 pub(in crate::store) use self::inspect::{check_credentials, inspect};
-use self::{index::Index, monitor::Monitor, record::RecordKey, router::Router, scripts::Expiry};
+use self::{index::Index, monitor::Monitor, record::RecordKey, router::Router};
 use super::{
-    Backend, Change, HEAD_LEN, Part, Row, RowPage, Selection, When, Written,
+    Backend, Change, HEAD_LEN, MarkCopy, Part, Row, RowPage, Selection, When, Written,
     listing::{Cursor, IndexProgress},
 };
 use crate::store::{Health, OpenError, Settings, StoreError, checks::suspension::SuspendReason};
@@ -135,19 +135,19 @@ impl Backend for RedisBackend {
         expected: Option<&[u8]>,
         new: Option<&[u8]>,
     ) -> Result<Option<Bytes>, StoreError> {
-        // This key is in no partition.
-        let key = format!("{}:settings", self.router.settings.namespace);
-        let route = self.router.route(&key);
-
-        let stored: Option<Vec<u8>> = match new {
+        match new {
             // A read uses no script, so that it also works while Redis refuses writes.
-            None => route.command(Cmd::get(&key)).await?,
-            Some(new) => {
-                let swapped = scripts::swap(route, &key, expected, new, Expiry::Never).await?;
-                swapped.stored
-            }
-        };
-        Ok(stored.map(Bytes::from))
+            None => self.router.read_settings().await,
+            Some(new) => self.router.swap_settings(expected, new).await,
+        }
+    }
+
+    async fn read_mark_copy(&self) -> MarkCopy {
+        self.router.read_mark_copy().await
+    }
+
+    async fn remove_mark_copies(&self) -> Result<(), StoreError> {
+        self.router.remove_mark_copies().await
     }
 
     async fn health(&self) -> Result<Health, StoreError> {

@@ -23,6 +23,9 @@
 //! a store that instances may be using. By then, every claim that will ever be used is in the
 //! store. This holds even for an instance that was paused or cannot read the mark, because its last
 //! read simply stops being valid.
+//!
+//! In Redis Cluster, a read may use a [`MarkCopy`] instead. T is then the time at which the last
+//! copy was written.
 
 use std::{
     sync::{
@@ -40,7 +43,7 @@ use serde_json::{Map, Value, json};
 use super::suspension::SuspendReason;
 use crate::{
     runtime::boot_time::BootTime,
-    store::{Location, Store, StoreError},
+    store::{Location, Store, StoreError, backend::MarkCopy},
     telemetry::{LogLimiter, log::with_sources},
 };
 
@@ -289,9 +292,24 @@ impl Store {
             .await
     }
 
-    /// Reads the settings, and warns if a failure to do so stops claims.
+    /// Reads the settings or, failing that, the copies of the mark.
+    async fn read_mark(&self) -> Result<(), StoreError> {
+        let Err(error) = self.read_or_restore_settings().await else {
+            return Ok(());
+        };
+
+        let sent_at = BootTime::now();
+        match self.backend()?.read_mark_copy().await {
+            MarkCopy::Found(settings) => self.observe(Some(settings), sent_at),
+            MarkCopy::Absent => self.observe(None, sent_at),
+            MarkCopy::Unavailable => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Reads the mark, and warns if a failure to do so stops claims.
     async fn look_for_mark(&self) {
-        let error = self.read_or_restore_settings().await.err();
+        let error = self.read_mark().await.err();
         self.identity.has_read_failed.store(error.is_some(), SeqCst);
 
         if let Some(error) = error

@@ -12,6 +12,7 @@
 //! - `epoch`, `quarantine` and `counter:INSTANCE` reveal a [loss](oncegate_core::data_loss).
 //! - `unresolved` holds the [`index`](super::index). In the first partition, `reindex` holds the
 //!   progress of its rebuild.
+//! - `moved` holds a [copy of the mark](super::id_settings) of a moved cluster.
 //! - `watermark` holds a dummy value that is written before a wait for replicas.
 //! - `test` never exists. Commands are sent for this key to find out whether they are permitted.
 

@@ -21,6 +21,8 @@ use crate::{
         metrics::Scrape,
         postgres::PostgresServer,
         proxy::{CliOutput, Proxy, ProxyBuilder},
+        redis::RedisServer,
+        redis_topology::RedisCluster,
         upstream::Upstream,
     },
 };
@@ -114,6 +116,8 @@ fn every_instance_stops_using_the_source() {
         || running_and_paused_instances_stop(&Backend::redis()),
         instance_that_cannot_read_the_mark_stops,
         abort_resumes_the_instances_and_fails_the_run,
+        cluster_stops_without_the_node_of_the_settings,
+        cluster_without_a_mark_needs_no_node_for_the_settings,
     ]);
 }
 
@@ -230,4 +234,57 @@ fn abort_resumes_the_instances_and_fails_the_run() {
     let text = expect_success(migrate(&source.url(), &new, &["--abort"]));
     assert!(text.contains("is not marked"), "{text}");
     assert_eq!(upstream.executions_total(), 2);
+}
+
+fn kill_node_of_the_settings(cluster: &mut RedisCluster) -> usize {
+    let node = cluster.owner(cluster.slot("oncegate:settings"));
+    cluster.nodes[node].kill();
+    node
+}
+
+fn cluster_stops_without_the_node_of_the_settings() {
+    let (mut cluster, upstream) = (RedisCluster::start(3, 0), Upstream::payments());
+    let proxy = Proxy::builder(&upstream).store(&cluster.url()).start();
+    proxy.sigstop();
+
+    let new = Backend::Embedded.proxy(&upstream);
+    expect_success(migrate(&cluster.url(), &new, &[]));
+    kill_node_of_the_settings(&mut cluster);
+    proxy.sigcont();
+
+    for key in 0..20 {
+        expect_unavailable(&proxy, &format!("k{key}"));
+    }
+    wait_for_mark(&proxy);
+    assert_eq!(upstream.executions_total(), 0);
+}
+
+fn cluster_without_a_mark_needs_no_node_for_the_settings() {
+    let (mut cluster, upstream) = (RedisCluster::start(3, 0), Upstream::payments());
+    let proxy = Proxy::builder(&upstream).store(&cluster.url()).start();
+    let keys = || (0..20).map(|key| order(&format!("k{key}")));
+
+    // An aborted move must leave no mark on any node.
+    let new = Backend::Embedded.proxy(&upstream);
+    let migration = start_migration(&cluster.url(), &new);
+    let count_copies = |node: &RedisServer| node.command(&["KEYS", "*:moved"]).matches('{').count();
+    proxy.wait_until("each partition is marked", || {
+        cluster.nodes.iter().map(count_copies).sum::<usize>() == 64
+    });
+    wait_for_mark(&proxy);
+    expect_success(migrate(&cluster.url(), &new, &["--abort"]));
+    proxy.wait_ready();
+
+    // The polls are a second apart, so the last read of the settings is then too old.
+    let down = kill_node_of_the_settings(&mut cluster);
+    cluster.wait_migration_checks((down + 1) % 3, 12);
+    assert_ne!(migration.join().unwrap().code, 0);
+    let executed = keys().filter(|key| proxy.send(key).status == 201).count();
+
+    cluster.nodes[down].restart();
+    for key in keys() {
+        assert_eq!(proxy.send_until_settled(&key).status, 201);
+    }
+    assert_eq!(executed, 20 - cluster.nodes[down].record_keys().len());
+    assert_eq!(upstream.executions_total(), 20);
 }
