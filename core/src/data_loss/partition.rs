@@ -1,44 +1,9 @@
 //! What an instance knows about one partition, and the decisions that depend on it.
-//!
-//! Besides its records, a partition has two Redis keys ([`LossKeys`]):
-//!
-//! - `epoch` lists the current *epoch* and then some earlier ones. An epoch is a random ID that is
-//!   replaced after each loss of data. The list is empty in a new store. The epoch that this
-//!   instance adopted last is the *known* epoch.
-//! - `quarantine` exists during a *quarantine*, the period after a loss in which new claims are
-//!   refused.
-//!
-//! An instance that finds a loss first *records* it, in its own memory. It then *reports* it to the
-//! other instances by writing both keys. For example, if the epoch A is gone, it stores a
-//! quarantine and the list `[B, A]`. Another instance that knows A *adopts* B and the quarantine.
-//!
-//! `now` and the end of a quarantine are points in time: the `Duration` since the origin of a local
-//! monotonic clock.
-//!
-//! # Claims
-//!
-//! A claim is checked twice:
-//!
-//! 1. [`PartitionState::preconditions`] decides whether it may be written.
-//! 2. The round trip that writes the claim also reads the partition's epoch. From that reply,
-//!    [`Preconditions::check`] decides whether the claim may be used.
-//!
-//! # Polls
-//!
-//! The monitor *polls* each primary every second, and reads the current epoch of its partitions.
-//! Unless a partition [is unchanged](PartitionState::is_unchanged), the poll then reads both keys,
-//! and follows [`PartitionState::next_step`] until it can adopt an epoch. A poll that completes all
-//! its checks has *verified* the partition, but only for claims on the connection that it used.
-//!
-//! # Migrations
-//!
-//! A partition is *migrating* while its cluster slot is moved to another node. It is *split* if an
-//! interrupted migration may have left some of its keys on a node that requests do not reach.
 
 use std::time::Duration;
 
 use super::{
-    ConnectionId,
+    ConnectionId, Eviction,
     cause::LossCause,
     counter::{CounterReading, WrittenCounter},
     epoch::{Epoch, EpochList, EpochReply, LossKeys},
@@ -109,23 +74,30 @@ pub enum NextStep {
 }
 
 /// What this instance knows about one partition.
+///
+/// A claim needs the [`preconditions`](Self::preconditions) before it is written, and must pass
+/// their [`check`](Preconditions::check) afterwards. A poll establishes them in these steps:
+///
+/// 1. It [records a loss](Self::record_loss) that `INFO` shows, and the
+///    [free memory](Self::record_capacity).
+/// 2. Unless the partition [is unchanged](Self::is_unchanged), it reads the [`LossKeys`], and takes
+///    the [`next_step`](Self::next_step) until it can [`adopt`](Self::adopt) an epoch.
+/// 3. If the counter [shows a rollback](Self::shows_rollback) or a recent claim is missing, it
+///    records that loss and repeats step 2.
+/// 4. In a cluster, it [records the state of the slot](Self::record_slot).
+/// 5. It [verifies](Self::verify) the partition for claims on its connection.
+/// 6. It raises the counter, and [records the value](Self::record_counter) for the next step 3.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PartitionState {
-    /// The known epoch, or `None` until a poll has adopted one.
-    pub epoch: Option<Epoch>,
-    /// The connection on which a poll last verified the partition.
-    pub verified_on: Option<ConnectionId>,
-    /// The latest quarantine, which may be over.
-    pub quarantine: Option<Quarantine>,
+    epoch: Option<Epoch>,
+    verified_on: Option<ConnectionId>,
+    quarantine: Option<Quarantine>,
     /// A loss that is not yet stored in Redis for other instances.
-    pub(crate) unreported_loss: Option<LossCause>,
-    /// What this instance last wrote to its counter, if it has one in this partition. The counter
-    /// is a number in Redis that the instance keeps raising, so a lower value reveals a rollback.
-    pub counter: Option<WrittenCounter>,
-    /// Whether the partition's primary has too little free memory for new claims.
-    pub is_full: bool,
-    /// The state of the partition's slot in a cluster.
-    pub slot: SlotState,
+    unreported_loss: Option<LossCause>,
+    /// Only one partition of each primary has a counter.
+    counter: Option<WrittenCounter>,
+    is_full: bool,
+    slot: SlotState,
 }
 
 impl PartitionState {
@@ -161,6 +133,16 @@ impl PartitionState {
         })
     }
 
+    /// Returns the epoch that was adopted last.
+    pub fn known_epoch(&self) -> Option<Epoch> {
+        self.epoch
+    }
+
+    /// Returns the latest quarantine, which may be over.
+    pub fn latest_quarantine(&self) -> Option<Quarantine> {
+        self.quarantine
+    }
+
     /// Returns the quarantine, unless it is over.
     pub fn active_quarantine(&self, now: Duration) -> Option<Quarantine> {
         self.quarantine
@@ -180,6 +162,11 @@ impl PartitionState {
     pub fn record_loss(&mut self, cause: LossCause, length: Duration, now: Duration) {
         self.extend_quarantine(cause, now + length);
         self.unreported_loss = Some(cause);
+    }
+
+    /// Records whether the partition's primary has too little free memory for new claims.
+    pub fn record_capacity(&mut self, is_full: bool) {
+        self.is_full = is_full;
     }
 
     /// Starts a quarantine of the given `length` after a claim was [unsafe](ClaimVerdict::Unsafe).
@@ -229,7 +216,7 @@ impl PartitionState {
         };
 
         stored == EpochReply::Current(known)
-            && self.verified_on == Some(connection)
+            && self.is_verified_on(connection)
             && self.unreported_loss.is_none()
     }
 
@@ -297,6 +284,40 @@ impl PartitionState {
             self.unreported_loss = None;
         }
     }
+
+    /// Returns whether `reading` shows that the [recorded counter](Self::record_counter) was
+    /// [rolled back](WrittenCounter::is_rolled_back). `self` must be older than the reading.
+    #[must_use]
+    pub fn shows_rollback(
+        &self,
+        reading: CounterReading,
+        since_boot: Duration,
+        eviction: Eviction,
+    ) -> bool {
+        self.counter
+            .is_some_and(|written| written.is_rolled_back(reading, since_boot, eviction))
+    }
+
+    /// Records the result of a check for migrations.
+    pub fn record_slot(&mut self, slot: SlotState) {
+        self.slot = slot;
+    }
+
+    /// Lets claims use `connection`, on which a poll has completed all its checks.
+    pub fn verify(&mut self, connection: ConnectionId) {
+        self.verified_on = Some(connection);
+    }
+
+    /// Returns whether claims need no further poll to use `connection`.
+    #[must_use]
+    pub fn is_verified_on(&self, connection: ConnectionId) -> bool {
+        self.verified_on == Some(connection)
+    }
+
+    /// Records a value of the counter that the required replicas have acknowledged.
+    pub fn record_counter(&mut self, written: WrittenCounter) {
+        self.counter = Some(written);
+    }
 }
 
 #[cfg(test)]
@@ -350,12 +371,12 @@ mod tests {
         };
         assert_eq!(state.preconditions(|| NOW), Err(Refusal::Unverified));
 
-        state.verified_on = Some(CONNECTION);
+        state.verify(CONNECTION);
         // A quarantine that is already over refuses nothing.
         state.record_loss(Evicted, Duration::ZERO, NOW);
         assert_eq!(state.preconditions(|| NOW), Ok(PRECONDITIONS));
 
-        state.is_full = true;
+        state.record_capacity(true);
         assert_eq!(state.preconditions(|| NOW), Err(Refusal::Full));
 
         // The second loss must not shorten the quarantine.
@@ -368,12 +389,12 @@ mod tests {
     #[test]
     fn most_severe_refusal_is_returned() {
         let mut state = verified();
-        state.is_full = true;
+        state.record_capacity(true);
 
         state.epoch = None;
         assert_eq!(state.preconditions(|| NOW), Err(Refusal::Unverified));
 
-        state.slot = SlotState::Split;
+        state.record_slot(SlotState::Split);
         assert_eq!(state.preconditions(|| NOW), Err(Refusal::DataLoss));
     }
 
@@ -381,13 +402,13 @@ mod tests {
     fn migrating_partition_admits_claims_until_it_is_unchecked_or_split() {
         let mut state = verified();
 
-        state.slot = SlotState::Moving;
+        state.record_slot(SlotState::Moving);
         assert!(state.preconditions(|| NOW).unwrap().is_migrating);
 
-        state.slot = SlotState::Unchecked;
+        state.record_slot(SlotState::Unchecked);
         assert_eq!(state.preconditions(|| NOW), Err(Refusal::Unverified));
 
-        state.slot = SlotState::Split;
+        state.record_slot(SlotState::Split);
         assert_eq!(state.preconditions(|| NOW), Err(Refusal::DataLoss));
     }
 
@@ -444,7 +465,10 @@ mod tests {
 
             state.record_unsafe_claim(EpochMissing, MINUTE, NOW);
 
-            assert_eq!(state.quarantine, quarantine(expected_cause, NOW + MINUTE));
+            assert_eq!(
+                state.latest_quarantine(),
+                quarantine(expected_cause, NOW + MINUTE)
+            );
             assert_eq!(state.verified_on, None);
             assert_eq!(state.unreported_loss, None);
         }
@@ -503,7 +527,7 @@ mod tests {
             (OTHER, Some(5), None),
         ] {
             let mut state = verified();
-            state.counter = Some(WrittenCounter {
+            state.record_counter(WrittenCounter {
                 epoch: written_in,
                 count: 5,
                 written_at: NOW,
@@ -511,6 +535,23 @@ mod tests {
 
             assert_eq!(state.unchanged_counter(stored), expected, "{stored:?}");
         }
+    }
+
+    #[test]
+    fn only_a_recorded_counter_can_show_a_rollback() {
+        let reading = CounterReading {
+            epoch: KNOWN,
+            count: Some(4),
+        };
+        let mut state = verified();
+        assert!(!state.shows_rollback(reading, NOW, Eviction::Forbidden));
+
+        state.record_counter(WrittenCounter {
+            epoch: KNOWN,
+            count: 5,
+            written_at: NOW,
+        });
+        assert!(state.shows_rollback(reading, NOW, Eviction::Forbidden));
     }
 
     #[test]
@@ -563,7 +604,7 @@ mod tests {
         };
 
         state.adopt(OTHER, Some(stored), NOW);
-        assert_eq!(state.epoch, Some(OTHER));
+        assert_eq!(state.known_epoch(), Some(OTHER));
         assert_eq!(state.quarantine, quarantine(RolledBack, NOW + MINUTE));
         assert_eq!(state.unreported_loss, None);
 

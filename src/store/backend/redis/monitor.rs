@@ -124,7 +124,7 @@ impl Monitor {
             space: fullest,
             data_losses: self.update_loss_count(),
             // Setting this would suspend claims in the whole store. A full primary suspends only
-            // its own partitions, because its poll sets their `is_full`.
+            // its own partitions.
             low_capacity: None,
         })
     }
@@ -177,7 +177,7 @@ impl Monitor {
         let latest = self
             .partitions
             .iter()
-            .filter_map(|state| state.lock().quarantine)
+            .filter_map(|state| state.lock().latest_quarantine())
             .max_by_key(|quarantine| quarantine.until);
 
         let mut losses = self.losses.lock();
@@ -243,7 +243,7 @@ impl Monitor {
     /// Suspends claims in a partition for which Redis replied `OOM`, until a poll finds free
     /// memory.
     pub(super) fn report_full(&self, partition: &Partition) {
-        self.state(partition).is_full = true;
+        self.state(partition).record_capacity(true);
     }
 
     /// Quarantines `partitions` in this instance. The next poll reports the loss to the others.

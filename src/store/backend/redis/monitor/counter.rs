@@ -53,7 +53,7 @@ impl Monitor {
         // no other value is remembered.
         let is_replicated = self.try_wait_for_replicas(&swapped.conns).await;
         if is_replicated {
-            self.state(partition).counter = Some(WrittenCounter {
+            self.state(partition).record_counter(WrittenCounter {
                 epoch: reading.epoch,
                 count,
                 written_at: since_boot(),

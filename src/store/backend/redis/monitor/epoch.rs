@@ -7,7 +7,7 @@
 //! - `quarantine` names the cause of the loss, and expires when the quarantine ends.
 //!
 //! An instance *reports* a loss by writing both keys. It *adopts* their values by copying them into
-//! its [`PartitionState`], which is in memory. The *known* epoch is the one that it adopted last.
+//! its memory. The *known* epoch is the one that it adopted last.
 //!
 //! For example, two instances know the epoch A, and Redis is flushed. The first finds `epoch`
 //! missing, and reports the loss with a quarantine and the list `[B, A]`. The second finds A still
@@ -27,7 +27,7 @@ use oncegate_core::{
         cause::LossCause,
         counter::CounterReading,
         epoch::{Epoch, EpochList},
-        partition::{NextStep, PartitionState},
+        partition::NextStep,
     },
     idempotency::record::codec,
 };
@@ -93,7 +93,7 @@ impl Monitor {
             // polled on its old and its new node at once. Compared with that newer state, the reply
             // could look like a loss, so it is compared with this copy.
             let before = *self.state(partition);
-            let known_epoch = before.epoch;
+            let known_epoch = before.known_epoch();
             let reply = self.read_keys(partition, connection).await?;
             let stored_epochs = reply.keys.epochs.as_ref();
 
@@ -112,7 +112,11 @@ impl Monitor {
                     return Ok(PartitionReading {
                         partition_number: partition.number,
                         counter,
-                        is_rolled_back: self.shows_rollback(counter, &before),
+                        is_rolled_back: before.shows_rollback(
+                            counter,
+                            since_boot(),
+                            self.eviction(),
+                        ),
                     });
                 }
                 NextStep::StartFirstEpoch => {
@@ -173,18 +177,6 @@ impl Monitor {
         self.recent_claims
             .lock()
             .forget_where(|id| Partition::number_of(id) == partition.number);
-    }
-
-    /// Returns whether `counter` is missing, or lower than the value that this instance wrote last.
-    /// `before` is the state from before `counter` was read.
-    ///
-    /// The result is `false` if the counter may have expired or been evicted. It is also `false` if
-    /// the epoch has changed since that write, because a loss has then been reported already.
-    fn shows_rollback(&self, counter: CounterReading, before: &PartitionState) -> bool {
-        let Some(last_written) = before.counter else {
-            return false;
-        };
-        last_written.is_rolled_back(counter, since_boot(), self.eviction())
     }
 
     async fn store_quarantine(

@@ -80,7 +80,8 @@ impl Monitor {
         migrations.checked_at = started_at;
 
         for partition in &self.router.partitions {
-            self.state(partition).slot = migrations.state_of(slot_of(partition));
+            self.state(partition)
+                .record_slot(migrations.state_of(slot_of(partition)));
         }
         migrations.log_suspensions();
     }

@@ -2,21 +2,7 @@
 //! partitions that it serves. [`oncegate_core::data_loss`] explains each check.
 //!
 //! A poll runs once per second, and before the first claim on a new connection, which may lead to a
-//! restarted or promoted server. [`Monitor::poll`] takes these steps:
-//!
-//! 1. It reads `INFO`, each partition's epoch, and the *counter*. That is a number which this
-//!    instance keeps on the primary, and raises after each periodic poll.
-//! 2. If that reply shows a loss, it quarantines the affected partitions *locally*, which changes
-//!    only this instance's memory.
-//! 3. It checks whether the primary is full.
-//! 4. It *reconciles* the partitions that have changed. That *reports* each loss to the other
-//!    instances, by writing a quarantine and a new epoch to Redis. It then copies the stored epoch
-//!    and quarantine into memory, whichever instance wrote them.
-//! 5. It looks for a *rollback*, a return to older data, which can leave the epochs unchanged. It
-//!    quarantines and reports that like any other loss.
-//! 6. On a new connection, it looks for an interrupted slot migration.
-//! 7. It marks the partitions as *verified* on the connection, which only then carries their
-//!    claims.
+//! restarted or promoted server.
 //!
 //! A poll can end early: it stops at the first error, and a poll that a claim started is cancelled
 //! at that claim's deadline. This is safe, because a new connection then stays unverified, and a
@@ -108,7 +94,7 @@ impl Monitor {
         let primary_state = self.primary_state(primary);
         let mut history = primary_state.history.lock().await;
         if let Some(conns) = primary.node.connections_if_up()
-            && self.is_verified_on(partition, conns.id)
+            && self.state(partition).is_verified_on(conns.id)
         {
             return Ok(());
         }
@@ -123,8 +109,8 @@ impl Monitor {
         }
     }
 
-    /// Takes the steps that the module's documentation lists. Returns the current value of the
-    /// counter, which is needed to raise it.
+    /// Takes [steps 1 to 5](oncegate_core::data_loss::partition::PartitionState).
+    /// Returns the current value of the counter, which is needed to raise it.
     async fn poll(
         &self,
         primary: &Primary<'_>,
@@ -154,7 +140,8 @@ impl Monitor {
         )
         .await?;
         for partition in partitions {
-            self.state(partition).is_full = history.capacity.low.is_some();
+            self.state(partition)
+                .record_capacity(history.capacity.low.is_some());
         }
 
         // This reports the local quarantines. It also detects and reports a missing epoch.
@@ -179,7 +166,7 @@ impl Monitor {
             .await;
 
         for partition in partitions {
-            self.state(partition).verified_on = Some(connection);
+            self.state(partition).verify(connection);
         }
         Ok(counter)
     }
@@ -237,7 +224,7 @@ impl Monitor {
         let polled: Vec<_> = iter::zip(partitions, epochs)
             .map(|(partition, reply)| PolledEpoch {
                 partition: partition.number,
-                known: self.state(partition).epoch,
+                known: self.state(partition).known_epoch(),
                 reply: *reply,
             })
             .collect();
@@ -279,14 +266,10 @@ impl Monitor {
     ) {
         let is_new_connection = partitions
             .iter()
-            .any(|partition| !self.is_verified_on(partition, connection));
+            .any(|partition| !self.state(partition).is_verified_on(connection));
         if is_new_connection {
             self.refresh_migrations().await;
         }
-    }
-
-    fn is_verified_on(&self, partition: &Partition, connection: ConnectionId) -> bool {
-        self.state(partition).verified_on == Some(connection)
     }
 
     fn active_quarantines(&self, partitions: &[&Partition]) -> Vec<Quarantine> {
