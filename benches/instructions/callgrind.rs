@@ -15,7 +15,7 @@ use crate::{
     idle::IdleWaiter,
     profiler::Profiler,
     upstream::Upstream,
-    workload::{BATCH_REQUESTS, BATCHES, Store, Workload},
+    workload::{BATCHES, Store, Workload},
 };
 
 /// The paths shared by all runs.
@@ -58,7 +58,7 @@ impl Runner<'_> {
             let name = workload.name().replace(", ", "-").replace(' ', "-");
             fs::copy(&batch.path, directory.join(format!("{name}.callgrind")))?;
         }
-        Ok(batch.instructions / u64::from(BATCH_REQUESTS))
+        Ok(batch.instructions / u64::from(workload.batch_requests()))
     }
 
     fn configuration(&self, store: Store, upstream: &Upstream) -> String {

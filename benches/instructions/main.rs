@@ -13,8 +13,8 @@ mod format;
 mod idle;
 mod profiler;
 mod proxy;
+mod ratios;
 mod redis;
-mod routing;
 mod upstream;
 mod workload;
 
@@ -28,7 +28,7 @@ use std::{
 
 use crate::{
     baseline::{Comparison, InstructionCounts},
-    format::Format,
+    ratios::Ratio,
     workload::Workload,
 };
 
@@ -119,9 +119,9 @@ fn run(arguments: Vec<String>) -> Result<ExitCode> {
 
     // Ratios need no baseline, so they are enforced on every architecture.
     let mut are_ratios_acceptable = true;
-    for format in Format::ALL {
-        if is_selected(format.name()) {
-            are_ratios_acceptable &= routing::compare(&runner, format)?;
+    for ratio in Ratio::all() {
+        if is_selected(&ratio.name()) {
+            are_ratios_acceptable &= ratio.check(&runner)?;
         }
     }
     if !are_ratios_acceptable {

@@ -25,6 +25,8 @@ pub(crate) enum RequestKind {
     Conflict,
     /// No key, and a large body that this many routes read with `when`.
     Routed { format: Format, routes: usize },
+    /// A large body, from which its route reads a new key and this many references.
+    Referenced { format: Format, references: usize },
 }
 
 #[derive(Clone, Copy)]
@@ -33,8 +35,6 @@ pub(crate) struct Workload {
     kind: RequestKind,
 }
 
-/// A batch is much shorter than a second, so most batches contain no periodic work.
-pub(crate) const BATCH_REQUESTS: u32 = 10;
 pub(crate) const BATCHES: u32 = 31;
 
 /// A 100-byte payment request.
@@ -75,12 +75,36 @@ impl Workload {
         }
     }
 
+    pub(crate) fn referenced(format: Format, references: usize) -> Self {
+        Self {
+            store: Store::Memory,
+            kind: RequestKind::Referenced { format, references },
+        }
+    }
+
+    fn parses_large_body(self) -> bool {
+        matches!(
+            self.kind,
+            RequestKind::Routed { .. } | RequestKind::Referenced { .. }
+        )
+    }
+
+    /// A batch is much shorter than a second, so most batches contain no periodic work.
+    pub(crate) fn batch_requests(self) -> u32 {
+        if self.parses_large_body() { 1 } else { 10 }
+    }
+
     /// Returns the `[[route]]` sections that the workload needs.
     pub(crate) fn routes(self) -> String {
-        if let RequestKind::Routed { format, routes } = self.kind {
-            format.routes(routes)
-        } else {
-            String::new()
+        match self.kind {
+            RequestKind::Routed { format, routes } => format.conditional_routes(routes),
+            RequestKind::Referenced { format, references } => {
+                format.route_with_references(references)
+            }
+            RequestKind::Unprotected
+            | RequestKind::FirstExecution
+            | RequestKind::Replay
+            | RequestKind::Conflict => String::new(),
         }
     }
 
@@ -88,7 +112,10 @@ impl Workload {
         let kind = match self.kind {
             RequestKind::Unprotected => return "unprotected".to_owned(),
             RequestKind::Routed { format, routes } => {
-                return format!("{}, {routes}", format.name());
+                return format!("when, {format}, {routes}");
+            }
+            RequestKind::Referenced { format, references } => {
+                return format!("references, {format}, {references}");
             }
             RequestKind::FirstExecution => "first execution",
             RequestKind::Replay => "replay",
@@ -117,7 +144,10 @@ impl Workload {
         let caller = upstream.address.port();
         let request = |path, key| request(caller, path, key);
         match self.kind {
-            RequestKind::Unprotected | RequestKind::FirstExecution | RequestKind::Routed { .. } => {
+            RequestKind::Unprotected
+            | RequestKind::FirstExecution
+            | RequestKind::Routed { .. }
+            | RequestKind::Referenced { .. } => {
                 client.expect(&request("/payments", None), 200, None)?;
                 idle_waiter.wait();
                 thread::sleep(WARM_UP);
@@ -130,7 +160,7 @@ impl Workload {
         }
 
         let after_setup = upstream.request_count();
-        let requests = BATCHES * BATCH_REQUESTS;
+        let requests = BATCHES * self.batch_requests();
         profiler.start_new_profile()?;
         for number in 1..=requests {
             match self.kind {
@@ -147,19 +177,23 @@ impl Workload {
                     client.expect(&request(HELD_PATH, Some(0)), 409, Some("in-progress"))?
                 }
                 RequestKind::Routed { format, .. } => {
-                    client.expect(&format.request(), 200, None)?
+                    client.expect(&format.request(number), 200, None)?
+                }
+                RequestKind::Referenced { format, .. } => {
+                    client.expect(&format.request(number), 200, Some("executed"))?
                 }
             }
 
-            if number.is_multiple_of(BATCH_REQUESTS) {
+            if number.is_multiple_of(self.batch_requests()) {
                 profiler.start_new_profile()?;
             }
         }
 
         let expected = match self.kind {
-            RequestKind::Unprotected | RequestKind::FirstExecution | RequestKind::Routed { .. } => {
-                requests
-            }
+            RequestKind::Unprotected
+            | RequestKind::FirstExecution
+            | RequestKind::Routed { .. }
+            | RequestKind::Referenced { .. } => requests,
             RequestKind::Replay | RequestKind::Conflict => 0,
         };
         let received = upstream.request_count() - after_setup;
@@ -173,8 +207,7 @@ impl Workload {
 
         // A new connection would distort the count, except beside the cost of parsing a large body.
         let connections = upstream.connection_count();
-        let parses_large_body = matches!(self.kind, RequestKind::Routed { .. });
-        if !parses_large_body && connections * 100 > requests * 5 {
+        if !self.parses_large_body() && connections * 100 > requests * 5 {
             return Err(format!(
                 "{}: {connections} upstream connections for {requests} requests",
                 self.name()

@@ -22,7 +22,7 @@ pub use self::{
         keyring::{HashKey, KeyId, Keyring, StoreKey},
         stamp::Stamp,
     },
-    message::{FieldSource, Message, request::RequestHead},
+    message::{FieldSource, Fields, Message, request::RequestHead},
     policy::{Policy, probe_plan::ProbePlan},
     protocol::{
         cancel::{CancelHeader, Intent},

@@ -40,7 +40,7 @@ pub use template::PathTemplate;
 use when::FailedCondition;
 pub use when::FailureCause;
 
-use crate::idempotency::{Admission, RequestHead, policy::Mode};
+use crate::idempotency::{Admission, Fields, Message, RequestHead, policy::Mode};
 
 /// All routes of a configuration.
 #[derive(Clone, Debug)]
@@ -129,12 +129,26 @@ impl RouteTable {
         self.all().all(|route| route.policy.mode == Mode::Off)
     }
 
+    /// Reads the fields of every route that [`admit`](Self::admit) could select for a request, in
+    /// one pass over its `body`.
+    pub fn read_fields<'a>(&'a self, head: &RequestHead<'a>, body: &'a [u8]) -> Fields<'a> {
+        let path = canonical(head.target);
+        let other_path = path::canonical_with_encoded_slashes(head.target);
+
+        let mut fields = Vec::new();
+        for path in [&*path].into_iter().chain(other_path.as_deref()) {
+            let candidates = self.find_candidates(head.method, head.authority, path);
+            fields.extend(candidates.iter().flat_map(|route| route.fields()));
+        }
+        Fields::read(&Message::request(head, body), fields)
+    }
+
     /// Returns the route for a request and the decision to protect, reject or only forward the
     /// request.
     ///
     /// `body` is `None` if the body has not been read yet. The result may then ask for a second
-    /// call with the body, to find the key ([`Admission::NeedsBody`]) or the route
-    /// ([`Routed::body_limit`]).
+    /// call with [its fields](Self::read_fields), to find the key ([`Admission::NeedsBody`]) or the
+    /// route ([`Routed::body_limit`]).
     ///
     /// # Encoded slashes
     /// Some upstreams treat `%2F` as a separator, and others as part of a segment. This function
@@ -144,7 +158,7 @@ impl RouteTable {
     /// For example, `/orders/{id}` requires a key, and a request for `/orders/a%2Fb` has none. Read
     /// as `/orders/a/b`, it matches no route and would be forwarded. Read with `a%2Fb` as one
     /// segment, it matches that route and is rejected.
-    pub fn admit(&self, head: &RequestHead<'_>, body: Option<&[u8]>) -> Routed<'_> {
+    pub fn admit(&self, head: &RequestHead<'_>, body: Option<&Fields<'_>>) -> Routed<'_> {
         let routed = self.admit_with_path(&canonical(head.target), head, body);
 
         // A protected request keeps its route, whose settings determine its record ID. Otherwise,
@@ -166,7 +180,7 @@ impl RouteTable {
         &self,
         canonical_path: &str,
         head: &RequestHead<'_>,
-        body: Option<&[u8]>,
+        body: Option<&Fields<'_>>,
     ) -> Routed<'_> {
         let candidates = self.find_candidates(head.method, head.authority, canonical_path);
         if !candidates.conditional.is_empty() {

@@ -12,12 +12,12 @@ pub(crate) mod forward_auth;
 pub(super) mod identify;
 pub(super) mod inflight;
 pub(super) mod operation;
+pub(super) mod parsed_body;
 pub(crate) mod probe;
 mod replay;
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use oncegate_core::{
     idempotency::{IdempotencyKey, Intent},
     routes::Route,
@@ -30,6 +30,7 @@ use self::{
     execute::{Executed, execute},
     identify::{Identified, identify},
     operation::Operation,
+    parsed_body::ParsedBody,
     replay::replay,
 };
 use super::{
@@ -43,7 +44,7 @@ use super::{
 use crate::{telemetry::metrics::RequestOutcome, upstream::headers::RequestKind};
 
 /// Executes the request at most once, cancels it, or replays the response of an earlier execution.
-/// `upload` is the client's request body. `buffered` is its content, if that was already read to
+/// `upload` is the client's request body. `parsed` is its content, if that was already read to
 /// find the route or the key. `access` collects the fields of the request's log line.
 ///
 /// A future is as large as the largest one that it awaits. The rare paths (`deny`, `bypass` and
@@ -53,7 +54,7 @@ pub(super) async fn protect(
     route: &Arc<Route>,
     key: &IdempotencyKey,
     upload: &mut impl Upload,
-    buffered: Option<Bytes>,
+    parsed: Option<Box<ParsedBody>>,
     access: &mut AccessLog,
 ) -> Result<Reply, ProxyError> {
     // `context.cancel` is the request's `Idempotency-Cancel` header. If the request has that header
@@ -68,7 +69,7 @@ pub(super) async fn protect(
         }
     };
 
-    let operation = Operation::read(context, route, key, &caller, upload, buffered, access).await?;
+    let operation = Operation::read(context, route, key, &caller, upload, parsed, access).await?;
 
     let mut acquirer = Acquirer::new(&operation);
     loop {

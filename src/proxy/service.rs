@@ -143,6 +143,7 @@ pub(crate) async fn respond(
         route,
         mut admission,
         buffered,
+        parsed,
     } = admit(&context, &mut upload, is_draining, access).await;
     context.set_route(&route);
 
@@ -166,7 +167,7 @@ pub(crate) async fn respond(
     let result = match admission {
         Admission::Reject(rejection) => Err(rejection.into()),
         Admission::Protect(key) => {
-            let protecting = protect(&context, &route, &key, &mut upload, buffered, access);
+            let protecting = protect(&context, &route, &key, &mut upload, parsed, access);
             Box::pin(protecting).await
         }
         // `Resumed` yields the bytes that `admit` has read, and then the rest of the upload.

@@ -15,21 +15,26 @@ use super::{memory_budget::LARGE_REQUEST_BYTES, workers};
 
 /// Limits the work of [`run`].
 static PERMITS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(workers::default_count()));
+/// Limits the parsing of bodies over [`MAX_INLINE_PARSE_BYTES`] and up to [`MAX_INLINE_BYTES`].
+static SMALL_BODY_PERMITS: LazyLock<Semaphore> = LazyLock::new(body_permits);
 /// Limits the work on bodies over [`MAX_INLINE_BYTES`] and up to [`LARGE_REQUEST_BYTES`].
 static MEDIUM_BODY_PERMITS: LazyLock<Semaphore> = LazyLock::new(body_permits);
 /// Limits the work on bodies over [`LARGE_REQUEST_BYTES`].
 static LARGE_BODY_PERMITS: LazyLock<Semaphore> = LazyLock::new(body_permits);
 
-/// The largest body that is parsed or hashed on a worker thread, which takes about a millisecond in
-/// the worst case.
+/// The largest body that is copied on a worker thread.
 const MAX_INLINE_BYTES: usize = 64 << 10;
 
-/// The most permits for medium bodies, and for large ones. It keeps the parsers' memory independent
-/// of the CPU count.
+/// The largest body that is parsed on a worker thread. That takes about a millisecond if it has
+/// nothing but the shortest elements or members.
+const MAX_INLINE_PARSE_BYTES: usize = 16 << 10;
+
+/// The most permits for each size of body. It keeps the parsers' memory independent of the CPU
+/// count.
 const MAX_BODY_PERMITS: usize = 4;
 
-/// Returns the semaphore for either medium or large bodies. Neither kind alone can occupy more than
-/// half of the CPUs, unless there is only one.
+/// Returns the semaphore for one size of body. No size alone can occupy more than half of the CPUs,
+/// unless there is only one.
 fn body_permits() -> Semaphore {
     let half_of_cpus = workers::default_count() / 2;
     Semaphore::new(half_of_cpus.clamp(1, MAX_BODY_PERMITS))
@@ -46,8 +51,7 @@ pub(crate) async fn run<T: Send + 'static>(
     run_limited(&PERMITS, work).await
 }
 
-/// Runs `work`, which copies, parses or hashes a body of `length` bytes, without delaying much
-/// smaller requests.
+/// Runs `work`, which copies a body of `length` bytes, without delaying much smaller requests.
 ///
 /// A small body is handled inline, which is cheaper than switching threads. Medium and large bodies
 /// each have their own queue, and neither takes the permits of [`run`], with which replays decode
@@ -71,6 +75,18 @@ pub(crate) async fn run_for_body<T: Send + 'static>(
     run_limited(permits, work).await
 }
 
+/// Like [`run_for_body`], for `work` that parses the body, which takes much longer for each byte.
+pub(crate) async fn run_parser<T: Send + 'static>(
+    length: usize,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
+    if length > MAX_INLINE_PARSE_BYTES && length <= MAX_INLINE_BYTES {
+        run_limited(&SMALL_BODY_PERMITS, work).await
+    } else {
+        run_for_body(length, work).await
+    }
+}
+
 /// Like [`run`], with separate `permits`, for work that takes long enough to delay other callers.
 pub(crate) async fn run_limited<T: Send + 'static>(
     permits: &'static Semaphore,
@@ -87,7 +103,7 @@ pub(crate) async fn run_limited<T: Send + 'static>(
 
 #[cfg(test)]
 mod tests {
-    use std::{pin::pin, sync::mpsc};
+    use std::{pin::pin, sync::mpsc, thread};
 
     use futures_util::future::poll_immediate;
 
@@ -108,6 +124,19 @@ mod tests {
 
         drop(finish);
         assert_eq!(next.await.unwrap(), 7);
+    }
+
+    #[tokio::test]
+    async fn only_a_short_parse_stays_on_the_worker() {
+        for (length, stays) in [
+            (16_384, true),
+            (16_385, false),
+            (65_536, false),
+            (65_537, false),
+        ] {
+            let parser = run_parser(length, || thread::current().id()).await.unwrap();
+            assert_eq!(parser == thread::current().id(), stays, "{length}");
+        }
     }
 
     #[tokio::test]

@@ -24,9 +24,8 @@ use std::str::FromStr;
 
 use http::{HeaderMap, HeaderName, header};
 
-pub use self::{body::Body, pointer::JsonPointer};
+pub use self::{body::Body, fields::Fields, pointer::JsonPointer};
 use self::{
-    fields::Fields,
     request::{RequestHead, has_content_encoding, split_unquoted, trim_ows},
     xml::XmlPath,
 };
@@ -103,13 +102,6 @@ fn check_length(value: &[u8]) -> Result<(), ExtractError> {
 fn to_text(value: &[u8]) -> Result<String, ExtractError> {
     check_length(value)?;
     String::from_utf8(value.to_vec()).map_err(|_| ExtractError::NotText)
-}
-
-/// Returns the result of a parser that was given one source. A parser returns one result for each
-/// source, so the list is never empty, and `Malformed` only avoids a panic.
-fn only_result<T>(results: Vec<Result<T, ExtractError>>) -> Result<T, ExtractError> {
-    let first = results.into_iter().next();
-    first.unwrap_or(Err(ExtractError::Malformed))
 }
 
 /// The parts of a request or response that can contain a value.
@@ -233,32 +225,11 @@ impl FieldSource {
                 let trimmed = value.map(|value| trim_ows(value.as_bytes()));
                 trimmed.map(to_text).transpose()
             }
-            Self::Query(name) => {
-                let values = form::url_encoded(message.query.as_bytes(), &[name]);
-                only_result(values)
+            Self::Query(_) | Self::Json(_) | Self::Xml(_) | Self::Form(_) => {
+                Fields::read(message, [self]).get(self).text.clone()
             }
-            Self::Json(pointer) => message.read_body(|body| {
-                let document = body.json()?;
-                pointer.text(document)
-            }),
-            Self::Xml(path) => message.read_body(|body| {
-                let document = xml::decode(body)?;
-                let node = path.select(&document)?;
-                node.map(|node| node.value).transpose()
-            }),
-            Self::Form(name) => message.read_body(|body| {
-                let values = form::find_all(body, &[name])?;
-                only_result(values)
-            }),
             Self::Body => message.read_body(|body| body.trimmed_text()),
         }
-    }
-
-    /// Like [`extract`](Self::extract), but also accepts any JSON number or boolean. Returns `None`
-    /// both if the value is absent and if it cannot be read.
-    pub fn scalar(&self, message: &Message<'_>) -> Option<String> {
-        let fields = Fields::read(message, [self]);
-        fields.get(self).scalar.clone().ok().flatten()
     }
 
     /// Returns the part after the colon in the configuration, such as `/id` for `json:/id`.

@@ -1,7 +1,7 @@
 //! One route: which requests it matches, its place in the [order of routes](super), and how it
 //! admits a request.
 
-use std::cmp::Ordering;
+use std::{borrow::Cow, cmp::Ordering};
 
 use http::Method;
 
@@ -11,9 +11,10 @@ use super::{
     template::Case,
 };
 use crate::idempotency::{
-    Admission, IdempotencyKey, InvalidRequest, PassthroughReason, Policy, Rejection, RequestHead,
-    RouteName,
-    policy::{Mode, condition::Condition},
+    Admission, FieldSource, Fields, Fingerprint, IdempotencyKey, InvalidRequest, Message,
+    PassthroughReason, Policy, Rejection, RequestHead, RouteName,
+    identity::stamp::Insertion,
+    policy::{Mode, ReferenceSource, condition::Condition, probe_plan::Placeholder},
     protocol::decide,
 };
 
@@ -112,10 +113,61 @@ impl Route {
         self.policy.mode == Mode::Enforce && !self.policy.methods.is_empty()
     }
 
+    /// Reads every field that the route uses, in one pass over `body`.
+    pub fn read_fields<'a>(&'a self, head: &RequestHead<'a>, body: &'a [u8]) -> Fields<'a> {
+        Fields::read(&Message::request(head, body), self.fields())
+    }
+
+    /// Returns every field of a request that the route uses.
+    pub(super) fn fields(&self) -> impl Iterator<Item = Cow<'_, FieldSource>> {
+        let when = self.matcher.when.iter().map(|condition| &condition.field);
+        let admission = when.chain(self.policy.key.fields());
+        admission.map(Cow::Borrowed).chain(self.operation_fields())
+    }
+
+    /// Returns the fields that the route uses once a request has been admitted: those of its
+    /// fingerprint, echo, stamp, references and probe.
+    pub fn operation_fields(&self) -> Vec<Cow<'_, FieldSource>> {
+        let policy = &self.policy;
+        let mut fields = Vec::new();
+
+        fields.extend(
+            Fingerprint::fields(&policy.fingerprint)
+                .into_iter()
+                .map(Cow::Owned),
+        );
+        fields.extend(
+            policy
+                .stamp
+                .iter()
+                .flat_map(Insertion::fields)
+                .map(Cow::Owned),
+        );
+        for source in &policy.reference {
+            if let ReferenceSource::Field(field) = source {
+                fields.push(Cow::Borrowed(field));
+            }
+        }
+        fields.extend(self.probe_fields().map(Cow::Borrowed));
+        fields
+    }
+
+    /// Returns the fields that the probe has placeholders for.
+    pub fn probe_fields(&self) -> impl Iterator<Item = &FieldSource> {
+        let plan = self.policy.probe().into_iter();
+        plan.flat_map(|plan| plan.all_placeholders())
+            .filter_map(|placeholder| {
+                let Placeholder::Field(field) = placeholder else {
+                    return None;
+                };
+                Some(field)
+            })
+    }
+
     /// Decides whether a request on this route is protected. [`decide::admit`] finds the key and
     /// applies the policy. With `key.per_path`, the key is then tied to the request's path, so that
     /// the same key on another path has another record.
-    pub fn admit(&self, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
+    pub fn admit(&self, head: &RequestHead<'_>, body: Option<&Fields<'_>>) -> Admission {
         let admission = decide::admit(&self.policy, head, body);
         if self.policy.key.per_path {
             self.apply_per_path(admission, head.target)

@@ -11,7 +11,7 @@ use super::{
     samples::{route, table},
     *,
 };
-use crate::idempotency::HashKey;
+use crate::idempotency::{HashKey, policy::KeySource};
 
 impl Route {
     fn host(mut self, host: &str) -> Self {
@@ -171,6 +171,28 @@ fn encoded_slash_cannot_bypass_required_key() {
     let path = "/acc/1%2fx/transfers";
     assert_eq!(route_name(&table, &Method::PUT, "a", path), "_defaults");
     assert!(!override_bypasses_key(&table, path, &Method::PUT));
+}
+
+#[test]
+fn fields_are_read_for_both_meanings_of_an_encoded_slash() {
+    let mut order = route("order", "/orders/{id}", POST).required();
+    order.policy.key.sources = vec![KeySource::Field("json:/id".parse().unwrap())];
+    let table = table(vec![order]);
+
+    for target in ["/orders/113", "/orders/2024%2f113"] {
+        let head = RequestHead {
+            method: &Method::POST,
+            authority: "a",
+            target,
+            headers: &HeaderMap::new(),
+        };
+        let fields = table.read_fields(&head, br#"{"id":"k1"}"#);
+        let routed = table.admit(&head, Some(&fields));
+        assert!(
+            matches!(routed.admission, Admission::Protect(_)),
+            "{target}"
+        );
+    }
 }
 
 /// `/orders/2024%2f113` matches `_defaults` if `%2F` is a separator, and `order` if it is not.

@@ -68,29 +68,22 @@ impl FailedCondition<'_> {
 }
 
 /// Evaluates the conditions of one path's routes for one request.
-struct Evaluator<'t, 'r> {
+struct Evaluator<'r> {
     head: &'r RequestHead<'r>,
     /// Whether the body has been read. It may be empty.
     is_body_read: bool,
-    /// The fields of all conditions. They are read together, so that more routes do not cost more
-    /// passes over the body.
-    fields: Fields<'t>,
+    fields: &'r Fields<'r>,
     /// Whether the body could be parsed in the format of at least one condition, such as JSON.
     is_body_parsed: bool,
 }
 
-impl<'t, 'r> Evaluator<'t, 'r> {
-    fn new(routes: &[&'t Arc<Route>], head: &'r RequestHead<'r>, body: Option<&[u8]>) -> Self {
-        let is_body_read = body.is_some();
-        let conditions = routes
-            .iter()
-            .flat_map(|&route| &route.matcher.when)
-            .filter(|condition| is_body_read || !condition.field.reads_body());
-
-        let message = Message::request(head, body.unwrap_or_default());
-        let sources = conditions.clone().map(|condition| &condition.field);
-        let fields = Fields::read(&message, sources);
-
+impl<'r> Evaluator<'r> {
+    fn new<'c>(
+        conditions: impl Iterator<Item = &'c Condition>,
+        head: &'r RequestHead<'r>,
+        fields: &'r Fields<'r>,
+        is_body_read: bool,
+    ) -> Self {
         // One path may have both `json:` and `xml:` conditions. If the body parses in one format,
         // the conditions in the other are false and not undecided, so this is determined first.
         // `Ok` shows that the body was parsed. So do `Ambiguous` (the field is repeated) and
@@ -101,9 +94,10 @@ impl<'t, 'r> Evaluator<'t, 'r> {
                 Ok(_) | Err(ExtractError::Ambiguous | ExtractError::DependsOnDtd)
             )
         };
-        let is_body_parsed = conditions
-            .filter(|condition| condition.field.reads_body())
-            .any(was_parsed);
+        let is_body_parsed = is_body_read
+            && conditions
+                .filter(|condition| condition.field.reads_body())
+                .any(was_parsed);
 
         Self {
             head,
@@ -114,7 +108,7 @@ impl<'t, 'r> Evaluator<'t, 'r> {
     }
 
     /// Returns why `route` cannot be selected, or `None` if all of its conditions hold.
-    fn failure(&self, route: &'t Route) -> Option<FailedCondition<'t>> {
+    fn failure<'t>(&self, route: &'t Route) -> Option<FailedCondition<'t>> {
         let mut first_undecided = None;
         for condition in &route.matcher.when {
             let failure = |cause| FailedCondition {
@@ -218,9 +212,20 @@ const UNDECIDED: Rejection = Rejection::RequestInvalid(InvalidRequest::Http(
 pub(super) fn select<'t>(
     candidates: &Candidates<'t>,
     head: &RequestHead<'_>,
-    body: Option<&[u8]>,
+    body: Option<&Fields<'_>>,
 ) -> Routed<'t> {
-    let evaluator = Evaluator::new(&candidates.conditional, head, body);
+    let conditions = || candidates.iter().flat_map(|route| &route.matcher.when);
+    let fields = match body {
+        Some(fields) => fields,
+        None => {
+            let fields = conditions().map(|condition| &condition.field);
+            &Fields::read(
+                &Message::request(head, b""),
+                fields.filter(|field| !field.reads_body()),
+            )
+        }
+    };
+    let evaluator = Evaluator::new(conditions(), head, fields, body.is_some());
 
     let mut possible = Vec::new();
     let mut failed = Vec::new();
@@ -266,12 +271,12 @@ pub(super) fn select<'t>(
 }
 
 /// Admits a request whose route is certain.
-fn admit_selected(route: &Route, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
+fn admit_selected(route: &Route, head: &RequestHead<'_>, body: Option<&Fields<'_>>) -> Admission {
     let admission = route.admit(head, body);
 
     // The body may have been read within the larger limit of another route.
     let limit = route.policy.max_request_body;
-    let is_too_large = body.is_some_and(|body| body.len() as u64 > limit);
+    let is_too_large = body.is_some_and(|fields| fields.message.body.len() as u64 > limit);
     if is_too_large && matches!(admission, Admission::Protect(_)) {
         return Admission::Reject(Rejection::RequestTooLarge { limit });
     }

@@ -141,7 +141,8 @@ fn route_request<'s>(settings: &'s Settings, request: &ExplainRequest) -> Routed
 
     match limit_of_needed_body(&without_body) {
         Some(limit) if request.body.len() as u64 <= limit => {
-            settings.routes.admit(&head, Some(&request.body[..]))
+            let fields = settings.routes.read_fields(&head, &request.body);
+            settings.routes.admit(&head, Some(&fields))
         }
         Some(_) | None => without_body,
     }
@@ -293,7 +294,8 @@ impl<'s> Report<'s, '_> {
         let request = self.request;
         let policy = &self.route.policy;
 
-        for found in reference::collect(&policy.reference, &request.head(), &request.body, key) {
+        let fields = self.route.read_fields(&request.head(), &request.body);
+        for found in reference::collect(&policy.reference, &request.head(), &fields, key) {
             self.line("reference", format!("{} = {}", found.source, found.value));
         }
 
@@ -353,7 +355,7 @@ impl<'s> Report<'s, '_> {
 
     /// Adds the line `protected yes`, which says where the key comes from.
     fn add_protected_line(&mut self) {
-        let key = describe_key(&self.route.policy, self.request);
+        let key = describe_key(self.route, self.request);
         self.line("protected", format!("yes: {key}"));
     }
 
@@ -456,9 +458,15 @@ fn describe_route(route: &Route) -> String {
 }
 
 /// Describes the source of a protected request's key, without revealing the key.
-fn describe_key(policy: &Policy, request: &ExplainRequest) -> String {
-    let body = Some(&request.body[..]);
-    let lookup = find_key(&policy.key, &policy.fingerprint, &request.head(), body);
+fn describe_key(route: &Route, request: &ExplainRequest) -> String {
+    let policy = &route.policy;
+    let fields = route.read_fields(&request.head(), &request.body);
+    let lookup = find_key(
+        &policy.key,
+        &policy.fingerprint,
+        &request.head(),
+        Some(&fields),
+    );
 
     if let Ok(KeyLookup::Found(key, source)) = lookup
         && matches!(source, KeySource::Field(_) | KeySource::Combined(_))

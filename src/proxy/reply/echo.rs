@@ -92,7 +92,7 @@ async fn rewrite(
 /// body is parsed on another thread, which fails if the runtime is shutting down.
 async fn plan(echo: Echo, content: Bytes) -> Result<Rewrite, Rejection> {
     let length = content.len();
-    let planned = blocking::run_for_body(length, move || echo.rewrite(&content)).await;
+    let planned = blocking::run_parser(length, move || echo.rewrite(&content)).await;
 
     planned.map_err(|_| Rejection::Draining)
 }

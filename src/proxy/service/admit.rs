@@ -25,7 +25,7 @@ use crate::{
     proxy::{
         access_log::AccessLog,
         body::{self, PeekEnd, Upload},
-        protect::operation,
+        protect::{operation, parsed_body::ParsedBody},
         request::{RequestContext, request_head},
     },
     runtime::blocking,
@@ -35,8 +35,10 @@ use crate::{
 pub(super) struct Admitted {
     pub(super) route: Arc<Route>,
     pub(super) admission: Admission,
-    /// What has been read of the body, if anything. For a protected request, that is all of it.
+    /// What has been read of the body of a request that is not protected.
     pub(super) buffered: Option<Bytes>,
+    /// The body of a protected request, if it has been read.
+    pub(super) parsed: Option<Box<ParsedBody>>,
 }
 
 impl Admitted {
@@ -81,6 +83,7 @@ pub(super) async fn admit(
         route: Arc::clone(routed.route),
         admission: routed.admission,
         buffered: None,
+        parsed: None,
     };
     access.set_route(
         &admitted.route,
@@ -196,6 +199,7 @@ fn admit_without_testing_when(by_head: Admitted, buffered: Option<Bytes>) -> Adm
         route: by_head.route,
         admission,
         buffered,
+        parsed: None,
     }
 }
 
@@ -226,16 +230,26 @@ async fn admit_with_body(
     let inbound = Arc::clone(&context.inbound);
     let length = body.len();
     let decide = move || {
-        let routed = config.routes.admit(&request_head(&inbound), Some(&body));
+        let head = request_head(&inbound);
+        let fields = config.routes.read_fields(&head, &body);
+        let routed = config.routes.admit(&head, Some(&fields));
+
+        let (buffered, parsed) = if let Admission::Protect(key) = &routed.admission {
+            let parsed = ParsedBody::new(routed.route, &head, key, body.clone(), &fields);
+            (None, Some(Box::new(parsed)))
+        } else {
+            (Some(body.clone()), None)
+        };
         Admitted {
             route: Arc::clone(routed.route),
             admission: routed.admission,
-            buffered: Some(body),
+            buffered,
+            parsed,
         }
     };
 
     // All but small bodies are parsed on another thread, which can fail during shutdown.
-    let decided = blocking::run_for_body(length, decide).await;
+    let decided = blocking::run_parser(length, decide).await;
     let admitted = decided.unwrap_or_else(|_| by_head.reject(Rejection::Draining));
 
     access.set_route(

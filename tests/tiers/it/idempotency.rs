@@ -26,6 +26,7 @@ mod release_checks;
 mod replay;
 mod replay_differs;
 mod report;
+mod route_fields;
 mod route_isolation;
 mod shadow;
 mod slow_responses;

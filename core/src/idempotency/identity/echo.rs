@@ -12,7 +12,7 @@ use std::ops::Range;
 use http::{HeaderMap, HeaderValue};
 
 use super::{digest::Digest, keyring::HashKey};
-use crate::idempotency::message::{ExtractError, JsonPointer, Message};
+use crate::idempotency::message::{FieldSource, Fields, JsonPointer, Message};
 
 /// The longest value, in bytes after unescaping.
 const MAX_VALUE_BYTES: usize = 255;
@@ -48,10 +48,15 @@ impl Echo {
     /// Returns the value at `pointer`, if `request` has readable JSON with a string or number of up
     /// to 255 bytes there.
     pub fn find(pointer: &JsonPointer, request: &Message<'_>) -> Option<Self> {
-        let Ok(Some(range)) = locate(pointer, request) else {
-            return None;
-        };
-        let token = request.body.get(range.clone())?;
+        let field = FieldSource::Json(pointer.clone());
+        Self::from_fields(pointer, &Fields::read(request, [&field]))
+    }
+
+    /// Like [`find`](Self::find), for a request in which the field has been read.
+    pub fn from_fields(pointer: &JsonPointer, fields: &Fields<'_>) -> Option<Self> {
+        let field = FieldSource::Json(pointer.clone());
+        let range = fields.get(&field).range.clone().ok()??;
+        let token = fields.message.body.get(range.clone())?;
         let value = Scalar::parse(token)?;
 
         Some(Self {
@@ -98,7 +103,8 @@ impl Echo {
             query: "",
             body: content,
         };
-        let range = match locate(&self.pointer, &response) {
+        let field = FieldSource::Json(self.pointer.clone());
+        let range = match Fields::read(&response, [&field]).get(&field).range.clone() {
             Ok(Some(range)) => range,
             Ok(None) => return Rewrite::Unnecessary,
             Err(_) => return Rewrite::Impossible,
@@ -154,29 +160,6 @@ impl Scalar {
         }
         Some(scalar)
     }
-}
-
-/// Returns the position of the value at `pointer` in the body of `message`, or `None` if it is
-/// absent.
-///
-/// # Errors
-/// Fails if the body is not readable JSON, or if a member on the pointer is repeated.
-fn locate(
-    pointer: &JsonPointer,
-    message: &Message<'_>,
-) -> Result<Option<Range<usize>>, ExtractError> {
-    // `read_body` returns `None` for an empty body, and fails for a compressed one. `select`
-    // returns the unparsed JSON text of the value.
-    message.read_body(|body| {
-        let Some(value) = pointer.select(body.json()?)? else {
-            return Ok(None);
-        };
-
-        // The parser borrows its values, so `token` is a slice of the body.
-        let token = value.get();
-        let start = token.as_ptr().addr() - message.body.as_ptr().addr();
-        Ok(Some(start..start + token.len()))
-    })
 }
 
 #[cfg(test)]

@@ -27,10 +27,11 @@ use super::{digest::Digest, keyring::HashKey};
 use crate::idempotency::{
     RequestHead,
     message::{
-        Message,
+        FieldSource, Fields, Message,
         request::{normalize_authority, trim_ows},
+        xml,
     },
-    policy::FingerprintRules,
+    policy::{BodyFormat, FingerprintRules},
 };
 
 /// A SHA-256 hash of the parts of a request that must be the same in every retry.
@@ -63,7 +64,30 @@ impl Fingerprint {
     /// - is expected to be a form, but has another content type or over 10,000 fields;
     /// - is JSON, XML or a form of over 1 MiB, or JSON of over 64 KiB if `rules.body` is `Auto`.
     pub fn compute(rules: &FingerprintRules, head: &RequestHead<'_>, body: &[u8]) -> Self {
-        hash_request(rules, head, body).fingerprint
+        let needed = Self::fields(rules);
+        Self::from_fields(
+            rules,
+            head,
+            &Fields::read(&Message::request(head, body), &needed),
+        )
+    }
+
+    /// Returns the fields that must be located before a body is hashed under `rules`.
+    pub(crate) fn fields(rules: &FingerprintRules) -> Vec<FieldSource> {
+        let mut fields = Vec::from_iter(rules.echo.clone().map(FieldSource::Json));
+        if rules.body == BodyFormat::Xml {
+            fields.extend(xml::ignored_fields(&rules.ignore));
+        }
+        fields
+    }
+
+    /// Like [`compute`](Self::compute), for a request in which its route's fields have been read.
+    pub fn from_fields(
+        rules: &FingerprintRules,
+        head: &RequestHead<'_>,
+        fields: &Fields<'_>,
+    ) -> Self {
+        hash_request(rules, head, fields).fingerprint
     }
 
     /// Like [`compute`](Self::compute), but returns `None` if a non-empty body is not in the format
@@ -73,11 +97,11 @@ impl Fingerprint {
     pub(crate) fn compute_normalized(
         rules: &FingerprintRules,
         head: &RequestHead<'_>,
-        body: &[u8],
+        fields: &Fields<'_>,
     ) -> Option<Self> {
-        let hashed = hash_request(rules, head, body);
+        let hashed = hash_request(rules, head, fields);
 
-        let must_be_normalized = rules.body.names_a_format() && !body.is_empty();
+        let must_be_normalized = rules.body.names_a_format() && !fields.message.body.is_empty();
         if must_be_normalized && hashed.body == HashedAs::Raw {
             return None;
         }
@@ -103,7 +127,11 @@ struct HashedRequest {
 }
 
 /// Hashes the parts of a request that [`Fingerprint::compute`] lists.
-fn hash_request(rules: &FingerprintRules, head: &RequestHead<'_>, body: &[u8]) -> HashedRequest {
+fn hash_request(
+    rules: &FingerprintRules,
+    head: &RequestHead<'_>,
+    fields: &Fields<'_>,
+) -> HashedRequest {
     let headers = head.headers;
     let mut digest = Digest::new(DOMAIN);
 
@@ -121,8 +149,7 @@ fn hash_request(rules: &FingerprintRules, head: &RequestHead<'_>, body: &[u8]) -
     hash_values(&mut digest, headers, &header::CONTENT_ENCODING);
     hash_headers(&mut digest, headers, rules.headers.iter());
 
-    let request = Message::request(head, body);
-    let hashed_as = body::hash(&mut digest, rules, &request, &content_type);
+    let hashed_as = body::hash(&mut digest, rules, fields, &content_type);
 
     HashedRequest {
         fingerprint: Fingerprint(digest.finish()),

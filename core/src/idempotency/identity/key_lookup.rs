@@ -18,7 +18,7 @@ use super::{
 };
 use crate::idempotency::{
     RequestHead,
-    message::{ExtractError, FieldSource, Message},
+    message::{ExtractError, FieldSource, Fields, Message},
     policy::{FingerprintRules, KeyRules, KeySource},
 };
 
@@ -45,7 +45,7 @@ pub fn find_key<'r>(
     rules: &'r KeyRules,
     fingerprint: &FingerprintRules,
     head: &RequestHead<'_>,
-    body: Option<&[u8]>,
+    body: Option<&Fields<'_>>,
 ) -> Result<KeyLookup<'r>, KeyError> {
     let mut reader = FieldReader {
         rules,
@@ -81,7 +81,7 @@ pub fn find_key<'r>(
 fn hash_request(
     rules: &FingerprintRules,
     head: &RequestHead<'_>,
-    body: &[u8],
+    body: &Fields<'_>,
 ) -> Result<IdempotencyKey, KeyError> {
     // `compute_normalized` returns `None` if the body is not valid in the format that
     // `fingerprint.body` names. Hashing the raw bytes instead would give a retry that is encoded
@@ -96,7 +96,7 @@ fn hash_request(
 struct FieldReader<'a> {
     rules: &'a KeyRules,
     head: &'a RequestHead<'a>,
-    body: Option<&'a [u8]>,
+    body: Option<&'a Fields<'a>>,
     body_status: BodyStatus,
 }
 
@@ -147,8 +147,11 @@ impl FieldReader<'_> {
             return IdempotencyKey::from_header(self.head.headers, name, self.rules);
         }
 
-        let request = Message::request(self.head, self.body.unwrap_or_default());
-        let found = match field.extract(&request) {
+        let text = match self.body {
+            Some(fields) => fields.get(field).text.clone(),
+            None => field.extract(&Message::request(self.head, b"")),
+        };
+        let found = match text {
             Ok(found) => found,
             // The body is not in this field's format, but a later source may be able to read it.
             // `find_key` refuses the request if none can.

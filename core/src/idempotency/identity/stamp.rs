@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use super::{caller::signed::signer, digest::Digest};
 use crate::idempotency::message::{
-    ExtractError, FieldSource, JsonPointer, Message, request::RequestHead,
+    ExtractError, FieldSource, Fields, JsonPointer, Message, request::RequestHead,
 };
 
 const URL_ENCODED_FORM: &[u8] = b"application/x-www-form-urlencoded";
@@ -97,20 +97,43 @@ impl Insertion {
         head: &RequestHead<'_>,
         body: &[u8],
     ) -> Result<Self, NotStamped> {
-        let request = Message::request(head, body);
-        if is_signed(&request) {
+        let needed = Self::fields(field);
+        Self::from_fields(field, &Fields::read(&Message::request(head, body), &needed))
+    }
+
+    /// Returns the fields of a request that decide where `field` is added.
+    pub(crate) fn fields(field: &FieldSource) -> Vec<FieldSource> {
+        let mut fields = vec![field.clone()];
+        fields.extend(with_same_name(field));
+        if let FieldSource::Json(pointer) = field {
+            fields.extend(
+                pointer
+                    .split_last()
+                    .map(|(parent, _)| FieldSource::Json(parent)),
+            );
+        }
+        fields
+    }
+
+    /// Like [`find`](Self::find), for a request in which its route's fields have been read.
+    pub fn from_fields(field: &FieldSource, fields: &Fields<'_>) -> Result<Self, NotStamped> {
+        let request = &fields.message;
+        if is_signed(request) {
             return Err(NotStamped::Signed);
         }
-        if has_name_elsewhere(field, &request) {
+        if with_same_name(field).any(|other| may_be_present(&other, fields)) {
             return Err(NotStamped::Present);
         }
 
-        // JSON is handled before the next check, because `extract` would take an existing `null`
-        // for an absent field.
-        if let FieldSource::Json(pointer) = field {
-            return Self::in_json(pointer, &request);
+        // A JSON `null` has a position, but no text.
+        let reading = fields.get(field);
+        if reading.range.clone()?.is_some() {
+            return Err(NotStamped::Present);
         }
-        if field.extract(&request)?.is_some() {
+        if let FieldSource::Json(pointer) = field {
+            return Self::in_json(pointer, fields).ok_or(NotStamped::NoParent);
+        }
+        if reading.text.clone()?.is_some() {
             return Err(NotStamped::Present);
         }
 
@@ -118,10 +141,10 @@ impl Insertion {
         let FieldSource::Form(name) = field else {
             return Err(NotStamped::NoParent);
         };
-        if body.is_empty() {
-            Self::in_empty_form(name, &request)
+        if request.body.is_empty() {
+            Self::in_empty_form(name, request)
         } else {
-            Self::in_form(name, &request)
+            Self::in_form(name, request)
         }
     }
 
@@ -131,35 +154,25 @@ impl Insertion {
     }
 
     /// Returns the edit that adds a last member to the parent object of `pointer`.
-    fn in_json(pointer: &JsonPointer, request: &Message<'_>) -> Result<Self, NotStamped> {
-        if request.body.is_empty() {
-            return Err(NotStamped::NoParent);
-        }
-
-        let body = request.typed_body()?;
-        let document = body.json()?;
-        if pointer.select(document)?.is_some() {
-            return Err(NotStamped::Present);
-        }
-
-        let Some((parent, name)) = pointer.select_parent(document)? else {
-            return Err(NotStamped::NoParent);
+    fn in_json(pointer: &JsonPointer, fields: &Fields<'_>) -> Option<Self> {
+        let body = fields.message.body;
+        let (parent, name) = pointer.split_last()?;
+        let range = fields
+            .get(&FieldSource::Json(parent))
+            .range
+            .clone()
+            .ok()??;
+        let [b'{', members @ .., b'}'] = body.get(range.clone())? else {
+            return None;
         };
-        let [b'{', members @ .., b'}'] = parent.get().as_bytes() else {
-            return Err(NotStamped::NoParent);
-        };
-
-        // `members` is a slice of the body, so its end is the address of the parent's closing
-        // brace.
-        let members_end = members.as_ptr_range().end.addr();
-        let body_end = body.content.as_ptr_range().end.addr();
+        let closing_brace = range.end - 1;
 
         let is_first_member = members.trim_ascii().is_empty();
         let comma = if is_first_member { "" } else { "," };
         let quoted_name = serde_json::Value::from(name);
 
-        Ok(Self {
-            from_end: body_end - members_end,
+        Some(Self {
+            from_end: body.len() - closing_brace,
             before: format!("{comma}{quoted_name}:\""),
             after: "\"",
         })
@@ -229,27 +242,29 @@ impl Insertion {
     }
 }
 
-/// Returns whether the query or a form may have another field with the name of `field`.
+/// Returns the other fields of a query or form that have the name of `field`.
 ///
 /// Frameworks such as Rails and Laravel merge the query and the body, so that one value would hide
 /// the other.
-fn has_name_elsewhere(field: &FieldSource, request: &Message<'_>) -> bool {
+fn with_same_name(field: &FieldSource) -> impl Iterator<Item = FieldSource> {
     // The name of `json:/ref` is `/ref`, which corresponds to `ref` in a query or form.
     let name = field.name().trim_start_matches('/');
 
-    // `field` itself is skipped, because `Insertion::find` checks it separately.
-    let clashes = |other: FieldSource| other != *field && may_be_present(&other, request);
-
-    clashes(FieldSource::Query(name.to_owned())) || clashes(FieldSource::Form(name.to_owned()))
+    [
+        FieldSource::Query(name.to_owned()),
+        FieldSource::Form(name.to_owned()),
+    ]
+    .into_iter()
+    .filter(move |other| other != field)
 }
 
 /// Returns whether `field` has a value, even an unusable one, or the request is too large to tell.
 /// Other errors, such as a body in another format, count as no value.
-fn may_be_present(field: &FieldSource, request: &Message<'_>) -> bool {
+fn may_be_present(field: &FieldSource, fields: &Fields<'_>) -> bool {
     use ExtractError::{Ambiguous, NotText, TooLarge};
 
     matches!(
-        field.extract(request),
+        fields.get(field).text,
         Ok(Some(_)) | Err(Ambiguous | NotText | TooLarge)
     )
 }

@@ -1,24 +1,17 @@
-//! Reads the fields that conditions test, with one search of the query and of each body format.
-//!
-//! A *field* is a place in a request or response, such as `header:x-op` or `json:/op`. A
-//! *condition* is an entry of a setting such as `when` or `outcome.release_if`. It tests whether a
-//! field is present (`json:/op`), or what value it has (`json:/op=pay`).
-//!
-//! [`Fields::read`] returns a [`Reading`] for each field, which answers both questions. It sorts
-//! the fields into one [`Group`] per format, and searches once for all fields of a group.
+//! Reads any number of fields of a message, with one search of the query and of each body format.
 
-use std::collections::{HashMap, HashSet};
+use std::{borrow::Cow, collections::HashMap, ops::Range};
 
 use serde_json::value::RawValue;
 
 use super::{
     Body, ExtractError, FieldSource, Message, check_length, form,
     json::{self, Target},
-    pointer::scalar,
-    xml::{self, Selection, XmlPath},
+    pointer::{scalar, text},
+    xml::{self, Selection},
 };
 
-/// What a condition can learn about one field of a message.
+/// What a message has in one field.
 ///
 /// An error means "cannot tell", and may affect only one answer:
 ///
@@ -40,6 +33,11 @@ pub(crate) struct Reading {
     /// Whether the field is absent because its JSON Pointer names a member where the body has an
     /// array, as with `json:/op` and `[{"op": "pay"}]`. Such an array may be a batch of operations.
     pub(crate) is_member_of_array: bool,
+    /// The result of [`FieldSource::extract`].
+    pub(crate) text: Result<Option<String>, ExtractError>,
+    /// The position of a JSON value in the body, or of an XML node in the [decoded](xml::decode)
+    /// document. It is an error if the field is repeated.
+    pub(crate) range: Result<Option<Range<usize>>, ExtractError>,
 }
 
 /// Returns whether `value` is anything but `null`, `false` and `[]`.
@@ -66,6 +64,8 @@ impl Reading {
         is_present: Ok(false),
         scalar: Ok(None),
         is_member_of_array: false,
+        text: Ok(None),
+        range: Ok(None),
     };
 
     const fn unreadable(error: ExtractError) -> Self {
@@ -73,26 +73,34 @@ impl Reading {
             is_present: Err(error),
             scalar: Err(error),
             is_member_of_array: false,
+            text: Err(error),
+            range: Err(error),
         }
     }
 
     /// Returns the reading of a field that is certainly present, even if its value is unreadable.
-    fn present(scalar: Result<Option<String>, ExtractError>) -> Self {
+    fn present(text: Result<Option<String>, ExtractError>) -> Self {
         Self {
             is_present: Ok(true),
-            scalar,
-            is_member_of_array: false,
+            scalar: text.clone(),
+            text,
+            ..Self::ABSENT
         }
     }
 
-    /// Converts what a JSON Pointer leads to.
-    fn from_json(target: Result<Target<'_>, ExtractError>) -> Self {
+    /// Converts what a JSON Pointer leads to. A value must be a slice of `body`.
+    fn from_json(target: Result<Target<'_>, ExtractError>, body: &[u8]) -> Self {
         match target {
-            Ok(Target::Value(value)) => Self {
-                is_present: Ok(is_set(value)),
-                scalar: limited_scalar(value),
-                is_member_of_array: false,
-            },
+            Ok(Target::Value(value)) => {
+                let start = value.get().as_ptr().addr() - body.as_ptr().addr();
+                Self {
+                    is_present: Ok(is_set(value)),
+                    scalar: limited_scalar(value),
+                    is_member_of_array: false,
+                    text: text(value),
+                    range: Ok(Some(start..start + value.get().len())),
+                }
+            }
             Ok(Target::Absent) => Self::ABSENT,
             Ok(Target::MemberOfArray) => Self {
                 is_member_of_array: true,
@@ -102,30 +110,32 @@ impl Reading {
         }
     }
 
-    /// Converts what an XML path selects. `selection.node` is the element or attribute, if found.
     fn from_xml(selection: Result<Selection, ExtractError>) -> Self {
         let selection = match selection {
             Ok(selection) => selection,
             Err(error) => return Self::unreadable(error),
         };
 
-        // Suppose that the path is `/order/@id`, and `<order>` has no attribute named exactly `id`.
-        // The document's DTD may define a default for it. oncegate does not load DTDs, but the
-        // recipient may, and would then see that value.
-        if selection.dtd_may_add_it {
-            return match selection.node {
-                // Paths ignore namespace prefixes, so an attribute such as `p:id` was found. The
-                // field is present, but a default `id` would give it a second value.
-                Some(_) => Self::present(Err(ExtractError::DependsOnDtd)),
-                // The field is present only if the DTD has a default.
-                None => Self::unreadable(ExtractError::DependsOnDtd),
-            };
-        }
-
-        match selection.node {
-            Some(node) => Self::present(node.value.map(Some)),
+        let mut reading = match selection.node {
+            Some(node) => Self {
+                range: match node.value {
+                    Err(ExtractError::Ambiguous) => Err(ExtractError::Ambiguous),
+                    Ok(_) | Err(_) => Ok(Some(node.range)),
+                },
+                ..Self::present(node.value.map(Some))
+            },
             None => Self::ABSENT,
+        };
+
+        // oncegate does not load DTDs, but the recipient may, and would then see the attribute's
+        // default. If `p:id` was found for `@id`, a default `id` would be a second value.
+        if selection.dtd_may_add_it {
+            reading.scalar = Err(ExtractError::DependsOnDtd);
+            if reading.is_present == Ok(false) {
+                reading.is_present = Err(ExtractError::DependsOnDtd);
+            }
         }
+        reading
     }
 
     /// Converts the value of a query parameter, a form field or the whole body.
@@ -149,146 +159,148 @@ impl Reading {
         if self.scalar == Ok(None) {
             self.scalar = Err(error);
         }
+        if self.text == Ok(None) {
+            self.text = Err(error);
+        }
     }
 }
 
-/// The fields of one format, with their locations in the same order. A location (`L`) is what that
-/// format's search takes: a name, the segments of a JSON Pointer, or an XML path.
-struct Group<'f, L> {
-    fields: Vec<&'f FieldSource>,
+/// The fields of one format. A location (`L`) is what that format's search takes: a name, the
+/// segments of a JSON Pointer, or an XML path.
+struct Group<'r, L> {
     locations: Vec<L>,
+    readings: Vec<&'r mut Reading>,
 }
 
-impl<'f, L> Group<'f, L> {
+impl<'r, L> Group<'r, L> {
     fn new() -> Self {
         Self {
-            fields: Vec::new(),
             locations: Vec::new(),
+            readings: Vec::new(),
         }
     }
 
-    fn add(&mut self, field: &'f FieldSource, location: L) {
-        self.fields.push(field);
+    fn add(&mut self, location: L, reading: &'r mut Reading) {
         self.locations.push(location);
+        self.readings.push(reading);
     }
 
-    /// Returns each field with its reading. `search` returns one reading for each location, and is
-    /// not called if there are none.
-    fn read(self, search: impl FnOnce(&[L]) -> Vec<Reading>) -> Vec<(&'f FieldSource, Reading)> {
-        if self.fields.is_empty() {
-            return Vec::new();
+    /// Fills in the readings. `search` returns one for each location, or an error for all of them.
+    fn read(self, search: impl FnOnce(&[L]) -> Result<Vec<Reading>, ExtractError>) {
+        if self.locations.is_empty() {
+            return;
         }
 
-        let readings = search(&self.locations);
-        self.fields.into_iter().zip(readings).collect()
-    }
-}
-
-fn read_query(query: &str, names: &[&str]) -> Vec<Reading> {
-    let values = form::url_encoded(query.as_bytes(), names);
-    values.into_iter().map(Reading::from_text).collect()
-}
-
-fn read_form(body: &Body<'_>, names: &[&str]) -> Result<Vec<Reading>, ExtractError> {
-    let values = form::find_all(body, names)?;
-    Ok(values.into_iter().map(Reading::from_text).collect())
-}
-
-fn read_json(body: &Body<'_>, pointers: &[&[String]]) -> Result<Vec<Reading>, ExtractError> {
-    let document = body.json()?;
-    let targets = json::select_all(document, pointers);
-    Ok(targets.into_iter().map(Reading::from_json).collect())
-}
-
-fn read_xml(body: &Body<'_>, paths: &[&XmlPath]) -> Result<Vec<Reading>, ExtractError> {
-    let document = xml::decode(body)?;
-    let selections = xml::select_all(&document, paths)?;
-    Ok(selections.into_iter().map(Reading::from_xml).collect())
-}
-
-/// Returns one reading for each of `locations`, which `search` looks for in the body. If the body
-/// cannot be searched, each reading is that error.
-fn read_body<L>(
-    message: &Message<'_>,
-    locations: &[L],
-    search: impl FnOnce(&Body<'_>, &[L]) -> Result<Vec<Reading>, ExtractError>,
-) -> Vec<Reading> {
-    let all = |reading: Reading| vec![reading; locations.len()];
-    if message.body.is_empty() {
-        return all(Reading::ABSENT);
-    }
-
-    let body = match message.typed_body() {
-        Ok(body) => body,
-        Err(error) => return all(Reading::unreadable(error)),
-    };
-    let mut readings = match search(&body, locations) {
-        Ok(readings) => readings,
-        Err(error) => return all(Reading::unreadable(error)),
-    };
-
-    // In a charset such as UTF-16, a field's name has other bytes than those that were searched
-    // for, so the field may be present although it was not found.
-    if let Err(error) = body.check_charset() {
-        for reading in &mut readings {
-            reading.doubt_absence(error);
+        let found = search(&self.locations)
+            .unwrap_or_else(|error| vec![Reading::unreadable(error); self.locations.len()]);
+        for (reading, found) in self.readings.into_iter().zip(found) {
+            *reading = found;
         }
     }
-    readings
-}
 
-/// The readings of several fields of one message. Each is the same as if it had been read alone.
-pub(crate) struct Fields<'f> {
-    readings: HashMap<&'f FieldSource, Reading>,
-}
-
-impl<'f> Fields<'f> {
-    /// Reads `fields`, which may contain duplicates.
-    pub(crate) fn read(
+    /// Like [`read`](Self::read), for a search of the body of `message`.
+    fn read_body(
+        self,
         message: &Message<'_>,
-        fields: impl IntoIterator<Item = &'f FieldSource>,
+        search: impl FnOnce(&Body<'_>, &[L]) -> Result<Vec<Reading>, ExtractError>,
+    ) {
+        self.read(|locations| {
+            if message.body.is_empty() {
+                return Ok(vec![Reading::ABSENT; locations.len()]);
+            }
+
+            let body = message.typed_body()?;
+            let mut readings = search(&body, locations)?;
+
+            // In a charset such as UTF-16, a field's name has other bytes than those that were
+            // searched for, so the field may be present although it was not found.
+            if let Err(error) = body.check_charset() {
+                for reading in &mut readings {
+                    reading.doubt_absence(error);
+                }
+            }
+            Ok(readings)
+        });
+    }
+}
+
+/// A field that nobody asked for is unreadable, so that it cannot be mistaken for an absent one.
+static NOT_READ: Reading = Reading::unreadable(ExtractError::Malformed);
+
+/// A message, and what it has in several fields. Each reads the same as if it had been read alone.
+pub struct Fields<'a> {
+    pub(crate) message: Message<'a>,
+    readings: HashMap<Cow<'a, FieldSource>, Reading>,
+}
+
+impl<'a> Fields<'a> {
+    /// Reads `fields`, which may be repeated.
+    pub fn read(
+        message: &Message<'a>,
+        fields: impl IntoIterator<Item = impl Into<Cow<'a, FieldSource>>>,
     ) -> Self {
-        let mut readings = HashMap::new();
+        let mut readings: HashMap<Cow<'a, FieldSource>, Reading> = fields
+            .into_iter()
+            .map(|field| (field.into(), NOT_READ.clone()))
+            .collect();
+
         let mut in_query = Group::new();
         let mut in_form = Group::new();
         let mut in_json = Group::new();
         let mut in_xml = Group::new();
-
-        // A header, or the body as a whole, needs no search and is read immediately. Each other
-        // field joins the group of its format, so that one search finds them all.
-        let distinct: HashSet<&FieldSource> = fields.into_iter().collect();
-        for field in distinct {
-            match field {
-                FieldSource::Header(name) => {
-                    let reading = Reading {
-                        is_present: Ok(message.headers.contains_key(name)),
-                        scalar: field.extract(message),
-                        is_member_of_array: false,
-                    };
-                    readings.insert(field, reading);
+        for (field, reading) in &mut readings {
+            match &**field {
+                FieldSource::Header(name) if message.headers.contains_key(name) => {
+                    *reading = Reading::present(field.extract(message));
                 }
-                FieldSource::Body => {
-                    readings.insert(field, Reading::from_text(field.extract(message)));
-                }
-                FieldSource::Query(name) => in_query.add(field, name.as_str()),
-                FieldSource::Form(name) => in_form.add(field, name.as_str()),
-                FieldSource::Json(pointer) => in_json.add(field, pointer.segments()),
-                FieldSource::Xml(path) => in_xml.add(field, path),
+                FieldSource::Header(_) => *reading = Reading::ABSENT,
+                FieldSource::Body => *reading = Reading::from_text(field.extract(message)),
+                FieldSource::Query(name) => in_query.add(name.as_str(), reading),
+                FieldSource::Form(name) => in_form.add(name.as_str(), reading),
+                FieldSource::Json(pointer) => in_json.add(pointer.segments(), reading),
+                FieldSource::Xml(path) => in_xml.add(path, reading),
             }
         }
 
-        readings.extend(in_query.read(|names| read_query(message.query, names)));
-        readings.extend(in_form.read(|names| read_body(message, names, read_form)));
-        readings.extend(in_json.read(|pointers| read_body(message, pointers, read_json)));
-        readings.extend(in_xml.read(|paths| read_body(message, paths, read_xml)));
-        Self { readings }
+        in_query.read(|names| {
+            let values = form::url_encoded(message.query.as_bytes(), names);
+            Ok(values.into_iter().map(Reading::from_text).collect())
+        });
+        in_form.read_body(message, |body, names| {
+            let values = form::find_all(body, names)?;
+            Ok(values.into_iter().map(Reading::from_text).collect())
+        });
+        in_json.read_body(message, |body, pointers| {
+            let targets = json::select_all(body.json()?, pointers).into_iter();
+            Ok(targets
+                .map(|target| Reading::from_json(target, message.body))
+                .collect())
+        });
+        in_xml.read_body(message, |body, paths| {
+            let selections = xml::select_all(&xml::decode(body)?, paths)?;
+            Ok(selections.into_iter().map(Reading::from_xml).collect())
+        });
+
+        Self {
+            message: *message,
+            readings,
+        }
     }
 
-    /// Returns the reading of `field`. A field that was not passed to [`read`](Self::read) is
-    /// reported as unreadable, so that it cannot be mistaken for an absent one.
     pub(crate) fn get(&self, field: &FieldSource) -> &Reading {
-        static NOT_READ: Reading = Reading::unreadable(ExtractError::Malformed);
         self.readings.get(field).unwrap_or(&NOT_READ)
+    }
+
+    /// Returns the value of `field`, which may also be a JSON number or boolean. Returns `None`
+    /// both if it is absent and if it cannot be read.
+    pub fn scalar(&self, field: &FieldSource) -> Option<String> {
+        self.get(field).scalar.clone().ok().flatten()
+    }
+}
+
+impl<'a> From<&'a FieldSource> for Cow<'a, FieldSource> {
+    fn from(field: &'a FieldSource) -> Self {
+        Self::Borrowed(field)
     }
 }
 
@@ -423,9 +435,9 @@ mod tests {
         let fields = Fields::read(&message, [&present, &hidden]);
 
         assert_eq!(fields.get(&present).scalar, Ok(Some("1".to_owned())));
-        assert_eq!(
-            *fields.get(&hidden),
-            Reading::unreadable(ExtractError::Encoded)
-        );
+        let hidden = fields.get(&hidden);
+        assert_eq!(hidden.is_present, Err(ExtractError::Encoded));
+        assert_eq!(hidden.scalar, Err(ExtractError::Encoded));
+        assert_eq!(hidden.text, Err(ExtractError::Encoded));
     }
 }

@@ -2,7 +2,7 @@
 
 use serde_json::value::RawValue;
 
-use super::{ExtractError, ParseSourceError, check_length, json, only_result};
+use super::{ExtractError, ParseSourceError, check_length, json};
 
 /// A JSON Pointer (RFC 6901).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -57,42 +57,20 @@ impl JsonPointer {
         &self,
         document: &'a RawValue,
     ) -> Result<Option<&'a RawValue>, ExtractError> {
-        follow(document, &self.segments)
+        let target = json::select_all(document, &[self.segments()])
+            .pop()
+            .transpose()?;
+        Ok(target.and_then(json::Target::value))
     }
 
-    /// Returns the value that would contain the selected one, and the pointer's last segment.
-    pub(crate) fn select_parent<'a>(
-        &self,
-        document: &'a RawValue,
-    ) -> Result<Option<(&'a RawValue, &str)>, ExtractError> {
-        let Some((last_segment, parent_segments)) = self.segments.split_last() else {
-            return Ok(None);
+    /// Returns the pointer without its last segment, and that segment.
+    pub(crate) fn split_last(&self) -> Option<(Self, &str)> {
+        let (last, segments) = self.segments.split_last()?;
+        let parent = Self {
+            text: self.text.rsplit_once('/')?.0.to_owned(),
+            segments: segments.to_vec(),
         };
-
-        let parent = follow(document, parent_segments)?;
-        Ok(parent.map(|parent| (parent, last_segment.as_str())))
-    }
-
-    /// Returns the string or integer that the pointer selects in `document`. `null` counts as
-    /// absent.
-    ///
-    /// # Errors
-    /// Fails like [`select`](Self::select), and if the value has another type or exceeds 1 MiB.
-    pub(crate) fn text(&self, document: &RawValue) -> Result<Option<String>, ExtractError> {
-        let Some(value) = self.select(document)? else {
-            return Ok(None);
-        };
-        let json = value.get();
-        check_length(json.as_bytes())?;
-
-        // An integer is copied instead of parsed, because it may be too large for any number type.
-        let unsigned = json.trim_start_matches('-');
-        if unsigned.bytes().all(|byte| byte.is_ascii_digit()) {
-            return Ok(Some(json.to_owned()));
-        }
-
-        // `null` becomes `None`, a string is unescaped, and any other type fails.
-        serde_json::from_str::<Option<String>>(json).map_err(|_| ExtractError::NotText)
+        Some((parent, last))
     }
 
     /// Returns the string that the pointer selects in `document`, or the number or boolean as it is
@@ -103,14 +81,21 @@ impl JsonPointer {
     }
 }
 
-/// Returns the value that `segments` lead to in `document`.
-fn follow<'a>(
-    document: &'a RawValue,
-    segments: &[String],
-) -> Result<Option<&'a RawValue>, ExtractError> {
-    // `select_all` follows a list of pointers, and `only_result` takes the result of this one.
-    let target = only_result(json::select_all(document, &[segments]))?;
-    Ok(target.value())
+/// Returns a string decoded, an integer as it is written, and `None` for `null`.
+///
+/// # Errors
+/// Fails if the value has another type or exceeds 1 MiB.
+pub(super) fn text(value: &RawValue) -> Result<Option<String>, ExtractError> {
+    let json = value.get();
+    check_length(json.as_bytes())?;
+
+    // An integer is copied instead of parsed, because it may be too large for any number type.
+    let unsigned = json.trim_start_matches('-');
+    if unsigned.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Ok(Some(json.to_owned()));
+    }
+
+    serde_json::from_str(json).map_err(|_| ExtractError::NotText)
 }
 
 /// Returns a string decoded, and a number or boolean as it is written. Returns `None` for an

@@ -13,15 +13,11 @@ mod encoding;
 mod events;
 mod select;
 
-use std::ops::Range;
+use std::{iter, ops::Range};
 
 pub(crate) use self::encoding::decode;
 pub(super) use self::select::{Selection, select_all};
-use super::{
-    Body,
-    ExtractError::{self, Ambiguous},
-    ParseSourceError, only_result,
-};
+use super::{ExtractError, FieldSource, Fields, ParseSourceError};
 
 /// The characters that XML 1.0 §2.3 treats as whitespace.
 const WHITESPACE: [char; 4] = [' ', '\t', '\r', '\n'];
@@ -79,28 +75,32 @@ impl XmlPath {
     pub fn as_str(&self) -> &str {
         &self.text
     }
-
-    /// Returns the node that the path selects in `document`, which is a result of [`decode`].
-    ///
-    /// # Errors
-    /// Fails if the document is malformed or exceeds a limit, or if a step before the last is
-    /// repeated.
-    pub(super) fn select(&self, document: &str) -> Result<Option<Node>, ExtractError> {
-        let selections = select_all(document, &[self])?;
-        let selection = only_result(selections)?;
-        Ok(selection.node)
-    }
 }
 
-/// Returns the text of `body` without the nodes at the `ignored` paths, for its fingerprint. A path
+/// Returns the fields that [`without`] needs. The first selects nothing, so that the document is
+/// checked even if nothing is ignored.
+pub(crate) fn ignored_fields(ignored: &[String]) -> impl Iterator<Item = FieldSource> {
+    let paths = ignored.iter().filter_map(|path| XmlPath::parse(path).ok());
+    iter::once(XmlPath::default())
+        .chain(paths)
+        .map(FieldSource::Xml)
+}
+
+/// Returns the text of a body without the nodes at the `ignored` paths, for its fingerprint. A path
 /// that is invalid or selects nothing has no effect.
 ///
 /// # Errors
 /// Fails if the body cannot be read as XML, or if an ignored node or an element that contains it is
 /// repeated.
-pub(crate) fn without(body: &Body<'_>, ignored: &[String]) -> Result<String, ExtractError> {
-    let document = decode(body)?;
-    let removed_ranges = locate(&document, ignored)?;
+pub(crate) fn without(fields: &Fields<'_>, ignored: &[String]) -> Result<String, ExtractError> {
+    let body = fields.message.typed_body()?;
+    let document = decode(&body)?;
+
+    let mut removed_ranges: Vec<Range<usize>> = Vec::new();
+    for field in ignored_fields(ignored) {
+        removed_ranges.extend(fields.get(&field).range.clone()?);
+    }
+    removed_ranges.sort_by_key(|range| range.start);
 
     let mut kept = String::new();
 
@@ -119,32 +119,6 @@ pub(crate) fn without(body: &Body<'_>, ignored: &[String]) -> Result<String, Ext
     }
     kept += &document[position..];
     Ok(kept)
-}
-
-/// Returns the positions of the nodes that `paths` select in `document`, ordered by their start.
-fn locate(document: &str, paths: &[String]) -> Result<Vec<Range<usize>>, ExtractError> {
-    let parsed: Vec<XmlPath> = paths
-        .iter()
-        .filter_map(|path| XmlPath::parse(path).ok())
-        .collect();
-    let borrowed: Vec<&XmlPath> = parsed.iter().collect();
-
-    let mut ranges = Vec::new();
-    for selection in select_all(document, &borrowed)? {
-        let Some(node) = selection?.node else {
-            continue;
-        };
-
-        // `Ambiguous` means that the node is repeated, and its range covers only the first
-        // occurrence. Other errors of the value do not matter, because only the range is needed.
-        if node.value == Err(Ambiguous) {
-            return Err(Ambiguous);
-        }
-        ranges.push(node.range);
-    }
-
-    ranges.sort_by_key(|range| range.start);
-    Ok(ranges)
 }
 
 /// Returns whether `name` is a local name with an optional prefix, such as `soap:Body`.
@@ -170,9 +144,10 @@ mod tests {
     use super::{encoding::MAX_CONVERTED_BYTES, *};
     use crate::idempotency::message::{
         ExtractError::{
-            DependsOnDtd, Encoded, InternalSubset, Malformed, NotText, OtherFormat, TooLarge,
+            Ambiguous, DependsOnDtd, Encoded, InternalSubset, Malformed, NotText, OtherFormat,
+            TooLarge,
         },
-        FieldSource, MAX_VALUE_BYTES, Message,
+        MAX_VALUE_BYTES, Message,
     };
 
     type Extracted = Result<Option<String>, ExtractError>;
@@ -206,7 +181,8 @@ mod tests {
             body,
         };
 
-        message.read_body(|body| without(body, &ignored).map(Some))
+        let fields: Vec<_> = ignored_fields(&ignored).collect();
+        without(&Fields::read(&message, &fields), &ignored).map(Some)
     }
 
     #[test]

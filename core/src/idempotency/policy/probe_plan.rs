@@ -89,6 +89,15 @@ impl ProbePlan {
         in_match.chain(in_path)
     }
 
+    /// Returns the placeholders of `probe.match`, `probe.path` and `probe.fetch`.
+    pub fn all_placeholders(&self) -> impl Iterator<Item = &Placeholder> {
+        let in_fetch = self
+            .fetch()
+            .into_iter()
+            .flat_map(|fetch| fetch.0.placeholders());
+        self.placeholders().chain(in_fetch)
+    }
+
     /// Returns `probe.fetch`.
     pub fn fetch(&self) -> Option<&ProbePath> {
         self.search.as_ref()?.fetch.as_ref()

@@ -4,7 +4,7 @@
 use super::details::{KEPT_PATH, MAX_VALUE_LEN, Reference};
 use crate::idempotency::{
     identity::key::IdempotencyKey,
-    message::{Message, request::RequestHead},
+    message::{Fields, request::RequestHead},
     policy::ReferenceSource,
 };
 
@@ -13,12 +13,12 @@ use crate::idempotency::{
 pub fn collect(
     sources: &[ReferenceSource],
     head: &RequestHead<'_>,
-    body: &[u8],
+    fields: &Fields<'_>,
     key: &IdempotencyKey,
 ) -> Vec<Reference> {
     let mut references = Vec::new();
     for source in sources {
-        if let Some(value) = read(source, head, body, key)
+        if let Some(value) = read(source, head, fields, key)
             && !value.is_empty()
         {
             references.push(Reference {
@@ -34,14 +34,11 @@ pub fn collect(
 fn read(
     source: &ReferenceSource,
     head: &RequestHead<'_>,
-    body: &[u8],
+    fields: &Fields<'_>,
     key: &IdempotencyKey,
 ) -> Option<String> {
     match source {
-        ReferenceSource::Field(field) => {
-            let request = Message::request(head, body);
-            field.extract(&request).ok().flatten()
-        }
+        ReferenceSource::Field(field) => fields.get(field).text.clone().ok().flatten(),
         ReferenceSource::Path => {
             let path = head.target.split('?').next()?;
             Some(path.to_owned())

@@ -490,6 +490,7 @@ mod tests {
         let key = IdempotencyKey::parse(b"k1", &route.policy.key).unwrap();
         let operation = Operation {
             context: &fixture.context,
+            probe_values: None,
             route,
             key: &key,
             intent: Intent::Execute,

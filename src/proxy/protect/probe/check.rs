@@ -343,7 +343,7 @@ impl CheckContext {
         };
 
         let length = replay.content_length() + real.content_length();
-        let comparison = blocking::run_for_body(length, move || shape::difference(&replay, &real));
+        let comparison = blocking::run_parser(length, move || shape::difference(&replay, &real));
         if let Ok(difference) = comparison.await {
             self.with_history(|history| history.replay_difference = difference);
         }

@@ -13,7 +13,7 @@ use std::{collections::HashMap, sync::Arc};
 use http::{HeaderMap, request::Parts};
 use oncegate_core::{
     idempotency::{
-        FieldSource, IdempotencyKey, Message, RecordId, Stamp, WallMillis,
+        FieldSource, Fields, IdempotencyKey, Message, RecordId, Stamp, WallMillis,
         policy::{Policy, probe_plan::Placeholder},
         probe::verdict,
         record::FirstAttempt,
@@ -21,7 +21,11 @@ use oncegate_core::{
     routes::Route,
 };
 
-use crate::{proxy::protect::operation::Operation, runtime::blocking, telemetry::timestamp};
+use crate::{
+    proxy::protect::{operation::Operation, parsed_body::ProbeValues},
+    runtime::blocking,
+    telemetry::timestamp,
+};
 
 /// The operation that a probe looks for.
 pub(crate) struct Subject {
@@ -52,8 +56,25 @@ impl Subject {
             body,
         };
 
+        let fields = ProbeValues::new(route, &Fields::read(&request, route.probe_fields()));
+        Self::with_values(route, head, &fields, key, record_id, attempt)
+    }
+
+    fn with_values(
+        route: &Route,
+        head: &Parts,
+        fields: &ProbeValues,
+        key: &IdempotencyKey,
+        record_id: RecordId,
+        attempt: FirstAttempt,
+    ) -> Self {
         let mut values = HashMap::new();
-        for placeholder in placeholders(&route.policy) {
+        for placeholder in route
+            .policy
+            .probe()
+            .into_iter()
+            .flat_map(|plan| plan.all_placeholders())
+        {
             let value = match placeholder {
                 // A `request-hash` key is a hash of the request, so identical requests have the
                 // same key and record ID. A probe could mistake an earlier one for this one.
@@ -69,7 +90,7 @@ impl Subject {
                     Some(timestamp::rfc3339_seconds(since))
                 }
                 Placeholder::Parameter(name) => route.matcher.path.parameter(name, head.uri.path()),
-                Placeholder::Field(field) => field.scalar(&request),
+                Placeholder::Field(field) => fields.get(field),
                 // `{result:/POINTER}` is read later, from the list element that the probe finds.
                 Placeholder::Result(_) => None,
             };
@@ -87,8 +108,8 @@ impl Subject {
     }
 }
 
-/// Reads the [`Subject`] of `operation`, on a blocking thread unless the body is small. The future
-/// does not borrow `operation`, and yields `None` if the runtime is shutting down.
+/// Returns the [`Subject`] of `operation`. The future does not borrow `operation`, and yields
+/// `None` if the runtime is shutting down.
 pub(super) fn read_subject(
     operation: &Operation<'_>,
     attempt: FirstAttempt,
@@ -98,24 +119,20 @@ pub(super) fn read_subject(
     let key = operation.key.clone();
     let body = operation.body.clone();
     let record_id = operation.claim_request.id;
+    let values = operation.probe_values.clone();
 
-    let length = body.len();
-    let read = move || Subject::new(&route, &inbound.parts, &body, &key, record_id, attempt);
-    async move { blocking::run_for_body(length, read).await.ok() }
-}
+    async move {
+        if let Some(values) = values {
+            let head = &inbound.parts;
+            return Some(Subject::with_values(
+                &route, head, &values, &key, record_id, attempt,
+            ));
+        }
 
-/// Returns the placeholders in `probe.match`, `probe.path` and `probe.fetch`.
-fn placeholders(policy: &Policy) -> Vec<&Placeholder> {
-    let Some(plan) = policy.probe() else {
-        return Vec::new();
-    };
-
-    let mut placeholders: Vec<_> = plan.placeholders().collect();
-    if let Some(fetch) = plan.fetch() {
-        let fetch_template = &fetch.0;
-        placeholders.extend(fetch_template.placeholders());
+        let length = body.len();
+        let read = move || Subject::new(&route, &inbound.parts, &body, &key, record_id, attempt);
+        blocking::run_parser(length, read).await.ok()
     }
-    placeholders
 }
 
 /// Returns the value of `{stamp}`, given the `stamp` of the first attempt.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use oncegate_core::{
     idempotency::{
-        Admission, Caller, Claim, ClaimRequest, Fingerprint, IdempotencyKey, Rejection,
+        Admission, Caller, Claim, ClaimRequest, Fields, Fingerprint, IdempotencyKey, Rejection,
         RequestHead, shadow,
     },
     routes::Route,
@@ -107,15 +107,16 @@ impl Observer {
 
         let parse = move || {
             let head = request::request_head(&inbound);
+            let fields = route.read_fields(&head, &body);
             let key = match known_key {
                 Some(key) => Ok(key),
-                None => key_in_body(&route, &head, &body),
+                None => key_in_body(&route, &head, &fields),
             };
-            let fingerprint = Fingerprint::compute(&route.policy.fingerprint, &head, &body);
+            let fingerprint = Fingerprint::from_fields(&route.policy.fingerprint, &head, &fields);
             key.map(|key| KeyAndFingerprint { key, fingerprint })
         };
 
-        let parsed = blocking::run_for_body(length, parse).await;
+        let parsed = blocking::run_parser(length, parse).await;
         parsed.unwrap_or(Err(NoClaim::NotObserved("oncegate is shutting down")))
     }
 
@@ -161,7 +162,7 @@ impl Observer {
 fn key_in_body(
     route: &Route,
     head: &RequestHead<'_>,
-    body: &[u8],
+    body: &Fields<'_>,
 ) -> Result<IdempotencyKey, NoClaim> {
     if let Admission::Shadow(key) = route.admit(head, Some(body)) {
         key.map_err(NoClaim::Rejected)

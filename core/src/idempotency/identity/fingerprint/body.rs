@@ -22,7 +22,7 @@ use super::{
 };
 use crate::idempotency::{
     identity::{digest::Digest, echo::Echo},
-    message::{Message, multipart, request::has_content_encoding, xml},
+    message::{Fields, Message, multipart, request::has_content_encoding, xml},
     policy::{BodyFormat, FingerprintRules},
 };
 
@@ -47,17 +47,18 @@ pub(super) enum HashedAs {
 /// The error for a body that cannot be normalized. Nothing was added to the hash.
 struct NotNormalized;
 
-/// Adds the body of `request` to `digest`.
+/// Adds the body of a request to `digest`.
 pub(super) fn hash(
     digest: &mut Digest,
     rules: &FingerprintRules,
-    request: &Message<'_>,
+    fields: &Fields<'_>,
     content_type: &ContentType<'_>,
 ) -> HashedAs {
+    let request = &fields.message;
     let echo = rules
         .echo
         .as_ref()
-        .and_then(|pointer| Echo::find(pointer, request));
+        .and_then(|pointer| Echo::from_fields(pointer, fields));
     if let Some(echo) = &echo {
         digest.part(b"echo");
         digest.part(echo.pointer().as_str().as_bytes());
@@ -70,7 +71,7 @@ pub(super) fn hash(
 
     let normalized = match &echo {
         Some(echo) => hash_json_without_echo(digest, rules, request, echo),
-        None => hash_normalized(digest, rules, request, content_type),
+        None => hash_normalized(digest, rules, fields, content_type),
     };
     if normalized.is_ok() {
         return HashedAs::Normalized;
@@ -87,10 +88,10 @@ pub(super) fn hash(
 fn hash_normalized(
     digest: &mut Digest,
     rules: &FingerprintRules,
-    request: &Message<'_>,
+    fields: &Fields<'_>,
     content_type: &ContentType<'_>,
 ) -> Result<(), NotNormalized> {
-    let Message { headers, body, .. } = *request;
+    let Message { headers, body, .. } = fields.message;
 
     // A compressed body is not decoded, so it cannot be parsed.
     let must_stay_raw = rules.body == BodyFormat::Raw
@@ -102,7 +103,7 @@ fn hash_normalized(
 
     match format_of(rules, headers, body) {
         BodyFormat::Json => hash_json(digest, body, &rules.ignore),
-        BodyFormat::Xml => hash_xml(digest, request, &rules.ignore),
+        BodyFormat::Xml => hash_xml(digest, fields, &rules.ignore),
         BodyFormat::Form if content_type.may_be_form() => hash_form(digest, body, &rules.ignore),
         // `format_of` has not detected JSON, so multipart is all that is left for `Auto` to try.
         BodyFormat::Multipart | BodyFormat::Auto => hash_multipart(digest, body, content_type),
@@ -153,11 +154,10 @@ fn hash_json_without_echo(
 /// Hashes the text of an XML body outside the ignored elements and attributes.
 fn hash_xml(
     digest: &mut Digest,
-    request: &Message<'_>,
+    fields: &Fields<'_>,
     ignore: &[String],
 ) -> Result<(), NotNormalized> {
-    let body = request.typed_body().map_err(|_| NotNormalized)?;
-    let kept = xml::without(&body, ignore).map_err(|_| NotNormalized)?;
+    let kept = xml::without(fields, ignore).map_err(|_| NotNormalized)?;
 
     digest.part(b"xml").part(kept.as_bytes());
     Ok(())

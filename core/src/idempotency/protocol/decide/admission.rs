@@ -20,7 +20,7 @@
 use http::{HeaderMap, HeaderName, header};
 
 use crate::idempotency::{
-    RequestHead,
+    Fields, RequestHead,
     identity::{
         caller::is_caller_header,
         fingerprint::selects_operation,
@@ -77,7 +77,11 @@ pub enum PassthroughReason {
 }
 
 /// Decides whether a request is protected. `body` is `None` if the body has not been read yet.
-pub(crate) fn admit(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
+pub(crate) fn admit(
+    policy: &Policy,
+    head: &RequestHead<'_>,
+    body: Option<&Fields<'_>>,
+) -> Admission {
     match policy.mode {
         Mode::Off => Admission::Passthrough(PassthroughReason::Off),
         Mode::Enforce => admit_enforcing(policy, head, body),
@@ -86,7 +90,11 @@ pub(crate) fn admit(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>
 }
 
 /// Reports what enforce mode would do, without protecting or rejecting the request.
-fn admit_shadowing(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
+fn admit_shadowing(
+    policy: &Policy,
+    head: &RequestHead<'_>,
+    body: Option<&Fields<'_>>,
+) -> Admission {
     let admission = admit_enforcing(policy, head, body);
     match admission {
         Admission::Protect(key) => Admission::Shadow(Ok(key)),
@@ -95,7 +103,11 @@ fn admit_shadowing(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>)
     }
 }
 
-fn admit_enforcing(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
+fn admit_enforcing(
+    policy: &Policy,
+    head: &RequestHead<'_>,
+    body: Option<&Fields<'_>>,
+) -> Admission {
     let headers = head.headers;
 
     if !policy.has_method(head.method) {

@@ -1,0 +1,124 @@
+//! Takes everything that a route needs from a protected request's body, so that it is parsed once.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use oncegate_core::{
+    idempotency::{
+        FieldSource, Fields, Fingerprint, IdempotencyKey, Message, Rejection, RequestHead,
+        identity::{echo::Echo, stamp::Insertion},
+        policy::{BodyFormat, FingerprintRules},
+        record::{details::Reference, reference},
+    },
+    routes::Route,
+};
+
+use crate::{
+    proxy::request::{RequestContext, request_head},
+    runtime::blocking,
+};
+
+/// A complete request body, and the values that depend on it.
+pub(crate) struct ParsedBody {
+    pub(super) bytes: Bytes,
+    pub(super) fingerprint: Fingerprint,
+    /// A second fingerprint that covers the body, if the route's does not.
+    pub(super) fingerprint_with_body: Option<Fingerprint>,
+    pub(super) references: Vec<Reference>,
+    pub(super) echo: Option<Box<Echo>>,
+    pub(super) stamp_insertion: Option<Insertion>,
+    pub(super) probe_values: Option<ProbeValues>,
+}
+
+impl ParsedBody {
+    /// Parses the body of a request that was admitted by its head alone.
+    ///
+    /// # Errors
+    /// Fails if the runtime is shutting down.
+    pub(super) async fn parse(
+        context: &RequestContext,
+        route: &Arc<Route>,
+        key: &IdempotencyKey,
+        bytes: Bytes,
+    ) -> Result<Self, Rejection> {
+        let inbound = Arc::clone(&context.inbound);
+        let route = Arc::clone(route);
+        let key = key.clone();
+
+        blocking::run_parser(bytes.len(), move || {
+            let head = request_head(&inbound);
+            let fields = Fields::read(&Message::request(&head, &bytes), route.operation_fields());
+            Self::new(&route, &head, &key, bytes.clone(), &fields)
+        })
+        .await
+        .map_err(|_| Rejection::Draining)
+    }
+
+    /// Takes the values from `fields`, which have been read from `bytes` for `route`.
+    pub(crate) fn new(
+        route: &Route,
+        head: &RequestHead<'_>,
+        key: &IdempotencyKey,
+        bytes: Bytes,
+        fields: &Fields<'_>,
+    ) -> Self {
+        let policy = &route.policy;
+        let rules = &policy.fingerprint;
+
+        let fingerprint_with_body = (rules.body == BodyFormat::None).then(|| {
+            let rules = FingerprintRules {
+                body: BodyFormat::Auto,
+                ignore: Vec::new(),
+                headers: Vec::new(),
+                detects_json: false,
+                echo: rules.echo.clone(),
+            };
+            Fingerprint::from_fields(&rules, head, fields)
+        });
+
+        let insertion = policy
+            .stamp
+            .as_ref()
+            .map(|field| Insertion::from_fields(field, fields));
+        if let Some(Err(error)) = &insertion {
+            tracing::debug!(route = %route.name, %error, "cannot stamp the request");
+        }
+
+        Self {
+            bytes,
+            fingerprint: Fingerprint::from_fields(rules, head, fields),
+            fingerprint_with_body,
+            references: reference::collect(&policy.reference, head, fields, key),
+            echo: rules
+                .echo
+                .as_ref()
+                .and_then(|pointer| Echo::from_fields(pointer, fields).map(Box::new)),
+            stamp_insertion: insertion.and_then(Result::ok),
+            probe_values: Some(ProbeValues::new(route, fields)).filter(ProbeValues::is_short),
+        }
+    }
+}
+
+/// A request's values of the fields that its route's probe has placeholders for.
+#[derive(Clone)]
+pub(super) struct ProbeValues(Vec<(FieldSource, String)>);
+
+impl ProbeValues {
+    pub(super) fn new(route: &Route, fields: &Fields<'_>) -> Self {
+        let with_value = |field: &FieldSource| Some((field.clone(), fields.scalar(field)?));
+        Self(route.probe_fields().filter_map(with_value).collect())
+    }
+
+    pub(super) fn get(&self, field: &FieldSource) -> Option<String> {
+        let (_, value) = self.0.iter().find(|(other, _)| other == field)?;
+        Some(value.clone())
+    }
+
+    /// Returns whether every request may keep such values, which `limits.body_memory` does not
+    /// count.
+    fn is_short(&self) -> bool {
+        const MAX_BYTES: usize = 4 << 10;
+
+        self.0.iter().map(|(_, value)| value.len()).sum::<usize>() <= MAX_BYTES
+    }
+}
