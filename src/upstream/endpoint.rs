@@ -136,7 +136,7 @@ impl Endpoint {
             return None;
         }
         let connection = self.pool.take(now)?;
-        let checkout = Http1Checkout::reused(connection, &self.pool);
+        let checkout = Http1Checkout::reused(connection, &self.pool, purpose);
         Some(ConnectionKind::Http1(Box::new(checkout)))
     }
 
@@ -200,7 +200,7 @@ impl Endpoint {
             self.prefers_http1.store(true, Relaxed);
         }
         let connection = Http1Connection::handshake(dialed.socket, uploads).await?;
-        let checkout = Http1Checkout::new(connection, &self.pool);
+        let checkout = Http1Checkout::new(connection, &self.pool, purpose);
         Ok(ConnectionKind::Http1(Box::new(checkout)))
     }
 

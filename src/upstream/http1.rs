@@ -52,7 +52,7 @@ use self::{
 };
 pub(super) use self::{connection::Http1Connection, uploads::Uploads};
 use super::{
-    ConnectionKind, IDLE_TIMEOUT, RequestBody, SendError, SendState, UpstreamBody,
+    ConnectionKind, IDLE_TIMEOUT, Purpose, RequestBody, SendError, SendState, UpstreamBody,
     body::TrackedBody,
     headers::{self, framing, trailers::TrailerFilter},
 };
@@ -78,6 +78,7 @@ fn unsent_error(request: Box<Request<RequestBody>>, reason: impl Into<BoxError>)
 pub(super) struct Http1Checkout {
     connection: Http1Connection,
     pool: Weak<Pool>,
+    purpose: Purpose,
     is_reused: bool,
     /// What [`Self::finish`] does with the connection. It starts as `Close`, and is set by
     /// [`Self::choose_after_response`] when the response head arrives.
@@ -86,22 +87,21 @@ pub(super) struct Http1Checkout {
 
 impl Http1Checkout {
     /// Checks out a connection that was just opened. It is offered to `pool` after its response.
-    pub(super) fn new(connection: Http1Connection, pool: &Arc<Pool>) -> Self {
+    pub(super) fn new(connection: Http1Connection, pool: &Arc<Pool>, purpose: Purpose) -> Self {
         Self {
             connection,
             pool: Arc::downgrade(pool),
+            purpose,
             is_reused: false,
             after_response: AfterResponse::Close,
         }
     }
 
     /// Checks out a connection that was taken from `pool`.
-    pub(super) fn reused(connection: Http1Connection, pool: &Arc<Pool>) -> Self {
+    pub(super) fn reused(connection: Http1Connection, pool: &Arc<Pool>, purpose: Purpose) -> Self {
         Self {
-            connection,
-            pool: Arc::downgrade(pool),
             is_reused: true,
-            after_response: AfterResponse::Close,
+            ..Self::new(connection, pool, purpose)
         }
     }
 
@@ -295,11 +295,8 @@ impl Http1Checkout {
     /// protected, its retries only get a replay of that success, so this upload is the upstream's
     /// only chance to get the body. Other uploads are cut off when the response ends.
     fn choose_after_early_response(&self, status: StatusCode) -> AfterResponse {
-        // Every protected request holds an `upstream.max_connections` permit, and a client's
-        // unprotected request does not.
-        let may_be_protected = self.tracker().has_permit();
         let is_error = status.is_client_error() || status.is_server_error();
-        if may_be_protected && !is_error {
+        if self.purpose == Purpose::Protected && !is_error {
             AfterResponse::FinishUpload
         } else {
             AfterResponse::Close

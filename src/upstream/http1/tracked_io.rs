@@ -123,10 +123,6 @@ impl WriteTracker {
         *self.permit.lock() = Some(permit);
     }
 
-    pub(super) fn has_permit(&self) -> bool {
-        self.permit.lock().is_some()
-    }
-
     pub(in crate::upstream) fn release_permit(&self) {
         let permit = self.permit.lock().take();
         drop(permit);

@@ -540,7 +540,11 @@ async fn response_that_arrives_while_first_write_is_blocked_is_rejected() {
         .await
         .unwrap();
     let unused_pool = pool(&UnixFixture::new().upstream);
-    let checkout = Box::new(Http1Checkout::new(connection, &unused_pool));
+    let checkout = Box::new(Http1Checkout::new(
+        connection,
+        &unused_pool,
+        Purpose::Unprotected,
+    ));
     let mut sending = Box::pin(checkout.send(Box::new(post("/pay", "body"))));
     assert!(
         (&mut sending).now_or_never().is_none(),
