@@ -1,7 +1,7 @@
 //! Limits what each route does at the same time.
 
 use std::{
-    collections::{HashMap, hash_map::Entry},
+    collections::{BTreeMap, btree_map::Entry},
     sync::Arc,
 };
 
@@ -18,7 +18,7 @@ pub(in crate::proxy) const UNLIMITED: usize = 0;
 #[derive(Debug, Default)]
 pub(in crate::proxy) struct RouteLimiter {
     /// The number of permits in use, for each route that has any.
-    permits: Mutex<HashMap<RouteName, usize>>,
+    permits: Mutex<BTreeMap<Arc<str>, usize>>,
 }
 
 /// Counts as one towards its route's limit until dropped.
@@ -37,7 +37,7 @@ impl RouteLimiter {
         limit: usize,
     ) -> Option<RoutePermit> {
         let mut permits = self.permits.lock();
-        let count = permits.entry(route.clone()).or_default();
+        let count = permits.entry(Arc::clone(&route.0)).or_default();
 
         // A new entry has count 0 and never takes this branch, so no empty entry is leaked.
         if limit != UNLIMITED && *count >= limit {
@@ -58,14 +58,14 @@ impl RouteLimiter {
         }
 
         let permits = self.permits.lock();
-        permits.get(route).is_some_and(|count| *count >= limit)
+        permits.get(&route.0).is_some_and(|count| *count >= limit)
     }
 }
 
 impl Drop for RoutePermit {
     fn drop(&mut self) {
         let mut permits = self.limiter.permits.lock();
-        if let Entry::Occupied(mut count) = permits.entry(self.route.clone()) {
+        if let Entry::Occupied(mut count) = permits.entry(Arc::clone(&self.route.0)) {
             *count.get_mut() -= 1;
             if *count.get() == 0 {
                 count.remove();

@@ -66,7 +66,9 @@ struct Progress {
 /// recreates the record.
 #[derive(Debug)]
 pub(crate) struct InFlightState {
-    progress: watch::Sender<Progress>,
+    progress: Mutex<Progress>,
+    /// Signals each change of `progress`. A `watch` channel would take eight locks for that.
+    progressed: Notify,
     renewal_requested: Notify,
 }
 
@@ -78,19 +80,20 @@ impl InFlightState {
         };
 
         Self {
-            progress: watch::Sender::new(progress),
+            progress: Mutex::new(progress),
+            progressed: Notify::new(),
             renewal_requested: Notify::new(),
         }
     }
 
     /// Returns whether the execution still holds its claim, based on the store's replies so far.
     fn holds_claim(&self) -> bool {
-        self.progress.borrow().stage.holds_claim()
+        self.progress.lock().stage.holds_claim()
     }
 
     /// Returns whether the upstream call has ended and only the outcome write remains.
     fn is_persisting(&self) -> bool {
-        self.progress.borrow().stage == Stage::Persisting
+        self.progress.lock().stage == Stage::Persisting
     }
 
     /// Waits for a call to [`Self::renew_now`].
@@ -100,7 +103,7 @@ impl InFlightState {
 
     /// Records that the store acknowledged a renewal.
     pub(super) fn confirm_renewal(&self) {
-        self.progress.send_modify(|progress| progress.renewals += 1);
+        self.update(|progress| progress.renewals += 1);
     }
 
     /// Records that the upstream call has ended. Call this before writing the outcome, since that
@@ -110,32 +113,42 @@ impl InFlightState {
     }
 
     fn mark_finished(&self) {
-        self.progress
-            .send_modify(|progress| progress.stage = Stage::Finished);
+        self.update(|progress| progress.stage = Stage::Finished);
     }
 
     /// Changes the stage, unless the claim is already lost or the execution has finished.
     fn advance_to(&self, stage: Stage) {
-        self.progress.send_modify(|progress| {
+        self.update(|progress| {
             if progress.stage.holds_claim() {
                 progress.stage = stage;
             }
         });
     }
 
+    fn update(&self, change: impl FnOnce(&mut Progress)) {
+        change(&mut self.progress.lock());
+        self.progressed.notify_waiters();
+    }
+
     /// Requests a renewal and waits up to `max_wait` for the store's reply or the end of the
     /// execution.
     pub(super) async fn renew_now(&self, max_wait: Duration) {
-        let renewals_before = self.progress.borrow().renewals;
+        let renewals_before = self.progress.lock().renewals;
         self.renewal_requested.notify_one();
 
-        let mut progress = self.progress.subscribe();
-        let reply_or_end = progress.wait_for(|current| match current.stage {
-            Stage::Executing => current.renewals > renewals_before,
-            // The lease is no longer renewed, so the wait lasts until the outcome is written.
-            Stage::Persisting => false,
-            Stage::ClaimLost | Stage::Finished => true,
-        });
+        let reply_or_end = async {
+            loop {
+                // This future is created first, so that it sees any change after the read.
+                let progressed = self.progressed.notified();
+                let current = *self.progress.lock();
+                match current.stage {
+                    Stage::Executing if current.renewals > renewals_before => return,
+                    // Once the lease is no longer renewed, this waits for the outcome's write.
+                    Stage::Executing | Stage::Persisting => progressed.await,
+                    Stage::ClaimLost | Stage::Finished => return,
+                }
+            }
+        };
 
         // A timeout needs no handling, because the record is read again either way.
         let _ = tokio::time::timeout(max_wait, reply_or_end).await;

@@ -37,23 +37,13 @@ pub(super) struct ResponseInfo {
 
 impl RequestInfo {
     pub(super) fn new(request: &Request<RequestBody>) -> Self {
-        let mut info = Self {
+        let upgrade = headers::list(request.headers(), header::UPGRADE);
+        let credentials = request.headers().get_all(header::AUTHORIZATION);
+        Self {
             method: request.method().clone(),
-            upgrade: Vec::new(),
-            uses_connection_auth: false,
-        };
-
-        for (name, value) in request.headers() {
-            match *name {
-                header::UPGRADE => {
-                    let protocols = headers::list_members(value).map(<[u8]>::to_ascii_lowercase);
-                    info.upgrade.extend(protocols);
-                }
-                header::AUTHORIZATION => info.uses_connection_auth |= uses_connection_auth(value),
-                _ => {}
-            }
+            upgrade: upgrade.map(<[u8]>::to_ascii_lowercase).collect(),
+            uses_connection_auth: credentials.iter().any(uses_connection_auth),
         }
-        info
     }
 
     /// Checks that the response can be forwarded, and otherwise returns the reason.

@@ -66,6 +66,7 @@ pub fn remove_headers(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) 
 
 /// Returns whether two lowercase header names are equal when `_` is treated as `-`. CGI, WSGI, Rack
 /// and PHP do not distinguish such names (RFC 3875 §4.1.18).
+#[inline]
 pub fn is_same_name(one: &str, other: &str) -> bool {
     let fold = |byte: u8| if byte == b'_' { b'-' } else { byte };
     one.len() == other.len() && one.bytes().map(fold).eq(other.bytes().map(fold))

@@ -72,10 +72,14 @@ impl RequestDetails {
     /// Almost all records in a store are completed, so their size matters most. They keep only
     /// `later_fields` and what the route has opted into: its references and the stamp.
     pub(crate) fn after_completion(&self) -> Option<Arc<Self>> {
-        let mut references = self.references.clone();
-        if let References::Plain(list) = &mut references {
-            list.retain(|reference| reference.source != KEPT_PATH);
-        }
+        let references = if let References::Plain(list) = &self.references {
+            let kept = list
+                .iter()
+                .filter(|reference| reference.source != KEPT_PATH);
+            References::Plain(kept.cloned().collect())
+        } else {
+            self.references.clone()
+        };
 
         let kept = Self {
             references,

@@ -190,20 +190,21 @@ pub fn replayable_headers(headers: &HeaderMap, rules: &ReplayRules) -> HeaderLis
 pub fn is_replayable(name: &HeaderName, rules: &ReplayRules) -> bool {
     // The proxy sets connection, framing and idempotency headers itself, so `keep_headers` cannot
     // override this list.
-    const NEVER: [&str; 10] = [
-        "connection",
-        "keep-alive",
-        "proxy-connection",
-        "te",
-        "trailer",
-        "transfer-encoding",
-        "upgrade",
-        "content-length",
-        STATUS_HEADER,
-        REPLAYED_HEADER,
-    ];
+    let is_set_by_proxy = matches!(
+        name.as_str(),
+        "connection"
+            | "keep-alive"
+            | "proxy-connection"
+            | "te"
+            | "trailer"
+            | "transfer-encoding"
+            | "upgrade"
+            | "content-length"
+            | STATUS_HEADER
+            | REPLAYED_HEADER
+    );
 
-    if NEVER.contains(&name.as_str()) || name.as_str().starts_with(METADATA_PREFIX) {
+    if is_set_by_proxy || name.as_str().starts_with(METADATA_PREFIX) {
         return false;
     }
     if rules.drop_headers.contains(name) {
@@ -216,22 +217,23 @@ pub fn is_replayable(name: &HeaderName, rules: &ReplayRules) -> bool {
 /// Returns whether a header applies to a single response only, and would be wrong in a later
 /// replay.
 fn is_per_response(name: &str) -> bool {
-    const EXACT: [&str; 11] = [
-        "age",
-        "date",
-        "retry-after",
-        "traceparent",
-        "tracestate",
-        "server-timing",
-        "x-request-id",
-        "request-id",
-        "x-correlation-id",
-        "cf-ray",
-        "set-cookie",
-    ];
-    const PREFIXES: [&str; 3] = ["ratelimit", "x-ratelimit-", "x-amzn-"];
+    let is_listed = matches!(
+        name,
+        "age"
+            | "date"
+            | "retry-after"
+            | "traceparent"
+            | "tracestate"
+            | "server-timing"
+            | "x-request-id"
+            | "request-id"
+            | "x-correlation-id"
+            | "cf-ray"
+            | "set-cookie"
+    );
+    let prefixes = ["ratelimit", "x-ratelimit-", "x-amzn-"];
 
-    EXACT.contains(&name) || PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+    is_listed || prefixes.iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// Inserts [`TRACE_LINK_HEADER`] as the first header.

@@ -105,6 +105,7 @@ impl Renewer<'_> {
 
         loop {
             tokio::select! {
+                biased;
                 output = &mut work => return output,
                 () = tokio::time::sleep(delay) => {}
                 () = self.in_flight.state().renewal_requested() => {}

@@ -79,7 +79,7 @@ impl<'a> ContentType<'a> {
 impl<'a> Multipart<'a> {
     fn parse(value: &'a [u8]) -> Option<Self> {
         const PREFIX: &[u8] = b"multipart/";
-        let start = media_type(value).get(..PREFIX.len())?;
+        let start = value.get(..PREFIX.len())?;
         if !start.eq_ignore_ascii_case(PREFIX) {
             return None;
         }

@@ -4,15 +4,15 @@
 //!
 //! The tests of the parent module cover this file.
 
-use http::{HeaderMap, HeaderName, Method};
+use http::{HeaderMap, Method};
 
 use crate::idempotency::message::request::is_same_name;
 
 /// Headers that some frameworks use in place of the request method.
-static METHOD_OVERRIDES: [HeaderName; 3] = [
-    HeaderName::from_static("x-http-method-override"),
-    HeaderName::from_static("x-http-method"),
-    HeaderName::from_static("x-method-override"),
+const METHOD_OVERRIDES: [&str; 3] = [
+    "x-http-method-override",
+    "x-http-method",
+    "x-method-override",
 ];
 
 /// Headers that name one of several operations at the same URL: those of Next.js Server Actions,
@@ -33,7 +33,7 @@ pub fn selects_operation(name: &str) -> bool {
 fn is_method_override(name: &str) -> bool {
     METHOD_OVERRIDES
         .iter()
-        .any(|canonical| is_same_name(canonical.as_str(), name))
+        .any(|canonical| is_same_name(canonical, name))
 }
 
 /// Returns the valid methods in all method override headers, in uppercase.
@@ -41,9 +41,10 @@ fn is_method_override(name: &str) -> bool {
 /// Every list element is included, because some frameworks use the first and others the last.
 pub(crate) fn overriding_methods(headers: &HeaderMap) -> impl Iterator<Item = Method> + '_ {
     headers
-        .iter()
-        .filter(|(name, _)| is_method_override(name.as_str()))
-        .flat_map(|(_, value)| value.as_bytes().split(|&byte| byte == b','))
+        .keys()
+        .filter(|name| is_method_override(name.as_str()))
+        .flat_map(|name| headers.get_all(name))
+        .flat_map(|value| value.as_bytes().split(|&byte| byte == b','))
         .map(|element| element.trim_ascii().to_ascii_uppercase())
         .filter_map(|name| Method::from_bytes(&name).ok())
 }
