@@ -17,7 +17,7 @@ use std::{
 };
 
 use super::{
-    history::{Operation, OutcomeClass, UpstreamRequest, UpstreamResponse, digest},
+    history::{Operation, UpstreamRequest, UpstreamResponse, digest},
     upstream_behavior::{Behavior, BehaviorMix, MAX_RESPONSE_BODY, Reaction},
 };
 use crate::support::{
