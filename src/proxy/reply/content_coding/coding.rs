@@ -116,6 +116,11 @@ impl Coding {
     }
 }
 
+/// Returns the `names` in a `Content-Encoding` other than `identity`, which changes nothing.
+pub(super) fn applied<'a>(names: impl Iterator<Item = &'a [u8]>) -> impl Iterator<Item = &'a [u8]> {
+    names.filter(|name| !name.eq_ignore_ascii_case(b"identity"))
+}
+
 /// Returns whether the first two bytes have a valid zlib checksum and name the method deflate
 /// (RFC 1950 §2.2).
 fn has_zlib_header(encoded: &[u8]) -> bool {

@@ -9,7 +9,11 @@ use bytes::Bytes;
 use http::{HeaderMap, header};
 use oncegate_core::idempotency::{HeaderList, Overload};
 
-use super::{coding::Coding, negotiation::stored_list, reserve};
+use super::{
+    coding::{Coding, applied},
+    negotiation::stored_list,
+    reserve,
+};
 use crate::{
     runtime::{blocking, memory_budget::MemoryBudget},
     upstream::headers::list,
@@ -22,7 +26,7 @@ const MAX_SMALL_BYTES: u64 = 64 << 10;
 /// or `None` if it cannot be decoded. Decoding runs on the calling thread, so it fails beyond
 /// 64 KiB.
 pub(crate) fn decode_small(headers: &HeaderMap, body: &Bytes) -> Option<Bytes> {
-    let mut names = list(headers, header::CONTENT_ENCODING);
+    let mut names = applied(list(headers, header::CONTENT_ENCODING));
     let Some(name) = names.next() else {
         return Some(body.clone());
     };
@@ -55,9 +59,7 @@ pub(in crate::proxy::reply) async fn decode_stored(
     body: &Bytes,
     budget: &MemoryBudget,
 ) -> Result<Option<Bytes>, Overload> {
-    let names: Vec<&[u8]> = stored_list(headers, header::CONTENT_ENCODING)
-        .filter(|name| !name.eq_ignore_ascii_case(b"identity"))
-        .collect();
+    let names: Vec<&[u8]> = applied(stored_list(headers, header::CONTENT_ENCODING)).collect();
     if names.is_empty() || body.is_empty() {
         return Ok(Some(body.clone()));
     }

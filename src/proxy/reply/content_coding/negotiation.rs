@@ -4,13 +4,13 @@
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use oncegate_core::idempotency::{HeaderList, record::response::UNREQUESTED_CODING_HEADER};
 
-use super::coding::Coding;
+use super::coding::{Coding, applied};
 use crate::upstream::headers::{list, list_members};
 
 /// Returns the coding in the `stored` headers if it is supported, may be removed, and the request
 /// does not accept it.
 pub(crate) fn to_remove(stored: &HeaderList, request: &HeaderMap) -> Option<Coding> {
-    let mut names = stored_list(stored, header::CONTENT_ENCODING);
+    let mut names = applied(stored_list(stored, header::CONTENT_ENCODING));
     let name = names.next()?;
     let coding = Coding::from_name(name)?;
     let has_more_codings = names.next().is_some();

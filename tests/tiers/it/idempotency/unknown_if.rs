@@ -50,15 +50,14 @@ fn condition_with_a_value_wins_and_then_unknown_if() {
         .start();
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
     encoder.write_all(FAILURE.as_bytes()).unwrap();
+    let compressed = encoder.finish().unwrap();
+    let coded = |names| ("Content-Encoding", names);
     let plain = ("X-Other", "1");
-    let cases: [(_, _, Vec<u8>, _); 13] = [
+    let cases: [(_, _, Vec<u8>, _); 15] = [
         (200, plain, FAILURE.into(), "unknown"),
-        (
-            200,
-            ("Content-Encoding", "gzip"),
-            encoder.finish().unwrap(),
-            "unknown",
-        ),
+        (200, coded("identity"), FAILURE.into(), "unknown"),
+        (200, coded("gzip"), compressed.clone(), "unknown"),
+        (200, coded("Identity, gzip"), compressed, "unknown"),
         (200, ("X-Error", ""), "text".into(), "unknown"),
         (
             200,
