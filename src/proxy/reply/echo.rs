@@ -23,11 +23,10 @@ use crate::runtime::{
 };
 
 /// Adapts `stored` to a retry whose field has the value `echo`, with the [hash](Echo::hash)
-/// `echo_hash`.
+/// `echo_hash`. A response that the upstream sent to a request with that value stays unchanged.
 ///
 /// # Errors
-/// Fails if the response cannot be rewritten or there is no memory for that, unless the upstream
-/// sent it to a request with the same value.
+/// Fails if the response cannot be rewritten or there is no memory for that.
 pub(crate) async fn apply(
     stored: &mut StoredResponse,
     echo: &Echo,
@@ -40,23 +39,10 @@ pub(crate) async fn apply(
         .headers
         .iter()
         .any(|(name, hash)| name == ECHO_HASH_HEADER && hash == echo_hash);
-
-    let result = rewrite(stored, echo, budget).await;
-    // The upstream sent this very response for this value, so it is correct even if the rewrite
-    // failed and left it unchanged.
     if was_sent_for_this_value {
         return Ok(());
     }
-    result
-}
 
-/// Replaces the value in the body of `stored`, if it has another one. An error leaves `stored`
-/// unchanged.
-async fn rewrite(
-    stored: &mut StoredResponse,
-    echo: &Echo,
-    budget: &MemoryBudget,
-) -> Result<(), Rejection> {
     let not_replayable = Rejection::ResponseNotStored {
         original_status: stored.status,
     };
@@ -161,8 +147,7 @@ mod tests {
         Echo::find(&JsonPointer::parse("/id").unwrap(), &request).unwrap()
     }
 
-    /// Returns a response of about 100 kB that the upstream sent to a request with the value 1. Its
-    /// `id` is `null`, so a replay tries to rewrite it for every value, including 1.
+    /// Returns a response of about 100 kB that the upstream sent to a request with the value 1.
     fn large_response() -> StoredResponse {
         let name = HeaderName::from_static(ECHO_HASH_HEADER);
         let body = format!(r#"{{"id":null,"result":"{}"}}"#, "x".repeat(100_000));

@@ -93,6 +93,17 @@ fn retry_gets_its_own_value_and_no_other_byte_changes() {
 }
 
 #[test]
+fn retry_with_the_first_value_gets_the_stored_bytes() {
+    let body = r#"{"id":"pay_77"}"#;
+    let upstream = responding(&[JSON], body);
+    let proxy = with_echo(&upstream).start();
+    proxy.send(&call("1")).expect(200, "", "executed");
+
+    assert_eq!(replay(&proxy, &call("1")).text(), body);
+    assert_eq!(upstream.executions("k"), 1);
+}
+
+#[test]
 fn request_that_differs_in_more_than_the_value_is_refused() {
     let upstream = responding(&[JSON], result("1"));
     let proxy = with_echo(&upstream).start();
