@@ -25,7 +25,7 @@
 //! `release_if` the one error that is known to have no effect.
 //!
 //! The API can report the same failures in a response to a probe. Such a response is therefore
-//! proof only if every condition on the body is false ([`Policy::rule_out_probe_failure`]).
+//! proof only if every condition is false.
 
 use std::sync::LazyLock;
 
@@ -135,6 +135,21 @@ impl ResponseFields<'_> {
             .find(|condition| self.test(condition) == Truth::True)
     }
 
+    /// Fails unless all `conditions` are false.
+    fn rule_out<'c>(
+        self,
+        conditions: impl Iterator<Item = &'c Condition>,
+    ) -> Result<(), PossibleFailure> {
+        for condition in conditions {
+            match self.test(condition) {
+                Truth::False => {}
+                Truth::True => return Err(PossibleFailure::Matches(condition.clone())),
+                Truth::Unreadable => return Err(PossibleFailure::Unreadable(condition.clone())),
+            }
+        }
+        Ok(())
+    }
+
     /// Returns whether `condition` is false, and no array can hide its field.
     fn is_certainly_false(self, condition: &Condition) -> bool {
         self.test(condition) == Truth::False && !self.array_may_hide_field(condition)
@@ -159,9 +174,7 @@ impl ResponseFields<'_> {
     /// Returns whether the body is HTML that need not be a whole page, like PHP's error output. It
     /// must start with a tag, because many applications label every response as `text/html`.
     fn is_html_fragment(self) -> bool {
-        let content = self.content.unwrap_or_default();
-        let content = content.strip_prefix(BYTE_ORDER_MARK).unwrap_or(content);
-        let starts_with_tag = content.trim_ascii_start().starts_with(b"<");
+        let starts_with_tag = trim_start(self.content.unwrap_or_default()).starts_with(b"<");
 
         let is_labelled_html = self.headers.get(header::CONTENT_TYPE).is_some_and(|value| {
             value
@@ -174,14 +187,14 @@ impl ResponseFields<'_> {
     }
 }
 
-/// Returns whether `content` is empty, is only whitespace, or is a whole HTML page.
-fn is_blank_or_html(content: &[u8]) -> bool {
+/// Returns `content` without a byte order mark and leading whitespace.
+fn trim_start(content: &[u8]) -> &[u8] {
     let content = content.strip_prefix(BYTE_ORDER_MARK).unwrap_or(content);
-    let content = content.trim_ascii_start();
-    if content.is_empty() {
-        return true;
-    }
+    content.trim_ascii_start()
+}
 
+/// Returns whether the trimmed `content` is a whole HTML page.
+fn is_html_page(content: &[u8]) -> bool {
     for opening in HTML_OPENINGS {
         let start = content.get(..opening.len());
         if start.is_some_and(|start| start.eq_ignore_ascii_case(opening)) {
@@ -209,20 +222,17 @@ pub enum ReleaseCause {
     Condition(Condition),
 }
 
-/// Why a response's body may report a failure. The messages never quote the body.
+/// Why a response may report a failure. The messages never quote it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PossibleFailure {
     /// This condition holds.
-    #[error("the body matches `{0}` in outcome.unknown_if or outcome.release_if")]
+    #[error("the response matches `{0}` in outcome.unknown_if or outcome.release_if")]
     Matches(Condition),
     /// The field of this condition cannot be read.
-    #[error("the body cannot be read for `{0}` in outcome.unknown_if or outcome.release_if")]
+    #[error("the response cannot be read for `{0}` in outcome.unknown_if or outcome.release_if")]
     Unreadable(Condition),
-    /// The route has conditions on the body, but the body of a probe's 200 is empty or HTML.
-    #[error(
-        "the body is empty or an HTML page, so outcome.unknown_if and outcome.release_if cannot \
-         rule out a failure"
-    )]
+    /// A probe's 200 is empty, or is HTML on a route with conditions on the body.
+    #[error("the body is empty or an HTML page, which does not show a success")]
     NoDocument,
 }
 
@@ -267,49 +277,56 @@ impl Policy {
         }
     }
 
-    /// Checks that the body of a response does not report a failure.
-    ///
-    /// # Errors
-    /// Fails unless every condition on the body, in `unknown_if` and `release_if`, is false.
+    /// Fails unless every condition in `unknown_if` and `release_if` is false.
     pub(crate) fn rule_out_failure(
         &self,
         response: ResponseFields<'_>,
     ) -> Result<(), PossibleFailure> {
-        let conditions = self.unknown_if.iter().chain(&self.release_if);
-
-        for condition in conditions.filter(|condition| condition.field.reads_body()) {
-            match response.test(condition) {
-                Truth::False => {}
-                Truth::True => return Err(PossibleFailure::Matches(condition.clone())),
-                Truth::Unreadable => return Err(PossibleFailure::Unreadable(condition.clone())),
-            }
-        }
-        Ok(())
+        response.rule_out(self.unknown_if.iter().chain(&self.release_if))
     }
 
-    /// Checks that a response to one of a probe's requests can serve as proof.
+    fn probe_conditions(&self) -> impl Iterator<Item = &Condition> {
+        self.unknown_if.iter().chain(&self.release_if)
+    }
+
+    /// Checks the headers of any response to one of a probe's requests.
     ///
     /// # Errors
-    /// Fails like [`rule_out_failure`](Self::rule_out_failure). On a route with conditions on the
-    /// body, it also fails for a 200 whose body is empty or an HTML page.
-    pub fn rule_out_probe_failure(
+    /// Fails unless every condition on a header is false.
+    pub fn check_probe_headers(&self, headers: &HeaderMap) -> Result<(), PossibleFailure> {
+        let response = ResponseFields {
+            headers,
+            content: None,
+        };
+        let conditions = self.probe_conditions();
+        response.rule_out(conditions.filter(|condition| !condition.field.reads_body()))
+    }
+
+    /// Checks that the body of a response to one of a probe's requests can serve as proof.
+    ///
+    /// # Errors
+    /// Fails unless every condition on the body is false, and a 200 has a document.
+    pub fn check_probe_body(
         &self,
         status: StatusCode,
         response: ResponseFields<'_>,
     ) -> Result<(), PossibleFailure> {
-        self.rule_out_failure(response)?;
+        let reads_body = |condition: &Condition| condition.field.reads_body();
+        response.rule_out(
+            self.probe_conditions()
+                .filter(|condition| reads_body(condition)),
+        )?;
 
-        // If the route has conditions on the body, its API can report a failure with a 200, so the
-        // proof must be a document in the body. Other statuses, such as 204, need none: by listing
-        // one in `probe.executed`, the operator relies on the status itself.
-        let needs_document = status == StatusCode::OK && self.outcome_reads_body();
-        if !needs_document {
+        // Servers send 200 by default, even for a handler that has crashed. Another status, such as
+        // 204, is deliberate.
+        let (StatusCode::OK, Some(content)) = (status, response.content.map(trim_start)) else {
             return Ok(());
-        }
+        };
 
-        // An empty body or an HTML error page can make every condition false, although it does not
-        // show a success.
-        if response.content.is_some_and(is_blank_or_html) || response.is_html_fragment() {
+        // An HTML error page can make every condition false, although it does not show a success.
+        let may_be_error_page = self.probe_conditions().any(reads_body)
+            && (is_html_page(content) || response.is_html_fragment());
+        if content.is_empty() || may_be_error_page {
             return Err(PossibleFailure::NoDocument);
         }
         Ok(())
@@ -432,11 +449,23 @@ mod tests {
     }
 
     #[test]
-    fn failure_is_ruled_out_by_the_conditions_on_the_body() {
-        use PossibleFailure::{Matches, Unreadable};
+    fn probe_needs_every_condition_on_a_header_to_be_false() {
+        for (text, is_accepted) in [
+            ("header:busy=1", false),
+            ("header:twice=1", false),
+            ("header:busy=2", true),
+            ("json:/a=1", true),
+        ] {
+            for policy in [policy(&[text], &[]), policy(&[], &[text])] {
+                let result = policy.check_probe_headers(response(None).headers);
+                assert_eq!(result.is_ok(), is_accepted, "{text}");
+            }
+        }
+    }
 
-        let on_headers = policy(&["header:busy=1"], &["header:twice"]);
-        assert_eq!(on_headers.rule_out_failure(response(None)), Ok(()));
+    #[test]
+    fn failure_is_ruled_out_if_every_condition_is_false() {
+        use PossibleFailure::{Matches, Unreadable};
 
         let on_body = policy(&["json:/a=1"], &["json:/b"]);
         for (content, expected) in [
@@ -452,7 +481,7 @@ mod tests {
     /// Judges a probe's response on a route that has the one condition `unknown_if`.
     fn probe(unknown_if: &str, status: u16, content: &str) -> Result<(), PossibleFailure> {
         let status = StatusCode::from_u16(status).unwrap();
-        policy(&[], &[unknown_if]).rule_out_probe_failure(status, response(Some(content)))
+        policy(&[], &[unknown_if]).check_probe_body(status, response(Some(content)))
     }
 
     #[test]
@@ -464,7 +493,7 @@ mod tests {
                 headers: &headers,
                 content: Some(content.as_bytes()),
             };
-            policy(&["body=fail"], &[]).rule_out_probe_failure(StatusCode::OK, response)
+            policy(&["body=fail"], &[]).check_probe_body(StatusCode::OK, response)
         };
 
         let php_error = "\u{FEFF}\n<br /><b>Fatal error</b>";
@@ -479,6 +508,7 @@ mod tests {
     #[test]
     fn probe_needs_a_document_in_a_200() {
         for (unknown_if, content) in [
+            ("header:busy", ""),
             ("json:/errors", ""),
             ("json:/errors", "<HTML></HTML>"),
             ("xml:/r/error", ""),
@@ -512,7 +542,6 @@ mod tests {
     #[test]
     fn probe_needs_no_document_for_another_status_or_without_conditions_on_the_body() {
         assert_eq!(probe("json:/errors", 204, ""), Ok(()));
-        assert_eq!(probe("header:busy", 200, ""), Ok(()));
         assert_eq!(probe("header:busy", 200, "<html/>"), Ok(()));
     }
 }

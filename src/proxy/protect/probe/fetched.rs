@@ -3,6 +3,7 @@
 //! An *API error* is an error despite the status, as in a 200 with `{"error": "busy"}`. The route's
 //! conditions in `outcome.unknown_if` and `outcome.release_if` recognize one.
 
+use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use oncegate_core::idempotency::{
     StoredBody, WallMillis,
@@ -46,35 +47,28 @@ impl Fetched {
         }
     }
 
-    /// Fails if the body has an API error, or cannot be tested for one: it is too large or
-    /// unreadable, or the response is a 200 with an empty body or an HTML page. Always succeeds if
-    /// none of the route's conditions reads the body.
+    /// Returns the body without its content coding, if it is complete and can be decoded.
+    pub(super) fn content(&self) -> Option<Bytes> {
+        match &self.body {
+            StoredBody::Full { bytes, .. } if bytes.is_empty() => Some(Bytes::new()),
+            StoredBody::Full { bytes, .. } => content_coding::decode_small(&self.headers, bytes),
+            StoredBody::NotStored(_) | StoredBody::NotLoaded => None,
+        }
+    }
+
+    /// Fails if the body has an API error, or cannot be tested for one.
     pub(super) fn rule_out_api_error(&self, policy: &Policy) -> Result<(), PossibleFailure> {
-        if !policy.outcome_reads_body() {
+        // A 404 can mean "not executed" although its body describes an error.
+        if self.body == StoredBody::NotLoaded {
             return Ok(());
         }
 
-        let content = match &self.body {
-            StoredBody::Full { bytes, .. } => content_coding::decode_small(&self.headers, bytes),
-            StoredBody::NotStored(_) => None,
-            // The status is not in `probe.executed`, so it alone decides. For example, a 404 can
-            // mean "not executed" although its body describes an error.
-            StoredBody::NotLoaded => return Ok(()),
-        };
+        let content = self.content();
         let fields = ResponseFields {
             headers: &self.headers,
             content: content.as_deref(),
         };
-        policy.rule_out_probe_failure(self.status, fields)
-    }
-
-    /// Returns whether a header matches `outcome.unknown_if` or `outcome.release_if`.
-    pub(super) fn has_api_error_header(&self, policy: &Policy) -> bool {
-        let only_headers = ResponseFields {
-            headers: &self.headers,
-            content: None,
-        };
-        policy.class_by_conditions(only_headers).is_some()
+        policy.check_probe_body(self.status, fields)
     }
 
     /// Returns the response in the form from which `ProbePlan::verdict` decides what it proves.

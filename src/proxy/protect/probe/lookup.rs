@@ -22,10 +22,7 @@ use http::{HeaderValue, StatusCode, header};
 use oncegate_core::idempotency::{
     ProbePlan, StoredBody,
     policy::probe_plan::{Placeholder, ProbePath, Search, Values},
-    probe::{
-        control::Control,
-        verdict::{ProbeResponse, Verdict},
-    },
+    probe::{control::Control, verdict::Verdict},
 };
 use serde_json::value::RawValue;
 
@@ -105,7 +102,7 @@ impl<'a> Probe<'a> {
         }
 
         self.pass_control(plan, subject).await?;
-        rule_out_empty_result(&response)?;
+        rule_out_empty_result(&fetched)?;
 
         Ok(Proof::Executed(replay::to_stored(policy, plan, fetched)))
     }
@@ -226,9 +223,9 @@ impl<'a> Probe<'a> {
 /// "executed". Normally the control gets the same 200, and fails the probe. But the decoy for a
 /// short key is longer than the key, so the API's router may refuse it with a 404. The control then
 /// passes, and only this test prevents a wrong "executed".
-fn rule_out_empty_result(response: &ProbeResponse<'_>) -> Result<(), Failure> {
-    let trimmed_body = response.body.map(<[u8]>::trim_ascii);
-    if matches!(trimmed_body, Some(b"null" | b"[]")) {
+fn rule_out_empty_result(fetched: &Fetched) -> Result<(), Failure> {
+    let content = fetched.content().unwrap_or_default();
+    if matches!(content.trim_ascii(), b"null" | b"[]") {
         let reason = "probe.path: the body is an empty result; set probe.match";
         return Err(Failure::inconclusive(reason));
     }

@@ -169,6 +169,10 @@ impl Requester<'_> {
             }
         }
 
+        if let Err(api_error) = self.route.policy.check_probe_headers(&head.headers) {
+            return Err(Failure::of_request(label, &api_error.to_string()));
+        }
+
         let body = if plan.is_executed_status(head.status) {
             self.read_body(label, body).await?
         } else {

@@ -56,7 +56,7 @@ fn quoted_key_is_looked_up_with_and_without_its_quotes() {
                     404
                 },
                 &[],
-                b"",
+                b"{}",
             );
         }));
         let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
@@ -82,7 +82,7 @@ fn probe_carries_the_csrf_token_of_the_retry() {
                 404
             },
             &[],
-            b"",
+            b"{}",
         );
     }));
     let proxy = with_probe(Proxy::builder(&upstream), "0s").start();

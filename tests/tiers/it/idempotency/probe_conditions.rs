@@ -1,11 +1,14 @@
-//! The conditions on the body in `outcome` also apply to the responses that a probe gets.
+//! The conditions in `outcome` also apply to the responses that a probe gets.
 
 use super::{
     probe_checks::wait_for_checks,
     unreadable_responses::{BODY_LIMIT, GZIP, UNREADABLE, gzip, respond},
 };
 use crate::{
-    all_stores::probe::{by_method, lose_request, lose_response, not_found, pay, with_probe},
+    all_stores::{
+        cancel::{cancel, payment, with_verified_callers},
+        probe::{by_method, lose_request, lose_response, not_found, pay, with_probe},
+    },
     support::{
         client::Req,
         proxy::{Proxy, ProxyBuilder, run_cli},
@@ -15,14 +18,14 @@ use crate::{
 };
 
 const ERRORS: &[u8] = br#"{"errors": [{"message": "the database is down"}]}"#;
-const MATCH_IN_LOG: &str = "the body matches `json:/errors`";
+const MATCH_IN_LOG: &str = "the response matches `json:/errors`";
 
 const BY_STATUS: &str = "unknown = 'probe'\nprobe.path = '/payments/{key}'";
 const BY_SEARCH: &str = "probe.results = 'json:/rows'\nprobe.match = { '/key' = '{key}' }";
 
 fn builder(upstream: &Upstream) -> ProxyBuilder {
     Proxy::builder(upstream)
-        .defaults("outcome.unknown_if = ['json:/errors', 'header:X-Busy']")
+        .defaults("outcome.unknown_if = ['json:/errors', 'header:X-Error']")
         .defaults("outcome.release_if = ['json:/code=Busy']")
         .defaults(BODY_LIMIT)
 }
@@ -143,26 +146,78 @@ fn empty_204_shows_an_execution() {
 }
 
 #[test]
-fn empty_200_shows_an_execution_without_conditions_on_the_body() {
+fn empty_200_is_not_a_success_without_conditions_either() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).defaults(BY_STATUS).start();
-    lose(&upstream, &proxy, lose_response);
+    let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
+    lose(&upstream, &proxy, lose_request);
 
-    upstream.set_script(serve(&[("/payments/k", b"")]));
-    proxy.send(&Req::pay("k")).expect(200, "", "replayed");
-    assert_eq!(upstream.executions("k"), 1);
+    for (coding, body) in [
+        (None, Vec::new()),
+        (None, b"\r\n".to_vec()),
+        (Some(GZIP), Vec::new()),
+        (Some(GZIP), gzip(b"")),
+        (Some(GZIP), gzip(b"null")),
+    ] {
+        upstream.set_script(by_method(pay, move |exchange| {
+            respond(exchange, coding, &body)
+        }));
+        expect_held(&proxy);
+    }
+    assert_eq!(upstream.executions("k"), 0);
 }
 
 #[test]
-fn conditions_on_headers_do_not_apply() {
+fn failure_in_a_header_does_not_show_absence() {
+    for (search, status) in [(BY_SEARCH, 200), ("", 404)] {
+        let upstream = Upstream::start(by_method(lose_response, move |exchange| {
+            exchange.respond(status, &[("X-Error", "1")], br#"{"rows": []}"#);
+        }));
+        let proxy = with_verified_callers(builder(&upstream))
+            .defaults(BY_STATUS)
+            .defaults(search)
+            .defaults("probe.settle = '0s'\nprobe.verify = false")
+            .start();
+        proxy
+            .send(&payment("k"))
+            .expect(502, "outcome-unknown", "unknown");
+
+        for request in [payment("k"), cancel(payment("k"))] {
+            proxy
+                .send(&request)
+                .expect(409, "outcome-unknown", "unknown");
+        }
+        proxy.wait_log_text("the response matches `header:x-error`");
+        assert_eq!(upstream.executions("k"), 1);
+    }
+}
+
+#[test]
+fn failure_in_a_header_of_any_response_is_not_a_success() {
     let upstream = Upstream::payments();
-    let proxy = with_probe(builder(&upstream), "0s").start();
+    let proxy = builder(&upstream)
+        .defaults(BY_STATUS)
+        .defaults(BY_SEARCH)
+        .defaults("probe.fetch = '/rows/{result:/id}'")
+        .start();
     lose(&upstream, &proxy, lose_response);
 
-    upstream.set_script(by_method(pay, |exchange| {
-        respond(exchange, Some(GZIP), &gzip(b"{}"));
-    }));
-    proxy.send(&Req::pay("k")).expect(200, "", "replayed");
+    for (failing, status) in [
+        ("path", 409),
+        ("control", 409),
+        ("fetch", 409),
+        ("none", 200),
+    ] {
+        upstream.set_script(by_method(pay, move |exchange| {
+            let (request, body) = match exchange.request.target.as_str() {
+                "/payments/k" => ("path", r#"{"rows": [{"key": "k", "id": 7}]}"#),
+                "/rows/7" => ("fetch", "{}"),
+                _ => ("control", r#"{"rows": []}"#),
+            };
+            let header = (request == failing).then_some(("X-Error", "1"));
+            exchange.respond(200, header.as_slice(), body.as_bytes());
+        }));
+        assert_eq!(proxy.send(&Req::pay("k")).status, status, "{failing}");
+    }
     assert_eq!(upstream.executions("k"), 1);
 }
 
@@ -280,6 +335,6 @@ fn refusal_in_a_header_does_not_fail_the_control() {
         .send(&stranger)
         .expect(409, "outcome-unknown", "unknown");
 
-    proxy.wait_log_text("control: a header matches");
+    proxy.wait_log_text("probe.path: the response matches");
     proxy.expect_no_problem();
 }

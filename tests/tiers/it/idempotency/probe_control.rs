@@ -119,7 +119,7 @@ fn control_must_get_the_status_of_a_lookup() {
                     status
                 },
                 &[],
-                b"",
+                b"{}",
             );
         }));
         let proxy = Proxy::builder(&upstream)
@@ -155,7 +155,7 @@ fn control_replaces_only_what_identifies_the_operation() {
                 404
             },
             &[],
-            b"",
+            b"{}",
         );
     }));
     let lines = "unknown = 'probe'\nstamp = 'json:/reference'\nkey.sources = ['json:/order']\n\
@@ -212,7 +212,7 @@ fn control_keeps_the_quotes_that_the_probe_needed() {
                 404
             },
             &[],
-            b"",
+            b"{}",
         );
     }));
     let proxy = Proxy::builder(&upstream).defaults(BY_KEY).start();

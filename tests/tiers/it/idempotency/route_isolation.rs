@@ -20,7 +20,7 @@ fn api() -> (Upstream, Latch) {
             exchange.request.method.as_str(),
             exchange.request.target.as_str(),
         ) {
-            ("GET", _) => exchange.respond(200, &[("X-User", "alice")], b""),
+            ("GET", _) => exchange.respond(200, &[("X-User", "alice")], b"{}"),
             (_, "/lost") => {
                 exchange.execute();
                 exchange.close();

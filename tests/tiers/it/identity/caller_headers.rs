@@ -217,7 +217,7 @@ fn probe_asks_about_the_same_tenant() {
         } else {
             404
         };
-        exchange.respond(status, &[], b"");
+        exchange.respond(status, &[], b"{}");
     }));
     let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
     let request = Req::pay("k1").header("Stripe-Account", "A");

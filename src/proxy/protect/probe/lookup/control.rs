@@ -79,12 +79,5 @@ fn correct_for_api_error(
         return corrected.ok_or_else(|| Failure::Inconclusive(format!("control: {api_error}")));
     }
 
-    // `rule_out_api_error` tests only the body. An API error can also be in a header, as when a 200
-    // refuses the client's credentials.
-    if verdict == Control::Executed && fetched.has_api_error_header(policy) {
-        let reason = "control: a header matches outcome.unknown_if or outcome.release_if";
-        return Err(Failure::inconclusive(reason));
-    }
-
     Ok(verdict)
 }
