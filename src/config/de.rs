@@ -90,8 +90,7 @@ fn reject_extension_of_preset(route: &DeTable<'_>, inherited: &DeTable<'_>, repo
         .any(|key| outcome.get_ref().get(*key).is_some());
     if has_conditions {
         let message = "conditions cannot extend an inherited `outcome` preset";
-        let hint =
-            r#"name it again, as in `outcome = ["webhook", { release_if = ["body=fail"] }]`"#;
+        let hint = r#"name it again, as in `outcome = ["webhook", { release_if = ["body!=ok"] }]`"#;
         report.reject(outcome.span(), message).hint(hint);
     } else {
         let message = "status lists cannot extend an inherited `outcome` preset";

@@ -147,7 +147,7 @@ pub(super) struct Rules {
     pub(super) keep_path: Located<bool>,
     /// Which upstream statuses mean that the request was executed, was not executed, or has an
     /// unknown outcome: a table of status lists, or the preset `stripe`, `success-only` or
-    /// `webhook`. Conditions can follow a preset: `["webhook", { release_if = ["body=fail"] }]`.
+    /// `webhook`. Conditions can follow a preset: `["webhook", { release_if = ["body!=ok"] }]`.
     pub(super) outcome: OutcomeSetting,
     /// A request gets this status if it reuses the key of a different request: 422 or 409.
     #[schemars(extend("default" = 422))]

@@ -207,9 +207,7 @@ fn predict_disposition(
         ForwardOutcome::Responded => Outcome::Responded {
             status: response.status(),
             headers: response.headers(),
-            // The response body is not observed. It counts as empty, so that the route's conditions
-            // on it are ignored.
-            content: Some(&[]),
+            content: None,
             response: shadow::status_only(response.status()),
         },
         ForwardOutcome::NotSent => Outcome::NotSent,

@@ -53,13 +53,14 @@ pub(in crate::config) struct StatusLists {
 
 /// The hint for a file that tries to combine a preset with conditions by setting `outcome` twice.
 pub(in crate::config) const COMBINATION_HINT: &str = "set `outcome` once; to combine a preset with \
-     conditions, write `outcome = [\"webhook\", { release_if = [\"body=fail\"] }]`";
+     conditions, write `outcome = [\"webhook\", { release_if = [\"body!=ok\"] }]`";
 
 /// The conditions that follow a preset.
 #[derive(Clone, Deserialize, JsonSchema)]
 #[serde(expecting = "a table of conditions after the preset")]
 pub(in crate::config) struct PresetConditions {
     /// Conditions that mean the request was not executed although the preset stores its status.
+    /// With `webhook`, `FIELD!=VALUE` names the success instead.
     #[schemars(with = "List<Condition>")]
     release_if: Option<List<Condition>>,
     /// Conditions that leave the outcome unknown although the preset stores the status.
@@ -90,7 +91,7 @@ pub(in crate::config) enum OutcomeSetting {
     Preset(#[schemars(with = "Located<Preset>")] Preset),
     /// Explicit status lists, such as `outcome = { store = […], … }`.
     Lists(Box<StatusLists>),
-    /// A preset and conditions, such as `outcome = ["webhook", { release_if = ["body=fail"] }]`.
+    /// A preset and conditions, such as `outcome = ["webhook", { release_if = ["body!=ok"] }]`.
     #[schemars(schema_with = "preset_with_conditions_schema")]
     PresetWithConditions(Preset, Box<PresetConditions>),
 }
@@ -137,7 +138,7 @@ impl<'de> Visitor<'de> for OutcomeVisitor {
         let error = ValueError {
             span: None,
             error: ParseError::new("expected a preset and a table of conditions")
-                .hint(r#"for example `outcome = ["webhook", { release_if = ["body=fail"] }]`"#),
+                .hint(r#"for example `outcome = ["webhook", { release_if = ["body!=ok"] }]`"#),
             redacted: None,
         };
         Err(error.into_serde())

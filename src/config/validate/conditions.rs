@@ -1,8 +1,5 @@
 //! Checks the conditions in `when`, `outcome.release_if` and `outcome.unknown_if`.
 //!
-//! A condition is `FIELD`, which holds if the field is present, or `FIELD=VALUE`. `when` tests the
-//! request. `release_if` and `unknown_if` test the upstream's response.
-//!
 //! `when` selects the route. If a retry could change one of its fields unnoticed, it could get
 //! another route, and with it another record ID or probe. The fingerprint must therefore cover
 //! every field in `when`. A header is simply added to it. A field of the body that the fingerprint
@@ -11,7 +8,13 @@
 //! Each condition is a `Located`: its `value` is the parsed condition, and its `span` is its place
 //! in the file.
 
-use oncegate_core::idempotency::FieldSource;
+use oncegate_core::idempotency::{
+    FieldSource,
+    policy::{
+        StatusClasses,
+        condition::{Condition, Test},
+    },
+};
 
 use super::fields::is_fingerprinted;
 use crate::config::{
@@ -40,6 +43,7 @@ pub(super) fn rules_with_when_headers(route: &Route) -> Rules {
 /// Checks the `when` of `route`.
 pub(super) fn check_when(route: &Route, report: &mut Report) {
     let when = &route.selector.when.value;
+    refuse_negated(when, report);
 
     for (index, condition) in when.iter().enumerate() {
         let field = &condition.value.field;
@@ -71,7 +75,11 @@ pub(super) fn check_when(route: &Route, report: &mut Report) {
 }
 
 /// Checks `outcome.release_if` and `outcome.unknown_if`.
-pub(super) fn check_outcome(conditions: &OutcomeConditions<'_>, report: &mut Report) {
+pub(super) fn check_outcome(
+    conditions: &OutcomeConditions<'_>,
+    classes: &StatusClasses,
+    report: &mut Report,
+) {
     for condition in conditions.all() {
         let field = &condition.value.field;
         if matches!(field, FieldSource::Form(_) | FieldSource::Query(_)) {
@@ -84,13 +92,48 @@ pub(super) fn check_outcome(conditions: &OutcomeConditions<'_>, report: &mut Rep
     // A match releases the key, so a retry executes again. The mere presence of a field such as
     // `json:/errors` does not show that nothing was executed.
     for condition in conditions.release_if {
-        // The second `value` is the `VALUE` in `FIELD=VALUE`.
-        let tests_only_presence = condition.value.value.is_none();
-        if tests_only_presence {
+        if condition.value.test == Test::Present {
             let message = "a condition in `release_if` requires a value";
             let hint = "any error can follow a commit; name a harmless one with `=VALUE`, or move \
                         this to `unknown_if`";
             report.error(condition.span.clone(), message).hint(hint);
         }
+    }
+
+    refuse_negated(conditions.unknown_if, report);
+    if classes.is_webhook() {
+        refuse_second_success(conditions.release_if, report);
+    } else {
+        refuse_negated(conditions.release_if, report);
+    }
+}
+
+fn negated(conditions: &[Located<Condition>]) -> impl Iterator<Item = &Located<Condition>> {
+    conditions
+        .iter()
+        .filter(|condition| condition.value.is_negated())
+}
+
+fn refuse_negated(conditions: &[Located<Condition>], report: &mut Report) {
+    for condition in negated(conditions) {
+        let message = "`!=` is allowed only in the `release_if` of the `webhook` preset";
+        let hint = "it also holds for a malformed body, which could cause a duplicate; name each \
+                    value with `=`";
+        report.error(condition.span.clone(), message).hint(hint);
+    }
+}
+
+fn refuse_second_success(release_if: &[Located<Condition>], report: &mut Report) {
+    let mut fields = Vec::new();
+
+    for condition in negated(release_if) {
+        let field = &condition.value.field;
+        if fields.contains(&field) {
+            let message = format!("`release_if` has `!=` twice for `{field}`");
+            let hint = "every response differs from one of two values; keep only the one that the \
+                        sender accepts";
+            report.error(condition.span.clone(), message).hint(hint);
+        }
+        fields.push(field);
     }
 }

@@ -139,7 +139,7 @@ fn resolve_policy(
     // leaves the outcome unknown.
     let status_classes = rules.outcome.resolve_classes(report);
     let outcome_conditions = rules.outcome.conditions();
-    conditions::check_outcome(&outcome_conditions, report);
+    conditions::check_outcome(&outcome_conditions, &status_classes, report);
 
     let key = key_rules(rules, &status_classes, file);
     let fingerprint = fingerprint_rules(rules, &key);

@@ -1,7 +1,7 @@
 //! Conditions on a request or response, as in `when`, `outcome.release_if` and
 //! `outcome.unknown_if`.
 
-use std::{fmt, str::FromStr};
+use std::str::FromStr;
 
 use crate::idempotency::message::{
     ExtractError, FieldSource, Message, ParseSourceError,
@@ -10,21 +10,36 @@ use crate::idempotency::message::{
 
 /// A test of one field of a request or response.
 ///
-/// `FromStr` and `Display` use the configuration syntax, which has two forms:
-///
-/// - `FIELD`, such as `json:/errors`, holds if the field is present.
-/// - `FIELD=VALUE`, such as `json:/code=Busy`, holds if the field has exactly that value.
-///
-/// A JSON `null`, `false` or `[]` does not count as present.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// `FromStr` and `Display` use the configuration syntax.
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{field}{test}")]
 pub struct Condition {
     /// The field to test.
     pub field: FieldSource,
-    /// The exact value, which is never empty, or `None` to test for presence.
-    pub value: Option<String>,
+    /// What is required of the field.
+    pub test: Test,
+}
+
+/// The form of a [`Condition`]. A value is never empty, and is compared exactly.
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+pub enum Test {
+    /// `FIELD`. A JSON `null`, `false` or `[]` does not count as present.
+    #[display("")]
+    Present,
+    /// `FIELD=VALUE`.
+    #[display("={_0}")]
+    Equals(String),
+    /// `FIELD!=VALUE`, where the value is how a webhook handler acknowledges an event.
+    #[display("!={_0}")]
+    Differs(String),
 }
 
 impl Condition {
+    /// Returns whether this is a `FIELD!=VALUE`.
+    pub fn is_negated(&self) -> bool {
+        matches!(self.test, Test::Differs(_))
+    }
+
     /// Returns whether the condition holds for `message`.
     ///
     /// # Errors
@@ -41,19 +56,17 @@ impl Condition {
     pub(crate) fn holds_for(&self, reading: &Reading) -> Result<bool, ExtractError> {
         // `reading` says separately whether the field is present, and what its value (`scalar`) is.
         // Either can be an error: a repeated header is present, but has no single value.
-        let Some(expected) = &self.value else {
-            return reading.is_present;
-        };
-
-        match &reading.scalar {
-            Ok(found) => Ok(found.as_ref() == Some(expected)),
-            Err(error) => Err(*error),
+        let found = reading.scalar.as_ref().map_err(|error| *error);
+        match &self.test {
+            Test::Present => reading.is_present,
+            Test::Equals(value) => Ok(found?.as_ref() == Some(value)),
+            Test::Differs(value) => Ok(found?.as_ref() != Some(value)),
         }
     }
 
     /// Returns whether the two conditions require different values of one field.
     pub fn contradicts(&self, other: &Self) -> bool {
-        let (Some(value), Some(other_value)) = (&self.value, &other.value) else {
+        let (Test::Equals(value), Test::Equals(other_value)) = (&self.test, &other.test) else {
             return false;
         };
 
@@ -66,11 +79,10 @@ impl Condition {
             return false;
         }
 
-        match other.value {
-            Some(_) => self.value == other.value,
-            // `other` tests for presence. A field that has the value of `self` is present, unless
-            // that value is `false`: a JSON `false` counts as absent.
-            None => self.value.as_deref() != Some("false"),
+        match (&self.test, &other.test) {
+            // A JSON `false` counts as absent.
+            (Test::Equals(value), Test::Present) => value != "false",
+            (test, other_test) => test == other_test,
         }
     }
 }
@@ -80,31 +92,28 @@ impl FromStr for Condition {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (field, value) = match text.split_once('=') {
-            Some((field, value)) => (field, Some(value)),
-            None => (text, None),
+        let (field, test) = match text.split_once('=') {
+            None => (text, Test::Present),
+            Some((field, value)) => match field.strip_suffix('!') {
+                Some(field) => (field, Test::Differs(value.to_owned())),
+                None => (field, Test::Equals(value.to_owned())),
+            },
         };
 
-        let has_invalid_value = value.is_some_and(|value| value.is_empty() || is_padded(value));
+        let has_invalid_value = match &test {
+            Test::Present => false,
+            Test::Equals(value) | Test::Differs(value) => value.is_empty() || is_padded(value),
+        };
         if is_padded(field) || has_invalid_value {
-            let message =
-                "expected `FIELD` or `FIELD=VALUE`, with a value that is not empty or padded";
+            let message = "expected `FIELD`, `FIELD=VALUE` or `FIELD!=VALUE`, with a value that is \
+                           not empty or padded";
             return Err(message.to_owned());
         }
 
         Ok(Self {
             field: parse_field(field)?,
-            value: value.map(str::to_owned),
+            test,
         })
-    }
-}
-
-impl fmt::Display for Condition {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.value {
-            Some(value) => write!(f, "{}={value}", self.field),
-            None => write!(f, "{}", self.field),
-        }
     }
 }
 
@@ -296,6 +305,8 @@ mod tests {
             "form:a",
             "body",
             "body=a=b",
+            "body=a!=b",
+            "body!=a=b",
         ] {
             assert_eq!(text.parse::<Condition>().unwrap().to_string(), text);
         }
@@ -303,6 +314,8 @@ mod tests {
         for text in [
             "",
             "json:/a=",
+            "json:/a!=",
+            "json:/a !=x",
             "json:/a = x",
             "json:/a ",
             "json:a=x",

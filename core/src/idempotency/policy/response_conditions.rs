@@ -22,7 +22,8 @@
 //!
 //! In the first two rows, a bare `FIELD` in `unknown_if` is ignored. It is a general rule, to which
 //! `release_if` makes exceptions. For example, `unknown_if` may list `json:/errors`, and
-//! `release_if` the one error that is known to have no effect.
+//! `release_if` the one error that is known to have no effect. `FIELD!=VALUE` names no error, so it
+//! makes no such exception.
 //!
 //! The API can report the same failures in a response to a probe. Such a response is therefore
 //! proof only if every condition is false.
@@ -32,7 +33,10 @@ use std::sync::LazyLock;
 use http::{HeaderMap, StatusCode, header};
 use serde::de::IgnoredAny;
 
-use super::{Policy, StatusClass, condition::Condition};
+use super::{
+    Mode, Policy, StatusClass,
+    condition::{Condition, Test},
+};
 use crate::idempotency::message::{
     ExtractError, FieldSource, Message, fields::Fields, xml::XmlPath,
 };
@@ -75,6 +79,39 @@ impl Truth {
             // fields. Any other format, such as an event stream, can embed either, so the field is
             // unreadable there.
             Err(ExtractError::OtherFormat) if is_json_or_xml(message) => Self::False,
+            Err(_) => Self::Unreadable,
+        }
+    }
+
+    /// Evaluates a `FIELD!=VALUE` on the body.
+    fn of_negated(condition: &Condition, message: &Message<'_>) -> Self {
+        if condition.holds(message) == Ok(false) {
+            return Self::False;
+        }
+
+        // A forger can choose the charset with `Accept`, and a real success may be in one that is
+        // not supported. The bytes therefore decide, without any label of their encoding.
+        let text = String::from_utf8_lossy(trim_start(message.body));
+        let after_declaration = text
+            .strip_prefix("<?xml")
+            .and_then(|rest| rest.split_once("?>"))
+            .filter(|_| matches!(condition.field, FieldSource::Xml(_)));
+        let unlabelled = Message {
+            headers: &HeaderMap::new(),
+            query: "",
+            body: after_declaration
+                .map_or(&*text, |(_, rest)| rest)
+                .as_bytes(),
+        };
+
+        match condition.holds(&unlabelled) {
+            Ok(false) => Self::False,
+            // The sender cannot read a success there either.
+            Ok(true)
+            | Err(ExtractError::Malformed | ExtractError::OtherFormat | ExtractError::NotText) => {
+                Self::True
+            }
+            // The sender may read a success, for example in a repeated field.
             Err(_) => Self::Unreadable,
         }
     }
@@ -125,7 +162,10 @@ impl ResponseFields<'_> {
             query: "",
             body: content,
         };
-        Truth::of(condition, &message)
+        match &condition.test {
+            Test::Present | Test::Equals(_) => Truth::of(condition, &message),
+            Test::Differs(_) => Truth::of_negated(condition, &message),
+        }
     }
 
     /// Returns the first of `conditions` that holds.
@@ -240,18 +280,21 @@ impl Policy {
     /// Returns the class that the conditions give a response whose status has the class `Store`, or
     /// `None` if they do not change it. This is the table in the module's documentation.
     pub fn class_by_conditions(&self, response: ResponseFields<'_>) -> Option<StatusClass> {
-        if response.first_match(&self.release_if).is_some() {
-            return if self.may_override_release(response) {
-                Some(StatusClass::Unknown)
-            } else {
-                Some(StatusClass::Release)
-            };
+        let holds = |condition: &&Condition| response.test(condition) == Truth::True;
+        let mut releasing: Vec<_> = self.release_if.iter().filter(holds).collect();
+
+        let is_unknown = response.first_match(&self.unknown_if).is_some();
+        if is_unknown {
+            releasing.retain(|condition| !condition.is_negated());
         }
 
-        if response.first_match(&self.unknown_if).is_some() {
-            return Some(StatusClass::Unknown);
+        if releasing.is_empty() {
+            is_unknown.then_some(StatusClass::Unknown)
+        } else if self.may_override_release(response) {
+            Some(StatusClass::Unknown)
+        } else {
+            Some(StatusClass::Release)
         }
-        None
     }
 
     /// Returns whether a condition in `unknown_if` may hold and take precedence over `release_if`.
@@ -259,7 +302,9 @@ impl Policy {
         // A bare `FIELD` is a general rule, to which `release_if` makes exceptions.
         self.unknown_if
             .iter()
-            .filter(|condition| condition.value.is_some())
+            .filter(|condition| condition.test != Test::Present)
+            // Shadow mode never reads the body, and ignores the conditions on it.
+            .filter(|condition| self.mode != Mode::Shadow || !condition.field.reads_body())
             .any(|condition| !response.is_certainly_false(condition))
     }
 
@@ -285,8 +330,10 @@ impl Policy {
         response.rule_out(self.unknown_if.iter().chain(&self.release_if))
     }
 
+    /// Returns all conditions but `FIELD!=VALUE`, because a lookup does not acknowledge an event.
     fn probe_conditions(&self) -> impl Iterator<Item = &Condition> {
-        self.unknown_if.iter().chain(&self.release_if)
+        let conditions = self.unknown_if.iter().chain(&self.release_if);
+        conditions.filter(|condition| !condition.is_negated())
     }
 
     /// Checks the headers of any response to one of a probe's requests.
@@ -383,9 +430,47 @@ mod tests {
             ("header:busy=1", None, Truth::True),
             ("header:busy=2", None, Truth::False),
             ("header:twice=3", None, Truth::Unreadable),
+            ("header:busy!=1", None, Truth::False),
+            ("header:absent!=1", None, Truth::True),
+            ("header:twice!=1", None, Truth::Unreadable),
+            ("body!=ok", None, Truth::Unreadable),
         ] {
             let truth = response(content).test(&condition(text));
             assert_eq!(truth, expected, "{text} in {content:?}");
+        }
+    }
+
+    #[test]
+    fn negated_condition_holds_unless_the_bytes_are_the_value() {
+        use Truth::{False, True, Unreadable};
+
+        let in_gbk = b"<?xml version='1.0' encoding='GBK'?><r><a>ok</a>\xB7\xF1</r>";
+        for (text, charset, content, expected) in [
+            ("body!=ok", "UTF-8", &b" ok\n"[..], False),
+            ("body!=ok", "UTF-16", b"ok", False),
+            ("body!=ok", "\"", b"ok", False),
+            ("body!=ok", "UTF-16", b"\xFE\xFF\0n\0o", True),
+            ("body!=ok", "UTF-8", b"", True),
+            ("body!=ok", "UTF-8", b"<?xml version='1.0'?>ok", True),
+            ("json:/a!=1", "GBK", b"{\"a\":1,\"b\":\"\xB7\xF1\"}", False),
+            ("json:/a!=1", "UTF-16", b"{}", True),
+            ("json:/a!=1", "UTF-8", br#"{"a":1"#, True),
+            ("json:/a!=1", "UTF-8", b"error", True),
+            ("json:/a!=1", "UTF-8", br#"{"a":1,"a":1}"#, Unreadable),
+            ("xml:/r/a!=ok", "GBK", in_gbk, False),
+            ("xml:/r/a!=yes", "GBK", in_gbk, True),
+            ("xml:/a!=é", "latin1", b"<a>\xE9</a>", False),
+            ("xml:/a!=ok", "UTF-16LE", b"<\0a\0/\0>\0", True),
+            ("xml:/a!=ok", "UTF-8", b"<a><b/></a>", True),
+        ] {
+            let content_type = format!("text/plain; charset={charset}").parse().unwrap();
+            let response = ResponseFields {
+                headers: &HeaderMap::from_iter([(header::CONTENT_TYPE, content_type)]),
+                content: Some(content),
+            };
+
+            let truth = response.test(&condition(text));
+            assert_eq!(truth, expected, "{text} in {}", content.escape_ascii());
         }
     }
 
@@ -423,9 +508,25 @@ mod tests {
             ("header:busy=2", Some(r#"{"b": 1}"#), Some(Unknown)),
             ("header:busy=2", Some("{}"), None),
             ("header:twice=1", None, None),
+            ("body!=ok", Some("{}"), Some(Release)),
+            ("body!=ok", Some(r#"{"errors": 1}"#), Some(Unknown)),
         ] {
             let class = policy(&[release_if], &unknown_if).class_by_conditions(response(content));
             assert_eq!(class, expected, "{release_if} and {content:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_header_overrides_a_release_in_shadow_mode() {
+        for (unknown_if, expected) in [
+            ("json:/a=1", StatusClass::Release),
+            ("header:twice=1", StatusClass::Unknown),
+        ] {
+            let shadow = Policy {
+                mode: Mode::Shadow,
+                ..policy(&["header:busy=1"], &[unknown_if])
+            };
+            assert_eq!(shadow.class_by_conditions(response(None)), Some(expected));
         }
     }
 
@@ -454,6 +555,7 @@ mod tests {
             ("header:busy=1", false),
             ("header:twice=1", false),
             ("header:busy=2", true),
+            ("header:busy!=2", true),
             ("json:/a=1", true),
         ] {
             for policy in [policy(&[text], &[]), policy(&[], &[text])] {
@@ -531,6 +633,7 @@ mod tests {
             ("xml:/r/error", "<r><html/></r>"),
             ("xml:/r/error", "{}"),
             ("body=fail", "ok"),
+            ("body!=success", "{}"),
         ] {
             assert_eq!(probe(unknown_if, 200, content), Ok(()), "{content}");
         }

@@ -9,7 +9,10 @@ use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
 
 use crate::{
-    all_stores::keys_command::{execute_and_disconnect, expect_success},
+    all_stores::{
+        keys_command::{execute_and_disconnect, expect_success},
+        shadow::{PAY, send_and_count, shadow_stats},
+    },
     support::{
         client::Req,
         metrics::Scrape,
@@ -21,6 +24,7 @@ use crate::{
 };
 
 const SECRET: &str = "signing secret";
+const UTF_16: &[(&str, &str)] = &[("Content-Type", "text/plain;charset=UTF-16")];
 const SENDERS: [Sender; 3] = [Sender::Stripe, Sender::GitHub, Sender::Standard];
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -555,6 +559,8 @@ fn event_is_handled_once_after_failures_inside_a_200() {
 
     for failure in [
         answer(&[], "fail"),
+        answer(&[], ""),
+        answer(UTF_16, b"\xFE\xFF\0f\0a\0i\0l"),
         answer(
             &[("Content-Type", "text/html; charset=GBK")],
             "\r\nfailure\n",
@@ -576,7 +582,7 @@ fn event_is_handled_once_after_failures_inside_a_200() {
     let replay = proxy.send(&event);
 
     assert_eq!(replay.expect(200, "", "replayed").text(), "success");
-    assert_eq!(upstream.requests().len(), 5);
+    assert_eq!(upstream.requests().len(), 7);
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -655,36 +661,77 @@ fn body_that_could_hide_a_failure_is_an_unknown_outcome() {
 }
 
 #[test]
-fn unreadable_xml_is_an_unknown_outcome_but_plain_text_is_stored() {
+fn only_a_success_in_xml_is_stored_whatever_its_charset() {
     const GBK: &[(&str, &str)] = &[("Content-Type", "text/xml; charset=GBK")];
 
-    let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).route(&recipe("wechat")).start();
+    let xml = |code: &str, rest: &[u8]| {
+        let start = format!("<xml><return_code>{code}</return_code>");
+        [start.as_bytes(), rest, b"</xml>"].concat()
+    };
+    let event = Req::new("POST", "/webhooks/wechat-pay")
+        .header("Content-Type", "text/xml")
+        .body("<xml><transaction_id>1</transaction_id></xml>");
 
-    let malformed = answer(&[], "<xml><return_code>FAIL</return_code>a & b</xml>");
-    let in_gbk = answer(
-        GBK,
-        b"<xml><return_code>FAIL</return_code>\xB7\xF1</xml>".to_vec(),
-    );
-
-    for (id, script, status) in [
-        (1, malformed, "unknown"),
-        (2, in_gbk, "unknown"),
-        (3, acknowledge("OK"), "executed"),
+    for (script, status, deliveries) in [
+        (answer(&[], "OK"), "released", 2),
+        (answer(&[], xml("FAIL", b"a & b")), "released", 2),
+        (answer(GBK, xml("FAIL", b"\xB7\xF1")), "released", 2),
+        (answer(GBK, xml("SUCCESS", b"\xB7\xF1")), "executed", 1),
+        (answer(UTF_16, xml("SUCCESS", b"")), "executed", 1),
+        (answer(&[], xml("SUCCESS", b"<return_code/>")), "unknown", 1),
     ] {
-        upstream.set_script(script);
-        let event = Req::new("POST", "/webhooks/wechat-pay")
-            .header("Content-Type", "text/xml")
-            .body(format!("<xml><transaction_id>{id}</transaction_id></xml>"));
+        let upstream = Upstream::start(script);
+        let proxy = Proxy::builder(&upstream).route(&recipe("wechat")).start();
 
         proxy.send(&event).expect(200, "", status);
+        proxy.send(&event);
+        assert_eq!(upstream.requests().len(), deliveries);
     }
 }
 
 #[test]
-fn check_refuses_body_outside_the_conditions_on_a_response() {
+fn probe_does_not_have_to_answer_with_the_success() {
+    let upstream = Upstream::start(execute_and_disconnect());
+    let probe = "unknown = 'probe'\nprobe = { path = '/events/{key}', verify = false }";
+    let route = format!("{}\n{probe}", recipe("alipay"));
+    let proxy = Proxy::builder(&upstream).route(&route).start();
+    let event = alipay_event("n1");
+    proxy.send(&event).expect(502, "outcome-unknown", "unknown");
+
+    upstream.set_script(answer(&[], r#"{"id":"n1"}"#));
+    proxy.send(&event).expect(200, "", "replayed");
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn shadow_mode_does_not_take_the_unread_body_for_a_failure() {
+    let upstream = Upstream::start(acknowledge("success"));
+    let route = format!("{PAY}\noutcome = ['webhook', {{ release_if = ['body!=success'] }}]");
+    let proxy = Proxy::builder(&upstream).route(&route).start();
+
+    send_and_count(&proxy, &Req::pay("k"));
+    send_and_count(&proxy, &Req::pay("k"));
+    assert_eq!(shadow_stats(&proxy)["would_replay"], 1);
+}
+
+#[test]
+fn check_refuses_body_and_negation_in_other_settings() {
     let upstream = Upstream::payments();
     for (setting, remedy) in [
+        ("when = ['json:/a!=b']", "`!=` is allowed only"),
+        ("outcome.release_if = ['body!=a']", "`!=` is allowed only"),
+        (
+            "outcome = ['stripe', { release_if = ['body!=a'] }]",
+            "`!=` is allowed only",
+        ),
+        (
+            "outcome = ['webhook', { unknown_if = ['body!=a'] }]",
+            "`!=` is allowed only",
+        ),
+        (
+            "outcome = ['webhook', { release_if = ['body!=a', 'body!=b'] }]",
+            "`!=` twice",
+        ),
         ("when = ['body=a']", "only for `outcome.release_if`"),
         ("when = ['body']", "only for `outcome.release_if`"),
         ("key.sources = ['body']", "`request-hash`"),

@@ -5,7 +5,7 @@
 //!
 //! 1. The route's `outcome` setting says that the status releases the key or is an unknown outcome.
 //! 2. A condition in `outcome.release_if` or `outcome.unknown_if` holds.
-//! 3. With `outcome = "webhook"`, an unreadable body may hide a failure, so the outcome is unknown.
+//! 3. With `outcome = "webhook"`, a condition cannot be read, so the outcome is unknown.
 //! 4. The response only redirects to add or remove a trailing slash, so the key is released.
 //! 5. The response is stored.
 
@@ -100,7 +100,7 @@ fn classify_response(
     StatusClass::Store
 }
 
-/// Returns whether a webhook handler reports failures in its body, and this body cannot be read.
+/// Returns whether a webhook handler reports failures in a field that cannot be read.
 ///
 /// The response may then be a failure. If it were stored, no redelivery of the event would reach
 /// the handler, and the event would be lost without a trace once the sender gives up. An unknown
@@ -111,14 +111,7 @@ fn may_hide_webhook_failure(policy: &Policy, response: ResponseFields<'_>) -> bo
         return false;
     }
 
-    // Many handlers acknowledge with a word such as `OK`, which cannot hide a JSON or XML field.
-    let is_plain_text = response
-        .content
-        .is_some_and(|content| !content.contains(&b'{') && !content.contains(&b'<'));
-
-    // `rule_out_failure` succeeds only if every `outcome` condition on the body is certainly false.
-    // `classify_response` has already handled a condition that matches.
-    !is_plain_text && policy.rule_out_failure(response).is_err()
+    policy.rule_out_failure(response).is_err()
 }
 
 #[cfg(test)]
@@ -325,6 +318,9 @@ mod tests {
         assert!(is_unknown_after_ok(&needs_body, None));
         assert!(!is_unknown_after_ok(&needs_body, Some("")));
 
+        let needs_json = webhook_releasing_if("json:/status=failed");
+        assert!(is_unknown_after_ok(&needs_json, Some("OK")));
+
         let needs_only_headers = webhook_releasing_if("header:a=b");
         assert!(!is_unknown_after_ok(&needs_only_headers, None));
 
@@ -339,15 +335,6 @@ mod tests {
             ..needs_body
         };
         assert!(!is_unknown_after_ok(&shadow, None));
-    }
-
-    #[test]
-    fn plain_text_cannot_hide_a_webhook_failure() {
-        let policy = webhook_releasing_if("json:/status=failed");
-
-        assert!(!is_unknown_after_ok(&policy, Some("OK")));
-        assert!(is_unknown_after_ok(&policy, Some("{malformed")));
-        assert!(is_unknown_after_ok(&policy, Some("<malformed")));
     }
 
     #[test]
