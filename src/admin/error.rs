@@ -84,7 +84,6 @@ impl From<StoreError> for ApiError {
                 format!("{error}: {cause}")
             }
             StoreError::Refused(_)
-            | StoreError::ReadOnly(_)
             | StoreError::Frozen(_)
             | StoreError::Suspended(_)
             | StoreError::UnsafeClaim(_)

@@ -241,7 +241,6 @@ fn not_ready_reason(error: &StoreError) -> NotReady {
         StoreError::Unreachable(_) => NotReady::StoreUnreachable,
         // `Corrupt` and `NotLoaded` never result from a ping. They only make the match exhaustive.
         StoreError::Refused(_)
-        | StoreError::ReadOnly(_)
         | StoreError::Frozen(_)
         | StoreError::Corrupt(_)
         | StoreError::NotLoaded(_)

@@ -87,7 +87,7 @@ fn wait_for<T>(work: impl Future<Output = Result<T, MigrateError>>) -> Result<T,
 
     result.map_err(|error| match error {
         MigrateError::File(..) => CliError::new(Exit::StoreFile, error),
-        MigrateError::Unavailable(..) | MigrateError::ReadOnly(..) => CliError::unavailable(error),
+        MigrateError::Unavailable(..) => CliError::unavailable(error),
         MigrateError::InUse(..)
         | MigrateError::Changed(..)
         | MigrateError::Full(_)

@@ -254,6 +254,16 @@ pub trait Backend: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Like [`Self::swap_settings`], but writes even if the session is read-only by default. A
+    /// migration needs its mark all the same, because the sessions of instances may be writable.
+    async fn swap_settings_read_write(
+        &self,
+        expected: Option<&[u8]>,
+        new: &[u8],
+    ) -> Result<Option<Bytes>, StoreError> {
+        self.swap_settings(expected, Some(new)).await
+    }
+
     /// Looks for data loss and low capacity. Called about once per second by a running proxy, and
     /// never by the `oncegate doctor` command.
     async fn health(&self) -> Result<Health, StoreError>;

@@ -16,11 +16,6 @@ pub enum StoreError {
     /// The store replied with an error, to the operation or to the login.
     #[error("the store rejected the operation: {0}")]
     Refused(Refusal),
-    /// PostgreSQL rejected a write because the database is read-only (SQLSTATE 25006). Requests
-    /// treat this like [`Self::Refused`]. `oncegate migrate` tells the two apart, because a
-    /// read-only store needs no mark.
-    #[error("the store rejected the operation: {0}")]
-    ReadOnly(String),
     /// The embedded store has failed, and accepts no writes until the process restarts.
     #[error("the store is no longer writable: {0}")]
     Frozen(String),
@@ -65,7 +60,6 @@ impl StoreError {
         match self {
             Self::Unreachable(_) => StoreFailure::Unreachable,
             Self::Refused(_)
-            | Self::ReadOnly(_)
             | Self::Frozen(_)
             | Self::Suspended(_)
             | Self::Busy
@@ -81,9 +75,7 @@ impl StoreError {
     pub(super) fn kind(&self) -> StoreErrorKind {
         match self {
             Self::Unreachable(_) => StoreErrorKind::NotSent,
-            Self::Refused(_) | Self::ReadOnly(_) | Self::NotLoaded(LoadError::Disappeared) => {
-                StoreErrorKind::Refused
-            }
+            Self::Refused(_) | Self::NotLoaded(LoadError::Disappeared) => StoreErrorKind::Refused,
             Self::Frozen(_) => StoreErrorKind::Frozen,
             Self::Suspended(_) | Self::UnsafeClaim(_) => StoreErrorKind::Suspended,
             Self::Busy => StoreErrorKind::Busy,
@@ -97,7 +89,7 @@ impl StoreError {
     /// error. The record is then read instead, so that replays still work.
     pub(super) fn allows_read_instead(&self) -> bool {
         match self {
-            Self::Suspended(_) | Self::Refused(_) | Self::ReadOnly(_) => true,
+            Self::Suspended(_) | Self::Refused(_) => true,
             Self::Unreachable(_)
             | Self::Frozen(_)
             | Self::UnsafeClaim(_)
@@ -116,11 +108,9 @@ impl StoreError {
     #[must_use]
     pub(super) fn for_existing_record(self) -> Self {
         match self {
-            Self::Unreachable(_)
-            | Self::Refused(_)
-            | Self::ReadOnly(_)
-            | Self::Frozen(_)
-            | Self::Busy => Self::Indeterminate(self.into()),
+            Self::Unreachable(_) | Self::Refused(_) | Self::Frozen(_) | Self::Busy => {
+                Self::Indeterminate(self.into())
+            }
             Self::Suspended(_)
             | Self::UnsafeClaim(_)
             | Self::Indeterminate(_)

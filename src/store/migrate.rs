@@ -120,8 +120,8 @@ impl<'a> Migration<'a> {
 
     /// Takes step 2: marks the source, and waits until no instance can use a new claim.
     ///
-    /// No mark is set if the source already has a final one, or is read-only. `has_own_mark` is
-    /// then false in the result.
+    /// No mark is set if the source already has a final one, or is a read-only file. `has_own_mark`
+    /// is then false in the result.
     async fn mark_source(&self, source: Side) -> Result<Side, MigrateError> {
         // An earlier run has succeeded, so this one only confirms its result.
         if source.identity().moved.is_some_and(|mark| mark.is_final()) {
@@ -134,7 +134,10 @@ impl<'a> Migration<'a> {
             // file is now closed, so it is opened for reading again, and copied without a mark.
             Err(error) => {
                 let source = Side::open(Role::Source, &self.from, Access::Read).await?;
-                self.warn_unmarked(&error);
+                (self.messages.warning)(&format!(
+                    "the source cannot be written, so it is not marked as moved. Make sure that no \
+                     instance uses it later, or its retries will execute again ({error})"
+                ));
                 return Ok(source);
             }
         };
@@ -142,15 +145,7 @@ impl<'a> Migration<'a> {
         // The mark is stored within the ID settings, so a source that has none gets the
         // configuration's.
         let fallback_settings = encode_first(self.id_settings);
-        match mark::set(&mut source, &fallback_settings).await {
-            Ok(()) => {}
-            // A read-only server refuses only the write itself. It is copied without a mark too.
-            Err(error @ MigrateError::ReadOnly(..)) => {
-                self.warn_unmarked(&error);
-                return Ok(source);
-            }
-            Err(error) => return Err(error),
-        }
+        mark::set(&mut source, &fallback_settings).await?;
 
         // Every instance obeys a new mark within `NOTICE_TIME`. This waits even if an earlier run
         // had marked the source, because that may have been only a moment ago. An embedded store
@@ -163,13 +158,6 @@ impl<'a> Migration<'a> {
             tokio::time::sleep(NOTICE_TIME).await;
         }
         Ok(source)
-    }
-
-    fn warn_unmarked(&self, cause: &MigrateError) {
-        (self.messages.warning)(&format!(
-            "the source cannot be written, so it is not marked as moved. Make sure that no \
-             instance uses it, now or later, or its retries will execute again ({cause})"
-        ));
     }
 
     /// Takes steps 3 to 5 of the move. If a record conflicts, it stops before step 5.

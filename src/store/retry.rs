@@ -64,7 +64,6 @@ pub(crate) async fn swap_with_retry(
             // to learn the result of an earlier attempt.
             StoreError::Unreachable(_)
             | StoreError::Refused(_)
-            | StoreError::ReadOnly(_)
             | StoreError::Frozen(_)
             | StoreError::Suspended(_) => in_doubt.is_some(),
         };

@@ -333,7 +333,6 @@ fn describe_write_error(error: &StoreError) -> &'static str {
         }
         StoreError::Unreachable(_)
         | StoreError::Refused(_)
-        | StoreError::ReadOnly(_)
         | StoreError::Frozen(_)
         | StoreError::Suspended(_)
         | StoreError::UnsafeClaim(_)

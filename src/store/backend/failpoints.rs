@@ -103,6 +103,14 @@ impl Backend for Failpoints {
         self.inner.remove_mark_copies().await
     }
 
+    async fn swap_settings_read_write(
+        &self,
+        expected: Option<&[u8]>,
+        new: &[u8],
+    ) -> Result<Option<Bytes>, StoreError> {
+        self.inner.swap_settings_read_write(expected, new).await
+    }
+
     async fn health(&self) -> Result<Health, StoreError> {
         self.inner.health().await
     }

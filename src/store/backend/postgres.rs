@@ -8,7 +8,7 @@
 //! include a schema in which another role can define them, and so run code with oncegate's
 //! privileges. A pooler does not let a client change the path for its session. A statement must
 //! therefore only call a function in `schema.sql`, each of which sets a safe path, and use no
-//! operator or cast of its own.
+//! operator or cast of its own. A simple query can instead set the path for its transaction.
 //!
 //! The SQL functions return the requested number of a record's first bytes in the column `head`,
 //! even if that is the whole record. A record's *idle time* is the time since its last write.
@@ -31,7 +31,10 @@ use oncegate_core::idempotency::{
     record::codec::{MAX_MILLIS, SUMMARY_LEN},
 };
 use tokio::sync::Mutex;
-use tokio_postgres::types::{FromSql, Type};
+use tokio_postgres::{
+    SimpleQueryMessage,
+    types::{FromSql, Type},
+};
 
 pub(in crate::store) use self::inspect::{check_credentials, has_tables, inspect};
 use self::{
@@ -256,6 +259,30 @@ impl Backend for PostgresBackend {
         Ok(stored.map(Bytes::copy_from_slice))
     }
 
+    async fn swap_settings_read_write(
+        &self,
+        expected: Option<&[u8]>,
+        new: &[u8],
+    ) -> Result<Option<Bytes>, StoreError> {
+        let namespace = bytea(self.namespace.as_bytes());
+        let expected = expected.map_or("NULL".to_owned(), bytea);
+        let new = bytea(new);
+        let query = format!(
+            "SET TRANSACTION READ WRITE;
+             SET LOCAL search_path = pg_catalog, pg_temp;
+             SELECT encode(
+                 oncegate.swap_settings(convert_from({namespace}, 'UTF8'), {expected}, {new}), 'hex'
+             )"
+        );
+
+        let session = self.pool.get().await?;
+        let statement = session.client().simple_query(&query);
+        let reply = session.run(statement, self.pool.timeout()).await?;
+
+        let stored = first_value(&reply).map(hex::decode).transpose();
+        Ok(stored.map_err(|_| unexpected_reply())?.map(Bytes::from))
+    }
+
     /// Also starts the deletion of expired rows, because a running proxy calls this about once per
     /// second.
     async fn health(&self) -> Result<Health, StoreError> {
@@ -348,6 +375,21 @@ fn decode_row(row: &tokio_postgres::Row) -> Result<Option<Row>, StoreError> {
 /// Returns the row of a statement that always returns one.
 fn first_row(rows: &[tokio_postgres::Row]) -> Result<&tokio_postgres::Row, StoreError> {
     rows.first().ok_or_else(unexpected_reply)
+}
+
+/// Returns the first value that a simple query has selected, unless it is null.
+fn first_value(reply: &[SimpleQueryMessage]) -> Option<&str> {
+    for message in reply {
+        if let SimpleQueryMessage::Row(row) = message {
+            return row.try_get(0).ok()?;
+        }
+    }
+    None
+}
+
+/// Returns `bytes` as an SQL expression, because a simple query has no parameters.
+fn bytea(bytes: &[u8]) -> String {
+    format!("decode('{}', 'hex')", hex::encode(bytes))
 }
 
 /// Returns the value in the column `name`. Fails if the column is missing or has another type.

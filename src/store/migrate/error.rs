@@ -18,10 +18,6 @@ pub(crate) enum MigrateError {
     /// cause.
     #[error("cannot use the {0}: {1}")]
     Unavailable(Role, String),
-    /// The database has been made read-only, so it has not applied a write of its ID settings. The
-    /// text is the database's refusal.
-    #[error("cannot write to the {0}: {1}")]
-    ReadOnly(Role, String),
     /// The store has a claim whose lease is running. The text names that claim.
     #[error(
         "the {0} is in use: {1}. Stop every instance, wait until their leases have ended, and run \

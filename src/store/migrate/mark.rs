@@ -2,7 +2,7 @@
 //!
 //! The mark stops all instances from using the source. A *run* is one execution of
 //! `oncegate migrate`. It sets the mark, waits for the instances to notice, copies the records, and
-//! makes the mark final. A read-only source is copied without a mark.
+//! makes the mark final. A read-only file is copied without a mark.
 //!
 //! The source stores its ID settings as one encoded value. Two of its members form the
 //! [`Identity`]: `store_id`, and `moved`, which is the mark. `Identity::apply_to` returns a copy of
@@ -126,7 +126,7 @@ async fn try_mark_records_lost(source: &Side, expected: Option<&[u8]>) {
     if source.has_own_mark {
         let lost = settings_with_mark(source, Some(Mark::RecordsLost));
         // The caller reports the loss, which matters more than a failure of this write.
-        let _ = source.swap_settings(expected, Some(&lost)).await;
+        let _ = source.swap_settings(expected, &lost).await;
     }
 }
 

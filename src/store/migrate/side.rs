@@ -117,7 +117,8 @@ impl Side {
     /// Returns the ID settings that are stored now. It does not update [`Self::settings`].
     pub(super) async fn read_settings(&self) -> Result<Option<Bytes>, MigrateError> {
         // A swap without a new value only reads.
-        self.swap_settings(None, None).await
+        let stored = self.backend.swap_settings(None, None).await;
+        stored.map_err(|error| self.failed(error))
     }
 
     /// Stores `new` if the stored ID settings equal `expected`, and returns the value that is
@@ -125,26 +126,15 @@ impl Side {
     pub(super) async fn swap_settings(
         &self,
         expected: Option<&[u8]>,
-        new: Option<&[u8]>,
+        new: &[u8],
     ) -> Result<Option<Bytes>, MigrateError> {
-        let swapped = self.backend.swap_settings(expected, new).await;
+        let swapped = self.backend.swap_settings_read_write(expected, new).await;
         swapped.map_err(|error| self.failed(error))
     }
 
     /// Stores `new`, provided that the store still has [`Self::settings`]. Returns whether it did.
     pub(super) async fn replace_settings(&mut self, new: Bytes) -> Result<bool, MigrateError> {
-        let expected = self.settings.as_deref();
-        let stored = match self.backend.swap_settings(expected, Some(&new)).await {
-            Ok(stored) => stored,
-            // Instances cannot write to a read-only source either, so it needs no mark. This error
-            // lets the caller warn and go on.
-            Err(StoreError::ReadOnly(cause)) => {
-                return Err(MigrateError::ReadOnly(self.role, cause));
-            }
-            // Any other failure may be temporary, such as a missing replica. Instances could then
-            // write again during the copy, so the migration must not go on without a mark.
-            Err(error) => return Err(self.failed(error)),
-        };
+        let stored = self.swap_settings(self.settings.as_deref(), &new).await?;
 
         let is_stored = stored.as_ref() == Some(&new);
         if is_stored {

@@ -363,16 +363,9 @@ fn killed_copy_is_completed_by_the_next_and_a_cluster_works_on_either_side() {
     };
     replay_all(&new);
 
-    // A source that cannot be marked needs no wait.
-    server.set("default_transaction_read_only", "on");
     let cluster = RedisCluster::start(3, 0);
     let on_cluster = Proxy::builder(&upstream).store(&cluster.url());
-    let output = migrate(&to.url(), &on_cluster, &[]);
-    expect_failure(&output, 0, "warning: the source cannot be written");
-    assert!(
-        output.stdout.starts_with("copied 520 records"),
-        "{output:?}"
-    );
+    expect_copied(migrate(&to.url(), &on_cluster, &[]), 520, 0);
 
     let last = from.proxy(&upstream);
     expect_copied(migrate(&cluster.url(), &last, &[]), 520, 0);

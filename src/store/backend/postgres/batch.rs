@@ -197,7 +197,6 @@ fn copy_error(error: &StoreError) -> StoreError {
     match error {
         StoreError::Unreachable(source) => StoreError::Unreachable(with_sources(&**source).into()),
         StoreError::Refused(refusal) => StoreError::Refused(refusal.clone()),
-        StoreError::ReadOnly(message) => StoreError::ReadOnly(message.clone()),
         StoreError::Suspended(reason) => StoreError::Suspended(*reason),
         StoreError::Busy => StoreError::Busy,
         StoreError::Indeterminate(source) => {

@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::timeout};
 use tokio_postgres::{
     Row,
+    error::SqlState,
     types::{ToSql, Type},
 };
 
@@ -243,7 +244,7 @@ impl Pool {
             return error;
         }
 
-        if let StoreError::ReadOnly(_) = error {
+        if code == SqlState::READ_ONLY_SQL_TRANSACTION.code() {
             // A new connection may be able to write, because the server may have been demoted, or
             // only this session may be read-only.
             self.close_connections();

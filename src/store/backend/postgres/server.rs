@@ -14,7 +14,7 @@ use serde::Deserialize;
 use tokio_postgres::SimpleQueryMessage;
 
 use self::standbys::SynchronousStandbys;
-use super::unexpected_reply;
+use super::{first_value, unexpected_reply};
 use crate::store::StoreError;
 
 /// The oldest supported major version of PostgreSQL.
@@ -137,15 +137,8 @@ pub(super) struct SchemaVersions {
 impl Server {
     /// Decodes the reply to [`QUERY`].
     pub(super) fn decode(reply: &[SimpleQueryMessage]) -> Result<Self, StoreError> {
-        for message in reply {
-            if let SimpleQueryMessage::Row(row) = message
-                && let Ok(Some(json)) = row.try_get(0)
-            {
-                return serde_json::from_str(json)
-                    .map_err(|error| StoreError::Indeterminate(error.into()));
-            }
-        }
-        Err(unexpected_reply())
+        let json = first_value(reply).ok_or_else(unexpected_reply)?;
+        serde_json::from_str(json).map_err(|error| StoreError::Indeterminate(error.into()))
     }
 
     /// Returns why the server must not be used at all, with the remedy.

@@ -115,10 +115,33 @@ fn every_instance_stops_using_the_source() {
         || running_and_paused_instances_stop(&Backend::postgres()),
         || running_and_paused_instances_stop(&Backend::redis()),
         instance_that_cannot_read_the_mark_stops,
+        read_only_role_sets_the_mark_or_fails,
         abort_resumes_the_instances_and_fails_the_run,
         cluster_stops_without_the_node_of_the_settings,
         cluster_without_a_mark_needs_no_node_for_the_settings,
     ]);
+}
+
+fn read_only_role_sets_the_mark_or_fails() {
+    let (upstream, _) = upstream();
+    let server = PostgresServer::start();
+    let running = Proxy::builder(&upstream).store(&server.url()).start();
+    running.send(&order("small")).expect(201, "", "executed");
+
+    server.sql(
+        "CREATE ROLE reader LOGIN IN ROLE app;
+         ALTER ROLE reader SET default_transaction_read_only = on;
+         ALTER TABLE oncegate.settings ADD CONSTRAINT frozen CHECK (false) NOT VALID",
+    );
+    let url = server.url().replace("app@", "reader@");
+    let new = Backend::Embedded.proxy(&upstream);
+    expect_failure(&migrate(&url, &new, &[]), 69, "frozen");
+
+    server.sql("ALTER TABLE oncegate.settings DROP CONSTRAINT frozen");
+    expect_copied(migrate(&url, &new, &[]), 1, 0);
+    expect_unavailable(&running, "new");
+    new.start().send(&order("new")).expect(201, "", "executed");
+    assert_eq!(upstream.executions("new"), 1);
 }
 
 fn running_and_paused_instances_stop(source: &Backend) {

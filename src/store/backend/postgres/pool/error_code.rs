@@ -20,9 +20,6 @@ pub(super) fn to_store_error(code: &str, message: &str) -> StoreError {
         // Another writer has locked the row, so a retry may succeed.
         return StoreError::Busy;
     }
-    if state == SqlState::READ_ONLY_SQL_TRANSACTION {
-        return StoreError::ReadOnly(message.to_owned());
-    }
     if state == SqlState::DISK_FULL {
         return StoreError::Suspended(SuspendReason::Full);
     }

@@ -412,10 +412,9 @@ impl Supervisor {
 
         match error {
             // These errors mean that the store is reachable, but declines the command.
-            StoreError::Refused(_)
-            | StoreError::ReadOnly(_)
-            | StoreError::Suspended(_)
-            | StoreError::Frozen(_) => self.repeat_preflight(conns).await,
+            StoreError::Refused(_) | StoreError::Suspended(_) | StoreError::Frozen(_) => {
+                self.repeat_preflight(conns).await
+            }
             StoreError::Unreachable(_)
             | StoreError::UnsafeClaim(_)
             | StoreError::Busy
