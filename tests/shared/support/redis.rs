@@ -267,6 +267,56 @@ impl Drop for RedisServer {
     }
 }
 
+/// A running twemproxy, killed on drop.
+pub struct Twemproxy {
+    child: Child,
+    port: ReservedPort,
+    _stats_port: ReservedPort,
+}
+
+impl Twemproxy {
+    pub fn start(server: &RedisServer) -> Self {
+        let (port, stats_port) = (ReservedPort::new(), ReservedPort::new());
+        let config = format!(
+            "pool:\n  listen: {}\n  redis: true\n  servers:\n    - 127.0.0.1:{}:1\n",
+            port.address,
+            server.port()
+        );
+        std::fs::write(server.dir.path().join("twemproxy.yml"), config).unwrap();
+
+        let child = Command::new("nutcracker")
+            .args(["--conf-file=twemproxy.yml", "--output=twemproxy.log"])
+            .arg("--stats-addr=127.0.0.1")
+            .arg(format!("--stats-port={}", stats_port.address.port()))
+            .current_dir(server.dir.path())
+            .spawn()
+            .expect("cannot run nutcracker; install it or use tests/run --install");
+        let proxy = Self {
+            child,
+            port,
+            _stats_port: stats_port,
+        };
+
+        let deadline = Instant::now() + DEADLINE;
+        while proxy.address().connect().is_err() {
+            assert!(Instant::now() < deadline, "twemproxy failed to start");
+            thread::sleep(Duration::from_millis(5));
+        }
+        proxy
+    }
+
+    pub fn address(&self) -> Address {
+        Address::Tcp(self.port.address)
+    }
+}
+
+impl Drop for Twemproxy {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
 /// Encodes a command as a RESP array.
 fn encode_command(args: &[&str]) -> String {
     let args = args

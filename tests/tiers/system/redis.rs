@@ -31,3 +31,4 @@ mod shadow;
 mod shutdown;
 mod slow_responses;
 mod unknown_count;
+mod unsupported;

@@ -24,7 +24,7 @@ use tokio::{
 
 use super::{
     batching::WriteBatcher,
-    errors::{TopologyKind, is_misconfiguration},
+    errors::{TopologyKind, is_misconfiguration, not_redis, was_dropped},
 };
 use crate::{
     store::{CredentialSource, Credentials, Location, RedisEndpoint, Settings},
@@ -307,6 +307,46 @@ pub(crate) async fn read_rejection(
 
     let reply = redis::parse_redis_value(&line).ok()?;
     reply.extract_error().err()
+}
+
+/// Returns `error`, or [`not_redis`] if its cause is a proxy such as twemproxy, which closes the
+/// connection after any command that it does not know.
+pub(crate) async fn detect_proxy(
+    error: RedisError,
+    endpoint: &RedisEndpoint,
+    options: &ConnectOptions,
+) -> RedisError {
+    if !was_dropped(&error) {
+        return error;
+    }
+
+    // The symptom must repeat, because a Redis that is shutting down can show it once.
+    for _ in 0..2 {
+        if !Box::pin(closes_after_info(endpoint, options)).await {
+            return error;
+        }
+    }
+    let symptom = "it answers PING, but closes the connection after INFO, as twemproxy does. \
+                   Point store.url at Redis itself";
+    not_redis(symptom.to_owned())
+}
+
+async fn closes_after_info(endpoint: &RedisEndpoint, options: &ConnectOptions) -> bool {
+    // twemproxy also closes the connection after `SELECT`, and after `AUTH` with a username.
+    let anonymous = Credentials::default();
+    let batcher = WriteBatcher::default();
+    let mut drivers = Drivers::new();
+    let Ok(connection) = open_as(&anonymous, &batcher, endpoint, options, &mut drivers).await
+    else {
+        return false;
+    };
+
+    let ping = query::<()>(&connection, &cmd("PING"), options).await;
+    if ping.is_err_and(|error| error.code() != Some("NOAUTH")) {
+        return false;
+    }
+    let info = query::<()>(&connection, &cmd("INFO"), options).await;
+    info.is_err_and(|error| was_dropped(&error))
 }
 
 /// Runs one command within `store.timeout`.

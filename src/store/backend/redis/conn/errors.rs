@@ -111,6 +111,9 @@ const REJECTION_CODES: [(&str, &str); 21] = [
 pub(crate) const UNEXPECTED_CLUSTER_NODE: &str = "this Redis is a cluster node: use \
      redis+cluster:// in store.url, or rediss+cluster:// with TLS";
 
+/// The error for a proxy, or for another implementation of the protocol.
+pub(crate) const NOT_REDIS: &str = "the server is not Redis or Valkey, and is not supported";
+
 /// The start of the `ERR` reply of a server that has reached `maxclients`.
 const TOO_MANY_CLIENTS: &str = "max number of clients";
 
@@ -224,6 +227,16 @@ fn remedy_for_detail(detail: &str) -> Option<&'static str> {
         .iter()
         .find(|(prefix, _)| detail.starts_with(prefix))?;
     Some(remedy)
+}
+
+/// Returns whether the server accepted the connection and then closed it.
+pub(crate) fn was_dropped(error: &RedisError) -> bool {
+    error.is_connection_dropped() && !error.is_connection_refusal()
+}
+
+/// Returns the error for a server that `symptom` shows not to be Redis.
+pub(crate) fn not_redis(symptom: String) -> RedisError {
+    (ErrorKind::InvalidClientConfig, NOT_REDIS, symptom).into()
 }
 
 /// Converts a successful reply to `T`. Fails if it has another shape.

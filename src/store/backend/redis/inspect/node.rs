@@ -14,7 +14,7 @@ use crate::store::{
         finding::Finding,
         redis::{
             conn::{
-                connect::{ConnectOptions, Drivers, open, query, with_timeout},
+                connect::{ConnectOptions, Drivers, detect_proxy, open, query, with_timeout},
                 errors::TopologyKind,
             },
             info::{info_field, info_number},
@@ -136,6 +136,7 @@ impl<'a> NodeInspector<'a> {
         } = match self.connect(&mut drivers).await {
             Ok(connected) => connected,
             Err(error) => {
+                let error = detect_proxy(error, &self.endpoint, self.options).await;
                 let failure = preflight::classify_error(&error, self.options);
                 findings.push(unreachable_finding(&self.name, failure));
                 return Vec::new();

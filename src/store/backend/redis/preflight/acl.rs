@@ -52,6 +52,9 @@ pub(crate) enum Need {
 /// A placeholder in a test command, which is replaced by the name of a key that does not exist.
 const KEY: &str = "KEY";
 
+/// A script with the flags of the real ones. Redis treats it as a write.
+const SCRIPT: &str = "#!lua flags=allow-oom\nreturn 1";
+
 /// All permissions, in the order of `docs/guides/redis.md`.
 ///
 /// `SET` and `ZADD` change nothing, because `XX` lets them update only what already exists.
@@ -66,7 +69,7 @@ static PERMISSIONS: [Permission; 24] = [
     Permission::new("set", Need::Always, &["SET", KEY, "", "XX", "PX", "1"]),
     Permission::new("del", Need::Always, &["DEL", KEY]),
     Permission::new("pttl", Need::Always, &["PTTL", KEY]),
-    Permission::new("eval", Need::Always, &["EVAL", "return 1", "1", KEY]),
+    Permission::new("eval", Need::Always, &["EVAL", SCRIPT, "1", KEY]),
     Permission::new(
         "evalsha",
         Need::Always,
@@ -123,6 +126,9 @@ pub(crate) fn required(options: &ConnectOptions) -> impl Iterator<Item = &'stati
 
 /// Tests `permissions` in one round trip. Redis checks a permission before it redirects a command,
 /// so any node will do.
+///
+/// # Errors
+/// Fails if the connection does, or if the server does not support script flags.
 pub(crate) async fn test(
     connection: &mut MultiplexedConnection,
     options: &ConnectOptions,
@@ -143,7 +149,18 @@ pub(crate) async fn test(
         let Value::ServerError(error) = reply else {
             continue;
         };
-        let Some(refusal) = errors::to_refusal(&error.into()) else {
+        let error = RedisError::from(error);
+        let Some(refusal) = errors::to_refusal(&error) else {
+            let is_script = testable
+                .get(index)
+                .is_none_or(|tested| tested.name == "eval");
+            let detail = error.detail().unwrap_or_default();
+            // Early releases of Redis 7.0 refuse a script on a replica with `ERR`, not `READONLY`.
+            if is_script && error.code() == Some("ERR") && !detail.contains("replica") {
+                return Err(errors::not_redis(format!(
+                    "it cannot run a script with flags ({detail})"
+                )));
+            }
             continue;
         };
 
@@ -181,11 +198,9 @@ fn test_commands(permissions: &[&Permission], options: &ConnectOptions) -> Pipel
 
     if options.kind == TopologyKind::Cluster {
         // The test's `SET` is redirected if another node has its key, and then does not show
-        // whether this node accepts writes. A script without keys is never redirected. Redis treats
-        // one with a `#!lua` line as a write, and `allow-oom` lets it run when memory is full.
-        let script = "#!lua flags=allow-oom\nreturn 1";
+        // whether this node accepts writes. A script without keys is never redirected.
         let key_count = 0;
-        commands.cmd("EVAL").arg(script).arg(key_count);
+        commands.cmd("EVAL").arg(SCRIPT).arg(key_count);
     }
     commands
 }

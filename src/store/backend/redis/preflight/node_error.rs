@@ -1,6 +1,6 @@
 //! Why a Redis node cannot be used, and the classification of the client library's errors.
 
-use redis::RedisError;
+use redis::{ErrorKind, RedisError};
 
 use super::acl::setuser_hint;
 use crate::{
@@ -61,6 +61,11 @@ impl From<NodeError> for StoreError {
 pub(crate) fn classify_error(error: &RedisError, options: &ConnectOptions) -> NodeError {
     if let Some(text) = tls::explain_error(error, "store.tls") {
         return NodeError::Unusable(text.into());
+    }
+    if error.kind() == ErrorKind::InvalidClientConfig
+        && let Some(symptom) = error.detail()
+    {
+        return NodeError::Unusable(format!("{}: {symptom}", errors::NOT_REDIS).into());
     }
 
     let refusal = errors::to_refusal(error).unwrap_or_else(|| error.to_string().into());

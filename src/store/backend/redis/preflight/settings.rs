@@ -113,7 +113,7 @@ fn check_version_and_mode(info: &str, options: &ConnectOptions) -> Result<(), No
 
 fn check_version(info: &str) -> Result<(), NodeError> {
     let Some(version) = info_field(info, "redis_version") else {
-        let text = "the server is not Redis: INFO has no redis_version";
+        let text = format!("{}: INFO has no redis_version", errors::NOT_REDIS);
         return Err(NodeError::Unusable(text.into()));
     };
 

@@ -8,7 +8,7 @@ use redis::{Pipeline, RedisError, Value, aio::MultiplexedConnection};
 use crate::store::{
     RedisEndpoint,
     backend::redis::conn::{
-        connect::{ConnectOptions, Drivers, open, with_timeout},
+        connect::{ConnectOptions, Drivers, detect_proxy, open, with_timeout},
         errors::is_misconfiguration,
     },
 };
@@ -90,7 +90,11 @@ impl Peer {
         if needs_new_connection(&reply) {
             self.open = None;
         }
-        reply
+
+        match reply {
+            Ok(results) => Ok(results),
+            Err(error) => Err(detect_proxy(error, &self.endpoint, options).await),
+        }
     }
 
     async fn send(&mut self, options: &ConnectOptions, query: &Pipeline) -> PeerReply {

@@ -5,7 +5,10 @@ use redis::RedisError;
 use crate::store::{
     RedisEndpoint,
     backend::redis::{
-        conn::connect::{self, ConnectOptions},
+        conn::{
+            connect::{self, ConnectOptions},
+            errors::was_dropped,
+        },
         preflight::{self, NodeError},
     },
 };
@@ -24,15 +27,11 @@ pub(super) async fn explain(
         error = reason;
     }
 
+    let error = connect::detect_proxy(error, endpoint, options).await;
     match preflight::classify_error(&error, options) {
         NodeError::Unreachable(text) => NodeError::Unreachable(text + hint_for(&error, options)),
         failure @ (NodeError::NotReady(_) | NodeError::Unusable(_)) => failure,
     }
-}
-
-/// Returns whether the server accepted the connection and then closed it.
-fn was_dropped(error: &RedisError) -> bool {
-    error.is_connection_dropped() && !error.is_connection_refusal()
 }
 
 /// Returns the likely causes of `error` as a suffix for its message, which may be empty.
