@@ -78,7 +78,7 @@ pub struct Store {
     /// Empty while [`open_or_retry`] is still trying.
     backend: OnceLock<Box<dyn Backend>>,
     rows: RowCodec,
-    suspensions: Suspensions,
+    suspensions: Arc<Suspensions>,
     /// The store's random ID, and whether it has been marked as moved.
     identity: IdentityWatch,
     usage: UsageEstimate,
@@ -105,7 +105,7 @@ impl Store {
         Self {
             backend: OnceLock::new(),
             rows: RowCodec::new(settings, budget),
-            suspensions: Suspensions::default(),
+            suspensions: Arc::default(),
             identity: IdentityWatch::new(&settings.location),
             usage: UsageEstimate::default(),
             metrics: OnceLock::new(),
@@ -230,6 +230,11 @@ impl Store {
 
     /// Checks that the store is reachable and can accept claims. Used for readiness.
     pub async fn ping(&self) -> Result<(), StoreError> {
+        // Two stores cause other errors, such as an apparent data loss, which would hide them.
+        if self.suspensions.reason() == Some(SuspendReason::TwoStores) {
+            return Err(StoreError::Suspended(SuspendReason::TwoStores));
+        }
+
         let started = Instant::now();
         let result = self.backend()?.ping().await;
         self.record_metrics(StoreOp::Ping, started, &result);

@@ -54,6 +54,7 @@ pub(crate) async fn run_checks(settings: &Settings) -> CheckResults {
         let own = settings.id_settings();
         let stored = open::read_settings(&settings.store).await;
         findings.extend(id_settings::diagnose(&own, stored));
+        findings.extend(open::inspect_address(&settings.store).await);
     }
 
     for (section, validity) in certificates::configured(settings) {

@@ -3,12 +3,14 @@
 //!
 //! | Module | Question |
 //! |---|---|
+//! | [`address`] | Does `store.url` lead to two stores? |
 //! | [`health`] | Is the store reachable, and has it lost data? |
 //! | [`id_settings`] | Do all instances derive the same record IDs? |
 //! | [`identity`] | Which store is this, and has it been moved? |
 //! | [`usage`] | How full is the store? |
 //! | [`unresolved`] | How many outcomes are unknown? |
 
+pub(super) mod address;
 pub(crate) mod health;
 pub(crate) mod id_settings;
 pub(super) mod identity;

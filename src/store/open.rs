@@ -19,6 +19,7 @@ use super::{
         postgres::{self, PostgresBackend},
         redis::{self, RedisBackend},
     },
+    checks::address::AddressCheck,
 };
 use crate::{BoxError, runtime::memory_budget::MemoryBudget};
 
@@ -29,22 +30,25 @@ const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// Opens the configured backend. With Redis, each runtime in `workers` may get its own connection.
 ///
 /// If a server is unreachable, the backend still opens, and its operations fail until it connects.
+/// Only an instance has an `address_check`.
 ///
 /// # Errors
 /// Returns an [`OpenError`] if the store is locked, damaged or misconfigured.
-pub async fn open_backend(
+pub(super) async fn open_backend(
     settings: &Settings,
     workers: &Arc<[Handle]>,
+    address_check: Option<Arc<AddressCheck>>,
 ) -> Result<Box<dyn Backend>, OpenError> {
     let backend: Box<dyn Backend> = match &settings.location {
         Location::Memory => Box::new(MemoryBackend::default()),
         Location::File(path) => open_file(path, settings).await?,
         Location::Postgres(address) => {
-            let postgres = Box::pin(PostgresBackend::open(settings, address)).await?;
+            let postgres =
+                Box::pin(PostgresBackend::open(settings, address, address_check)).await?;
             Box::new(postgres)
         }
         Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {
-            Box::new(RedisBackend::open(settings, workers).await?)
+            Box::new(RedisBackend::open(settings, workers, address_check).await?)
         }
     };
 
@@ -86,30 +90,41 @@ pub(super) async fn open_read_only(settings: &Settings) -> Result<Box<dyn Backen
         ..settings.clone()
     };
     let no_workers = Arc::default();
-    open_backend(&without_wait, &no_workers).await
+    open_backend(&without_wait, &no_workers, None).await
 }
 
-/// Opens the configured store with no memory limit on the responses read from it.
+/// Opens the configured store for a command, with no memory limit on the responses read from it.
 ///
 /// # Errors
-/// See [`open_backend`].
+/// Fails if the store is locked, damaged or misconfigured.
 pub async fn open(settings: &Settings) -> Result<Arc<Store>, OpenError> {
     let unlimited = MemoryBudget::new(u64::MAX);
     let no_workers = Arc::default();
-    open_with_budget(settings, &unlimited, &no_workers).await
+    let backend = open_backend(settings, &no_workers, None).await?;
+    Ok(Arc::new(Store::new(backend, settings, &unlimited)))
 }
 
-/// Opens the configured store, counting the responses read from it against the memory `budget`.
+/// Opens the configured store for an instance. The responses read from it count against `budget`.
 ///
 /// # Errors
-/// See [`open_backend`].
+/// Fails like [`open`], and if there are two stores behind its address.
 pub async fn open_with_budget(
     settings: &Settings,
     budget: &MemoryBudget,
     workers: &Arc<[Handle]>,
 ) -> Result<Arc<Store>, OpenError> {
-    let backend = open_backend(settings, workers).await?;
-    Ok(Arc::new(Store::new(backend, settings, budget)))
+    let store = Arc::new(Store::without_backend(settings, budget));
+    store.connect(settings, workers).await?;
+    Ok(store)
+}
+
+impl Store {
+    async fn connect(&self, settings: &Settings, workers: &Arc<[Handle]>) -> Result<(), OpenError> {
+        let address_check = AddressCheck::new(&self.suspensions);
+        let backend = open_backend(settings, workers, Some(address_check)).await?;
+        self.backend.get_or_init(|| backend);
+        Ok(())
+    }
 }
 
 /// Like [`open_with_budget`], but logs a locked, damaged or misconfigured store and keeps trying in
@@ -152,9 +167,8 @@ async fn retry_until_open(
         let Some(store) = weak_store.upgrade() else {
             return;
         };
-        let error = match open_backend(&settings, &workers).await {
-            Ok(backend) => {
-                store.backend.get_or_init(|| backend);
+        let error = match store.connect(&settings, &workers).await {
+            Ok(()) => {
                 tracing::info!("the store is available again");
                 return;
             }
@@ -182,6 +196,18 @@ pub async fn inspect(settings: &Settings) -> Vec<Finding> {
             redis::inspect(settings).await
         }
     }
+}
+
+/// Returns a finding if there are two stores behind the address.
+pub async fn inspect_address(settings: &Settings) -> Option<Finding> {
+    let comparison = match &settings.location {
+        Location::Postgres(address) => postgres::comparison(settings, address)?,
+        Location::Redis(address) => redis::comparison(settings, address),
+        Location::Memory | Location::File(_) | Location::Sentinel(_) | Location::Cluster(_) => {
+            return None;
+        }
+    };
+    comparison.diagnose().await
 }
 
 /// Logs in to each primary with the credentials in `settings`, without falling back to earlier

@@ -120,16 +120,18 @@ impl Store {
             return error;
         };
 
-        // A moved store is likely to be shut down, and a bypass would leave no record anywhere.
-        if self.is_suspended_for(SuspendReason::Moved) {
-            return StoreError::Suspended(SuspendReason::Moved);
-        }
-        // Clients may still be retrying the keys whose records were lost. A bypass would execute
-        // those operations again.
-        if self.is_suspended_for(SuspendReason::DataLoss) {
-            return StoreError::Suspended(SuspendReason::DataLoss);
-        }
-        error
+        // A moved store is likely to be shut down, and a bypass would leave no record anywhere. In
+        // the other cases, clients may be retrying keys whose records are lost or elsewhere.
+        let forbid_bypass = [
+            SuspendReason::Moved,
+            SuspendReason::TwoStores,
+            SuspendReason::DataLoss,
+            SuspendReason::AddressUnverified,
+        ];
+        forbid_bypass
+            .into_iter()
+            .find(|reason| self.is_suspended_for(*reason))
+            .map_or(error, StoreError::Suspended)
     }
 }
 

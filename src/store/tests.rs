@@ -6,8 +6,10 @@
 //! | Reason | Existing records are returned | No record means a new key | A bypass is allowed |
 //! |---|---|---|---|
 //! | `Moved`: the store has a mark | No | No | No |
+//! | `TwoStores` | No | No | No |
 //! | `ConfigUnverified`: the ID settings are unchecked | No | No | Yes |
 //! | `DataLoss`: a quarantine | Yes | No | No |
+//! | `AddressUnverified`: two stores are not ruled out yet | Yes | No | No |
 //! | `DataUnverified`: a loss is not ruled out yet | Yes | No | Yes |
 //! | `SettingsUnreadable`: a mark is not ruled out | Yes | No | Yes |
 //! | `Full`, `LowDisk` | Yes | Yes | Yes |
@@ -198,8 +200,11 @@ async fn failure_of_claim(store: &Store) -> StoreFailure {
 }
 
 /// The reasons for which the existing records may be the wrong ones, and are not returned.
-const REASONS_WITHOUT_REPLAY: [SuspendReason; 2] =
-    [SuspendReason::Moved, SuspendReason::ConfigUnverified];
+const REASONS_WITHOUT_REPLAY: [SuspendReason; 3] = [
+    SuspendReason::Moved,
+    SuspendReason::TwoStores,
+    SuspendReason::ConfigUnverified,
+];
 
 fn is_suspended<T>(result: &Result<T, StoreError>, expected: SuspendReason) -> bool {
     matches!(result, Err(StoreError::Suspended(reason)) if *reason == expected)
@@ -363,7 +368,13 @@ async fn suspended_store_is_unreachable_only_in_an_outage_without_a_quarantine_o
         assert_eq!(failure().await, StoreFailure::Refused, "{reason:?}");
 
         faults.lock().read_error = Some(unreachable);
-        let expected = if [SuspendReason::DataLoss, SuspendReason::Moved].contains(&reason) {
+        let forbid_bypass = [
+            SuspendReason::Moved,
+            SuspendReason::TwoStores,
+            SuspendReason::DataLoss,
+            SuspendReason::AddressUnverified,
+        ];
+        let expected = if forbid_bypass.contains(&reason) {
             StoreFailure::Refused
         } else {
             StoreFailure::Unreachable

@@ -35,12 +35,13 @@ use tokio_postgres::{
     SimpleQueryMessage,
     types::{FromSql, Type},
 };
+use tokio_util::task::AbortOnDropHandle;
 
-pub(in crate::store) use self::inspect::{check_credentials, has_tables, inspect};
+pub(in crate::store) use self::inspect::{check_credentials, comparison, has_tables, inspect};
 use self::{
     batch::Batcher,
     capacity::Capacity,
-    connect::{Connector, Schema},
+    connect::Connector,
     connect_error::ConnectError,
     pool::{Params, Pool},
     server::Server,
@@ -48,7 +49,10 @@ use self::{
 use super::{Backend, Change, HEAD_LEN, Part, Row, RowPage, Selection, When, Written};
 use crate::store::{
     Cursor, Health, OpenError, Page, PostgresAddress, Settings, StoreError,
-    checks::suspension::SuspendReason,
+    checks::{
+        address::{AddressCheck, Comparison},
+        suspension::SuspendReason,
+    },
 };
 
 const READ: &str = "SELECT * FROM oncegate.read($1, $2, $3)";
@@ -71,6 +75,7 @@ pub(in crate::store) struct PostgresBackend {
     capacity: Capacity,
     /// This lock is held while expired rows are being deleted.
     deleting: Arc<Mutex<()>>,
+    _address_watch: Option<AbortOnDropHandle<()>>,
 }
 
 impl PostgresBackend {
@@ -82,9 +87,11 @@ impl PostgresBackend {
     pub(in crate::store) async fn open(
         settings: &Settings,
         address: &PostgresAddress,
+        address_check: Option<Arc<AddressCheck>>,
     ) -> Result<Self, OpenError> {
-        let connector = Connector::new(settings, address, Schema::Create).map_err(open_error)?;
-        let pool = Pool::new(connector);
+        let connector = Connector::new(settings, address, address_check.clone());
+        let connector = Arc::new(connector.map_err(open_error)?);
+        let pool = Pool::new(Arc::clone(&connector));
 
         let connected = pool.connect().await;
         if let Err(error) = connected
@@ -92,6 +99,15 @@ impl PostgresBackend {
         {
             return Err(open_error(error));
         }
+
+        let address_watch = match address_check {
+            Some(check) => Some(
+                check
+                    .start(Comparison::new(connector, settings.timeout))
+                    .await?,
+            ),
+            None => None,
+        };
 
         let namespace = settings.namespace.clone();
         let batcher = Batcher::start(pool.clone(), namespace.clone());
@@ -101,6 +117,7 @@ impl PostgresBackend {
             batcher,
             capacity: Capacity::new(settings.max_size),
             deleting: Arc::default(),
+            _address_watch: address_watch,
         })
     }
 
@@ -125,6 +142,10 @@ impl PostgresBackend {
         let statement = session.client().simple_query(server::QUERY);
         let reply = session.run(statement, self.pool.timeout()).await?;
         let server = Server::decode(&reply)?;
+        // A pooler can change the server of an open connection.
+        if !server.is_read_only {
+            session.report(&server.id);
+        }
         drop(session);
 
         // A *refusal* is a reason not to use the server at all, such as `fsync = off`. An

@@ -42,34 +42,52 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use oncegate_core::idempotency::RecordId;
 use tokio::runtime::Handle;
+use tokio_util::task::AbortOnDropHandle;
 
-pub(in crate::store) use self::inspect::{check_credentials, inspect};
+pub(in crate::store) use self::{
+    conn::address::comparison,
+    inspect::{check_credentials, inspect},
+};
 use self::{index::Index, monitor::Monitor, record::RecordKey, router::Router};
 use super::{
     Backend, Change, HEAD_LEN, MarkCopy, Part, Row, RowPage, Selection, When, Written,
     listing::{Cursor, IndexProgress},
 };
-use crate::store::{Health, OpenError, Settings, StoreError, checks::suspension::SuspendReason};
+use crate::store::{
+    Health, Location, OpenError, Settings, StoreError,
+    checks::{address::AddressCheck, suspension::SuspendReason},
+};
 
 /// A backend on standalone Redis, Sentinel or Cluster.
 pub(in crate::store) struct RedisBackend {
     router: Arc<Router>,
     monitor: Monitor,
     index: Index,
+    _address_watch: Option<AbortOnDropHandle<()>>,
 }
 
 impl RedisBackend {
     /// Connects to Redis, with an additional connection for each runtime in `workers`.
     ///
     /// # Errors
-    /// Returns [`OpenError::Unusable`] if Redis fails the preflight checks. An unreachable server
-    /// is not an error.
+    /// Returns [`OpenError::Unusable`] if Redis fails the preflight checks or `address_check`. An
+    /// unreachable server is not an error.
     pub(in crate::store) async fn open(
         settings: &Settings,
         workers: &Arc<[Handle]>,
+        address_check: Option<Arc<AddressCheck>>,
     ) -> Result<Self, OpenError> {
-        let opened_at = std::time::Instant::now();
-        let router = Arc::new(Router::connect(settings, workers).await?);
+        let mut opened_at = std::time::Instant::now();
+        let router = Arc::new(Router::connect(settings, workers, address_check.clone()).await?);
+
+        let mut address_watch = None;
+        if let (Some(check), Location::Redis(address)) = (address_check, &settings.location) {
+            let started = std::time::Instant::now();
+            address_watch = Some(check.start(comparison(settings, address)).await?);
+            // The monitor would take a late first poll for an outage.
+            opened_at += started.elapsed();
+        }
+
         let monitor = Monitor::new(Arc::clone(&router), opened_at).map_err(|error| {
             OpenError::Unusable(format!("the OS random number generator failed: {error}"))
         })?;
@@ -78,6 +96,7 @@ impl RedisBackend {
             index: Index::new(Arc::clone(&router)),
             router,
             monitor,
+            _address_watch: address_watch,
         })
     }
 }

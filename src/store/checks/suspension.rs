@@ -2,10 +2,10 @@
 //!
 //! During a suspension, new keys are rejected, as are takeovers (new claims on keys whose outcome
 //! is unknown). Running executions still renew and complete, and existing records are still
-//! returned unless record IDs may be wrong or the store has been moved.
+//! returned if the reason [allows it](SuspendReason::allows_replay).
 //!
-//! The `health`, `id_settings` and `identity` modules decide when to call [`Suspensions::suspend`]
-//! and [`Suspensions::resume`]. The Redis backend suspends its partitions itself.
+//! The other checks decide when to call [`Suspensions::suspend`] and [`Suspensions::resume`]. The
+//! Redis backend suspends its partitions itself.
 
 use std::{
     collections::BTreeMap,
@@ -26,12 +26,18 @@ pub enum SuspendReason {
     /// `oncegate migrate` is moving the records to another store, or has done so.
     #[error("the store has been moved")]
     Moved,
+    /// `store.url` has reached two servers that do not share their writes.
+    #[error("two stores behind one address")]
+    TwoStores,
     /// The settings that determine record IDs have not been compared with the store's yet.
     #[error("configuration not verified yet")]
     ConfigUnverified,
     /// The store lost records. Claims wait until clients have stopped retrying the lost keys.
     #[error("data loss detected")]
     DataLoss,
+    /// A connection has reached another server, and [`Self::TwoStores`] is not ruled out yet.
+    #[error("address not verified yet")]
+    AddressUnverified,
     /// Data loss is not ruled out yet: the store has not been checked, or it was found empty and
     /// the instances that used it earlier need time to notice.
     #[error("data not verified yet")]
@@ -49,10 +55,12 @@ pub enum SuspendReason {
 
 impl SuspendReason {
     /// All variants.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 9] = [
         Self::Moved,
+        Self::TwoStores,
         Self::ConfigUnverified,
         Self::DataLoss,
+        Self::AddressUnverified,
         Self::DataUnverified,
         Self::SettingsUnreadable,
         Self::Full,
@@ -68,6 +76,8 @@ impl SuspendReason {
     pub fn description(self) -> &'static str {
         match self {
             Self::Moved => "store: moved",
+            Self::TwoStores => "store: two stores behind one address",
+            Self::AddressUnverified => "store: address not verified yet",
             Self::ConfigUnverified => "store: configuration not verified yet",
             Self::DataUnverified => "store: data not verified yet",
             Self::DataLoss => "store: data loss detected, new keys suspended",
@@ -81,8 +91,9 @@ impl SuspendReason {
     /// the wrong record IDs, or the records may be out of date.
     pub(in crate::store) fn allows_replay(self) -> bool {
         match self {
-            Self::Moved | Self::ConfigUnverified => false,
-            Self::DataUnverified
+            Self::Moved | Self::TwoStores | Self::ConfigUnverified => false,
+            Self::AddressUnverified
+            | Self::DataUnverified
             | Self::SettingsUnreadable
             | Self::DataLoss
             | Self::Full
@@ -95,7 +106,9 @@ impl SuspendReason {
     pub(in crate::store) fn may_hide_records(self) -> bool {
         match self {
             Self::Moved
+            | Self::TwoStores
             | Self::ConfigUnverified
+            | Self::AddressUnverified
             | Self::DataUnverified
             | Self::SettingsUnreadable
             | Self::DataLoss => true,
@@ -106,8 +119,11 @@ impl SuspendReason {
     /// Returns whether the suspension is logged as an error rather than a warning.
     fn is_error(self) -> bool {
         match self {
-            Self::Moved | Self::DataLoss | Self::Full | Self::LowDisk => true,
-            Self::ConfigUnverified | Self::DataUnverified | Self::SettingsUnreadable => false,
+            Self::Moved | Self::TwoStores | Self::DataLoss | Self::Full | Self::LowDisk => true,
+            Self::ConfigUnverified
+            | Self::AddressUnverified
+            | Self::DataUnverified
+            | Self::SettingsUnreadable => false,
         }
     }
 }
@@ -149,7 +165,7 @@ impl Suspensions {
         }
     }
 
-    /// Suspends claims without logging. The next health check logs the details.
+    /// Suspends claims without logging. The check that follows logs what it finds.
     pub(in crate::store) fn suspend_silently(&self, reason: SuspendReason) {
         let mut reasons = self.reasons.lock();
         reasons.entry(reason).or_default();

@@ -68,7 +68,7 @@ impl Side {
             Access::Read => open_read_only(store).await,
             Access::Write => {
                 let no_workers = Arc::default();
-                open_backend(store, &no_workers).await
+                open_backend(store, &no_workers, None).await
             }
         };
 

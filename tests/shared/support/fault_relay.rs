@@ -20,6 +20,10 @@ use super::{
 
 #[derive(Default)]
 struct State {
+    targets: Vec<Address>,
+    /// The target of the latest connection, and how many in a row it got.
+    latest_target: usize,
+    streak: usize,
     stall_requests: bool,
     stall_replies: bool,
     refuse: bool,
@@ -39,6 +43,31 @@ struct State {
     /// Incremented by `cut`. Connections from an earlier generation are closed.
     generation: usize,
     handles: Vec<Socket>,
+}
+
+impl State {
+    /// Chooses at random, but never the same of several targets four times in a row, so that no
+    /// test fails by chance.
+    fn choose_target(&mut self) -> Address {
+        let mut index = getrandom::u32().unwrap() as usize % self.targets.len();
+        if index == self.latest_target && self.streak >= 3 {
+            index = (index + 1) % self.targets.len();
+        }
+
+        if index != self.latest_target {
+            self.latest_target = index;
+            self.streak = 0;
+        }
+        self.streak += 1;
+        self.targets[index].clone()
+    }
+
+    fn close_connections(&mut self) {
+        self.generation += 1;
+        for handle in self.handles.drain(..) {
+            handle.shutdown(Shutdown::Both);
+        }
+    }
 }
 
 struct Shared {
@@ -63,7 +92,10 @@ impl FaultRelay {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let address = listener.local_addr().unwrap();
         let shared = Arc::new(Shared {
-            state: Watched::default(),
+            state: Watched::new(State {
+                targets: vec![target],
+                ..State::default()
+            }),
             requests: AtomicUsize::new(0),
             stopped: AtomicUsize::new(0),
         });
@@ -77,6 +109,7 @@ impl FaultRelay {
                     continue;
                 }
                 client.set_nodelay(true).unwrap();
+                let target = accepting.state.lock().choose_target();
                 let Ok(server) = target.connect() else {
                     continue;
                 };
@@ -149,11 +182,19 @@ impl FaultRelay {
 
     /// Closes all current connections.
     pub fn close_connections(&self) {
+        self.shared.state.update(State::close_connections);
+    }
+
+    /// Sends each new connection to one of `targets`, at random.
+    pub fn balance(&self, targets: &[Address]) {
+        self.shared.state.lock().targets = targets.to_vec();
+    }
+
+    /// Like `balance`, but also closes all current connections.
+    pub fn switch_to(&self, targets: &[Address]) {
         self.shared.state.update(|state| {
-            state.generation += 1;
-            for handle in state.handles.drain(..) {
-                handle.shutdown(Shutdown::Both);
-            }
+            state.targets = targets.to_vec();
+            state.close_connections();
         });
     }
 

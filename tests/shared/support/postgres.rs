@@ -364,13 +364,18 @@ pub struct PgBouncer {
 
 impl PgBouncer {
     pub fn start(server: &PostgresServer) -> Self {
+        Self::start_before(server.port())
+    }
+
+    /// Starts a pooler for the server or relay on this loopback port.
+    pub fn start_before(server_port: u16) -> Self {
         let (dir, port) = (server_dir(), ReservedPort::new());
         let config = format!(
             "[databases]\napp = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\n\
              listen_port = {}\nunix_socket_dir =\nauth_type = trust\nauth_file = users\n\
              pool_mode = transaction\ndefault_pool_size = 2\nserver_round_robin = 1\n\
              server_login_retry = 1\n",
-            server.port(),
+            server_port,
             port.address.port()
         );
         fs::write(dir.path().join("pgbouncer.ini"), config).unwrap();

@@ -9,6 +9,7 @@ mod redis;
 mod rolling_deploy;
 mod store_id;
 mod topologies;
+mod two_stores;
 
 /// Selects the stores on which this binary runs the conformance tests in `conformance`.
 macro_rules! store_tests {

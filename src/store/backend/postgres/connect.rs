@@ -7,25 +7,31 @@
 //! 2. Check the server's version and settings.
 //! 3. Create the schema if it is missing, and check it. Diagnostics skip this step.
 
+mod address;
 mod login;
 
 use std::{
-    sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::time::timeout;
 use tokio_postgres::Client;
-use tokio_util::task::AbortOnDropHandle;
 
-use self::login::{LatestWarning, Login};
+use self::login::Login;
 use super::{
     connect_error::{Cause, ConnectError, classify, describe_error},
     server::{self, GUIDE, Server},
     tls_connector::Tls,
 };
 use crate::{
-    store::{CredentialSource, Credentials, PostgresAddress, Settings},
+    store::{
+        CredentialSource, Credentials, PostgresAddress, Settings, checks::address::AddressCheck,
+    },
     telemetry::log::with_sources,
 };
 
@@ -42,20 +48,19 @@ pub(super) enum Schema {
     Ignore,
 }
 
-/// An open connection. Dropping it closes the socket, even if a statement is running.
+/// A connection that has passed the checks.
 pub(super) struct Connection {
-    pub(super) client: Client,
+    /// The address check shares this while it compares two servers.
+    pub(super) login: Arc<Login>,
     /// The version, settings and schema that the server had when the connection was opened.
     pub(super) server: Server,
-    warning: LatestWarning,
-    _task: AbortOnDropHandle<()>,
 }
 
 impl Connection {
     /// Returns the server's latest `WARNING` notice since the previous call. A commit whose wait
     /// for a standby was cancelled succeeds with such a notice, which arrives before the result.
     pub(super) fn take_warning(&self) -> Option<String> {
-        self.warning.lock().take()
+        self.login.warning.lock().take()
     }
 }
 
@@ -68,7 +73,10 @@ pub(super) struct Connector {
     /// `store.assume_durable`.
     pub(super) assume_durable: bool,
     credentials: CredentialSource,
-    schema: Schema,
+    namespace: String,
+    address_check: Option<Arc<AddressCheck>>,
+    /// The pool's connections, each with the ID of a server that it has reached.
+    logins: Mutex<Vec<(String, Weak<Login>)>>,
     /// Whether a connection has found the schema. If it is missing after that, records were lost,
     /// so it is not created again.
     has_seen_schema: AtomicBool,
@@ -81,7 +89,7 @@ impl Connector {
     pub(super) fn new(
         settings: &Settings,
         address: &PostgresAddress,
-        schema: Schema,
+        address_check: Option<Arc<AddressCheck>>,
     ) -> Result<Self, ConnectError> {
         Ok(Self {
             address: address.clone(),
@@ -89,14 +97,16 @@ impl Connector {
             timeout: settings.timeout,
             assume_durable: settings.assume_durable,
             credentials: settings.rotation.url.clone(),
-            schema,
+            namespace: settings.namespace.clone(),
+            address_check,
+            logins: Mutex::default(),
             has_seen_schema: AtomicBool::new(false),
             last_working_host: AtomicUsize::new(0),
         })
     }
 
     /// Connects to the first host that passes the checks.
-    pub(super) async fn connect(&self) -> Result<Connection, ConnectError> {
+    pub(super) async fn connect(&self, schema: Schema) -> Result<Connection, ConnectError> {
         // During a password rotation, there can be several credentials. The preferred ones are
         // first.
         let candidates = self
@@ -114,7 +124,7 @@ impl Connector {
             let index = (first + offset) % hosts.len();
             let (host, port) = &hosts[index];
 
-            let attempt = timeout(limit, self.connect_to(host, *port, &candidates)).await;
+            let attempt = timeout(limit, self.connect_to(host, *port, &candidates, schema)).await;
             let error = match attempt {
                 Ok(Ok(connection)) => {
                     self.last_working_host.store(index, Relaxed);
@@ -141,21 +151,18 @@ impl Connector {
         host: &str,
         port: u16,
         candidates: &[Credentials],
+        schema: Schema,
     ) -> Result<Connection, ConnectError> {
-        let login = self.log_in_with_any(host, port, candidates).await?;
+        let login = Arc::new(self.log_in_with_any(host, port, candidates).await?);
 
         let mut server = describe_server(&login.client).await?;
         self.check_server(&server)?;
-        if self.schema == Schema::Create {
+        if schema == Schema::Create {
+            self.report(&server.id, &login);
             server = self.prepare_schema(&login.client, server).await?;
         }
 
-        Ok(Connection {
-            client: login.client,
-            server,
-            warning: login.warning,
-            _task: login.task,
-        })
+        Ok(Connection { login, server })
     }
 
     /// Logs in with the first of the `candidates` that the server does not reject.

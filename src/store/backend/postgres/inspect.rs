@@ -3,6 +3,7 @@
 
 use std::{
     net::IpAddr,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -13,7 +14,10 @@ use super::{
     server::{FAILOVER_REMEDY, FAILOVER_RISK, GUIDE, Server},
 };
 use crate::{
-    store::{OpenError, PostgresAddress, Settings, SslMode, backend::finding::Finding},
+    store::{
+        OpenError, PostgresAddress, Settings, SslMode, backend::finding::Finding,
+        checks::address::Comparison,
+    },
     tls::Verification,
 };
 
@@ -45,6 +49,15 @@ pub(in crate::store) async fn inspect(
     findings
 }
 
+/// Returns `None` if the TLS settings are unusable, which [`inspect`] reports.
+pub(in crate::store) fn comparison(
+    settings: &Settings,
+    address: &PostgresAddress,
+) -> Option<Comparison> {
+    let connector = Connector::new(settings, address, None).ok()?;
+    Some(Comparison::new(Arc::new(connector), settings.timeout))
+}
+
 /// Logs in to the primary with the credentials in `settings`.
 pub(in crate::store) async fn check_credentials(
     settings: &Settings,
@@ -69,8 +82,8 @@ async fn connect(
     settings: &Settings,
     address: &PostgresAddress,
 ) -> Result<Connection, ConnectError> {
-    let connector = Connector::new(settings, address, Schema::Ignore)?;
-    Box::pin(connector.connect()).await
+    let connector = Connector::new(settings, address, None)?;
+    Box::pin(connector.connect(Schema::Ignore)).await
 }
 
 fn check_server(server: &Server, connect_time: Duration) -> Finding {

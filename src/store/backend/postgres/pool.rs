@@ -8,7 +8,10 @@ mod error_code;
 mod session;
 
 use std::{
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -27,7 +30,7 @@ use tokio_postgres::{
 
 pub(super) use self::session::Session;
 use super::{
-    connect::{Connection, Connector},
+    connect::{Connection, Connector, Schema},
     connect_error::{Cause, ConnectError},
     server::{FAILOVER_REMEDY, FAILOVER_RISK},
 };
@@ -67,7 +70,7 @@ impl Problems {
 /// Opens connections for the pool, and decides whether one can be used again. It also holds
 /// the state that all clones of a [`Pool`] share.
 struct Manager {
-    connector: Connector,
+    connector: Arc<Connector>,
     /// Limits the number of connections that [`Pool::limited_read`] uses.
     readers: Semaphore,
     /// [`Pool::close_connections`] raises this number. Connections that were opened under an
@@ -87,7 +90,7 @@ impl managed::Manager for Manager {
     type Error = ConnectError;
 
     async fn create(&self) -> Result<PooledConnection, ConnectError> {
-        let connected = self.connector.connect().await;
+        let connected = self.connector.connect(Schema::Create).await;
 
         let mut problems = self.problems.lock();
         problems.record_connect(connected.as_ref().err());
@@ -111,8 +114,11 @@ impl managed::Manager for Manager {
         pooled: &mut PooledConnection,
         _: &Metrics,
     ) -> RecycleResult<ConnectError> {
-        let is_closed = pooled.connection.client.is_closed();
-        if is_closed || pooled.generation != self.generation.load(Relaxed) {
+        let Connection { login, server } = &pooled.connection;
+        if login.client.is_closed()
+            || self.connector.is_superseded(&server.id)
+            || pooled.generation != self.generation.load(Relaxed)
+        {
             return Err(RecycleError::message("closed"));
         }
         Ok(())
@@ -127,7 +133,7 @@ pub(super) struct Pool {
 
 impl Pool {
     /// Returns an empty pool, which opens connections when they are needed.
-    pub(super) fn new(connector: Connector) -> Self {
+    pub(super) fn new(connector: Arc<Connector>) -> Self {
         let max_connections = connector.address.max_connections;
         let wait_timeout = connector.timeout;
         let manager = Manager {

@@ -34,6 +34,8 @@ pub(super) const FAILOVER_REMEDY: &str =
 /// What the server reports about itself and the schema, in reply to [`QUERY`].
 #[derive(Default, Deserialize)]
 pub(super) struct Server {
+    /// The time at which the server started. Unlike the system identifier, it differs in a clone.
+    pub(super) id: String,
     /// The major version.
     pub(super) version: i32,
     is_standby: bool,
@@ -75,6 +77,7 @@ pub(super) const QUERY: &str = "
 
     SELECT to_json(server) FROM (
         SELECT
+            extract(epoch FROM pg_postmaster_start_time())::text AS id,
             current_setting('server_version_num')::integer / 10000 AS version,
             pg_is_in_recovery() AS is_standby,
             current_setting('transaction_read_only')::boolean AS is_read_only,

@@ -16,6 +16,7 @@
 //! is open but no longer gets replies. When any of these tasks exits, all of the node's connections
 //! are replaced.
 
+pub(super) mod address;
 mod batching;
 pub(super) mod connect;
 mod deadline;
@@ -24,7 +25,6 @@ mod per_worker;
 pub(super) mod replica_wait;
 
 use std::{
-    io,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -37,8 +37,9 @@ use redis::{Pipeline, RedisError, Value, aio::MultiplexedConnection, cmd};
 
 pub(super) use self::deadline::with_deadline;
 use self::{
+    address::Identified,
     batching::WriteBatcher,
-    connect::{ConnectOptions, Drivers, open, open_batched, query},
+    connect::{ConnectOptions, Drivers, open, open_batched},
     errors::to_store_error,
     per_worker::connect_workers,
     replica_wait::ReplicaWaitQueue,
@@ -129,11 +130,12 @@ impl NodeConnections {
         let small = BatchedConnection::open(endpoint, options, &mut drivers).await?;
         let large = BatchedConnection::open(endpoint, options, &mut drivers).await?;
 
-        let info: String = query(&small.connection, &cmd("INFO"), options).await?;
-        let run_id = info_field(&info, "run_id").unwrap_or_default();
-        check_run_id(&large.connection, run_id, options).await?;
+        let server = Identified::new(&small.connection, options).await?;
+        server
+            .expect_same_server(&large.connection, options, &mut drivers)
+            .await?;
 
-        let per_worker = connect_workers(endpoint, options, run_id, &mut drivers).await;
+        let per_worker = connect_workers(endpoint, options, &server, &mut drivers).await;
         if per_worker.iter().any(Option::is_none) {
             tracing::info!(
                 "a worker thread has no dedicated Redis connection and is using the shared one"
@@ -143,19 +145,22 @@ impl NodeConnections {
         let mut replicas = None;
         if options.wait_replicas > 0 {
             let connection = open(endpoint, options, &mut drivers).await?;
-            check_run_id(&connection, run_id, options).await?;
+            server
+                .expect_same_server(&connection, options, &mut drivers)
+                .await?;
 
-            let replication_id = info_field(&info, "master_replid").unwrap_or_default();
+            let replication_id = info_field(&server.info, "master_replid").unwrap_or_default();
             let (queue, task) =
                 replica_wait::waiter(connection, options, replication_id.to_owned());
             drivers.spawn(task);
             replicas = Some(queue);
         }
 
+        server.report(options);
         let connections = Self {
             id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
             endpoint: endpoint.clone(),
-            run_id: run_id.to_owned(),
+            run_id: server.run_id().to_owned(),
             small,
             large,
             per_worker,
@@ -244,21 +249,4 @@ impl NodeConnections {
     pub(super) fn set_write_error(&self, write_error: Option<String>) {
         *self.write_error.lock() = write_error;
     }
-}
-
-/// Fails unless `connection` leads to the server process `run_id`.
-async fn check_run_id(
-    connection: &MultiplexedConnection,
-    run_id: &str,
-    options: &ConnectOptions,
-) -> Result<(), RedisError> {
-    let info: String = query(connection, &cmd("INFO"), options).await?;
-    let reported = info_field(&info, "run_id").unwrap_or_default();
-    if reported == run_id {
-        return Ok(());
-    }
-
-    let text = "connections to this address reached different Redis processes; \
-                a failover may be in progress";
-    Err(io::Error::other(text).into())
 }

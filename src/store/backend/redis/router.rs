@@ -35,7 +35,10 @@ use super::{
     conn::{Size, connect::ConnectOptions},
     partition::{PARTITIONS, Partition},
 };
-use crate::store::{Location, OpenError, Settings, StoreError, backend::listing::ScanPosition};
+use crate::store::{
+    Location, OpenError, Settings, StoreError, backend::listing::ScanPosition,
+    checks::address::AddressCheck,
+};
 
 /// How many bytes of its hash [`Router::layout`] returns.
 const LAYOUT_HASH_LEN: usize = 8;
@@ -57,7 +60,11 @@ enum Nodes {
 
 impl Nodes {
     /// Starts connecting in the background.
-    fn start(settings: &Settings, workers: &Arc<[Handle]>) -> Result<Self, OpenError> {
+    fn start(
+        settings: &Settings,
+        workers: &Arc<[Handle]>,
+        address_check: Option<Arc<AddressCheck>>,
+    ) -> Result<Self, OpenError> {
         let options = ConnectOptions {
             workers: Arc::clone(workers),
             ..ConnectOptions::for_redis(settings)
@@ -66,6 +73,10 @@ impl Nodes {
         match &settings.location {
             Location::Redis(address) => {
                 let target = Target::Fixed(address.endpoint.clone());
+                let options = ConnectOptions {
+                    address_check,
+                    ..options
+                };
                 let node = SupervisedNode::start(target, options);
                 Ok(Self::Standalone(Arc::new(node)))
             }
@@ -111,8 +122,9 @@ impl Router {
     pub(super) async fn connect(
         settings: &Settings,
         workers: &Arc<[Handle]>,
+        address_check: Option<Arc<AddressCheck>>,
     ) -> Result<Self, OpenError> {
-        let nodes = Nodes::start(settings, workers)?;
+        let nodes = Nodes::start(settings, workers, address_check)?;
         let connected = match &nodes {
             Nodes::Standalone(node) | Nodes::Sentinel(node) => node.wait_for_startup().await,
             Nodes::Cluster(cluster) => cluster.wait_for_startup().await,

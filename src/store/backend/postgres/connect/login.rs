@@ -23,14 +23,15 @@ use crate::{
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 
 /// The latest `WARNING` notice from the server. The task that drives the connection writes it.
-pub(super) type LatestWarning = Arc<Mutex<Option<String>>>;
+type LatestWarning = Arc<Mutex<Option<String>>>;
 
-/// A connection whose server has accepted the login, but has not been checked.
-pub(super) struct Login {
-    pub(super) client: Client,
+/// A connection whose server has accepted the login. Dropping it closes the socket, even if a
+/// statement is running.
+pub(crate) struct Login {
+    pub(crate) client: Client,
     pub(super) warning: LatestWarning,
     /// The task that drives the connection and saves the server's warnings.
-    pub(super) task: AbortOnDropHandle<()>,
+    _task: AbortOnDropHandle<()>,
 }
 
 /// Whether the first attempt to log in uses TLS, and what a second attempt would use.
@@ -160,7 +161,7 @@ impl Connector {
         Ok(Login {
             client,
             warning,
-            task: AbortOnDropHandle::new(task),
+            _task: AbortOnDropHandle::new(task),
         })
     }
 }

@@ -140,8 +140,15 @@ impl Session {
         StoreError::Indeterminate(message.into())
     }
 
+    /// Tells the address check that a statement has reached the primary `server`.
+    pub(crate) fn report(&self, server: &str) {
+        self.pool
+            .connector()
+            .report(server, &self.connection().login);
+    }
+
     pub(crate) fn client(&self) -> &Client {
-        &self.connection().client
+        &self.connection().login.client
     }
 
     fn connection(&self) -> &Connection {
@@ -179,7 +186,7 @@ impl Drop for Session {
 /// not notice that its client has gone, and keeps running. Each timeout would then use up another
 /// of the database's `max_connections`.
 async fn end_abandoned_statement(pool: Pool, pooled: Object<Manager>) {
-    let client = &pooled.connection.client;
+    let client = &pooled.connection.login.client;
 
     // `check_connection` is a round trip, which the server answers only after the abandoned
     // statement has ended. If it does so in time, dropping `pooled` returns it to the pool.

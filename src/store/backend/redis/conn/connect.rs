@@ -27,7 +27,10 @@ use super::{
     errors::{TopologyKind, is_misconfiguration, not_redis, was_dropped},
 };
 use crate::{
-    store::{CredentialSource, Credentials, Location, RedisEndpoint, Settings},
+    store::{
+        CredentialSource, Credentials, Location, RedisEndpoint, Settings,
+        checks::address::AddressCheck,
+    },
     tls,
 };
 
@@ -63,6 +66,8 @@ pub(crate) struct ConnectOptions {
     pub(crate) assume_noeviction: bool,
     /// The worker runtimes, each of which gets its own connection.
     pub(crate) workers: Arc<[Handle]>,
+    /// Set only for an instance on a standalone server.
+    pub(crate) address_check: Option<Arc<AddressCheck>>,
 }
 
 impl ConnectOptions {
@@ -90,6 +95,7 @@ impl ConnectOptions {
             allow_eviction: settings.allow_eviction,
             assume_noeviction: settings.assume_noeviction,
             workers: Arc::default(),
+            address_check: None,
         }
     }
 

@@ -13,7 +13,8 @@ use tokio::{
 };
 
 use super::{
-    BatchedConnection, HEARTBEAT_INTERVAL, MAX_MISSED_HEARTBEATS, check_run_id,
+    BatchedConnection, HEARTBEAT_INTERVAL, MAX_MISSED_HEARTBEATS,
+    address::Identified,
     connect::{ConnectOptions, Drivers},
     with_deadline,
 };
@@ -33,13 +34,13 @@ struct WorkerConnection {
 pub(super) async fn connect_workers(
     endpoint: &RedisEndpoint,
     options: &ConnectOptions,
-    run_id: &str,
+    server: &Identified,
     node_drivers: &mut Drivers,
 ) -> Vec<Option<BatchedConnection>> {
     let attempts = options
         .workers
         .iter()
-        .map(|worker| WorkerConnection::open_on(worker, endpoint, options, run_id));
+        .map(|worker| WorkerConnection::open_on(worker, endpoint, options, server));
 
     let mut per_worker = Vec::new();
     for opened in join_all(attempts).await {
@@ -70,7 +71,7 @@ impl WorkerConnection {
         worker: &Handle,
         endpoint: &RedisEndpoint,
         options: &ConnectOptions,
-        run_id: &str,
+        server: &Identified,
     ) -> Option<Self> {
         // A worker that cannot run even an empty task in time is blocked. Skipping it here keeps it
         // from delaying the whole node for the much longer `limit` below.
@@ -81,7 +82,7 @@ impl WorkerConnection {
 
         // The `JoinSet` aborts the task if this future is dropped.
         let mut opening = JoinSet::new();
-        let task = Self::open(endpoint.clone(), options.clone(), run_id.to_owned());
+        let task = Self::open(endpoint.clone(), options.clone(), server.clone());
         opening.spawn_on(task, worker);
 
         // Each step of connecting has its own timeout, and a TLS handshake alone may take four
@@ -97,11 +98,13 @@ impl WorkerConnection {
     async fn open(
         endpoint: RedisEndpoint,
         options: ConnectOptions,
-        run_id: String,
+        server: Identified,
     ) -> Result<Self, RedisError> {
         let mut drivers = Drivers::new();
         let batched = BatchedConnection::open(&endpoint, &options, &mut drivers).await?;
-        check_run_id(&batched.connection, &run_id, &options).await?;
+        server
+            .expect_same_server(&batched.connection, &options, &mut drivers)
+            .await?;
 
         // This task exits if the connection hangs, so that the node's connections are replaced.
         drivers.spawn(wait_until_unresponsive(batched.clone(), options.timeout));

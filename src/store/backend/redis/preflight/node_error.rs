@@ -73,8 +73,8 @@ pub(crate) fn classify_error(error: &RedisError, options: &ConnectOptions) -> No
         missing_permission(&refusal, options)
     } else if errors::is_misconfiguration(error) {
         NodeError::Unusable(refusal)
-    } else if error.code().is_some() {
-        // Only a reply from Redis has an error code, so the node is reachable.
+    } else if error.code().is_some() || error.kind() == ErrorKind::Client {
+        // Redis has replied, with an error code or with something that this client rejected.
         NodeError::NotReady(refusal)
     } else {
         NodeError::Unreachable(refusal.message)

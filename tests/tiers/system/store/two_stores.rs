@@ -1,0 +1,326 @@
+//! Two servers behind one address, and the setups that must not be taken for that.
+
+use std::{thread, time::Duration};
+
+use serde_json::json;
+
+use crate::{
+    all_stores::raw_store::RawStore,
+    support::{
+        backend::Backend,
+        client::{Req, parallel},
+        doctor::{check_status, doctor},
+        fault_relay::FaultRelay,
+        postgres::{PgBouncer, PostgresServer},
+        proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder},
+        redis::RedisServer,
+        redis_topology::wait_for,
+        repo::read_repo_file,
+        upstream::Upstream,
+    },
+};
+
+const CAUSE: &str = "two stores behind one address";
+
+/// The time between retries, so that ten concurrent runs leave the servers some CPU.
+const PACE: Duration = Duration::from_millis(100);
+
+fn postgres() -> Backend {
+    Backend::Postgres(PostgresServer::start_with(&["max_connections = 200"]))
+}
+
+fn redis() -> Backend {
+    Backend::Redis(RedisServer::start_with(&[
+        "--repl-diskless-sync-delay",
+        "0",
+    ]))
+}
+
+/// Runs `test` with two independent servers of each kind.
+fn with_two_servers(test: impl Fn(Backend, Backend) + Sync) {
+    parallel(2, |kind| {
+        let start = [postgres, redis][kind];
+        test(start(), start());
+    });
+}
+
+/// Returns a relay that leads to `server`, and a configuration that uses it.
+fn behind_relay(server: &Backend, upstream: &Upstream) -> (FaultRelay, ProxyBuilder) {
+    let relay = FaultRelay::start(server.address());
+    let mut config = Proxy::builder(upstream)
+        .store(&server.url_through(&relay))
+        .set("store", "timeout = '5s'");
+    if let Backend::Redis(_) = server {
+        config = config.set("store", "quarantine = '1s'");
+    }
+    config.write();
+    (relay, config)
+}
+
+/// Makes `replica` a replica of `primary`, and waits until it has a copy of the data.
+fn follow(replica: &mut Backend, primary: &Backend) {
+    match (replica, primary) {
+        (Backend::Postgres(replica), Backend::Postgres(primary)) => replica.follow(primary),
+        (Backend::Redis(replica), Backend::Redis(primary)) => {
+            replica.command(&["REPLICAOF", "127.0.0.1", &primary.port().to_string()]);
+            wait_for("the copy", || {
+                replica.command(&["INFO"]).find("master_link_status:up")
+            });
+        }
+        _ => unreachable!(),
+    }
+}
+
+fn promote(replica: &Backend) {
+    match replica {
+        Backend::Postgres(server) => server.promote(),
+        Backend::Redis(server) => drop(server.command(&["REPLICAOF", "NO", "ONE"])),
+        Backend::Memory | Backend::Embedded => unreachable!(),
+    }
+}
+
+#[track_caller]
+fn expect_service(proxy: &Proxy, upstream: &Upstream, key: &str) {
+    assert_eq!(proxy.send_until_settled(&Req::pay(key)).status, 201);
+    assert_eq!(upstream.executions(key), 1);
+}
+
+/// Retries `known`, an executed key, until the instance has confirmed two stores.
+#[track_caller]
+fn expect_refusal(proxy: &Proxy, upstream: &Upstream, known: &str) {
+    wait_for("the confirmation", || {
+        proxy.send(&Req::pay(known));
+        thread::sleep(PACE);
+        proxy.admin_get("/readyz").text().find(CAUSE)
+    });
+    proxy.wait_log_text("do not share them");
+
+    for key in [known, "new"] {
+        proxy
+            .send(&Req::pay(key))
+            .expect(503, "store-unavailable", "not-executed");
+    }
+    assert_eq!(upstream.executions(known), 1);
+    assert_eq!(upstream.executions("new"), 0);
+}
+
+fn grow_pool(proxy: &Proxy) {
+    let listing = Req::get("/records").auth(ADMIN_TOKEN);
+    parallel(8, |_| listing.send(proxy.admin()));
+}
+
+fn expect_exit(config: &ProxyBuilder) {
+    let (code, log) = config.start_expecting_exit();
+    assert!(code == 69 && log.contains(CAUSE), "{code}: {log}");
+}
+
+fn expect_failed_check(config: &ProxyBuilder) {
+    let (code, rows) = doctor(&config.file());
+    assert_ne!(code, 0);
+    assert_eq!(check_status(&rows, "store address"), "fail");
+}
+
+fn ten_runs_behind_a_random_balancer(first: &Backend, second: &Backend) {
+    let both = [first.address(), second.address()];
+    let idle_upstream = Upstream::payments();
+    for server in [first, second] {
+        server.proxy(&idle_upstream).start();
+    }
+
+    parallel(10, |run| {
+        let upstream = Upstream::payments();
+        let key = format!("key-{run}");
+        let (relay, config) = behind_relay(first, &upstream);
+        let running = config
+            .set("store", &format!("namespace = 'run-{run}'"))
+            .start();
+        expect_service(&running, &upstream, &key);
+
+        thread::scope(|scope| {
+            for expect in [expect_exit, expect_failed_check] {
+                let (relay, config) = behind_relay(first, &upstream);
+                relay.balance(&both);
+                scope.spawn(move || {
+                    expect(&config);
+                    drop(relay);
+                });
+            }
+
+            relay.switch_to(&both);
+            expect_refusal(&running, &upstream, &key);
+        });
+    });
+}
+
+#[test]
+fn random_balancer_before_postgres_is_found() {
+    ten_runs_behind_a_random_balancer(&postgres(), &postgres());
+}
+
+#[test]
+fn random_balancer_before_redis_is_found() {
+    ten_runs_behind_a_random_balancer(&redis(), &redis());
+}
+
+#[test]
+fn clone_is_found_and_not_bypassed() {
+    with_two_servers(|original, mut clone| {
+        let upstream = Upstream::payments();
+        let (relay, config) = behind_relay(&original, &upstream);
+        let proxy = config.start();
+        follow(&mut clone, &original);
+        promote(&clone);
+        expect_service(&proxy, &upstream, "known");
+
+        relay.switch_to(&[original.address(), clone.address()]);
+        expect_refusal(&proxy, &upstream, "known");
+
+        proxy
+            .reload(&config.defaults("store_down = 'bypass'"))
+            .unwrap();
+        relay.cut();
+        proxy.wait_until("the store is unreachable", || {
+            let metrics = proxy.admin_get("/metrics").text();
+            metrics
+                .lines()
+                .any(|line| line.starts_with("oncegate_store_up") && line.ends_with(" 0"))
+        });
+        expect_refusal(&proxy, &upstream, "known");
+    });
+}
+
+#[test]
+fn new_servers_are_found_with_the_least_privileges() {
+    with_two_servers(|first, second| {
+        let guide = read_repo_file("docs/guides/redis.md");
+        let acl = guide.lines().find(|line| line.starts_with("ACL SETUSER"));
+        let acl: Vec<_> = acl.unwrap().split(' ').collect();
+        for server in [&first, &second] {
+            match server {
+                Backend::Postgres(server) => server.sql("ALTER ROLE app CONNECTION LIMIT 1"),
+                Backend::Redis(server) => server.command(&acl),
+                Backend::Memory | Backend::Embedded => unreachable!(),
+            };
+        }
+
+        let (relay, config) = behind_relay(&first, &Upstream::payments());
+        let url = first.url_through(&relay);
+        relay.balance(&[first.address(), second.address()]);
+        expect_exit(&config.store(&url.replace("redis://", "redis://oncegate:PASSWORD@")));
+    });
+}
+
+#[test]
+fn pooled_connection_shows_a_server_that_new_ones_no_longer_reach() {
+    let (old, new) = (PostgresServer::start(), postgres());
+    let upstream = Upstream::payments();
+    new.proxy(&upstream).start();
+    let (relay, config) = behind_relay(&new, &upstream);
+    relay.balance(&[old.address()]);
+    let url = format!("{}?pool_max_conns=32", new.url_through(&relay));
+    let proxy = config.store(&url).start();
+    expect_service(&proxy, &upstream, "known");
+
+    relay.balance(&[new.address()]);
+    proxy.wait_until("a connection reaches the new server", || {
+        grow_pool(&proxy);
+        proxy.admin_get("/readyz").status == 503
+    });
+    expect_refusal(&proxy, &upstream, "known");
+}
+
+#[test]
+fn failover_and_failback_keep_working() {
+    with_two_servers(|mut primary, mut replica| {
+        let upstream = Upstream::payments();
+        let (relay, config) = behind_relay(&primary, &upstream);
+        let proxy = config.start();
+        expect_service(&proxy, &upstream, "known");
+        follow(&mut replica, &primary);
+
+        for key in ["failover", "failback"] {
+            promote(&replica);
+            follow(&mut primary, &replica);
+            std::mem::swap(&mut primary, &mut replica);
+            relay.switch_to(&[primary.address()]);
+
+            expect_service(&proxy, &upstream, key);
+            expect_service(&proxy, &upstream, "known");
+        }
+    });
+}
+
+/// Uses `doctor`, because an instance exits if its own first connection reaches `other`.
+fn expect_one_store(used: &Backend, other: &Backend) {
+    let upstream = Upstream::payments();
+    let (relay, config) = behind_relay(used, &upstream);
+    relay.balance(&[used.address(), other.address()]);
+    let (_, rows) = doctor(&config.file());
+    assert!(!format!("{rows:?}").contains(CAUSE), "{rows:?}");
+}
+
+#[test]
+fn replica_does_not_count() {
+    with_two_servers(|primary, mut replica| {
+        let upstream = Upstream::payments();
+        let (relay, config) = behind_relay(&primary, &upstream);
+        let proxy = config.start();
+        follow(&mut replica, &primary);
+        expect_one_store(&primary, &replica);
+
+        relay.switch_to(&[primary.address(), replica.address()]);
+        proxy.wait_until("a connection reaches the replica", || {
+            let symptoms = ["is a standby", "is a slave", "different Redis processes"];
+            symptoms.iter().any(|text| proxy.log_count(text) > 0)
+        });
+        relay.balance(&[primary.address()]);
+        expect_service(&proxy, &upstream, "new");
+    });
+}
+
+#[test]
+fn moved_store_does_not_count_during_a_dns_cutover() {
+    with_two_servers(|old, new| {
+        let upstream = Upstream::payments();
+        for server in [&old, &new] {
+            server.proxy(&upstream).start();
+        }
+
+        let mut store = RawStore::new(&old, &old.proxy(&upstream));
+        let mut settings = store.settings();
+        settings["moved"] = json!({"state": "final", "destination": "new"});
+        store.set_settings(&settings);
+        expect_one_store(&new, &old);
+    });
+}
+
+#[test]
+fn pooler_may_change_its_server_but_not_use_two() {
+    let (mut first, mut second) = (postgres(), postgres());
+    let upstream = Upstream::payments();
+    let (relay, config) = behind_relay(&first, &upstream);
+    let pooler = PgBouncer::start_before(relay.address().port());
+    let proxy = config.store(&pooler.url()).start();
+
+    first.restart();
+    expect_service(&proxy, &upstream, "known");
+    follow(&mut second, &first);
+    promote(&second);
+
+    // The pooler has two connections, and uses them in turn. One is moved to the second server.
+    let Backend::Postgres(server) = &first else {
+        unreachable!()
+    };
+    let sessions = "FROM pg_stat_activity WHERE usename = 'app'";
+    proxy.wait_until("the pooler has two connections", || {
+        grow_pool(&proxy);
+        server.sql(&format!("SELECT count(*) {sessions}")) == "2"
+    });
+    relay.balance(&[second.address()]);
+    server.sql(&format!("SELECT pg_terminate_backend(min(pid)) {sessions}"));
+    wait_for("the confirmation", || {
+        grow_pool(&proxy);
+        proxy.admin_get("/readyz").text().find(CAUSE)
+    });
+    expect_refusal(&proxy, &upstream, "known");
+}
