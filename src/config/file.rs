@@ -275,11 +275,11 @@ pub(super) struct Limits {
     /// aborted.
     #[schemars(extend("default" = "256MiB"))]
     pub(super) body_memory: Located<BoundedSize<1024, UNLIMITED_SIZE>>,
-    /// At most this many duplicate requests wait for an original to finish. Further duplicates get
+    /// At most this many concurrent retries wait for an original to finish. Further ones get
     /// 409 immediately.
     #[schemars(extend("default" = 1024))]
     pub(super) waiters: Located<BoundedInt<1, 1_000_000>>,
-    /// At most this many duplicate requests wait on the same idempotency key.
+    /// At most this many concurrent retries wait on the same idempotency key.
     #[schemars(extend("default" = 32))]
     pub(super) waiters_per_key: Located<BoundedInt<1, 1_000_000>>,
     /// Each credential may use this many new keys per second. Further keys get 503. Retries are not

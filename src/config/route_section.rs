@@ -107,11 +107,11 @@ pub(super) struct Rules {
     pub(super) caller_headers: CallerHeaders,
     /// Parts of a retry that must match the original request.
     pub(super) fingerprint: Fingerprint,
-    /// This applies to a duplicate that arrives while the original is running. With `reject`, it
+    /// This applies to a retry that arrives while the original is running. With `reject`, it
     /// gets 409. With `wait`, it waits for the original's response.
     #[schemars(extend("default" = "reject"))]
     pub(super) in_flight: Located<WhenInFlight>,
-    /// With `in_flight = "wait"`, a duplicate waits at most this long.
+    /// With `in_flight = "wait"`, a concurrent retry waits at most this long.
     #[schemars(extend("default" = "10s"))]
     pub(super) wait_timeout: Located<BoundedDuration<1>>,
     /// This replaces `upstream.response_timeout` for the route's requests, with or without a key.
@@ -190,7 +190,7 @@ pub(super) struct Key {
     /// either this or `header`.
     #[schemars(extend("default" = ["header:Idempotency-Key"]))]
     pub(super) sources: List<KeySource>,
-    /// With `request-hash`, an identical request counts as a duplicate for this long after a
+    /// With `request-hash`, an identical request counts as a retry for this long after a
     /// request ends. That holds even if the repetition is intentional.
     #[schemars(extend("default" = "10s"))]
     pub(super) window: Located<BoundedDuration<100>>,
