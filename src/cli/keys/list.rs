@@ -28,7 +28,7 @@ pub(super) struct Args {
     #[arg(long, value_name = "NAME")]
     route: Option<String>,
 
-    /// Only list records with this text in a reference, path, request ID, trace ID or record ID,
+    /// Only list records with this text in a reference, stamp, request ID, trace ID or record ID,
     /// ignoring case
     #[arg(long, value_name = "TEXT")]
     search: Option<String>,
