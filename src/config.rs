@@ -7,8 +7,8 @@
 //! 3. Copy any `${file:…}` references in the store's credentials, so that the store can read those
 //!    files again when it connects, and a changed password needs no restart (`rotation`).
 //! 4. Replace each reference, such as `${VAR}` or `${file:PATH}`, by its value (`interpolate`).
-//! 5. Check the tree for unknown keys and wrong types (`structure`).
-//! 6. Split comma-separated strings into lists (`comma_list`).
+//! 5. Split comma-separated strings into lists (`comma_list`).
+//! 6. Check the tree for unknown keys and invalid values (`structure`).
 //! 7. Apply defaults and deserialize (`de`) into the structs declared in `file`.
 //! 8. Check for missing keys (`required`), and add a route for each `--require` flag (`layers`).
 //! 9. Check constraints between keys and collect warnings (`validate`).
@@ -306,9 +306,17 @@ fn deserialize(
     report: &mut Report,
 ) -> Option<ConfigFile> {
     interpolate::interpolate(root, context, report);
-    structure::check(root, report);
     comma_list::expand(root.get_mut());
-    de::deserialize_file(root.get_ref(), report)
+    structure::check(root, report);
+
+    match de::deserialize_file(root.get_ref(), report) {
+        Ok(file) => Some(file),
+        Err(error) => {
+            let span = error.span().filter(|span| *span != value::NO_SPAN);
+            report.error(span, "invalid value");
+            None
+        }
+    }
 }
 
 #[cfg(test)]

@@ -1,78 +1,100 @@
-//! Deserializes the TOML tree into a [`ConfigFile`], reporting every invalid value.
+//! Applies defaults and inheritance to the TOML tree, and deserializes it into a [`ConfigFile`].
 //!
-//! Defaults and inheritance are applied to the tree before serde sees it, so an inherited value
-//! keeps the *span* (byte range) at which it was written:
-//!
-//! 1. All sections but the routes are merged over the built-in defaults, and deserialized.
-//! 2. Each `[[route]]` is merged over the resulting `[defaults]`, and deserialized.
-//!
-//! serde stops at the first error. To find the others, the invalid value is *rejected*: its span is
-//! added to `Report::rejected`, and the table is merged and deserialized again without it.
+//! The tables are merged before serde sees them, so that an inherited value keeps its span.
 
-mod built_in;
-mod merge;
+use std::sync::LazyLock;
 
-use serde::{Deserialize, de::IntoDeserializer};
+use serde::de::{DeserializeOwned, IntoDeserializer};
 use toml::{
     Spanned,
-    de::{DeTable, DeValue, Error, ValueDeserializer},
+    de::{DeTable, DeValue, Error},
 };
 
-use self::{
-    built_in::{FILE_DEFAULTS, ROUTE_DEFAULTS},
-    merge::{Merger, PartialLists},
-};
 use super::{
     file::ConfigFile,
     report::Report,
-    route_section::{Route, RouteSelector, Rules},
-    value::{NO_SPAN, ValueError},
+    route_section::Route,
+    schema::{SCHEMA, defaults_toml, route_schema},
+    value::NO_SPAN,
 };
 
 /// Returns a configuration in which every key has its built-in default.
 pub(super) fn default_file() -> ConfigFile {
-    deserialize_sections(&FILE_DEFAULTS).expect("declared defaults are valid")
+    deserialize(&FILE_DEFAULTS).expect("declared defaults are valid")
 }
 
-/// Deserializes a tree that has been checked against the schema. Invalid values are reported and
-/// replaced by their default or inherited values. Returns `None` after reporting an error that
-/// cannot be skipped in this way.
-pub(super) fn deserialize_file(root: &DeValue<'_>, report: &mut Report) -> Option<ConfigFile> {
-    let mut sections = root.as_table()?.clone();
+/// Deserializes a tree whose invalid values are rejected in `report`. They are replaced by their
+/// default or inherited values.
+///
+/// # Errors
+/// Fails only if the schema accepts a value that its type does not. The message may quote a secret.
+pub(super) fn deserialize_file(
+    root: &DeValue<'_>,
+    report: &mut Report,
+) -> Result<ConfigFile, Error> {
+    let mut sections = root.as_table().cloned().unwrap_or_default();
     sections.remove("route");
-    let sections = deserialize_table(&sections, &FILE_DEFAULTS, deserialize_sections, report)?;
-    let mut file = sections.value;
+    let sections = merge(&sections, &FILE_DEFAULTS, report);
+    let mut file: ConfigFile = deserialize(&sections)?;
 
     // A route inherits `[defaults]`, and the built-in defaults of the keys that only routes have.
-    let defaults_section = sections.merged.get("defaults")?.get_ref().as_table()?;
     let mut inherited: DeTable<'_> = ROUTE_DEFAULTS.clone();
-    inherited.extend(defaults_section.clone());
+    if let Some(DeValue::Table(defaults)) = sections.get("defaults").map(Spanned::get_ref) {
+        inherited.extend(defaults.clone());
+    }
 
     for table in routes(root).filter_map(|route| route.get_ref().as_table()) {
         reject_extension_of_preset(table, &inherited, report);
-        let route = deserialize_table(table, &inherited, deserialize_route, report)?;
-        file.routes.push(route.value);
+        let table = merge(table, &inherited, report);
+
+        // `#[serde(flatten)]` loses spans, so each part is deserialized from the whole table.
+        file.routes.push(Route {
+            selector: deserialize(&table)?,
+            rules: deserialize(&table)?,
+        });
     }
 
-    Some(file)
+    Ok(file)
 }
 
-/// Deserializes everything but the routes.
-fn deserialize_sections(table: &DeTable<'_>) -> Result<ConfigFile, Error> {
-    ConfigFile::deserialize(deserializer(table))
+fn deserialize<T: DeserializeOwned>(table: &DeTable<'_>) -> Result<T, Error> {
+    T::deserialize(Spanned::new(NO_SPAN, DeValue::Table(table.clone())).into_deserializer())
 }
 
-fn deserialize_route(table: &DeTable<'_>) -> Result<Route, Error> {
-    // `#[serde(flatten)]` loses spans, so each part is deserialized from the whole table.
-    let selector = RouteSelector::deserialize(deserializer(table))?;
-    let rules = Rules::deserialize(deserializer(table))?;
-    Ok(Route { selector, rules })
+/// Returns `base`, overridden by the values of `table` that are not rejected.
+///
+/// Nested tables are merged key by key. A list with a rejected element is dropped as a whole,
+/// because validation would otherwise complain about a list that the user never wrote.
+fn merge<'i>(table: &DeTable<'i>, base: &DeTable<'i>, report: &Report) -> DeTable<'i> {
+    let mut merged = base.clone();
+    for (key, written) in table {
+        let inherited = base.get(key).map(Spanned::get_ref);
+
+        let value = if let DeValue::Table(nested) = written.get_ref()
+            && !report.rejected.contains(&written.span())
+        {
+            // The user chooses the keys of `probe.match`, so it replaces the inherited table.
+            let base = inherited
+                .and_then(DeValue::as_table)
+                .filter(|_| key.get_ref() != "match");
+            DeValue::Table(merge(nested, base.unwrap_or(&DeTable::new()), report))
+        } else if !report.has_rejected_part(written) {
+            written.get_ref().clone()
+        } else if let Some(inherited) = inherited {
+            inherited.clone()
+        } else {
+            continue;
+        };
+
+        // An inherited value that replaces a rejected one gets its span, so that
+        // `Report::is_invalid` can tell that the user did not write it.
+        merged.insert(key.clone(), Spanned::new(written.span(), value));
+    }
+    merged
 }
 
 /// Rejects the `outcome` of a `route` if it is a table, and the route inherits a preset.
-///
-/// A *preset* is a named classification of statuses, such as `outcome = "stripe"`. A table in a
-/// route overrides single keys and inherits the rest, but a preset has no keys to inherit.
+/// A table overrides single keys, but a preset has none.
 fn reject_extension_of_preset(route: &DeTable<'_>, inherited: &DeTable<'_>, report: &mut Report) {
     let Some(outcome) = route.get("outcome") else {
         return;
@@ -107,67 +129,38 @@ pub(super) fn routes<'r, 'i>(
     list.into_iter().flatten()
 }
 
-fn deserializer<'i>(table: &DeTable<'i>) -> ValueDeserializer<'i> {
-    Spanned::new(NO_SPAN, DeValue::Table(table.clone())).into_deserializer()
-}
+/// The built-in defaults of every section.
+static FILE_DEFAULTS: LazyLock<DeTable<'static>> = LazyLock::new(|| defaults(&SCHEMA));
 
-/// The result of [`deserialize_table`].
-struct Deserialized<'i, T> {
-    value: T,
-    /// The table that `value` was deserialized from, with its default and inherited values.
-    merged: DeTable<'i>,
-}
+/// The built-in defaults of a `[[route]]`.
+static ROUTE_DEFAULTS: LazyLock<DeTable<'static>> = LazyLock::new(|| defaults(route_schema()));
 
-/// Merges `table` over `base` and deserializes it. Invalid values are reported and replaced by
-/// those of `base`.
-fn deserialize_table<'i, T>(
-    table: &DeTable<'i>,
-    base: &DeTable<'i>,
-    deserialize: fn(&DeTable<'i>) -> Result<T, Error>,
-    report: &mut Report,
-) -> Option<Deserialized<'i, T>> {
-    // The first pass finds the errors, including each invalid element of a list.
-    let first_pass = reject_until_valid(table, base, PartialLists::Keep, deserialize, report)?;
-    if report.rejected.is_empty() {
-        return Some(first_pass);
+/// Returns the defaults of `schema`. It leaks their text, so it is only for a `static`.
+fn defaults(schema: &serde_json::Value) -> DeTable<'static> {
+    let text = defaults_toml(schema).leak();
+    let mut table = DeTable::parse(text)
+        .expect("the defaults are valid TOML")
+        .into_inner();
+
+    // A span is a position that error messages point to in the user's file. These spans refer to
+    // the generated text instead, so they are cleared.
+    for (_, value) in table.iter_mut() {
+        clear_spans(value);
     }
-
-    // The first pass keeps what is left of a list after its invalid elements are removed. If all
-    // are invalid, that is `[]`, which the user never wrote and validation would complain about.
-    // A second pass therefore takes any list with an invalid element from `base` instead.
-    reject_until_valid(table, base, PartialLists::Inherit, deserialize, report)
+    table
 }
 
-/// Merges `table` over `base` and deserializes it, until that succeeds. Each failed attempt reports
-/// and rejects one value.
-///
-/// Returns `None` if the next attempt would fail in the same way, because the error has no span or
-/// its value is already rejected.
-fn reject_until_valid<'i, T>(
-    table: &DeTable<'i>,
-    base: &DeTable<'i>,
-    partial_lists: PartialLists,
-    deserialize: fn(&DeTable<'i>) -> Result<T, Error>,
-    report: &mut Report,
-) -> Option<Deserialized<'i, T>> {
-    loop {
-        let merger = Merger {
-            rejected: &report.rejected,
-            partial_lists,
-        };
-        let merged = merger.merge(table, base);
-        let error = match deserialize(&merged) {
-            Ok(value) => return Some(Deserialized { value, merged }),
-            Err(error) => ValueError::from_serde(&error),
-        };
+/// Sets the span of `value` and of every value within it to [`NO_SPAN`].
+fn clear_spans(value: &mut Spanned<DeValue<'_>>) {
+    *value = Spanned::new(NO_SPAN, value.get_ref().clone());
 
-        let span = error.span.clone();
-        report.value_error(error);
-
-        let span = span?;
-        let is_newly_rejected = report.rejected.insert(span);
-        if !is_newly_rejected {
-            return None;
+    if let DeValue::Table(table) = value.get_mut() {
+        for (_, member) in table.iter_mut() {
+            clear_spans(member);
+        }
+    } else if let DeValue::Array(list) = value.get_mut() {
+        for element in list.iter_mut() {
+            clear_spans(element);
         }
     }
 }

@@ -1,12 +1,11 @@
 //! Collects the diagnostics of one configuration while it is loaded.
-//!
-//! A diagnostic is an error or a warning. Values are identified by their *span*, the byte range at
-//! which they are written.
 
 use std::{
     collections::{HashMap, HashSet},
     sync::Arc,
 };
+
+use toml::{Spanned, de::DeValue};
 
 use super::{
     diagnostic::{Diagnostic, Severity, Source},
@@ -78,27 +77,27 @@ impl Report {
         diagnostic.hint = error.hint;
     }
 
-    /// Adds an error for a value that could not be parsed. Never quotes a value that came from
-    /// `${…}`.
-    pub(super) fn value_error(&mut self, value_error: ValueError) {
-        let ValueError {
-            span,
-            mut error,
-            redacted,
-        } = value_error;
-
-        if let Some(span) = &span
-            && let Some(reference) = self.expanded.get(span)
-        {
-            // The value may be a secret. `redacted` is set if the error may quote it, and then
-            // replaces both the message and the hint.
-            if let Some(safe_message) = redacted {
-                error = ParseError::new(safe_message);
+    /// Rejects a value that could not be parsed. Never quotes a value that came from `${…}`.
+    pub(super) fn reject_value(&mut self, span: Span, value_error: ValueError) {
+        let mut error = value_error.error;
+        if let Some(reference) = self.expanded.get(&span) {
+            // The hint is dropped too, because it may quote the value.
+            if let Some(redacted) = value_error.redacted {
+                error = ParseError::new(redacted);
             }
             error.message = format!("invalid value from `{reference}`: {}", error.message);
         }
 
-        self.parse_error(span, error);
+        self.reject(span, error.message).hint = error.hint;
+    }
+
+    /// Returns whether `value` or anything within it is rejected.
+    pub(super) fn has_rejected_part(&self, value: &Spanned<DeValue<'_>>) -> bool {
+        let elements = value.get_ref().as_array().into_iter().flatten();
+        let members = value.get_ref().as_table().into_iter().flatten();
+        let mut parts = elements.chain(members.map(|(_, member)| member));
+
+        self.rejected.contains(&value.span()) || parts.any(|part| self.has_rejected_part(part))
     }
 
     /// Returns whether an error has been reported for exactly this span.

@@ -2,17 +2,18 @@
 //!
 //! The schema has two forms. [`SCHEMA`] is derived from the structs in `file`, and is used while a
 //! configuration is loaded. [`schema`] adapts it for editors, and `oncegate schema` prints that.
-//!
-//! Here, a *key* is the name of a value in a TOML table, and a *keyword* is a member of a schema,
-//! such as `type` or `default`. A *reference* is a `${…}` in a value, which is expanded when the
-//! file is loaded.
 
-use std::sync::LazyLock;
+use std::{collections::BTreeMap, sync::LazyLock};
 
+use parking_lot::Mutex;
 use schemars::{Schema, generate::SchemaSettings, json_schema, transform::transform_subschemas};
 use serde_json::{Map, Value, json};
+use toml::{Spanned, de::DeValue};
 
-use super::{file::ConfigFile, value::remove_defaults};
+use super::{
+    file::ConfigFile,
+    value::{ValueError, remove_defaults},
+};
 
 /// The schema as derived from [`ConfigFile`], with all subschemas inlined instead of `$ref`.
 ///
@@ -25,6 +26,29 @@ fn derive_schema() -> Schema {
     settings
         .into_generator()
         .into_root_schema_for::<ConfigFile>()
+}
+
+/// Parses a value that has the TOML type of its schema, and returns the error, if any.
+type Parser = fn(&Spanned<DeValue<'_>>) -> Option<ValueError>;
+
+/// The keyword with which a schema names its entry in [`PARSERS`].
+const PARSER_KEYWORD: &str = "x-parser";
+
+/// The parser of each type of value. Deriving [`SCHEMA`] fills it.
+static PARSERS: Mutex<BTreeMap<&str, Parser>> = Mutex::new(BTreeMap::new());
+
+/// Attaches `parser` to `schema`, under a `name` that no other parser has.
+pub(super) fn set_parser(schema: &mut Schema, name: &'static str, parser: Parser) {
+    PARSERS.lock().insert(name, parser);
+    schema.insert(PARSER_KEYWORD.to_owned(), name.into());
+}
+
+/// Returns the parser of `schema`. A plain table or list has none.
+pub(super) fn parser(schema: &Value) -> Option<Parser> {
+    PARSERS
+        .lock()
+        .get(schema[PARSER_KEYWORD].as_str()?)
+        .copied()
 }
 
 /// Returns the part of [`SCHEMA`] for `[defaults]`.
@@ -60,6 +84,9 @@ pub fn schema() -> Value {
 /// are applied.
 fn adapt_for_editors(schema: &mut Schema) {
     transform_subschemas(&mut adapt_for_editors, schema);
+    if let Some(keywords) = schema.as_object_mut() {
+        keywords.shift_remove(PARSER_KEYWORD);
+    }
 
     // A description is a doc comment, whose line breaks have no meaning.
     if let Some(Value::String(description)) = schema.get_mut("description") {

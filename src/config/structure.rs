@@ -1,7 +1,7 @@
-//! Checks the TOML tree against the JSON Schema, for unknown keys and values of the wrong type.
+//! Checks the TOML tree against the JSON Schema, and parses each value.
 //!
-//! serde would detect both, but its messages can quote secrets and do not say where a misplaced key
-//! belongs.
+//! serde would find the same errors, but it stops at the first. Its messages can also quote
+//! secrets, and do not say where a misplaced key belongs.
 
 use oncegate_core::idempotency::policy::Preset;
 use serde_json::Value;
@@ -12,7 +12,7 @@ use toml::{
 
 use super::{
     report::Report,
-    schema::{DeclaredKey, SCHEMA, all_keys, is_integer_or_boolean, keys, with_type},
+    schema::{DeclaredKey, SCHEMA, all_keys, is_integer_or_boolean, keys, parser, with_type},
     suggest::{closest_match, quoted_list},
     types::outcome::COMBINATION_HINT,
 };
@@ -20,8 +20,7 @@ use super::{
 /// The most keys that a hint lists. A longer list would not be readable.
 const MAX_KEYS_IN_HINT: usize = 8;
 
-/// Reports unknown keys and values of the wrong type, and marks them as rejected so that
-/// deserialization skips them.
+/// Reports and [rejects](Report::reject) unknown keys and invalid values.
 pub(super) fn check(root: &Spanned<DeValue<'_>>, report: &mut Report) {
     check_value(root, &SCHEMA, "", report);
 }
@@ -34,6 +33,7 @@ fn check_value(value: &Spanned<DeValue<'_>>, schema: &Value, path: &str, report:
     let span = value.span();
     let is_reference = report.expanded.contains_key(&span) || report.rejected.contains(&span);
     if is_reference && is_integer_or_boolean(schema) {
+        parse_value(value, schema, report);
         return;
     }
 
@@ -41,17 +41,30 @@ fn check_value(value: &Spanned<DeValue<'_>>, schema: &Value, path: &str, report:
         "table" => "object",
         same_in_json => same_in_json,
     };
-    let Some(schema) = with_type(schema, json_type) else {
+    let Some(form) = with_type(schema, json_type) else {
         reject_wrong_type(value, schema, path, report);
         return;
     };
 
     if let Some(list) = value.get_ref().as_array() {
         for element in list {
-            check_value(element, &schema["items"], path, report);
+            check_value(element, &form["items"], path, report);
         }
     } else if let Some(table) = value.get_ref().as_table() {
-        check_table(table, schema, path, report);
+        check_table(table, form, path, report);
+    }
+
+    // A setting with several forms has either one parser for all, or one for each.
+    let parsed_as = if parser(form).is_some() { form } else { schema };
+    parse_value(value, parsed_as, report);
+}
+
+fn parse_value(value: &Spanned<DeValue<'_>>, schema: &Value, report: &mut Report) {
+    if let Some(parser) = parser(schema)
+        && !report.has_rejected_part(value)
+        && let Some(error) = parser(value)
+    {
+        report.reject_value(value.span(), error);
     }
 }
 

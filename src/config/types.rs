@@ -83,7 +83,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        config::value::{NO_SPAN, parse_value},
+        config::value::ValueError,
         telemetry::log::Format,
         tls::server::ClientAuth,
         upstream::{ForwardedStyle, HostPolicy, HttpVersion},
@@ -124,7 +124,7 @@ mod tests {
         /// Asserts that each choice parses, and that a redacted error still lists it.
         fn check_choices<T: FromText>() {
             // `redacted` is the message that is shown if the value may be a secret.
-            let error = parse_value::<T>("?", NO_SPAN).err().unwrap();
+            let error = ValueError::new::<T>(error_for::<T>("?"));
             let redacted = error.redacted.unwrap();
 
             for choice in T::CHOICES {

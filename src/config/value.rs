@@ -1,31 +1,15 @@
-//! The field types of the configuration structs: [`Located`] for one value and [`List`] for
-//! several.
-//!
-//! Both implement `Deserialize` and `JsonSchema` for any [`FromText`] type, including types from
-//! other crates. Every value keeps its *span*, the byte range at which it was written, so that a
-//! diagnostic can point to it.
-//!
-//! A value is deserialized in these steps:
-//!
-//! 1. The TOML string, integer or boolean is converted to [`Text`]. So is a list within a [`List`].
-//! 2. [`FromText::parse`] parses that text, or returns a [`ParseError`].
-//! 3. Such an error gets its span, and passes through serde as a [`ValueError`].
+//! The field types of the configuration structs, and how their values are parsed.
 
-mod error;
-mod from_text;
-mod text;
-
-use std::{borrow::Cow, ops::Range};
+use std::{any::type_name, borrow::Cow, fmt, ops::Range};
 
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema, transform::transform_subschemas};
-use serde::{Deserialize, Deserializer};
-use toml::Spanned;
-
-pub(super) use self::{
-    error::{ValueError, parse_in_visitor, parse_value},
-    from_text::{FromText, LIST_MARK, ParseError},
+use serde::{
+    Deserialize, Deserializer,
+    de::{Error, IntoDeserializer, SeqAccess, Visitor, value::SeqAccessDeserializer},
 };
-use self::{from_text::expected, text::Text};
+use toml::{Spanned, de::DeValue};
+
+use super::{schema::set_parser, suggest::quoted_list};
 
 /// A byte range in the source text.
 pub(super) type Span = Range<usize>;
@@ -69,23 +53,19 @@ impl<T> Located<T> {
 impl<'de, T: FromText> Deserialize<'de> for Located<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let spanned = Spanned::<Text>::deserialize(deserializer)?;
-        let span = spanned.span();
-        let Text(text) = spanned.into_inner();
-
-        match parse_value(&text, span.clone()) {
-            Ok(value) => Ok(Self::new(value, span)),
-            Err(error) => Err(error.into_serde()),
-        }
+        let value = spanned.get_ref().parse().map_err(Error::custom)?;
+        Ok(Self::new(value, spanned.span()))
     }
 }
 
 impl<T: FromText> JsonSchema for Located<T> {
     fn schema_name() -> Cow<'static, str> {
-        std::any::type_name::<T>().into()
+        type_name::<T>().into()
     }
 
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
         let mut schema = T::schema();
+        set_parser(&mut schema, type_name::<T>(), ValueError::find::<T>);
         schema.insert("title".to_owned(), expected::<T>().into());
         if !T::CHOICES.is_empty() {
             schema.insert("enum".to_owned(), T::CHOICES.into());
@@ -110,7 +90,7 @@ impl<'de, T: FromText> Deserialize<'de> for List<T> {
 
 impl<T: FromText> JsonSchema for List<T> {
     fn schema_name() -> Cow<'static, str> {
-        std::any::type_name::<Self>().into()
+        type_name::<Self>().into()
     }
 
     fn json_schema(generator: &mut SchemaGenerator) -> Schema {
@@ -128,4 +108,173 @@ impl<T: FromText> JsonSchema for List<T> {
 pub(super) fn remove_defaults(schema: &mut Schema) {
     schema.remove("default");
     transform_subschemas(&mut remove_defaults, schema);
+}
+
+/// An error from parsing one value. It has no location.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub(super) struct ParseError {
+    pub(super) message: String,
+    pub(super) hint: Option<String>,
+}
+
+impl ParseError {
+    pub(super) fn new(message: impl Into<String>) -> Self {
+        Self {
+            message: message.into(),
+            hint: None,
+        }
+    }
+
+    /// Adds a suggested fix.
+    #[must_use]
+    pub(super) fn hint(mut self, hint: impl Into<String>) -> Self {
+        self.hint = Some(hint.into());
+        self
+    }
+}
+
+/// A [`ParseError`] about a value that may be a secret.
+pub(super) struct ValueError {
+    pub(super) error: ParseError,
+    /// The message that replaces `error` if the value came from the environment or `${…}`. It is
+    /// `None` if `error` is always safe to show.
+    pub(super) redacted: Option<String>,
+}
+
+impl ValueError {
+    /// Describes the failure to parse a `T`.
+    pub(super) fn new<T: FromText>(error: ParseError) -> Self {
+        let redacted = (!T::ERRORS_OMIT_INPUT).then(|| format!("expected {}", expected::<T>()));
+        Self { error, redacted }
+    }
+
+    /// Returns why `value` is not a `T`, if it is not.
+    fn find<T: FromText>(value: &Spanned<DeValue<'_>>) -> Option<Self> {
+        let error = match Text::deserialize(value.clone().into_deserializer()) {
+            Ok(text) => text.parse::<T>().err()?,
+            Err(overflow) => ParseError::new(overflow.message()),
+        };
+        Some(Self::new::<T>(error))
+    }
+}
+
+/// A type that is parsed from a TOML string, integer or boolean. All three are passed as text,
+/// because any of them can come from `${VAR}`.
+pub(super) trait FromText: Sized {
+    /// Completes the message "expected …", as in `a duration like "250ms"`. Any `CHOICES` are
+    /// appended.
+    const EXPECTED: &'static str;
+    /// The allowed strings, if the type is an enumeration.
+    const CHOICES: &'static [&'static str] = &[];
+    /// Whether errors from `parse` never quote a secret, and so need no redacted message.
+    const ERRORS_OMIT_INPUT: bool = false;
+    /// A regular expression for the JSON Schema, or empty for none.
+    const PATTERN: &'static str = "";
+
+    /// Parses `text`. The error may quote it, unless `ERRORS_OMIT_INPUT` is set.
+    fn parse(text: &str) -> Result<Self, ParseError>;
+
+    /// Parses a list of strings. Only a type whose schema allows a list receives one.
+    fn parse_list(_elements: &[String]) -> Result<Self, ParseError> {
+        Err(ParseError::new("expected a single value"))
+    }
+
+    /// Returns the JSON Schema, without `EXPECTED`, `CHOICES` and `PATTERN`, which the caller adds.
+    /// The schema's `type` says which TOML types the setting accepts. An optional `x-type` names
+    /// the type in the configuration reference.
+    fn schema() -> Schema {
+        json_schema!({ "type": "string" })
+    }
+}
+
+/// Returns the text that completes "expected …" for a `T`.
+fn expected<T: FromText>() -> String {
+    if T::CHOICES.is_empty() {
+        T::EXPECTED.to_owned()
+    } else {
+        format!("{} {}", T::EXPECTED, quoted_list(T::CHOICES))
+    }
+}
+
+/// An optional setting is `None` if it is the empty string, which is also its default. Omitting the
+/// key would not be enough, because a route must be able to clear an inherited value, and TOML has
+/// no null.
+impl<T: FromText> FromText for Option<T> {
+    const EXPECTED: &'static str = T::EXPECTED;
+    const ERRORS_OMIT_INPUT: bool = T::ERRORS_OMIT_INPUT;
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        if text.is_empty() {
+            Ok(None)
+        } else {
+            T::parse(text).map(Some)
+        }
+    }
+
+    fn schema() -> Schema {
+        let mut schema = T::schema();
+        schema.insert("default".to_owned(), "".into());
+        // The pattern must also allow the empty string. That cannot be written as `Self::PATTERN`,
+        // because a constant cannot concatenate `T::PATTERN` with other text.
+        if !T::PATTERN.is_empty() {
+            schema.insert("pattern".to_owned(), format!("^$|{}", T::PATTERN).into());
+        }
+        schema
+    }
+}
+
+/// A TOML value in the form that [`FromText`] parses.
+enum Text {
+    One(String),
+    List(Vec<String>),
+}
+
+impl Text {
+    fn parse<T: FromText>(&self) -> Result<T, ParseError> {
+        match self {
+            Self::One(text) => T::parse(text),
+            Self::List(elements) => T::parse_list(elements),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Text {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(TextVisitor)
+    }
+}
+
+struct TextVisitor;
+
+impl<'de> Visitor<'de> for TextVisitor {
+    type Value = Text;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a string, a 64-bit integer or a boolean")
+    }
+
+    fn visit_str<E>(self, value: &str) -> Result<Text, E> {
+        Ok(Text::One(value.to_owned()))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<Text, A::Error> {
+        Vec::deserialize(SeqAccessDeserializer::new(list)).map(Text::List)
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<Text, E> {
+        Ok(Text::One(value.to_string()))
+    }
+
+    fn visit_i64<E>(self, value: i64) -> Result<Text, E> {
+        Ok(Text::One(value.to_string()))
+    }
+
+    fn visit_u64<E>(self, value: u64) -> Result<Text, E> {
+        Ok(Text::One(value.to_string()))
+    }
+
+    fn visit_i128<E>(self, value: i128) -> Result<Text, E> {
+        Ok(Text::One(value.to_string()))
+    }
 }

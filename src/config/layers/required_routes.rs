@@ -10,7 +10,7 @@ use crate::config::{
     file::ConfigFile,
     report::Report,
     route_section::{Route, RouteSelector, Rules},
-    value::{FromText, Located, NO_SPAN, ParseError, Span, parse_value},
+    value::{FromText, Located, NO_SPAN, ParseError, Span},
 };
 
 impl ConfigSource {
@@ -34,10 +34,10 @@ impl ConfigSource {
                 continue;
             }
 
-            let required = match parse_value::<RequiredRoute>(text, span.clone()) {
+            let required = match RequiredRoute::parse(text) {
                 Ok(required) => required,
                 Err(error) => {
-                    report.value_error(error);
+                    report.parse_error(Some(span), error);
                     continue;
                 }
             };

@@ -11,7 +11,7 @@ use serde::{
     de::{Error, SeqAccess, Visitor, value::SeqAccessDeserializer},
 };
 
-use crate::config::value::{FromText, Located, ParseError, parse_in_visitor};
+use crate::config::value::{FromText, Located, ParseError};
 
 /// One key, or `None` for the empty string.
 #[derive(Clone, PartialEq)]
@@ -70,7 +70,7 @@ impl EncryptionKeys {
     }
 }
 
-// `#[serde(untagged)]` would lose spans and error messages.
+// `#[serde(untagged)]` would lose spans.
 impl<'de> Deserialize<'de> for EncryptionKeys {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(EncryptionKeysVisitor)
@@ -87,7 +87,9 @@ impl<'de> Visitor<'de> for EncryptionKeysVisitor {
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<EncryptionKeys, E> {
-        parse_in_visitor(text).map(EncryptionKeys::One)
+        SecretKey::parse(text)
+            .map(EncryptionKeys::One)
+            .map_err(E::custom)
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<EncryptionKeys, A::Error> {

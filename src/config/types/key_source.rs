@@ -1,24 +1,19 @@
 //! Parses an entry of `key.sources`, which says where a request carries its idempotency key.
 //!
 //! An entry is one source, such as `"json:/id"`, or a nested list of fields that form a *combined*
-//! key, such as `["json:/shop", "json:/id"]`. [`FromText`] takes only text, so that list arrives as
-//! `"\njson:/shop\njson:/id"`, with a [`LIST_MARK`] before each element.
+//! key, such as `["json:/shop", "json:/id"]`.
 
 use http::HeaderName;
 use oncegate_core::idempotency::policy::KeySource;
 use schemars::{Schema, json_schema};
 
-use crate::config::value::{FromText, LIST_MARK, ParseError};
+use crate::config::value::{FromText, ParseError};
 
 impl FromText for KeySource {
     const EXPECTED: &'static str = "a source like \"header:Idempotency-Key\" or \"json:/id\"";
     const PATTERN: &'static str = "^(request-hash|(header|json|xml|form|query):.+)$";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        if let Some(list) = text.strip_prefix(LIST_MARK) {
-            return parse_combined_key(list);
-        }
-
         let source = text.parse::<Self>().map_err(|error| {
             let mut hint = error.to_string();
             if !text.contains(':') {
@@ -36,6 +31,28 @@ impl FromText for KeySource {
         Ok(source)
     }
 
+    fn parse_list(elements: &[String]) -> Result<Self, ParseError> {
+        // The error quotes no element, because one may be a secret from `${…}`.
+        let invalid = || {
+            let hint = "use `header:NAME`, `json:/POINTER`, `xml:/PATH`, `form:NAME` or \
+                        `query:NAME` for each";
+            ParseError::new("a combined key must list two or more fields").hint(hint)
+        };
+
+        let mut fields = Vec::new();
+        for element in elements {
+            let Ok(Self::Field(field)) = Self::parse(element) else {
+                return Err(invalid());
+            };
+            fields.push(field);
+        }
+
+        if fields.len() < 2 {
+            return Err(invalid());
+        }
+        Ok(Self::Combined(fields))
+    }
+
     fn schema() -> Schema {
         let single = json_schema!({ "type": "string" });
         let combined = json_schema!({
@@ -44,27 +61,4 @@ impl FromText for KeySource {
         });
         json_schema!({ "anyOf": [single, combined], "x-type": "source" })
     }
-}
-
-/// Parses the fields of a combined key, which have [`LIST_MARK`] between them.
-fn parse_combined_key(list: &str) -> Result<KeySource, ParseError> {
-    // The error quotes no element, because one may be a secret from `${…}`.
-    let invalid = || {
-        let hint = "use `header:NAME`, `json:/POINTER`, `xml:/PATH`, `form:NAME` or `query:NAME` \
-                    for each";
-        ParseError::new("a combined key must list two or more fields").hint(hint)
-    };
-
-    let mut fields = Vec::new();
-    for element in list.split(LIST_MARK) {
-        let Ok(KeySource::Field(field)) = KeySource::parse(element) else {
-            return Err(invalid());
-        };
-        fields.push(field);
-    }
-
-    if fields.len() < 2 {
-        return Err(invalid());
-    }
-    Ok(KeySource::Combined(fields))
 }

@@ -15,13 +15,18 @@ use oncegate_core::idempotency::policy::{
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{
     Deserialize, Deserializer,
-    de::{Error, IgnoredAny, MapAccess, SeqAccess, Visitor, value::MapAccessDeserializer},
+    de::{
+        Error, MapAccess, SeqAccess, Visitor,
+        value::{MapAccessDeserializer, SeqAccessDeserializer},
+    },
 };
+use toml::{Spanned, de::DeValue};
 
 use crate::config::{
     report::Report,
+    schema::set_parser,
     suggest::quoted_list,
-    value::{FromText, List, Located, ParseError, Span, ValueError, parse_in_visitor},
+    value::{FromText, List, Located, ParseError, Span, ValueError},
 };
 
 /// The table form of `outcome`.
@@ -57,7 +62,6 @@ pub(in crate::config) const COMBINATION_HINT: &str = "set `outcome` once; to com
 
 /// The conditions that follow a preset.
 #[derive(Clone, Deserialize, JsonSchema)]
-#[serde(expecting = "a table of conditions after the preset")]
 pub(in crate::config) struct PresetConditions {
     /// Conditions that mean the request was not executed although the preset stores its status.
     /// With `webhook`, `FIELD!=VALUE` names the success instead.
@@ -72,11 +76,30 @@ pub(in crate::config) struct PresetConditions {
 fn preset_with_conditions_schema(generator: &mut SchemaGenerator) -> Schema {
     let preset = generator.subschema_for::<Located<Preset>>();
     let conditions = generator.subschema_for::<PresetConditions>();
-    json_schema!({
+    let mut schema = json_schema!({
         "type": "array",
         "minItems": 2,
         "maxItems": 2,
         "items": { "title": "a preset or a table of conditions", "anyOf": [preset, conditions] },
+    });
+
+    set_parser(&mut schema, "preset with conditions", find_shape_error);
+    schema
+}
+
+/// Returns an error unless `list` is one preset, followed by one table.
+fn find_shape_error(list: &Spanned<DeValue<'_>>) -> Option<ValueError> {
+    if let [preset, conditions] = &**list.get_ref().as_array()?
+        && preset.get_ref().is_str()
+        && conditions.get_ref().is_table()
+    {
+        return None;
+    }
+
+    Some(ValueError {
+        error: ParseError::new("expected a preset and a table of conditions")
+            .hint(r#"for example `outcome = ["webhook", { release_if = ["body!=ok"] }]`"#),
+        redacted: None,
     })
 }
 
@@ -96,7 +119,7 @@ pub(in crate::config) enum OutcomeSetting {
     PresetWithConditions(Preset, Box<PresetConditions>),
 }
 
-// `#[serde(untagged)]` would lose spans and error messages.
+// `#[serde(untagged)]` would lose spans.
 impl<'de> Deserialize<'de> for OutcomeSetting {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(OutcomeVisitor)
@@ -113,7 +136,9 @@ impl<'de> Visitor<'de> for OutcomeVisitor {
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<OutcomeSetting, E> {
-        parse_in_visitor(text).map(OutcomeSetting::Preset)
+        Preset::parse(text)
+            .map(OutcomeSetting::Preset)
+            .map_err(E::custom)
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<OutcomeSetting, A::Error> {
@@ -122,26 +147,13 @@ impl<'de> Visitor<'de> for OutcomeVisitor {
             .map(OutcomeSetting::Lists)
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<OutcomeSetting, A::Error> {
-        let preset = list.next_element::<Located<Preset>>()?;
-        let conditions = list.next_element::<Box<PresetConditions>>()?;
-        let surplus = list.next_element::<IgnoredAny>()?;
-
-        if let (Some(preset), Some(conditions), None) = (preset, conditions, surplus) {
-            return Ok(OutcomeSetting::PresetWithConditions(
-                preset.value,
-                conditions,
-            ));
-        }
-
-        // toml adds the span. The message quotes no value, so it needs no redacted form.
-        let error = ValueError {
-            span: None,
-            error: ParseError::new("expected a preset and a table of conditions")
-                .hint(r#"for example `outcome = ["webhook", { release_if = ["body!=ok"] }]`"#),
-            redacted: None,
-        };
-        Err(error.into_serde())
+    fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<OutcomeSetting, A::Error> {
+        let (preset, conditions): (Located<Preset>, _) =
+            Deserialize::deserialize(SeqAccessDeserializer::new(list))?;
+        Ok(OutcomeSetting::PresetWithConditions(
+            preset.value,
+            conditions,
+        ))
     }
 }
 

@@ -340,7 +340,7 @@ mod tests {
             ),
             ("key.sources = []", "is empty"),
             ("key.sources = ['json:id']", "is not a key source"),
-            ("key.sources = [[]]", "is not a key source"),
+            ("key.sources = [[]]", "two or more fields"),
             ("key.sources = [['form:a']]", "two or more fields"),
             (
                 "key.sources = [['form:a', 'request-hash']]",
