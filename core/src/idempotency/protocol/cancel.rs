@@ -27,7 +27,9 @@ use super::{
 use crate::idempotency::{
     identity::{caller::Caller, key::IdempotencyKey},
     message::request::{is_same_name, remove_headers, trim_ows},
-    policy::{Mode, OnStoreDown, Policy, ScopeSource, Uniqueness, risk::first_unsafe_release},
+    policy::{
+        Anonymous, Mode, OnStoreDown, Policy, ScopeSource, Uniqueness, risk::first_unsafe_release,
+    },
 };
 
 /// The name of the request header that asks for a cancellation.
@@ -195,18 +197,19 @@ pub fn check_route(policy: &Policy) -> Result<(), CancelRefusal> {
         return Err(CancelRefusal::UnverifiedCaller);
     }
 
-    // A second entry could change or be missing, which would give the cancellation another record
-    // ID. That does not apply to the claims of one JWT, which are all required.
+    // A credential that changed or was missing would give the cancellation another record ID. That
+    // does not apply to the claims of one JWT, which are all required.
     let is_jwt = |source: &ScopeSource| matches!(source, ScopeSource::Jwt(_));
-    let has_stable_record_id = match policy.scope.uniqueness {
-        Uniqueness::Caller => sources.len() == 1 || sources.iter().all(is_jwt),
-        Uniqueness::Global => true,
-    };
-    if !has_stable_record_id {
+    if policy.scope.uniqueness == Uniqueness::Global || sources.iter().all(is_jwt) {
+        return Ok(());
+    }
+    if sources.len() > 1 {
         return Err(CancelRefusal::UnstableCaller);
     }
-
-    Ok(())
+    match policy.scope.anonymous {
+        Anonymous::Reject => Ok(()),
+        Anonymous::Share => Err(CancelRefusal::AnonymousCaller),
+    }
 }
 
 /// Returns whether the value of `source` is verified, so that a stranger cannot invent one.
@@ -228,7 +231,7 @@ mod tests {
     use crate::idempotency::{
         TokenRejection,
         identity::caller::{UpstreamIdentity, VerifiedIdentity},
-        policy::{Anonymous, KeySource, Preset},
+        policy::{KeySource, Preset},
         samples,
     };
 
@@ -246,7 +249,6 @@ mod tests {
     fn with_scope(sources: &[ScopeSource]) -> Policy {
         let mut policy = samples::policy();
         policy.scope.sources = sources.to_vec();
-        policy.scope.anonymous = Anonymous::Share;
         policy
     }
 
@@ -411,6 +413,10 @@ mod tests {
             refusal(|policy| policy.store_may_evict = true),
             CancelRefusal::Eviction
         );
+        assert_eq!(
+            refusal(|policy| policy.scope.anonymous = Anonymous::Share),
+            CancelRefusal::AnonymousCaller
+        );
     }
 
     #[test]
@@ -421,6 +427,7 @@ mod tests {
             ScopeSource::Header(API_KEY),
         ]);
         policy.scope.uniqueness = Uniqueness::Global;
+        policy.scope.anonymous = Anonymous::Share;
         let intent = |caller: &Caller| CancelHeader::Valid.intent(&policy, &key(), caller);
 
         let by_proxy = caller(&policy, &[("x-user", "alice")]);

@@ -179,6 +179,9 @@ pub enum CancelRefusal {
     /// A changed credential would give the cancellation another record ID than the operation.
     #[display("`scope` has a second entry, which can change between attempts")]
     UnstableCaller,
+    /// With `anonymous = "share"`, the operation's record may belong to the anonymous caller.
+    #[display("the operation may have been sent without credentials (`anonymous`)")]
+    AnonymousCaller,
 }
 
 /// The limit that caused an `overloaded` rejection.

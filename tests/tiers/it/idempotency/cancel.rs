@@ -313,7 +313,6 @@ fn renewed_client_certificate_finds_the_record_and_a_missing_one_is_refused() {
     let client_auth = ", client_ca = 'ca.crt', client_auth = 'optional'";
     let proxy = tls_proxy(&ca, &upstream, client_auth)
         .defaults("scope = ['client-cert']")
-        .defaults("anonymous = 'share'")
         .start();
 
     let with_new_certificate = |name: &str, request: Req| {
@@ -354,6 +353,7 @@ fn cancellation_that_cannot_be_honoured_is_refused_and_never_forwarded() {
         ("bypass", "store_down = 'bypass'"),
         ("webhook", "outcome = 'webhook'"),
         ("shared", "anonymous = 'share'"),
+        ("global", "anonymous = 'share'\nkey.uniqueness = 'global'"),
         ("everyone", "scope = []"),
         (
             "token",
@@ -388,7 +388,8 @@ fn cancellation_that_cannot_be_honoured_is_refused_and_never_forwarded() {
         (with_key("/bypass"), "store_down"),
         (with_key("/webhook"), "webhook"),
         (Req::pay("k1"), "is not identified"),
-        (Req::post("/shared").key("k1"), "is not identified"),
+        (with_key("/shared"), "without credentials"),
+        (Req::post("/global").key("k1"), "is not identified"),
         (with_key("/everyone"), "is not identified"),
         (with_key("/token").auth("a"), "is not identified"),
         (with_key("/mixed"), "change between attempts"),
@@ -526,7 +527,6 @@ fn untrusted_peer_cannot_cancel() {
     let upstream = Upstream::payments();
     let proxy = builder(&upstream)
         .set("server", "trusted_proxies = ['192.0.2.0/24']")
-        .defaults("anonymous = 'share'")
         .start();
 
     expect_unsupported(&proxy.send(&cancel(payment("k1"))), "is not identified");
