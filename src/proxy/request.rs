@@ -15,7 +15,7 @@ use std::{
 use http::{HeaderMap, HeaderName, Request, Uri, Version, header, request::Parts};
 use http_body_util::BodyExt;
 use oncegate_core::{
-    idempotency::{CancelHeader, Overload, RequestHead},
+    idempotency::{CancelHeader, Overload, RequestHead, message::request::remove_headers},
     routes::Route,
 };
 
@@ -61,6 +61,18 @@ impl RequestContext {
         mut parts: Parts,
         validated: ValidatedHead,
     ) -> Self {
+        // The caller tag must not cover a host that the upstream is not told. A lookup or a probe
+        // would ask one tenant, and its answer would be applied to the record of another.
+        let has_host =
+            |name: &HeaderName| matches!(name.as_str(), "forwarded" | "x-forwarded-host");
+        if parts.headers.keys().any(has_host)
+            && let Some(peer) = client.peer()
+            && !is_trusted(&config, Some(peer))
+        {
+            warn_about_untrusted_peer(&config, peer, &parts.headers);
+            remove_headers(&mut parts.headers, has_host);
+        }
+
         let cancel = CancelHeader::take(&mut parts.headers);
         let inbound = Arc::new(InboundHead {
             parts,

@@ -75,9 +75,31 @@ fn new_credential_of_the_same_user_gets_the_replay() {
 }
 
 #[test]
+fn untrusted_peer_cannot_name_the_host_of_a_tenant() {
+    for (name, value) in [("X-Forwarded-Host", "a.test"), ("Forwarded", "host=a.test")] {
+        let upstream = Upstream::start(api());
+        let untrusting = proxy_builder(&upstream, JSON_ID);
+        let proxy = untrusting
+            .clone()
+            .set("server", "trusted_proxies = ['127.0.0.0/8']")
+            .start();
+        let request = Req::pay("k1").auth("alice").header(name, value);
+        proxy.send(&request).expect(201, "", "executed");
+
+        proxy.reload(&untrusting).unwrap();
+        proxy
+            .send(&request)
+            .expect(409, "caller-changed", "not-executed");
+        assert_eq!(upstream.executions_total(), 1);
+    }
+}
+
+#[test]
 fn tenant_and_second_credential_are_compared() {
     let upstream = Upstream::start(api());
-    let proxy = proxy_builder(&upstream, JSON_ID).start();
+    let proxy = proxy_builder(&upstream, JSON_ID)
+        .set("server", "trusted_proxies = ['127.0.0.0/8']")
+        .start();
     assert_compared(&proxy, &Req::pay("k1").auth("alice"), "Stripe-Account");
     assert_compared(&proxy, &Req::pay("k2").auth("alice"), "Private-Token");
     assert_compared(&proxy, &Req::pay("k3").auth("alice"), "X-Forwarded-Host");
