@@ -45,7 +45,7 @@ pub(super) struct Args {
     /// IP address and port to listen on, in plain HTTP. Port 0 selects a free one
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:0")]
     listen: SocketAddr,
-    /// Only forward requests to this path, which has the syntax of a route's path (repeatable)
+    /// Do not judge requests to this path, which has the syntax of a route's path (repeatable)
     #[arg(long, value_name = "PATH", value_parser = PathTemplate::parse)]
     ignore: Vec<PathTemplate>,
     /// Send the client's Host header instead of the target's

@@ -30,7 +30,10 @@ impl Fields {
         let query = request.uri().query().unwrap_or("");
         fields.add("query", query);
         for (name, value) in query.split('&').filter_map(|pair| pair.split_once('=')) {
-            fields.add(&format!("query:{name}"), value);
+            // What precedes the padding of a bare Base64 token is not a name.
+            if !matches!(value, "" | "=") {
+                fields.add(&format!("query:{name}"), value);
+            }
         }
 
         if let Ok(document) = serde_json::from_slice(request.body()) {
@@ -101,6 +104,7 @@ mod tests {
             ("/pay?a=1&a=2", BODY, ""),
             ("/pay/?a=3&a=2", BODY, "path query:a"),
             ("/pay?a=1&a=2&secret", BODY, "query"),
+            ("/pay?a=1&a=2&c2U=&cw==", BODY, "query"),
             ("/pay?a=1&a=2", r#"{"a/b": [1,2]}"#, "body"),
             (
                 "/pay?a=1&a=2",
