@@ -214,7 +214,8 @@ pub(super) fn caller_changed(policy: &Policy, headers: &HeaderMap) -> String {
     let how_to_separate = match policy.scope.uniqueness {
         Uniqueness::Caller => "add a header to `scope` to keep separate keys for each value",
         Uniqueness::Global => {
-            "remove `key.uniqueness = \"global\"` to keep separate keys for each caller"
+            "remove `key.uniqueness = \"global\"` to keep separate keys for each caller (a retry \
+             with another credential can then execute again)"
         }
     };
 
