@@ -16,6 +16,7 @@ use crate::{
         client::Req,
         metrics::Scrape,
         proxy::{Proxy, ProxyBuilder, run_cli_in},
+        report,
         sync::Latch,
         upstream::{Script, Upstream},
     },
@@ -188,13 +189,9 @@ fn unreadable_request_without_a_key_is_counted_apart_from_readable_ones() {
         2.0
     );
     assert_eq!(scrape.sum("oncegate_undecided_requests_total"), 2.0);
-    let output = proxy.report(&["--format", "json"]);
-    let report = serde_json::from_str::<Value>(&output.stdout).unwrap();
-    assert_eq!(report["routes"][0]["shadow"]["without_key"], 3);
-    assert_eq!(
-        report["routes"][0]["notes"][0]["kind"],
-        "undecided-requests"
-    );
+    let pay = report::route(&proxy, "pay");
+    assert_eq!(pay["requests"]["without_key"], 3);
+    assert_eq!(pay["notes"][0]["kind"], "undecided-requests");
 }
 
 #[test]
