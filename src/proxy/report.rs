@@ -95,7 +95,8 @@ impl Proxy {
     fn add_lost_response(&self, report: &mut RouteReport, route: &Arc<Route>) {
         report.lost_response = match &route.policy.unknown {
             OnUnknown::Hold => {
-                let message = "an operator decides, and retries get 409 until then";
+                let status = route.policy.conflict_status.as_u16();
+                let message = format!("an operator decides, and retries get {status} until then");
                 Finding::new("operator", message)
             }
             OnUnknown::Retry => {
