@@ -293,6 +293,13 @@ fn dashboard_and_alert_queries_match_real_series() {
     for query in all {
         prometheus.wait_for(&query);
     }
+
+    // This alert would fire once the unknown outcomes are old enough.
+    let (_, unknown) = alerts()
+        .into_iter()
+        .find(|(name, _)| name == "OncegateOutcomeUnknown")
+        .unwrap();
+    prometheus.wait_for(&unknown.replace("> 900", "> 0"));
 }
 
 fn firing(alert: &str, proxy: &Proxy) -> String {
