@@ -138,7 +138,7 @@ impl RouteTable {
         let mut fields = Vec::new();
         for path in [&*path].into_iter().chain(other_path.as_deref()) {
             let candidates = self.find_candidates(head.method, head.authority, path);
-            fields.extend(candidates.iter().flat_map(|route| route.fields()));
+            fields.extend(candidates.iter().flat_map(|route| route.fields(body)));
         }
         Fields::read(&Message::request(head, body), fields)
     }

@@ -115,24 +115,26 @@ impl Route {
 
     /// Reads every field that the route uses, in one pass over `body`.
     pub fn read_fields<'a>(&'a self, head: &RequestHead<'a>, body: &'a [u8]) -> Fields<'a> {
-        Fields::read(&Message::request(head, body), self.fields())
+        Fields::read(&Message::request(head, body), self.fields(body))
     }
 
     /// Returns every field of a request that the route uses.
-    pub(super) fn fields(&self) -> impl Iterator<Item = Cow<'_, FieldSource>> {
+    pub(super) fn fields(&self, body: &[u8]) -> impl Iterator<Item = Cow<'_, FieldSource>> {
         let when = self.matcher.when.iter().map(|condition| &condition.field);
         let admission = when.chain(self.policy.key.fields());
-        admission.map(Cow::Borrowed).chain(self.operation_fields())
+        admission
+            .map(Cow::Borrowed)
+            .chain(self.operation_fields(body))
     }
 
     /// Returns the fields that the route uses once a request has been admitted: those of its
     /// fingerprint, echo, stamp, references and probe.
-    pub fn operation_fields(&self) -> Vec<Cow<'_, FieldSource>> {
+    pub fn operation_fields(&self, body: &[u8]) -> Vec<Cow<'_, FieldSource>> {
         let policy = &self.policy;
         let mut fields = Vec::new();
 
         fields.extend(
-            Fingerprint::fields(&policy.fingerprint)
+            Fingerprint::fields(&policy.fingerprint, body)
                 .into_iter()
                 .map(Cow::Owned),
         );

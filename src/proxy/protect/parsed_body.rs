@@ -47,7 +47,10 @@ impl ParsedBody {
 
         blocking::run_parser(bytes.len(), move || {
             let head = request_head(&inbound);
-            let fields = Fields::read(&Message::request(&head, &bytes), route.operation_fields());
+            let fields = Fields::read(
+                &Message::request(&head, &bytes),
+                route.operation_fields(&bytes),
+            );
             Self::new(&route, &head, &key, bytes.clone(), &fields)
         })
         .await

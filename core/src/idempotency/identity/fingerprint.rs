@@ -64,7 +64,7 @@ impl Fingerprint {
     /// - is expected to be a form, but has another content type or over 10,000 fields;
     /// - is JSON, XML or a form of over 1 MiB, or JSON of over 64 KiB if `rules.body` is `Auto`.
     pub fn compute(rules: &FingerprintRules, head: &RequestHead<'_>, body: &[u8]) -> Self {
-        let needed = Self::fields(rules);
+        let needed = Self::fields(rules, body);
         Self::from_fields(
             rules,
             head,
@@ -72,10 +72,10 @@ impl Fingerprint {
         )
     }
 
-    /// Returns the fields that must be located before a body is hashed under `rules`.
-    pub(crate) fn fields(rules: &FingerprintRules) -> Vec<FieldSource> {
+    /// Returns the fields that must be located before `body` is hashed under `rules`.
+    pub(crate) fn fields(rules: &FingerprintRules, body: &[u8]) -> Vec<FieldSource> {
         let mut fields = Vec::from_iter(rules.echo.clone().map(FieldSource::Json));
-        if rules.body == BodyFormat::Xml {
+        if rules.body == BodyFormat::Xml && !body::is_too_large_to_normalize(rules, body) {
             fields.extend(xml::ignored_fields(&rules.ignore));
         }
         fields

@@ -250,7 +250,7 @@ pub(crate) fn may_detect_json(rules: &FingerprintRules, headers: &HeaderMap) -> 
 /// Returns whether `rules` select `json`, `xml` or `form`, but `body` is hashed raw because of
 /// its size. The size is limited because sorting members or fields takes many times the memory of
 /// the body, and `limits.body_memory` does not count that memory.
-fn is_too_large_to_normalize(rules: &FingerprintRules, body: &[u8]) -> bool {
+pub(super) fn is_too_large_to_normalize(rules: &FingerprintRules, body: &[u8]) -> bool {
     match rules.body {
         BodyFormat::Json | BodyFormat::Xml => body.len() > MAX_NORMALIZED_BYTES,
         BodyFormat::Form => {
