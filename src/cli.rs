@@ -138,7 +138,7 @@ impl Cli {
     /// Parses the process arguments, runs the command and returns its exit code.
     pub fn run() -> Exit {
         match Self::try_parse() {
-            Ok(cli) => cli.execute().unwrap_or_else(CliError::report),
+            Ok(cli) => cli.execute().unwrap_or_else(CliError::print),
             // The arguments are invalid. If the message cannot be written to standard error, there
             // is nowhere to report that.
             Err(error) if error.use_stderr() => {

@@ -2,8 +2,7 @@
 
 use super::error::CliError;
 
-/// Runs `future` on a new single-threaded runtime. Commands are synchronous, and use this for any
-/// async code.
+/// Runs `future` on a new single-threaded runtime.
 pub(super) fn block_on<T>(future: impl Future<Output = T>) -> Result<T, CliError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -34,7 +34,6 @@ pub(super) struct Args {
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let sources = sources_to_check(args)?;
 
-    // `Exit::or` keeps the first failure, so a failed write does not hide an invalid file.
     let mut exit = Exit::Ok;
     let mut json_diagnostics = Vec::new();
     for source in &sources {
@@ -48,8 +47,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
             Format::Text => {
                 output::print_stderr(&output::diagnostics(&checked.diagnostics));
                 let line = format!("{}: {}\n", source.name(), checked.summary());
-                let printed = output::print(&line);
-                exit = exit.or(printed);
+                exit = exit.or(output::print(&line));
             }
         }
     }
@@ -63,10 +61,10 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 
 /// Returns the files that the arguments name, or else the configuration that `run` would use.
 fn sources_to_check(args: &Args) -> Result<Vec<ConfigSource>, CliError> {
-    let mut sources = Vec::new();
-    for file in args.config.iter().chain(&args.files) {
-        sources.push(ConfigSource::new(Some(file.clone())));
-    }
+    let files = args.config.iter().chain(&args.files);
+    let mut sources: Vec<_> = files
+        .map(|file| ConfigSource::new(Some(file.clone())))
+        .collect();
 
     if sources.is_empty() {
         sources.push(config_lookup::require(None, Flags::default(), "check")?);
@@ -74,7 +72,6 @@ fn sources_to_check(args: &Args) -> Result<Vec<ConfigSource>, CliError> {
     Ok(sources)
 }
 
-/// The result of loading one file.
 struct CheckedFile {
     validity: Validity,
     diagnostics: Vec<Diagnostic>,

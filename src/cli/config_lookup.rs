@@ -12,7 +12,6 @@ use crate::config::{ConfigSource, FILE_VARIABLE, Flags, LoadedConfig};
 const LOCAL_PATH: &str = "oncegate.toml";
 const SYSTEM_PATH: &str = "/etc/oncegate/oncegate.toml";
 
-/// Returns the source of the configuration, given the value of `--config` and the other flags.
 pub(super) fn locate(file: Option<&Path>, flags: Flags) -> ConfigSource {
     let mut default_paths = vec![Path::new(LOCAL_PATH)];
     // The file at the system path configures an installed service. The quick start, which passes
@@ -56,8 +55,6 @@ pub(super) fn load(file: Option<&Path>, purpose: &str) -> Result<LoadedConfig, C
     Ok(source.load()?)
 }
 
-/// Returns the file that the flag names, else the one that the environment variable names, else the
-/// first of `defaults` that exists.
 fn find(flag: Option<&Path>, variable: Option<OsString>, defaults: &[&Path]) -> Option<PathBuf> {
     if let Some(file) = flag {
         return Some(file.to_owned());

@@ -11,9 +11,6 @@ use super::{
 use crate::admin::api_types::Reloaded;
 
 pub(super) fn drain(connection: &AdminArgs) -> Result<Exit, CliError> {
-    // The admin address and token come from the configuration file, but a bad edit to it must not
-    // prevent a graceful shutdown. If the file is invalid, this therefore tries their defaults,
-    // unless the file was named explicitly with `--config`.
     let client = connection.client_or(OnError::UseDefault)?;
     client.post::<IgnoredAny>("/drain", None)?;
 

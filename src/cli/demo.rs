@@ -19,10 +19,8 @@ use super::{
 };
 use crate::{BoxError, admin::auth, app::App, config};
 
-/// How long all scenarios together may take.
 const DEMO_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// How long the proxy, and then the runtime, may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Demonstrate oncegate with a sample payment API
@@ -93,7 +91,6 @@ async fn run_demo(args: &Args) -> Result<bool, BoxError> {
     Ok(printer.all_passed && printer.printed == Exit::Ok)
 }
 
-/// Waits for Ctrl-C or SIGTERM.
 async fn wait_for_interrupt() -> Result<(), BoxError> {
     let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
@@ -136,7 +133,6 @@ fn demo_failed(error: impl std::fmt::Display) -> CliError {
     CliError::failed(format!("the demo failed: {error}"))
 }
 
-/// Prints steps and tracks whether all of them passed.
 #[derive(Debug)]
 struct Printer {
     all_passed: bool,
@@ -162,7 +158,6 @@ impl Printer {
         self.print(&format!("\n  {}\n", paint(Style::Bold, &heading)));
     }
 
-    /// Prints a row of the results table, followed by its check mark and a `note`.
     fn step(&mut self, row: &str, has_passed: bool, note: &str) {
         self.all_passed &= has_passed;
 
@@ -175,7 +170,6 @@ impl Printer {
         self.print(&format!("{}\n", line.trim_end()));
     }
 
-    /// Prints whether all steps have passed, followed by `next_steps`.
     fn finish(&mut self, next_steps: &str) {
         let summary = if self.all_passed {
             let text = "All checks passed. Charge counts come from the API's own ledger.";
@@ -186,7 +180,6 @@ impl Printer {
         self.print(&format!("\n  {summary}\n\n{next_steps}"));
     }
 
-    /// Prints how to sign in to the web console.
     fn console(&mut self, admin: SocketAddr, token: &str) {
         self.print(&format!(
             "  The API crashed during several payments. Compare them with its charges, and resolve \
@@ -199,7 +192,6 @@ impl Printer {
         ));
     }
 
-    /// Prints `text`, unless an earlier write failed.
     fn print(&mut self, text: &str) {
         if self.printed == Exit::Ok {
             self.printed = output::print(text);

@@ -36,9 +36,6 @@ fn parse_header(line: &str) -> Option<(HeaderName, HeaderValue)> {
 
 /// Returns the identity in the PEM file given with `--client-cert`, if any. Does not verify the
 /// certificate.
-///
-/// # Errors
-/// Fails if the file cannot be read or parsed.
 pub(super) fn read_certificate_name(
     file: Option<&Path>,
 ) -> Result<Option<ClientCertificate>, CliError> {
@@ -50,7 +47,6 @@ pub(super) fn read_certificate_name(
     tls::identity(&pem).map(Some).map_err(with_context)
 }
 
-/// Identifies the caller, and returns it with the ID of its record for `key`.
 pub(super) fn caller_and_id(
     settings: &Settings,
     policy: &Policy,
@@ -60,7 +56,6 @@ pub(super) fn caller_and_id(
     key: &IdempotencyKey,
 ) -> Result<(Caller, RecordId), CallerError> {
     let caller = Caller::identify(&policy.scope, headers, query, identity)?;
-    // `keyed` replaces the ID with its HMAC if `store.hash_key` is set.
     let record_id =
         RecordId::derive(&settings.proxy.namespace, &caller, key).keyed(&settings.store.hash_key);
     Ok((caller, record_id))

@@ -58,16 +58,13 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let loaded = source.load()?;
 
     let mut findings = configuration_findings(&source.name(), &loaded.warnings);
-    let deployment_findings = block_on(check_deployment(&loaded.settings))?;
-    findings.extend(deployment_findings);
+    findings.extend(block_on(check_deployment(&loaded.settings))?);
 
     let printed = match args.format {
         Format::Text => output::print(&to_text(&findings)),
         Format::Json => output::print_json(&to_json(&findings)),
     };
 
-    // `CheckStatus` is ordered from `Ok` to `Unreachable`. If no check has failed, the exit code is
-    // `printed`, which says whether the output could be written.
     let worst_status = findings.iter().map(|finding| finding.severity).max();
     match worst_status {
         Some(CheckStatus::Unreachable) => Ok(Exit::Unavailable),
@@ -76,7 +73,6 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     }
 }
 
-/// Returns the findings about the valid configuration with this `name`.
 fn configuration_findings(name: &str, diagnostics: &[Diagnostic]) -> Vec<Finding> {
     const CHECK: &str = "configuration";
 
@@ -96,7 +92,6 @@ fn configuration_findings(name: &str, diagnostics: &[Diagnostic]) -> Vec<Finding
     findings
 }
 
-/// Checks the dependencies, the unknown outcomes and any running instance.
 async fn check_deployment(settings: &Settings) -> Vec<Finding> {
     let CheckResults {
         mut findings,
@@ -153,8 +148,6 @@ impl Metrics {
             earliest_expiry: expiries.into_iter().min().unwrap_or_default(),
         };
 
-        // The instance counts the records in its store's index. This gauge is 1 if that index is
-        // complete, and otherwise 0.
         let is_complete = self.sum("oncegate_unknown_index_complete") > 0.0;
         UnknownCount {
             totals,

@@ -33,8 +33,7 @@ impl CliError {
         Self::new(Exit::Unavailable, text)
     }
 
-    /// Prints the message to standard error and returns the exit code.
-    pub(super) fn report(self) -> Exit {
+    pub(super) fn print(self) -> Exit {
         output::print_stderr(&self.text);
         self.exit
     }

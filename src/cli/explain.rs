@@ -1,11 +1,8 @@
 //! `oncegate explain`: shows how a request would be handled, without executing it or contacting the
 //! store.
 
-mod caller;
-mod fingerprint;
+mod explanation;
 mod policy_summary;
-mod reasons;
-mod report;
 mod request;
 
 use std::path::PathBuf;
@@ -16,7 +13,7 @@ use oncegate_core::idempotency::{
     probe::verdict,
 };
 
-use self::{report::Protected, request::ExplainRequest};
+use self::{explanation::Protected, request::ExplainRequest};
 use super::{Exit, blocking::block_on, config_lookup, derive_id, error::CliError, output};
 use crate::{app::trial_probe::TrialProbe, config::Settings};
 
@@ -76,7 +73,6 @@ pub(super) struct Args {
 fn parse_time(text: &str) -> Result<WallMillis, &'static str> {
     const EXPECTED: &str = "expected a time such as 2026-12-01T04:18:48Z";
 
-    // Probes use this parser too. It returns Unix seconds, which are negative before 1970.
     let signed_seconds = verdict::parse_time(text).ok_or(EXPECTED)?;
     let seconds = u64::try_from(signed_seconds).map_err(|_| EXPECTED)?;
     let millis = seconds.checked_mul(1000).ok_or(EXPECTED)?;
@@ -87,7 +83,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let request = read_request(args)?;
     let loaded = config_lookup::load(args.config.as_deref(), "explain the request with")?;
 
-    let explanation = report::explain(&loaded.settings, &request);
+    let explanation = explanation::explain(&loaded.settings, &request);
     let explanation_exit = output::print(&explanation.text);
     if !args.probe {
         return Ok(explanation_exit);
@@ -99,11 +95,9 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         ));
     };
     let probe_exit = send_probe(args, &loaded.settings, &request, &protected)?;
-    // Either write to standard output may have failed. `or` keeps the first failure.
     Ok(explanation_exit.or(probe_exit))
 }
 
-/// Returns the request that the arguments describe.
 fn read_request(args: &Args) -> Result<ExplainRequest, CliError> {
     let credentials = VerifiedIdentity {
         // A JWT is read later, from the request's headers.
@@ -118,7 +112,6 @@ fn read_request(args: &Args) -> Result<ExplainRequest, CliError> {
     Ok(request)
 }
 
-/// Sends the probe for `request`, and prints its steps and its result.
 fn send_probe(
     args: &Args,
     settings: &Settings,

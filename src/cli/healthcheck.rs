@@ -46,7 +46,6 @@ pub(super) struct Args {
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
-    // `connect_address` replaces a wildcard IP, such as `0.0.0.0`, with the loopback address.
     let address = match &args.admin {
         Some(address) => admin_client::connect_address(address),
         None => {
@@ -62,10 +61,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         "/readyz"
     };
 
-    // The first `?` fails if the runtime cannot start, and the second if the instance is unhealthy
-    // or unreachable.
-    let health = block_on(query(&address, path))?;
-    let body = health?;
+    let body = block_on(query(&address, path))??;
 
     // Ignore write errors: a full disk behind stdout must not get a healthy instance restarted.
     let _ = output::print(&body);

@@ -1,7 +1,6 @@
 //! `oncegate keys`: manages records through the admin API, which validates and audits each change.
 
 mod batch;
-mod export;
 mod list;
 mod purge;
 mod record_commands;

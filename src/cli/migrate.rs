@@ -1,7 +1,4 @@
 //! `oncegate migrate`: moves the records of another store into the configured one.
-//!
-//! A move first *marks* the old store, which stops all instances from using it. A *conflict* is an
-//! ID under which the two stores have different records.
 
 use std::{
     io::{self, IsTerminal},
@@ -49,9 +46,7 @@ pub(super) struct Args {
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let from = config::parse_store_url(&args.from)
         .map_err(|error| CliError::usage(format!("--from: {error}")))?;
-    let config_purpose = "name the new store";
-    let loaded = config_lookup::load(args.config.as_deref(), config_purpose)?;
-    let settings = loaded.settings;
+    let settings = config_lookup::load(args.config.as_deref(), "name the new store")?.settings;
 
     let source = format!(
         "`{}` in {}",
@@ -80,7 +75,6 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     print_tally("copied", &tally, &destination)
 }
 
-/// Runs `work` to its end, and gives its error an exit code.
 fn wait_for<T>(work: impl Future<Output = Result<T, MigrateError>>) -> Result<T, CliError> {
     let result = block_on(work)?;
     clear_progress();
@@ -125,7 +119,6 @@ fn print_abort(source: &str, was_marked: bool) -> Exit {
     ))
 }
 
-/// Prints the counts. Fails if there are conflicts.
 fn print_tally(verb: &str, tally: &Tally, destination: &str) -> Result<Exit, CliError> {
     let copied = output::pluralize(tally.copied, "record");
     let present = tally.present;

@@ -70,7 +70,6 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     Ok(Exit::Ok)
 }
 
-/// Writes `text` to the file that `--out` names. Fails if that is the input.
 fn write_file(args: &Args, text: &str) -> Result<(), CliError> {
     let input = if args.spec == Path::new("-") {
         Path::new("/dev/stdin")

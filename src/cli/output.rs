@@ -28,7 +28,6 @@ pub(super) fn print(text: &str) -> Exit {
     exit_for_write(written)
 }
 
-/// Like [`print()`], for an indented JSON document and a final newline.
 pub(super) fn print_json(document: &Value) -> Exit {
     print(&format!("{document:#}\n"))
 }

@@ -138,7 +138,6 @@ fn findings_text(label: &str, findings: &[Finding]) -> String {
 
 /// Returns a row for each thing that enforce mode would have done, with its count and share.
 fn predictions_text(stats: &ShadowStats) -> String {
-    // The total is the number of requests that have a prediction.
     let total = stats.observed();
     let mut text = String::new();
     let mut add_row = |count: u64, prediction: &str| {
@@ -194,7 +193,6 @@ fn duplicates_text(stats: &ShadowStats) -> String {
     text
 }
 
-/// Returns the explanation to print after the problem type `reason`, or `""` if there is none.
 fn reason_hint(reason: &str) -> &'static str {
     match reason {
         "key-reused" => " (same key, different request)",

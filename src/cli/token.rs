@@ -23,7 +23,6 @@ pub(super) struct Args {
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
-    // Only these settings of `[admin]` are loaded, so the rest of the configuration may be invalid.
     let keys = ["token", "token_file"];
     let settings = admin_client::load_settings(args.config.as_deref(), &keys, OnError::Fail)?;
     let token = admin_client::configured_token(settings)?;

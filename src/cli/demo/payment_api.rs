@@ -13,7 +13,6 @@ use tokio::{net::TcpListener, sync::watch};
 const MAX_BODY_BYTES: usize = 4096;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// How the API handles a payment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Behavior {
     /// Charges and responds immediately.
@@ -35,7 +34,6 @@ pub(super) struct PaymentApi {
 }
 
 impl PaymentApi {
-    /// Starts the API on a free loopback port.
     pub(super) async fn start() -> io::Result<Arc<Self>> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let api = Arc::new(Self {
@@ -52,7 +50,6 @@ impl PaymentApi {
         self.ledger.borrow().len()
     }
 
-    /// Waits until the ledger has at least `count` entries.
     pub(super) async fn wait_for_charges(&self, count: usize) {
         let mut receiver = self.ledger.subscribe();
         // The wait cannot fail, because the API owns the sender.
@@ -144,7 +141,6 @@ async fn pay(request: Request<Incoming>, api: &PaymentApi) -> Result<Response, &
     Ok(json_response(StatusCode::CREATED, &receipt))
 }
 
-/// Returns `None` if the body is incomplete, too large or not JSON.
 async fn read_json(body: Incoming) -> Option<Value> {
     let collected = Limited::new(body, MAX_BODY_BYTES).collect().await.ok()?;
     serde_json::from_slice(&collected.to_bytes()).ok()

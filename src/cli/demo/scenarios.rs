@@ -26,7 +26,6 @@ const CONCURRENT_REQUESTS: usize = 50;
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(300);
 const NO_RESPONSE: &str = "no response (timed out)";
 
-/// Runs the scenarios and prints a row for each step.
 pub(super) async fn run_all(
     printer: &mut Printer,
     api: &PaymentApi,
@@ -44,7 +43,7 @@ pub(super) async fn run_all(
     demo.printer.heading("WITH ONCEGATE");
     demo.lost_response(proxy).await?;
     demo.reused_key(proxy).await?;
-    demo.concurrent_duplicates(proxy).await?;
+    demo.concurrent_retries(proxy).await?;
     demo.api_crash(proxy).await
 }
 
@@ -57,9 +56,7 @@ struct Demo<'a> {
 
 /// A row of the results table.
 struct Step<'a> {
-    /// What the client did.
     action: &'a str,
-    /// What the client received.
     response: String,
     is_expected_response: bool,
     /// How many charges the scenario must have caused so far.
@@ -68,7 +65,6 @@ struct Step<'a> {
 }
 
 impl Demo<'_> {
-    /// The API ignores the key, so a retry after a lost response charges twice.
     async fn lost_response_without_proxy(&mut self) -> Result<(), BoxError> {
         let payment = self.begin(&self.api.address.to_string(), "order-1001", AMOUNT);
         self.lose_response(&payment).await?;
@@ -85,7 +81,6 @@ impl Demo<'_> {
         Ok(())
     }
 
-    /// Through oncegate, the retry receives the stored response.
     async fn lost_response(&mut self, proxy: &str) -> Result<(), BoxError> {
         let payment = self.begin(proxy, "order-1002", AMOUNT);
         self.lose_response(&payment).await?;
@@ -116,7 +111,6 @@ impl Demo<'_> {
         Ok(())
     }
 
-    /// Reusing a key with a different amount is rejected with 422.
     async fn reused_key(&mut self, proxy: &str) -> Result<(), BoxError> {
         let other_amount = 9900;
         // `lost_response` has already used this key.
@@ -135,8 +129,8 @@ impl Demo<'_> {
 
     /// Sends identical requests concurrently. The API stalls the first until all the others have
     /// received 409.
-    async fn concurrent_duplicates(&mut self, proxy: &str) -> Result<(), BoxError> {
-        const DUPLICATES: usize = CONCURRENT_REQUESTS - 1;
+    async fn concurrent_retries(&mut self, proxy: &str) -> Result<(), BoxError> {
+        const RETRIES: usize = CONCURRENT_REQUESTS - 1;
 
         let payment = self.begin(proxy, "order-1003", AMOUNT);
         let send_at_once = |count| {
@@ -147,7 +141,7 @@ impl Demo<'_> {
 
         self.api.set_behavior(Behavior::Stall);
         let mut requests = send_at_once(CONCURRENT_REQUESTS);
-        let rejected: Vec<_> = requests.by_ref().take(DUPLICATES).try_collect().await?;
+        let rejected: Vec<_> = requests.by_ref().take(RETRIES).try_collect().await?;
         let conflicts = rejected
             .iter()
             .filter(|response| response.is_in_progress())
@@ -159,12 +153,12 @@ impl Demo<'_> {
         self.check(&Step {
             action: "Send a new payment 50 times at once",
             response: format!("1 x {}, {conflicts} x 409 in-progress", executed.summary),
-            is_expected_response: executed.summary == "201 executed" && conflicts == DUPLICATES,
+            is_expected_response: executed.summary == "201 executed" && conflicts == RETRIES,
             expected_charges: 1,
             note: "charged once",
         });
 
-        let retries: Vec<_> = send_at_once(DUPLICATES).try_collect().await?;
+        let retries: Vec<_> = send_at_once(RETRIES).try_collect().await?;
         let replays = retries
             .iter()
             .filter(|retry| retry.is_replay() && retry.body == executed.body)
@@ -172,7 +166,7 @@ impl Demo<'_> {
         self.check(&Step {
             action: "Retry the 49 duplicates",
             response: format!("{replays} x 201 replayed, identical bodies"),
-            is_expected_response: replays == DUPLICATES,
+            is_expected_response: replays == RETRIES,
             expected_charges: 1,
             note: "charged once",
         });
@@ -277,13 +271,10 @@ const LIMITS: Limits = Limits {
     max_body_bytes: 64 * 1024,
 };
 
-/// A `POST /payments` request that can be sent repeatedly.
 struct PaymentRequest {
-    /// The address of the API or of the proxy.
     address: String,
     /// The `Idempotency-Key` header, which is also the order ID.
     key: &'static str,
-    /// The amount in cents.
     amount: u64,
 }
 
@@ -291,7 +282,6 @@ struct PaymentResponse {
     /// The status and the problem type or `Idempotency-Status`, such as `422 key-reused` or
     /// `201 replayed`.
     summary: String,
-    /// Whether `Idempotent-Replayed` is `true`.
     replayed: bool,
     /// The `Retry-After` header, in seconds.
     retry_after: Option<u64>,
@@ -346,7 +336,6 @@ impl PaymentResponse {
         }
     }
 
-    /// Stands for a response that never arrived.
     fn missing() -> Self {
         Self {
             summary: NO_RESPONSE.to_owned(),

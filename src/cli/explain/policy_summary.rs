@@ -8,7 +8,6 @@ use oncegate_core::idempotency::{
 
 use crate::config::{format_duration, format_size};
 
-/// Returns the lines of the `policy` section.
 pub(super) fn lines(policy: &Policy) -> Vec<String> {
     let mode = policy.mode.as_str();
     let methods = list(&policy.methods);
@@ -82,8 +81,6 @@ fn probe_request_line(plan: &ProbePlan) -> String {
 /// been unknown before that conclusion lets a retry execute. Without it, the probe can only confirm
 /// an execution.
 fn probe_verdict_line(plan: &ProbePlan) -> String {
-    // A probe with a `search` looks in the response for an item that meets all conditions. Any
-    // other probe decides by the response's status.
     let rule = match &plan.search {
         Some(search) => {
             let conditions: Vec<String> = search
@@ -135,7 +132,6 @@ fn optional_feature_lines(policy: &Policy) -> Vec<String> {
     if policy.max_executions > 0 {
         lines.push(format!("max_executions {}", policy.max_executions));
     }
-    // `check_route` succeeds if the route honours at least some cancellations.
     if cancel::check_route(policy).is_ok() {
         lines.push("a verified caller can send Idempotency-Cancel".to_owned());
     }
@@ -156,7 +152,6 @@ pub(super) fn key_source(source: &KeySource) -> String {
     }
 }
 
-/// Joins `items` with spaces.
 pub(super) fn list(items: &[impl ToString]) -> String {
     let texts: Vec<String> = items.iter().map(ToString::to_string).collect();
     texts.join(" ")

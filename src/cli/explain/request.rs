@@ -5,7 +5,6 @@ use oncegate_core::idempotency::{CancelHeader, RequestHead, identity::caller::Ve
 
 use crate::cli::{derive_id::parse_headers, error::CliError, input};
 
-/// The request to explain.
 #[derive(Clone, Debug)]
 pub(super) struct ExplainRequest {
     pub(super) method: Method,
@@ -16,8 +15,7 @@ pub(super) struct ExplainRequest {
     pub(super) headers: HeaderMap,
     /// The `Idempotency-Cancel` header, which has been removed from `headers`.
     pub(super) cancel: CancelHeader,
-    /// The identity in `--client-cert`, and the caller ID in `--identity`. If `scope` lists
-    /// `forward-auth`, the proxy asks the upstream for the caller ID, but `explain` uses this one.
+    /// The values of `--client-cert` and `--identity`.
     pub(super) credentials: VerifiedIdentity,
     pub(super) body: Vec<u8>,
 }

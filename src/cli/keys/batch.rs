@@ -1,30 +1,18 @@
 //! `oncegate keys resolve --from`: applies a file of verdicts, one record at a time.
 //!
-//! A *verdict* is an operator's decision that one *attempt* (one claim of a key) was executed or
-//! not. The command is safe to repeat, because the admin API rejects a verdict for any other
-//! attempt.
-//!
-//! A *row* here is one entry of the file, which names a record. Each row with a verdict takes these
-//! steps:
-//!
-//! 1. Read the record, and stop unless the verdict is still applicable ([`comparison`]).
-//! 2. Refuse to attach a response that may belong to another caller ([`shared_reference`]).
-//! 3. Resolve the record, unless this is a dry run.
-
-mod comparison;
+//! The command is safe to repeat, because the admin API rejects a verdict for any other attempt.
 
 use std::{collections::HashSet, path::Path};
 
-use oncegate_core::idempotency::RecordId;
+use oncegate_core::idempotency::{RecordId, protocol::claim::Attempt};
 use serde_json::json;
 
-use self::comparison::{RowCategory, RowReport, compare};
 use super::{
     shared_reference,
     verdict_file::{self, Row, Verdict},
 };
 use crate::{
-    admin::api_types::{RecordDetails, StateChange},
+    admin::api_types::{RecordDetails, RecordState, ResolveRequest, StateChange},
     cli::{
         Exit,
         admin_client::{AdminArgs, AdminClient},
@@ -38,8 +26,7 @@ pub(super) struct Options<'a> {
     /// The reason for the rows that have none.
     pub(super) default_reason: Option<&'a str>,
     pub(super) dry_run: bool,
-    /// Whether to attach a response even if a record of another caller has the same reference. To
-    /// *attach* a response is to store it for replay.
+    /// Whether to skip [`shared_reference::find`].
     pub(super) force: bool,
 }
 
@@ -67,12 +54,9 @@ pub(super) fn execute(
     batch.run(&rows)
 }
 
-/// Applies the rows of one file.
 struct Batch {
     client: AdminClient,
     dry_run: bool,
-    /// The records that must not get the response in their row, because a record of another caller
-    /// has the same reference. The response may belong to that other caller.
     ids_with_shared_reference: HashSet<RecordId>,
 }
 
@@ -83,7 +67,7 @@ impl Batch {
         // A failure to print sets the exit code, but does not stop the batch.
         let mut output_exit = Exit::Ok;
         for row in rows {
-            let RowReport { category, note } = self
+            let RowResult { category, note } = self
                 .apply(row)
                 .map_err(|error| stopped_at(row.line, error))?;
             categories.push(category);
@@ -105,34 +89,31 @@ impl Batch {
         Ok(output_exit.or(printed))
     }
 
-    /// Takes the steps for one row. The category `Applicable` means that the verdict has been
-    /// applied, or in a dry run that it would have been.
-    ///
-    /// # Errors
-    /// Fails if a request to the admin API fails, which stops the batch.
-    fn apply(&self, row: &Row) -> Result<RowReport, CliError> {
+    /// `Applicable` means that the verdict has been applied, or would be without `--dry-run`. An
+    /// error of the admin API stops the batch.
+    fn apply(&self, row: &Row) -> Result<RowResult, CliError> {
         let Some(verdict) = &row.verdict else {
             return Ok(RowCategory::Skipped.because("no verdict"));
         };
 
-        let report = self.read_and_compare(row.id, verdict)?;
-        if report.category != RowCategory::Applicable {
-            return Ok(report);
+        let result = self.read_and_compare(row.id, verdict)?;
+        if result.category != RowCategory::Applicable {
+            return Ok(result);
         }
         if self.ids_with_shared_reference.contains(&row.id) {
-            return Ok(RowCategory::Failed.because(shared_reference::REFUSAL));
+            return Ok(RowCategory::Failed.because(shared_reference::REJECTION));
         }
         if self.dry_run {
-            return Ok(report);
+            return Ok(result);
         }
 
         match self.resolve(row.id, verdict) {
-            Ok(_) => Ok(report),
+            Ok(_) => Ok(result),
             Err(error) => self.find_concurrent_change(row.id, verdict).ok_or(error),
         }
     }
 
-    fn read_and_compare(&self, id: RecordId, verdict: &Verdict) -> Result<RowReport, CliError> {
+    fn read_and_compare(&self, id: RecordId, verdict: &Verdict) -> Result<RowResult, CliError> {
         let record = self.client.find_record::<RecordDetails>(id)?;
         Ok(compare(verdict, record.as_ref()))
     }
@@ -143,16 +124,14 @@ impl Batch {
     }
 
     /// Reads a record again that could not be resolved, because another operator or a late response
-    /// may have changed it in the meantime. Returns the row's new report if so. Returns `None` if
-    /// the verdict is still applicable or the read fails.
-    fn find_concurrent_change(&self, id: RecordId, verdict: &Verdict) -> Option<RowReport> {
+    /// may have changed it. Returns `None` if the verdict still applies or the read fails.
+    fn find_concurrent_change(&self, id: RecordId, verdict: &Verdict) -> Option<RowResult> {
         match self.read_and_compare(id, verdict) {
-            Ok(report) if report.category != RowCategory::Applicable => Some(report),
+            Ok(result) if result.category != RowCategory::Applicable => Some(result),
             Ok(_) | Err(_) => None,
         }
     }
 
-    /// Returns the last line of the output, which counts the rows in each category.
     fn summary(&self, categories: &[RowCategory]) -> String {
         let mut counts = Vec::new();
         for kind in RowCategory::ALL {
@@ -184,4 +163,139 @@ impl Batch {
 fn stopped_at(line: usize, mut error: CliError) -> CliError {
     error.text += &format!("stopped at line {line}; it is safe to run the same command again\n");
     error
+}
+
+/// How a row's verdict relates to the current state of its record.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RowCategory {
+    /// The record still has the unknown outcome that the verdict is about.
+    Applicable,
+    /// The record already agrees with the verdict, so there is nothing to do.
+    AlreadyApplied,
+    /// The row has no verdict.
+    Skipped,
+    /// The verdict cannot be applied. The batch continues, but the command exits with a failure.
+    Failed,
+}
+
+#[must_use]
+struct RowResult {
+    category: RowCategory,
+    note: &'static str,
+}
+
+impl RowCategory {
+    const ALL: [Self; 4] = [
+        Self::Applicable,
+        Self::AlreadyApplied,
+        Self::Skipped,
+        Self::Failed,
+    ];
+
+    fn because(self, note: &'static str) -> RowResult {
+        RowResult {
+            category: self,
+            note,
+        }
+    }
+}
+
+const UNREADABLE: &str = "the record is unreadable; see `oncegate keys show`";
+const LATER_ATTEMPT: &str =
+    "a later attempt also has an unknown outcome; export and check it again";
+const IN_PROGRESS: &str = "the request is still in progress";
+
+/// Compares `verdict` with its `record`, which may have changed or disappeared since the export.
+fn compare(verdict: &Verdict, record: Option<&RecordDetails>) -> RowResult {
+    if verdict.request.executed {
+        compare_executed(verdict, record)
+    } else {
+        compare_not_executed(verdict, record)
+    }
+}
+
+fn compare_executed(verdict: &Verdict, record: Option<&RecordDetails>) -> RowResult {
+    use RecordState::{Claimed, Completed, Unknown, Unreadable};
+    use RowCategory::{AlreadyApplied, Applicable, Failed};
+
+    let Some(record) = record else {
+        return Failed.because("the record was released or has expired, so a retry will execute");
+    };
+    let is_same_attempt = holds_attempt(record, verdict.attempt);
+
+    match record.info.state {
+        Unreadable => Failed.because(UNREADABLE),
+        Unknown if is_same_attempt => Applicable.because("executed"),
+        Unknown => Failed.because(LATER_ATTEMPT),
+        Claimed if is_same_attempt => Failed.because(IN_PROGRESS),
+        Completed if record.cancelled => {
+            Failed.because("the client was told that the operation is cancelled")
+        }
+        Completed if is_same_attempt && has_other_response(record, &verdict.request) => {
+            Failed.because("the record was resolved with a different response")
+        }
+        Completed if is_same_attempt => AlreadyApplied.because("the record is completed"),
+        Claimed | Completed => {
+            Failed.because("the operation was attempted again and may have run twice")
+        }
+    }
+}
+
+/// Compares the verdict "not executed" with the record as it is now.
+///
+/// Applying this verdict deletes the record, which lets the client use the key again. A missing
+/// record, a cancellation, and a later attempt that is running or completed therefore all count as
+/// `AlreadyApplied`.
+fn compare_not_executed(verdict: &Verdict, record: Option<&RecordDetails>) -> RowResult {
+    use RecordState::{Claimed, Completed, Unknown, Unreadable};
+    use RowCategory::{AlreadyApplied, Applicable, Failed};
+
+    let Some(record) = record else {
+        return AlreadyApplied.because("there is no record, so the key is free");
+    };
+    let is_same_attempt = holds_attempt(record, verdict.attempt);
+
+    match record.info.state {
+        Unreadable => Failed.because(UNREADABLE),
+        Unknown if is_same_attempt => Applicable.because("not executed"),
+        Unknown => Failed.because(LATER_ATTEMPT),
+        Claimed if is_same_attempt => Failed.because(IN_PROGRESS),
+        Completed if record.cancelled => {
+            AlreadyApplied.because("the client has cancelled the operation")
+        }
+        Completed if is_same_attempt => {
+            Failed.because("the record now shows that the operation was executed")
+        }
+        Claimed | Completed => AlreadyApplied.because("the client has retried"),
+    }
+}
+
+fn holds_attempt(record: &RecordDetails, attempt: Attempt) -> bool {
+    let Some(text) = &record.info.attempt else {
+        return false;
+    };
+    let Ok(current) = text.parse::<Attempt>() else {
+        return false;
+    };
+
+    // An attempt consists of the start time of the request and a hash of the record's token.
+    // Resolving a record as executed replaces its token, but keeps the start time. For a resolved
+    // record, `is_same_request` therefore compares only the start times.
+    let is_resolved = record.resolved_by_operator || record.resolved_by_probe;
+    current == attempt || (is_resolved && current.is_same_request(attempt))
+}
+
+/// Returns whether `request`, the admin API call that applies a verdict, gives a response to
+/// replay, and an operator has already resolved `record` with another one.
+fn has_other_response(record: &RecordDetails, request: &ResolveRequest) -> bool {
+    if request.status.is_none() || !record.resolved_by_operator {
+        return false;
+    }
+    let Some(stored) = &record.response else {
+        return false;
+    };
+
+    // The admin API never returns a stored body, so only its length can be compared.
+    let body_length = request.body.as_deref().unwrap_or_default().len();
+    stored.status != request.status || stored.bytes != Some(body_length)
 }

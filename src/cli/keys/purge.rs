@@ -74,10 +74,9 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     {
         output::print_stderr(&hint);
     }
-    Ok(output::print(&totals.report()))
+    Ok(output::print(&totals.to_text()))
 }
 
-/// Purges one page of the store after another, and prints the progress.
 fn purge_all_pages(client: &AdminClient, args: &Args) -> Result<Totals, CliError> {
     let mut request = PurgeRequest {
         route: args.route.clone(),
@@ -132,7 +131,6 @@ impl Totals {
         self.purged_by_route.values().sum()
     }
 
-    /// Returns a text such as `purged 3 of 10 records`.
     fn summary(&self) -> String {
         let verb = if self.dry_run {
             "would purge"
@@ -143,7 +141,7 @@ impl Totals {
         format!("{verb} {} of {scanned}", self.purged())
     }
 
-    fn report(&self) -> String {
+    fn to_text(&self) -> String {
         let mut text = format!("{}\n", self.summary());
         for (route, count) in &self.purged_by_route {
             text += &format!("  {route}: {count}\n");
@@ -168,10 +166,9 @@ fn table(sample: &[RecordInfo], total: usize) -> String {
     let mut text = table_row(["RECORD_ID", "STATUS", "COMPLETED", "ROUTE", "REFERENCES"]);
 
     for record in sample {
-        let status = match record.status {
-            Some(status) => status.to_string(),
-            None => "-".to_owned(),
-        };
+        let status = record
+            .status
+            .map_or_else(|| "-".to_owned(), |status| status.to_string());
         let completed = record.changed_at.as_deref().unwrap_or("-");
         let route = record.route.as_deref().unwrap_or("-");
         let references = describe_request(record);

@@ -130,15 +130,11 @@ impl Resolve {
         };
         let SelectedRecord { client, record_id } = self.selector.select(&self.connection)?;
 
-        // With `--status`, the operator attaches a response, which this record's caller will
-        // receive. Operators find that response by a reference, such as an order ID, which clients
-        // choose. If a record of another caller has the same reference, the response may belong to
-        // that other caller.
         let attaches_response = self.status.is_some();
         if attaches_response && !self.force {
             let ids_with_shared_reference = shared_reference::find(&client, [record_id])?;
             if ids_with_shared_reference.contains(&record_id) {
-                return Err(CliError::failed(shared_reference::REFUSAL));
+                return Err(CliError::failed(shared_reference::REJECTION));
             }
         }
 
@@ -186,7 +182,6 @@ impl Release {
     }
 }
 
-/// Sends `POST /records/{record_id}/{action}`, and prints how the record's state has changed.
 fn post_action(
     client: &AdminClient,
     record_id: RecordId,

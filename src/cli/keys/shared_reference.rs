@@ -17,8 +17,7 @@ use crate::{
     cli::{admin_client::AdminClient, error::CliError},
 };
 
-/// The error for an attempt to attach a response to a record that [`find`] returned.
-pub(super) const REFUSAL: &str = "a record of another caller has the same reference; check whose \
+pub(super) const REJECTION: &str = "a record of another caller has the same reference; check whose \
      operation the response describes, then use --force";
 
 /// Returns those of `ids` that share a reference value with a record of another caller.
@@ -52,7 +51,6 @@ pub(super) fn find(
     Ok(shared)
 }
 
-/// A record that has a certain reference value.
 struct Holder {
     id: RecordId,
     caller: Option<String>,

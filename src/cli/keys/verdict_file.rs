@@ -1,25 +1,17 @@
 //! Parses the CSV or JSON file of `oncegate keys resolve --from`.
 //!
-//! Each row can have a *verdict*: an operator's decision that one *attempt* (one claim of a key)
-//! was executed or not.
-//!
 //! The file is an export that an operator has edited, often in a spreadsheet. Unknown columns are
 //! ignored, so it does not matter if the spreadsheet has reformatted dates and references.
-//!
-//! [`csv_rows`] or [`json_rows`] splits the file into [`RawRow`]s. This file then validates each of
-//! them, which gives a [`Row`].
 
 mod csv_rows;
-mod json_rows;
-mod line_index;
 
 use std::{collections::HashMap, path::Path};
 
 use oncegate_core::idempotency::{RecordId, protocol::claim::Attempt};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::{Value, json, value::RawValue};
 
-use self::{csv_rows::read_csv, json_rows::read_json};
+use self::csv_rows::read_csv;
 use crate::{
     admin::api_types::ResolveRequest,
     cli::{error::CliError, input},
@@ -42,7 +34,6 @@ pub(super) struct Row {
 }
 
 impl Row {
-    /// Returns whether the verdict comes with a response to replay.
     pub(super) fn attaches_response(&self) -> bool {
         self.verdict
             .as_ref()
@@ -50,7 +41,7 @@ impl Row {
     }
 }
 
-/// An operator's decision about one attempt.
+/// An operator's decision that one attempt was executed or not.
 #[derive(Debug)]
 pub(super) struct Verdict {
     pub(super) attempt: Attempt,
@@ -77,7 +68,6 @@ struct Fields {
     reason: Option<String>,
 }
 
-/// What is wrong on one line of the file.
 #[derive(Debug)]
 struct LineError {
     line: usize,
@@ -111,14 +101,11 @@ pub(super) fn read(file: &Path, default_reason: Option<&str>) -> Result<Vec<Row>
     })
 }
 
-/// Returns all rows, or an error for each invalid one.
 fn parse_verdicts(bytes: &[u8], default_reason: Option<&str>) -> Result<Vec<Row>, Vec<LineError>> {
-    // An error here concerns the file as a whole, so no row is validated.
     let raw_rows = read_raw_rows(bytes).map_err(|error| vec![error])?;
 
     let mut rows = Vec::new();
     let mut errors = Vec::new();
-    // This maps each record ID to the last line that has a verdict for it.
     let mut verdict_lines = HashMap::new();
     for RawRow { line, fields } in raw_rows {
         let row = match fields.and_then(|fields| fields.into_row(line, default_reason)) {
@@ -147,7 +134,6 @@ fn parse_verdicts(bytes: &[u8], default_reason: Option<&str>) -> Result<Vec<Row>
     }
 }
 
-/// Detects the format from the first character, and splits the file into rows.
 fn read_raw_rows(bytes: &[u8]) -> Result<Vec<RawRow>, LineError> {
     let bytes = bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes);
 
@@ -212,10 +198,8 @@ impl Fields {
     }
 }
 
-/// Returns a field without surrounding whitespace, or `None` if it is missing or blank.
 fn trimmed(field: Option<&str>) -> Option<&str> {
-    let text = field?.trim();
-    if text.is_empty() { None } else { Some(text) }
+    field.map(str::trim).filter(|text| !text.is_empty())
 }
 
 /// Accepts a number or text, and a zero fraction such as `201.0`, which spreadsheets add.
@@ -233,6 +217,85 @@ fn parse_status(value: &Value) -> Result<Option<u16>, &'static str> {
     match whole.parse() {
         Ok(status) if is_integer => Ok(Some(status)),
         Ok(_) | Err(_) => Err("`status` must be blank or a status code to replay, such as 201"),
+    }
+}
+
+/// Reads `{"records": [...]}` or a bare array.
+fn read_json(bytes: &[u8]) -> Result<Vec<RawRow>, LineError> {
+    #[derive(Deserialize)]
+    struct Document<'a> {
+        #[serde(borrow)]
+        records: Vec<&'a RawValue>,
+    }
+
+    let parsed = if bytes.trim_ascii_start().starts_with(b"[") {
+        serde_json::from_slice::<Vec<&RawValue>>(bytes)
+    } else {
+        serde_json::from_slice::<Document<'_>>(bytes).map(|document| document.records)
+    };
+    let records = parsed.map_err(|error| LineError::new(error.line(), json_message(&error)))?;
+
+    let lines = LineIndex::new(bytes);
+    let mut rows = Vec::new();
+    for record in records {
+        // The text is a slice of `bytes`, so the difference of their addresses is its offset.
+        let text = record.get();
+        let offset = text.as_ptr().addr() - bytes.as_ptr().addr();
+        rows.push(read_json_record(text, lines.line_at(offset)));
+    }
+    Ok(rows)
+}
+
+fn read_json_record(text: &str, first_line: usize) -> RawRow {
+    if !text.starts_with('{') {
+        return RawRow {
+            line: first_line,
+            fields: Err("each record must be a JSON object".to_owned()),
+        };
+    }
+
+    match serde_json::from_str(text) {
+        Ok(fields) => RawRow {
+            line: first_line,
+            fields: Ok(fields),
+        },
+        Err(error) => RawRow {
+            line: first_line + error.line().saturating_sub(1),
+            fields: Err(json_message(&error)),
+        },
+    }
+}
+
+/// Describes `error` without serde_json's position, which can be relative to one record.
+fn json_message(error: &serde_json::Error) -> String {
+    let text = error.to_string();
+    let message = match text.rsplit_once(" at line ") {
+        Some((message, _position)) => message,
+        None => &text,
+    };
+    format!("invalid JSON: {message}")
+}
+
+/// Converts byte offsets to line numbers. The csv crate's own numbers are too low after CRLF and
+/// blank lines.
+struct LineIndex {
+    /// The offset of the last byte of each CR, LF or CRLF, in ascending order.
+    line_ends: Vec<usize>,
+}
+
+impl LineIndex {
+    fn new(bytes: &[u8]) -> Self {
+        // The filter skips the CR of a CRLF, so that the pair counts once.
+        let line_ends = memchr::memchr2_iter(b'\r', b'\n', bytes)
+            .filter(|&offset| !bytes[offset..].starts_with(b"\r\n"))
+            .collect();
+        Self { line_ends }
+    }
+
+    /// Returns the line of the byte at `offset`, counted from 1.
+    fn line_at(&self, offset: usize) -> usize {
+        let lines_before = self.line_ends.partition_point(|&end| end < offset);
+        lines_before + 1
     }
 }
 

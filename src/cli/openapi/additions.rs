@@ -1,9 +1,5 @@
 //! The objects that `oncegate openapi` adds to a document: parameters, the descriptions of errors
 //! and shared components. They depend only on a route's policy.
-//!
-//! A route takes its key from one of its *sources*. A source is a *field* that the client sends,
-//! such as a header or a JSON member, or `request-hash`, which derives the key from the request
-//! itself.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +10,6 @@ use super::{document::Location, humanize};
 
 pub(super) const CANCEL_HEADER: &str = "Idempotency-Cancel";
 
-/// Returns the Parameter Object for the key source `name`.
 pub(super) fn key_parameter(location: Location, name: &str, policy: &Policy) -> Value {
     let rules = &policy.key;
 
@@ -51,7 +46,6 @@ pub(super) fn is_parameter_required(policy: &Policy) -> bool {
     policy.key.required && policy.key.sources.len() == 1
 }
 
-/// Returns whether the route has a `key.pattern` that [`key_parameter`] must omit.
 pub(super) fn omits_key_pattern(policy: &Policy) -> bool {
     let pattern = policy.key.pattern.as_ref();
     pattern.is_some_and(|pattern| !is_portable(pattern.source()))
@@ -72,7 +66,6 @@ fn is_portable(pattern: &str) -> bool {
         .any(|syntax| simplified.contains(syntax))
 }
 
-/// Returns the Parameter Object for `Idempotency-Cancel`.
 pub(super) fn cancel_parameter() -> Value {
     let description = "To give up on an operation, send its request again with this header. That \
          request is never executed. Idempotency-Status: cancelled means that the operation did not \
@@ -142,7 +135,6 @@ pub(super) fn error_descriptions(policy: &Policy) -> BTreeMap<u16, String> {
     add(policy.conflict_status.as_u16(), &describe_conflict(policy));
     add(policy.mismatch_status.as_u16(), REUSED);
 
-    // `check_route` succeeds if the route honours at least some cancellations.
     if cancel::check_route(policy).is_ok() {
         add(
             400,
@@ -196,7 +188,6 @@ fn describe_conflict(policy: &Policy) -> String {
     )
 }
 
-/// Returns the Header Object for `Idempotency-Status`.
 pub(super) fn status_header() -> Value {
     let description = "What happened to the operation: executed, replayed, in-progress, released, \
          not-executed, mismatch, unknown, unrecorded, unprotected or cancelled.";

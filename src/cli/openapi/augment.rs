@@ -1,19 +1,5 @@
 //! Adds the idempotency key and oncegate's error responses to each protected operation of an
 //! OpenAPI document.
-//!
-//! In this file, an *operation* is one method of one path in the document, such as
-//! `POST /payments`. These steps extend it:
-//!
-//! 1. Choose the route that protects it ([`route_choice`]), and leave it unchanged if there is
-//!    none.
-//! 2. Add the parameters for the key and for `Idempotency-Cancel`, unless they are declared.
-//! 3. Add oncegate's error responses.
-//! 4. Add the `Idempotency-Status` header to every response.
-//!
-//! The original document is only read, and the changes are made to a copy of it. A *note* is a
-//! warning for the document's author.
-
-mod route_choice;
 
 use std::collections::HashMap;
 
@@ -23,7 +9,6 @@ use oncegate_core::{
 };
 use serde_json::{Value, json};
 
-use self::route_choice::RouteChoice;
 use super::{
     additions::{self, CANCEL_HEADER},
     document::{
@@ -40,20 +25,15 @@ const STATUS_HEADER: &str = "Idempotency-Status";
 #[derive(Clone, Debug)]
 pub(super) struct Augmented {
     pub(super) text: String,
-    /// Number of operations in the document.
     pub(super) operations: usize,
-    /// Number of operations that the configuration protects.
     pub(super) protected: usize,
-    /// Number of operations that were modified.
     pub(super) changed: usize,
     /// Warnings for the document's author.
     pub(super) notes: Vec<String>,
 }
 
-/// Whether the configuration protects an operation.
 #[derive(PartialEq, Eq)]
 enum Protection {
-    /// The route with this name does.
     ByRoute(String),
     Unprotected,
 }
@@ -61,7 +41,6 @@ enum Protection {
 /// A member of the document is not the map or list that OpenAPI requires.
 struct WrongStructure;
 
-/// Extends one operation, and collects notes about it.
 struct OperationEditor<'a> {
     document: &'a Document,
     operation: &'a OperationNode<'a>,
@@ -81,7 +60,6 @@ pub(super) fn augment(
     let mut new_root = document.root.clone();
     let mut notes = Vec::new();
     let mut changed = 0;
-    // This has the operations seen so far, by JSON Pointer, such as `/paths/~1payments/post`.
     let mut protection_by_pointer: HashMap<String, Protection> = HashMap::new();
 
     for operation in document.operation_nodes()? {
@@ -93,9 +71,9 @@ pub(super) fn augment(
         };
 
         let choice = if servers.is_empty() {
-            route_choice::choose(&operation, routes, &document.servers(&operation))
+            choose_route(&operation, routes, &document.servers(&operation))
         } else {
-            route_choice::choose(&operation, routes, servers)
+            choose_route(&operation, routes, servers)
         };
         let mut protection = Protection::Unprotected;
         if let Some(choice) = &choice {
@@ -157,7 +135,6 @@ pub(super) fn augment(
 }
 
 impl<'a> OperationEditor<'a> {
-    /// Adds a note for each reason why a request may get another route than the chosen one.
     fn note_other_routes(&mut self, choice: &RouteChoice) {
         let name = &choice.route.name;
 
@@ -187,7 +164,6 @@ impl<'a> OperationEditor<'a> {
         if route_allows_cancel && !self.declares_cancel_header() {
             add_parameter(copy, additions::cancel_parameter())?;
         }
-        // `x-idempotency-key` describes what a parameter cannot, such as a key in the body.
         if let Some(extension) = additions::key_extension(policy) {
             get_or_insert(copy, &["x-idempotency-key"], extension)?;
         }
@@ -195,7 +171,6 @@ impl<'a> OperationEditor<'a> {
         self.extend_responses(copy, policy)
     }
 
-    /// Adds the parameter for the key source `field` to `copy`, unless the operation declares it.
     fn add_key_parameter(
         &mut self,
         copy: &mut Value,
@@ -233,7 +208,6 @@ impl<'a> OperationEditor<'a> {
         add_parameter(copy, parameter)
     }
 
-    /// Finds the operation's declaration of the key source `name`.
     fn find_key_parameter(&self, location: Location, name: &str) -> Option<Parameter<'a>> {
         let parameters = self.document.parameters(self.operation, location);
 
@@ -257,7 +231,6 @@ impl<'a> OperationEditor<'a> {
         }
     }
 
-    /// Adds a note if the document and the route disagree on whether the key is required.
     fn note_if_required_differs(&mut self, declared: &Parameter<'_>, route: &Route) {
         let route_requires = additions::is_parameter_required(&route.policy);
         let difference = match declared.declaration {
@@ -306,7 +279,6 @@ impl<'a> OperationEditor<'a> {
                 continue;
             }
 
-            // `resolve` follows any `$ref`, and fails if that is external, dangling or circular.
             let Some(resolved) = self.document.resolve(response) else {
                 let pointer = format!("{}/responses/{status}", self.operation.pointer);
                 let hint = "bundle the document into one file";
@@ -329,7 +301,6 @@ impl<'a> OperationEditor<'a> {
         Ok(())
     }
 
-    /// Returns the method and path of the operation, such as `POST /payments`.
     fn title(&self) -> String {
         format!("{} {}", self.operation.method, self.operation.path)
     }
@@ -393,4 +364,70 @@ fn get_or_insert<'v>(
         map = child.as_object_mut().ok_or(WrongStructure)?;
     }
     Ok(map.entry(*last).or_insert(default))
+}
+
+struct RouteChoice {
+    /// A copy of the route. If `when` chooses between several routes, its `key.required` is set
+    /// only if all of them require the same key.
+    route: Route,
+    /// Whether a `when` condition may select another route instead.
+    depends_on_when: bool,
+    /// Whether some server has another route for the operation, or does not protect it.
+    depends_on_server: bool,
+}
+
+struct ServerMatch {
+    route: Route,
+    depends_on_when: bool,
+}
+
+/// Requests for one operation can get different routes, depending on the server or on `when`. The
+/// document can describe only one, so this returns the first that protects the operation.
+fn choose_route(
+    operation: &OperationNode<'_>,
+    routes: &RouteTable,
+    servers: &[Server],
+) -> Option<RouteChoice> {
+    let matches: Vec<ServerMatch> = servers
+        .iter()
+        .filter_map(|server| match_on_server(operation, routes, server))
+        .collect();
+    let route = matches.first()?.route.clone();
+
+    let has_unprotected_server = matches.len() < servers.len();
+    let has_other_route = matches.iter().any(|found| found.route.name != route.name);
+    Some(RouteChoice {
+        route,
+        depends_on_when: matches.iter().any(|found| found.depends_on_when),
+        depends_on_server: has_unprotected_server || has_other_route,
+    })
+}
+
+/// Returns the first route that may protect `operation` on `server`.
+fn match_on_server(
+    operation: &OperationNode<'_>,
+    routes: &RouteTable,
+    server: &Server,
+) -> Option<ServerMatch> {
+    let method = &operation.method;
+    // The operation's path template is matched as if it were a request path. `/payments/{id}` thus
+    // matches a route for `/payments/{payment}`, but not one for `/payments/search`.
+    let path = format!("{}{}", server.base, operation.path);
+    // The candidates are the routes that such a request may get, in the order in which they are
+    // tried. All but the last have `when`.
+    let candidates = routes.candidates(method, &server.authority, &path);
+
+    let protects = |route: &Route| route.is_enforcing() && route.policy.methods.contains(method);
+    let first = candidates.iter().copied().find(|route| protects(route))?;
+    let all_require_its_key = candidates.iter().all(|candidate| {
+        let key = &candidate.policy.key;
+        protects(candidate) && key.required && key.sources == first.policy.key.sources
+    });
+
+    let mut route = first.clone();
+    route.policy.key.required = all_require_its_key;
+    Some(ServerMatch {
+        route,
+        depends_on_when: candidates.len() > 1,
+    })
 }

@@ -1,7 +1,4 @@
 //! Reads the version, servers, operations and parameters of an OpenAPI 3.0 to 3.2 document.
-//!
-//! So that a scalar such as `1.10` or `true` is written back unchanged, the module `yaml` parses it
-//! into a string with a marker in front. `yaml::text` returns a scalar without that marker.
 
 use std::path::Path;
 
@@ -20,7 +17,6 @@ pub(super) struct Document {
     pub(super) is_json: bool,
 }
 
-/// A server URL from an OpenAPI document.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Server {
     /// The host and port, or empty for a relative URL.
@@ -49,14 +45,12 @@ pub(super) struct Resolved<'a> {
     pointer: Option<&'a str>,
 }
 
-/// A parameter that the document declares.
 #[derive(Clone, Copy)]
 pub(super) struct Parameter<'a> {
     pub(super) name: &'a str,
     pub(super) declaration: Declaration,
 }
 
-/// How the document declares a parameter.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Declaration {
     Required,
@@ -66,7 +60,6 @@ pub(super) enum Declaration {
     Unresolved,
 }
 
-/// Where in a request a parameter is.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Location {
     Header,
@@ -300,12 +293,10 @@ fn server_url(server: &Value) -> Option<String> {
     Some(url)
 }
 
-/// Returns the members of an object, or none for any other value.
 fn members(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
     value.as_object().into_iter().flatten()
 }
 
-/// Returns the elements of an array, or none for any other value.
 fn elements(value: &Value) -> &[Value] {
     value.as_array().map(Vec::as_slice).unwrap_or_default()
 }

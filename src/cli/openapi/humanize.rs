@@ -58,7 +58,6 @@ pub(super) fn key_fields(policy: &Policy) -> String {
     policy.key.describe(describe)
 }
 
-/// Describes `request-hash` in one sentence.
 pub(super) fn request_hash(policy: &Policy) -> String {
     format!(
         "Without a key, an identical request from the same caller is a duplicate while the first \

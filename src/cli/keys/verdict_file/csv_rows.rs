@@ -1,10 +1,8 @@
 //! Splits a verdict file in CSV into rows, as any spreadsheet may have saved it.
-//!
-//! A *verdict file* is an export of records in which an operator has noted which were executed.
 
 use serde_json::{Map, Value, json};
 
-use super::{Fields, LineError, RawRow, line_index::LineIndex};
+use super::{Fields, LineError, LineIndex, RawRow};
 
 const REQUIRED_COLUMNS: [&str; 3] = ["id", "attempt", "verdict"];
 const OPTIONAL_COLUMNS: [&str; 4] = ["status", "body", "content_type", "reason"];
@@ -28,14 +26,11 @@ pub(super) fn read_csv(bytes: &[u8]) -> Result<Vec<RawRow>, LineError> {
     Ok(rows)
 }
 
-/// The header, or a row below it.
 struct CsvRow {
-    /// The line on which the row starts.
     line: usize,
     cells: csv::ByteRecord,
 }
 
-/// Reads the rows of a file with their line numbers.
 struct RowReader<'a> {
     bytes: &'a [u8],
     parser: csv::Reader<&'a [u8]>,
@@ -70,7 +65,6 @@ impl<'a> RowReader<'a> {
         Ok(None)
     }
 
-    /// Returns the next row, or `None` at the end of the file.
     fn parse_row(&mut self) -> Result<Option<CsvRow>, LineError> {
         let start = self.offset();
         let mut cells = csv::ByteRecord::new();
@@ -97,7 +91,6 @@ impl<'a> RowReader<'a> {
         Ok(Some(CsvRow { line, cells }))
     }
 
-    /// Returns how many bytes the parser has consumed.
     fn offset(&self) -> usize {
         usize::try_from(self.parser.position().byte()).unwrap_or(self.bytes.len())
     }

@@ -1,39 +1,19 @@
 //! Builds the output of `oncegate explain` by applying the proxy's checks in the proxy's order.
-//!
-//! Each line has a label and a text. The output has these parts:
-//!
-//! 1. The request.
-//! 2. Its route, and the `when` conditions (on the request's content) that ruled out other routes.
-//! 3. The route's policy.
-//! 4. The route's *admission*: whether it protects the request, rejects it, passes it through, or
-//!    observes it in shadow mode.
-//! 5. The values that oncegate takes from the request or adds to it, such as references.
-//! 6. The key, the caller, the fingerprint and the record ID.
-//!
-//! If a check in parts 4 to 6 leaves the request without a record ID, an [`EarlyEnd`] says why, and
-//! replaces the remaining lines.
-//!
-//! ```text
-//! request      POST /api/payments/7
-//! host         api.example.com
-//! route        pay (*.example.com/api/payments/{id})
-//! policy       mode enforce, methods POST
-//!              …
-//! protected    yes: idempotency-key carries a key of 8 bytes
-//! caller       identified by header:authorization
-//! …
-//! ```
 
 use oncegate_core::{
     idempotency::{
-        Admission, Caller, CancelHeader, FieldSource, Fingerprint, IdempotencyKey, Intent, Policy,
-        RecordId,
+        Admission, Caller, CancelHeader, FieldSource, Fingerprint, IdempotencyKey, Intent,
+        InvalidRequest, PassthroughReason, Policy, RecordId, TokenRejection,
         identity::{
-            caller::{VerifiedIdentity, compared_headers},
+            caller::{VerifiedIdentity, bearer_token, compared_headers},
+            echo::Echo,
+            fingerprint::{format_of, selects_operation},
+            key::KeyError,
             key_lookup::{KeyLookup, find_key},
             stamp::Insertion,
         },
-        policy::KeySource,
+        message::{JsonPointer, Message},
+        policy::{BodyFormat, KeySource, ScopeRules, ScopeSource},
         protocol::rejection::Rejection,
         record::reference,
     },
@@ -41,15 +21,14 @@ use oncegate_core::{
 };
 
 use super::{
-    caller::{Authenticated, authenticate, describe_caller},
-    fingerprint::{describe_echo, fingerprint_inputs},
-    policy_summary::{self, key_source, list},
-    reasons::{describe_passthrough, describe_rejection},
+    policy_summary::{self, key_source, key_sources, list},
     request::ExplainRequest,
 };
 use crate::{
+    app::rejection_status,
     cli::{derive_id, output::pluralize},
-    config::{Settings, format_duration},
+    config::{Settings, format_duration, format_size},
+    jwt::{self, JwksSource, KeySet},
 };
 
 const SHADOW_NOTE: &str = "forwarded unchanged and counted; the result in enforce mode would be:";
@@ -62,7 +41,6 @@ pub(super) struct Protected<'s> {
     pub(super) record_id: RecordId,
 }
 
-/// The result of [`explain`].
 pub(super) struct Explanation<'s> {
     pub(super) text: String,
     /// `None` if the output has ended early.
@@ -86,16 +64,13 @@ impl From<Rejection> for EarlyEnd {
     }
 }
 
-/// The operation that a protected request stands for.
 struct Operation {
     caller: Caller,
     record_id: RecordId,
-    /// Whether the request executes the operation or, with `Idempotency-Cancel`, cancels it.
     intent: Intent,
 }
 
-/// An explanation that is being written.
-struct Report<'s, 'r> {
+struct Explainer<'s, 'r> {
     settings: &'s Settings,
     request: &'r ExplainRequest,
     route: &'s Route,
@@ -105,30 +80,30 @@ struct Report<'s, 'r> {
 /// Explains how the proxy would handle `request`.
 pub(super) fn explain<'s>(settings: &'s Settings, request: &ExplainRequest) -> Explanation<'s> {
     let routed = route_request(settings, request);
-    let mut report = Report {
+    let mut explainer = Explainer {
         settings,
         request,
         route: routed.route,
         text: String::new(),
     };
 
-    report.add_request();
-    report.add_route(&routed);
-    report.add_policy();
+    explainer.add_request();
+    explainer.add_route(&routed);
+    explainer.add_policy();
 
-    let result = report
+    let result = explainer
         .add_admission(routed.admission)
-        .and_then(|key| report.add_operation(key));
+        .and_then(|key| explainer.add_operation(key));
     let protected = match result {
         Ok(protected) => Some(protected),
         Err(early_end) => {
-            report.add_early_end(early_end);
+            explainer.add_early_end(early_end);
             None
         }
     };
 
     Explanation {
-        text: report.text,
+        text: explainer.text,
         protected,
     }
 }
@@ -160,7 +135,7 @@ fn limit_of_needed_body(routed: &Routed<'_>) -> Option<u64> {
     key_needs_body.then_some(routed.route.policy.max_request_body)
 }
 
-impl<'s> Report<'s, '_> {
+impl<'s> Explainer<'s, '_> {
     fn add_request(&mut self) {
         let request = self.request;
 
@@ -174,11 +149,9 @@ impl<'s> Report<'s, '_> {
         }
     }
 
-    /// Adds the selected route, and the `when` conditions that kept others from being selected.
     fn add_route(&mut self, routed: &Routed<'_>) {
-        // `failed` has the `when` conditions that did not hold. Each is false, or is undecided
-        // because its field cannot be read, for example from malformed JSON. An undecided condition
-        // leaves several routes possible, and the metrics count the request under `self.route`.
+        // A condition whose field cannot be read leaves several routes possible, and the metrics
+        // count the request under `self.route`.
         let is_undecided = routed.failed.iter().any(|failure| failure.is_undecided());
         if is_undecided {
             self.line(
@@ -210,17 +183,12 @@ impl<'s> Report<'s, '_> {
         }
     }
 
-    /// Adds part 4 of the output. Returns the key if the request is protected, or would be in
-    /// enforce mode.
+    /// Returns the key if the request is protected, or would be in enforce mode.
     fn add_admission(&mut self, admission: Admission) -> Result<IdempotencyKey, EarlyEnd> {
         let policy = &self.route.policy;
         let head = self.request.head();
 
-        // After routing, the proxy has two more reasons to reject a request. The first is a header
-        // such as `X-HTTP-Method-Override` that names a method whose `key.required` it would evade.
         let admission = self.settings.routes.check_method_override(&head, admission);
-        // The second is `Idempotency-Cancel` on a request that is not protected, because a
-        // cancellation must never be forwarded.
         let admission = self.request.cancel.admit(policy, admission);
 
         match admission {
@@ -246,20 +214,17 @@ impl<'s> Report<'s, '_> {
         }
     }
 
-    /// Adds parts 5 and 6 of the output, which describe the operation of a protected request.
     fn add_operation(&mut self, key: IdempotencyKey) -> Result<Protected<'s>, EarlyEnd> {
         let request = self.request;
         let route = self.route;
         let scope = &route.policy.scope;
 
-        // `token_note` says whether the request's JWT was verified, if `scope` requires one.
         let Authenticated {
             credentials,
             token_note,
         } = authenticate(self.settings, &route.policy, request)?;
         self.add_request_values(&key);
 
-        // `credentials.upstream` is the caller's ID that the user has passed with `--identity`.
         let has_identity_flag = request.credentials.upstream.is_some();
         if let Some(auth) = &scope.forward_auth
             && !has_identity_flag
@@ -288,8 +253,6 @@ impl<'s> Report<'s, '_> {
         })
     }
 
-    /// Adds the request's references, its stamp and its *echo*: the value, such as a JSON-RPC `id`,
-    /// that a replay copies from the retry into the stored response.
     fn add_request_values(&mut self, key: &IdempotencyKey) {
         let request = self.request;
         let policy = &self.route.policy;
@@ -300,7 +263,6 @@ impl<'s> Report<'s, '_> {
         }
 
         if let Some(field) = &policy.stamp {
-            // `Insertion::find` looks for the place in the request where the stamp would go.
             let text = match Insertion::find(field, &request.head(), &request.body) {
                 Ok(_) => format!("in enforce mode, a random UUID is added as {field}"),
                 Err(error) => format!("{field} is not added: {error}"),
@@ -313,11 +275,6 @@ impl<'s> Report<'s, '_> {
         }
     }
 
-    /// Identifies the request's operation. Adds no line.
-    ///
-    /// # Errors
-    /// Fails if the caller cannot be identified, the body is too large, or the request is a
-    /// cancellation that the route, the key or the caller does not allow.
     fn identify(
         &self,
         key: &IdempotencyKey,
@@ -335,8 +292,6 @@ impl<'s> Report<'s, '_> {
             credentials,
             key,
         );
-        // A request without credentials is normally rejected as `caller-unknown`. If it is a
-        // cancellation, `on_unidentified` reports instead that only a verified caller can cancel.
         let (caller, record_id) =
             identified.map_err(|error| request.cancel.on_unidentified(error.into()))?;
 
@@ -353,7 +308,6 @@ impl<'s> Report<'s, '_> {
         })
     }
 
-    /// Adds the line `protected yes`, which says where the key comes from.
     fn add_protected_line(&mut self) {
         let key = describe_key(self.route, self.request);
         self.line("protected", format!("yes: {key}"));
@@ -363,8 +317,8 @@ impl<'s> Report<'s, '_> {
     fn add_caller(&mut self, description: &str) {
         self.line("caller", description);
 
-        // Tenant and credential headers that `scope` does not list, such as `X-Tenant-Id`, are not
-        // part of the record ID. A retry that changes one finds the record, but is refused.
+        // Tenant and credential headers that `scope` does not list are not part of the record ID. A
+        // retry that changes one finds the record, but is rejected.
         let compared = compared_headers(&self.route.policy.scope, &self.request.headers);
         if !compared.is_empty() {
             let names = list(&compared);
@@ -379,7 +333,6 @@ impl<'s> Report<'s, '_> {
         let request = self.request;
         let policy = &self.route.policy;
 
-        // `keyed` replaces the hash with its HMAC if `store.hash_key` is set.
         let fingerprint = Fingerprint::compute(&policy.fingerprint, &request.head(), &request.body)
             .keyed(&self.settings.store.hash_key);
         self.line("fingerprint", hex::encode(fingerprint.0));
@@ -387,7 +340,6 @@ impl<'s> Report<'s, '_> {
         self.unlabelled_line(format!("covers {inputs}"));
     }
 
-    /// Adds the last lines of an output that has no record ID.
     fn add_early_end(&mut self, early_end: EarlyEnd) {
         match early_end {
             EarlyEnd::Rejected(rejection) => {
@@ -413,7 +365,6 @@ impl<'s> Report<'s, '_> {
         );
     }
 
-    /// Appends a line that continues the previous one.
     fn unlabelled_line(&mut self, text: impl AsRef<str>) {
         self.line("", text);
     }
@@ -482,6 +433,235 @@ fn describe_key(route: &Route, request: &ExplainRequest) -> String {
     )
 }
 
+struct Authenticated {
+    /// Despite the name of its type, this may hold an unverified JWT. `token_note` says so.
+    credentials: VerifiedIdentity,
+    /// Says whether the JWT was verified. `None` if `scope` requires no JWT.
+    token_note: Option<&'static str>,
+}
+
+/// Reads the request's JWT, if `scope` requires one. If `jwt.jwks` is a URL, the signing keys are
+/// not fetched and the token is only decoded.
+fn authenticate(
+    settings: &Settings,
+    policy: &Policy,
+    request: &ExplainRequest,
+) -> Result<Authenticated, Rejection> {
+    let mut credentials = request.credentials.clone();
+    if !policy.scope.requires_jwt() {
+        return Ok(Authenticated {
+            credentials,
+            token_note: None,
+        });
+    }
+
+    let Some(token) = bearer_token(&request.headers)? else {
+        return Err(Rejection::CallerUnverified(TokenRejection::Missing));
+    };
+    let Some(jwt_settings) = &settings.jwt else {
+        return Err(Rejection::IdentityUnavailable);
+    };
+
+    let (claims, note) = match &jwt_settings.jwks {
+        JwksSource::File(path) => {
+            let text = std::fs::read(path).map_err(|_| Rejection::IdentityUnavailable)?;
+            let keys = KeySet::parse(&text).map_err(|_| Rejection::IdentityUnavailable)?;
+            let claims = jwt::verify(token, &keys, &jwt_settings.rules);
+            (claims, "the token is verified")
+        }
+        JwksSource::Url(_) => (
+            jwt::unverified_claims(token),
+            "the token was NOT verified: `explain` does not fetch keys from a jwt.jwks URL",
+        ),
+    };
+    credentials.token = Some(claims.map_err(jwt::VerifyError::Rejected)?);
+
+    Ok(Authenticated {
+        credentials,
+        token_note: Some(note),
+    })
+}
+
+/// Describes which of the credentials listed in `scope` identify the caller, without revealing
+/// their values.
+fn describe_caller(
+    rules: &ScopeRules,
+    caller: &Caller,
+    request: &ExplainRequest,
+    credentials: &VerifiedIdentity,
+) -> String {
+    if rules.sources.is_empty() {
+        return "all requests count as one caller (scope = [])".to_owned();
+    }
+
+    let present: Vec<&ScopeSource> = rules
+        .sources
+        .iter()
+        .filter(|source| has_credential(source, request, credentials))
+        .collect();
+    if present.is_empty() {
+        return "anonymous: requests without credentials count as one caller \
+                (anonymous = \"share\")"
+            .to_owned();
+    }
+
+    let names: Vec<String> = present.iter().map(ToString::to_string).collect();
+    let mut text = format!("identified by {}", names.join(" and "));
+    if caller.uses_unverified_jwt() {
+        text += ", using the issuer and user of an unverified JWT";
+    }
+    if present.contains(&&ScopeSource::ClientCert) {
+        text += ", certificate not verified";
+    }
+    text
+}
+
+/// Returns whether the request has a credential in `source`, by trying to identify the caller with
+/// that source alone.
+fn has_credential(
+    source: &ScopeSource,
+    request: &ExplainRequest,
+    credentials: &VerifiedIdentity,
+) -> bool {
+    let rules = ScopeRules {
+        sources: vec![source.clone()],
+        ..ScopeRules::default()
+    };
+    let head = request.head();
+    Caller::identify(&rules, head.headers, head.query(), credentials).is_ok()
+}
+
+fn describe_echo(pointer: &JsonPointer, request: &ExplainRequest) -> String {
+    let field = pointer.as_str();
+    let message = Message::request(&request.head(), &request.body);
+
+    if Echo::find(pointer, &message).is_some() {
+        format!("the fingerprint ignores the value of json:{field}, and a replay gets it")
+    } else {
+        format!("none: json:{field} is not a readable string or number of up to 255 bytes")
+    }
+}
+
+fn fingerprint_inputs(policy: &Policy, request: &ExplainRequest) -> String {
+    let rules = &policy.fingerprint;
+    let mut parts = vec!["method, host, path and query, Content-Type, Content-Encoding".to_owned()];
+
+    // Besides the configured headers, a fingerprint always covers those that select an operation,
+    // such as `SOAPAction` or a method override.
+    let mut headers = rules.headers.clone();
+    for name in request.headers.keys() {
+        if selects_operation(name.as_str()) && !headers.contains(name) {
+            headers.push(name.clone());
+        }
+    }
+    if !headers.is_empty() {
+        parts.push(list(&headers));
+    }
+
+    let bytes = pluralize(request.body.len(), "byte");
+    let ignored = if rules.ignore.is_empty() {
+        String::new()
+    } else {
+        format!(" without {}", list(&rules.ignore))
+    };
+    // This is the configured format, except that `Auto` becomes `Json` if it detects JSON.
+    let format = format_of(rules, &request.headers, &request.body);
+    let body = match format {
+        BodyFormat::Auto => format!("body ({bytes}, raw unless multipart)"),
+        BodyFormat::Raw => format!("body ({bytes}, raw)"),
+        kind @ (BodyFormat::Json | BodyFormat::Xml | BodyFormat::Form) => {
+            format!("body ({bytes}, as {kind}{ignored}; raw if parsing fails)")
+        }
+        BodyFormat::Multipart => format!("body ({bytes}, as multipart; raw if parsing fails)"),
+        BodyFormat::None => "not the body".to_owned(),
+    };
+    parts.push(body);
+
+    parts.join(", ")
+}
+
+/// Returns the status, problem type and reason of a rejection, such as `400 key-missing (…)`.
+fn describe_rejection(rejection: &Rejection, policy: &Policy) -> String {
+    let status = rejection_status(rejection, policy).as_u16();
+    let reason = rejection_reason(rejection);
+    format!("{status} {} ({reason})", rejection.label())
+}
+
+/// Explains a rejection. Rejections that need a running proxy or a store never occur in `explain`,
+/// so only their label is returned.
+fn rejection_reason(rejection: &Rejection) -> String {
+    let reason = match rejection {
+        Rejection::KeyMissing => "the route has key.required = true, but the request has no key",
+        Rejection::KeyInvalid(KeyError::Pattern) => "the key does not match key.pattern",
+        Rejection::KeyInvalid(error) => &format!("the key is invalid: {error}"),
+        Rejection::CallerUnknown => {
+            "the request has no credential listed in `scope`; add one with -H or --client-cert"
+        }
+        Rejection::RequestInvalid(invalid) => match invalid {
+            InvalidRequest::HopByHopAbuse => {
+                "the Connection header lists a header that must reach the upstream, or is too long"
+            }
+            InvalidRequest::DuplicateCredential => {
+                "a credential listed in `scope` appears more than once"
+            }
+            InvalidRequest::MethodOverride => {
+                "a method-override header selects a method that requires a key"
+            }
+            InvalidRequest::Grpc => {
+                "the route requires a key, but gRPC requests cannot be protected"
+            }
+            InvalidRequest::BodyBroken => "the body is incomplete or malformed",
+            InvalidRequest::Http(message) => message,
+        },
+        Rejection::CallerUnverified(reason) => match reason {
+            TokenRejection::Missing => {
+                "the route's `scope` requires a Bearer token, but the request has none"
+            }
+            TokenRejection::Invalid(reason) => &format!("the token is invalid: {reason}"),
+            TokenRejection::MissingClaim => {
+                "the JWT claim that identifies the caller is missing, or is not a string or integer"
+            }
+        },
+        Rejection::CancelUnsupported(reason) => &reason.to_string(),
+        Rejection::IdentityUnavailable => "cannot load the JWT signing keys",
+        Rejection::RequestTooLarge { limit } => &format!(
+            "the body is larger than max_request_body = {}",
+            format_size(*limit)
+        ),
+        Rejection::CallerChanged
+        | Rejection::RequestTimeout
+        | Rejection::KeyReused
+        | Rejection::InProgress { .. }
+        | Rejection::OutcomeUnknown { .. }
+        | Rejection::ResponseNotStored { .. }
+        | Rejection::Cancelled
+        | Rejection::StoreUnavailable
+        | Rejection::TooManyConflicts
+        | Rejection::RecordDisappeared
+        | Rejection::Overloaded(_)
+        | Rejection::Draining => rejection.label(),
+    };
+    reason.to_owned()
+}
+
+fn describe_passthrough(reason: PassthroughReason, policy: &Policy) -> String {
+    match reason {
+        PassthroughReason::Off => "mode = \"off\"".to_owned(),
+        PassthroughReason::Method => format!("the method is not one of {}", list(&policy.methods)),
+        PassthroughReason::Preflight => "CORS preflight requests are always forwarded".to_owned(),
+        PassthroughReason::Grpc => "gRPC is never protected".to_owned(),
+        PassthroughReason::NotObserved => "shadow mode did not wait for the body".to_owned(),
+        // An `Undecided` request has no key either, and none of its possible routes requires one.
+        PassthroughReason::NoKey | PassthroughReason::Undecided => {
+            let sources = key_sources(policy);
+            // The message says "header" only if all of the key's sources are headers.
+            let has_only_headers = policy.key.headers().count() == policy.key.sources.len();
+            let noun = if has_only_headers { "header" } else { "value" };
+            format!("the request has no {sources} {noun}, and the key is optional")
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::path::Path;
@@ -522,7 +702,7 @@ probe = { path = "/ask/{key}", executed = [200, "3xx"], settle = "2m" }
     const AUTH: &str = "Authorization: Bearer hunter2";
     const HOST: &str = "Host: api.example.com";
 
-    fn report_for(method: &str, target: &str, headers: &[&str], data: Option<&str>) -> String {
+    fn explanation_for(method: &str, target: &str, headers: &[&str], data: Option<&str>) -> String {
         let loaded =
             config::parse(CONFIG, "oncegate.toml", Path::new(""), &|_| None).expect("a valid file");
         let headers: Vec<String> = headers.iter().map(ToString::to_string).collect();
@@ -532,66 +712,71 @@ probe = { path = "/ask/{key}", executed = [200, "3xx"], settle = "2m" }
     }
 
     #[track_caller]
-    fn assert_line(report: &str, label: &str, text: &str) {
+    fn assert_line(explanation: &str, label: &str, text: &str) {
         let line = format!("{label:<12} {text}");
         assert!(
-            report.lines().any(|actual| actual == line),
-            "no line {line:?} in\n{report}"
+            explanation.lines().any(|actual| actual == line),
+            "no line {line:?} in\n{explanation}"
         );
     }
 
     #[test]
-    fn report_shows_probe_settings() {
+    fn explanation_shows_probe_settings() {
         let headers = [HOST, AUTH, "Idempotency-Key: s3cret-1"];
-        let report = report_for("POST", "/ask", &headers, None);
+        let explanation = explanation_for("POST", "/ask", &headers, None);
 
         assert_line(
-            &report,
+            &explanation,
             "",
             "in_flight reject, unknown probe, store_down reject, conflict_status 409",
         );
-        assert_line(&report, "", "probe GET /ask/{key}, executed 200 3xx");
-        assert_line(&report, "", "not_executed 404, settle 2m");
+        assert_line(&explanation, "", "probe GET /ask/{key}, executed 200 3xx");
+        assert_line(&explanation, "", "not_executed 404, settle 2m");
     }
 
     #[test]
-    fn report_names_a_header_that_selects_the_operation() {
+    fn explanation_names_a_header_that_selects_the_operation() {
         let headers = [HOST, AUTH, "Idempotency-Key: k", "SOAPAction: pay"];
-        let report = report_for("POST", "/ask", &headers, None);
+        let explanation = explanation_for("POST", "/ask", &headers, None);
 
         assert!(
-            report.contains("Content-Encoding, soapaction, body"),
-            "{report}"
+            explanation.contains("Content-Encoding, soapaction, body"),
+            "{explanation}"
         );
     }
 
     #[test]
-    fn report_says_that_auto_has_detected_json() {
+    fn explanation_says_that_auto_has_detected_json() {
         let content_type = "Content-Type: application/json";
         let headers = [HOST, AUTH, "Idempotency-Key: k", content_type];
-        let report = report_for("POST", "/ask", &headers, Some("{}"));
+        let explanation = explanation_for("POST", "/ask", &headers, Some("{}"));
 
-        assert!(report.contains("body (2 bytes, as json;"), "{report}");
+        assert!(
+            explanation.contains("body (2 bytes, as json;"),
+            "{explanation}"
+        );
     }
 
     #[test]
-    fn report_says_whether_a_value_is_echoed() {
+    fn explanation_says_whether_a_value_is_echoed() {
         let headers = [HOST, AUTH, "Idempotency-Key: k"];
-        let report = |body| report_for("POST", "/rpc", &headers, Some(body));
+        let explanation = |body| explanation_for("POST", "/rpc", &headers, Some(body));
 
-        let echoed = report(r#"{"id":1}"#);
+        let echoed = explanation(r#"{"id":1}"#);
         assert_line(&echoed, "", "replay.echo json:/id");
         assert!(echoed.contains("ignores the value of json:/id"), "{echoed}");
-        assert_eq!(echoed, report(r#"{"id":2}"#));
+        assert_eq!(echoed, explanation(r#"{"id":2}"#));
 
-        let not_echoed = report(r#"{"id":null}"#);
+        let not_echoed = explanation(r#"{"id":null}"#);
         assert!(not_echoed.contains("none: json:/id"), "{not_echoed}");
     }
 
     /// Returns the hash on the line with this label, and asserts that it has 64 hex digits.
     #[track_caller]
-    fn hash_in<'a>(report: &'a str, label: &str) -> &'a str {
-        let after_label = report.lines().find_map(|line| line.strip_prefix(label));
+    fn hash_in<'a>(explanation: &'a str, label: &str) -> &'a str {
+        let after_label = explanation
+            .lines()
+            .find_map(|line| line.strip_prefix(label));
         let hash = after_label.expect("the line").trim();
 
         assert_eq!(hash.len(), 64, "{hash}");
@@ -600,9 +785,9 @@ probe = { path = "/ask/{key}", executed = [200, "3xx"], settle = "2m" }
     }
 
     #[test]
-    fn protected_request_report_is_complete_and_omits_secrets() {
+    fn protected_request_explanation_is_complete_and_omits_secrets() {
         let headers = [HOST, AUTH, "Idempotency-Key: s3cret-1"];
-        let report = report_for("POST", "/api/payments/7?x=1", &headers, Some("{}"));
+        let explanation = explanation_for("POST", "/api/payments/7?x=1", &headers, Some("{}"));
 
         for (label, text) in [
             ("request", "POST /api/payments/7?x=1"),
@@ -622,18 +807,18 @@ probe = { path = "/ask/{key}", executed = [200, "3xx"], settle = "2m" }
             ("protected", "yes: idempotency-key carries a key of 8 bytes"),
             ("caller", "identified by header:authorization"),
         ] {
-            assert_line(&report, label, text);
+            assert_line(&explanation, label, text);
         }
 
         let covered = "x-tenant, body (2 bytes, as json without /at; raw if parsing fails)";
-        assert!(report.contains(covered), "{report}");
+        assert!(explanation.contains(covered), "{explanation}");
         assert_ne!(
-            hash_in(&report, "fingerprint"),
-            hash_in(&report, "record ID")
+            hash_in(&explanation, "fingerprint"),
+            hash_in(&explanation, "record ID")
         );
 
         for secret in ["hunter2", "s3cret"] {
-            assert!(!report.contains(secret), "{report}");
+            assert!(!explanation.contains(secret), "{explanation}");
         }
     }
 
@@ -692,19 +877,19 @@ probe = { path = "/ask/{key}", executed = [200, "3xx"], settle = "2m" }
         ];
 
         for (method, headers, body, expected) in cases {
-            let report = report_for(method, "/api/payments/7", headers, body);
-            assert_line(&report, "protected", expected);
+            let explanation = explanation_for(method, "/api/payments/7", headers, body);
+            assert_line(&explanation, "protected", expected);
         }
     }
 
     #[test]
     fn url_sets_host_and_control_characters_are_replaced() {
         let url = "http://a.example.com/api/payments/7";
-        let report = report_for("POST", url, &[AUTH, "Idempotency-Key: k"], None);
-        assert_line(&report, "host", "a.example.com");
+        let explanation = explanation_for("POST", url, &[AUTH, "Idempotency-Key: k"], None);
+        assert_line(&explanation, "host", "a.example.com");
 
-        let report = report_for("POST", "/", &["Host: \u{9b}31m"], None);
+        let explanation = explanation_for("POST", "/", &["Host: \u{9b}31m"], None);
         let is_printable = |character: char| character == '\n' || !character.is_control();
-        assert!(report.chars().all(is_printable), "{report:?}");
+        assert!(explanation.chars().all(is_printable), "{explanation:?}");
     }
 }
