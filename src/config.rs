@@ -1,24 +1,11 @@
 //! Loads and validates the TOML configuration, producing [`Settings`].
 //!
-//! [`ConfigSource::load`] takes these steps, with the help of the submodules in parentheses:
+//! The TOML is parsed into a tree, into which the flags and variables are merged. The tree is then
+//! expanded, checked against the schema, deserialized and validated. Each step continues after an
+//! error, so one run finds many [`Diagnostic`]s.
 //!
-//! 1. Parse the TOML into a tree, recovering from syntax errors (`syntax_errors`).
-//! 2. Merge the other *layers*, the flags and `ONCEGATE_*` variables, into the tree (`layers`).
-//! 3. Copy any `${file:…}` references in the store's credentials, so that the store can read those
-//!    files again when it connects, and a changed password needs no restart (`rotation`).
-//! 4. Replace each reference, such as `${VAR}` or `${file:PATH}`, by its value (`interpolate`).
-//! 5. Split comma-separated strings into lists (`comma_list`).
-//! 6. Check the tree for unknown keys and invalid values (`structure`).
-//! 7. Apply defaults and deserialize (`de`) into the structs declared in `file`.
-//! 8. Check for missing keys (`required`), and add a route for each `--require` flag (`layers`).
-//! 9. Check constraints between keys and collect warnings (`validate`).
-//!
-//! Each step continues after an error, so one run reports many [`Diagnostic`]s, each with its line
-//! and column.
-//!
-//! In this module and its submodules, a *key* is the name of a TOML setting, such as `store.url`,
-//! unless the text is about idempotency or cryptography. A *span* is the byte range at which a key
-//! or value is written.
+//! Here a *key* is the name of a setting, such as `store.url`, unless the text is about idempotency
+//! or cryptography.
 
 mod admin_only;
 mod comma_list;
@@ -29,16 +16,13 @@ mod file;
 mod interpolate;
 mod jwt_section;
 mod layers;
-mod lone_store_url;
-mod report;
-mod required;
 mod revision;
 mod rotation;
 mod route_section;
 mod schema;
+mod sink;
 mod structure;
 pub(crate) mod suggest;
-mod syntax_errors;
 mod tls_section;
 mod types;
 mod validate;
@@ -53,14 +37,13 @@ use toml::{
 };
 
 use self::{
-    diagnostic::redact, file::ConfigFile, interpolate::Context, report::Report,
-    rotation::CredentialTemplates, syntax_errors::report_syntax_errors,
+    diagnostic::redact, file::ConfigFile, interpolate::Context, rotation::CredentialTemplates,
+    sink::Sink, types::outcome::COMBINATION_HINT,
 };
 pub(crate) use self::{
     diagnostic::{Diagnostic, Diagnostics, Severity},
     interpolate::Env,
     layers::{FILE_VARIABLE, Flags},
-    lone_store_url::parse_store_url,
     revision::{Key, Revision},
     types::units::{format_duration, format_size},
     validate::{reference::is_credential_name, route_rules::min_lease},
@@ -157,11 +140,9 @@ impl ConfigSource {
         if path.is_dir() {
             let message = "expected a configuration file, found a directory";
             let likely_file = path.join("oncegate.toml");
-            let hint = if likely_file.is_file() {
-                Some(format!("did you mean {}?", likely_file.display()))
-            } else {
-                None
-            };
+            let hint = likely_file
+                .is_file()
+                .then(|| format!("did you mean {}?", likely_file.display()));
             return Err(self.file_error(message, hint));
         }
 
@@ -172,15 +153,12 @@ impl ConfigSource {
         })
     }
 
-    /// Returns an error that applies to the whole file.
     fn file_error(&self, message: &str, hint: Option<String>) -> Diagnostics {
-        // There is no text for the diagnostic to quote.
         let source = Arc::new(redact::source(self.name(), ""));
         let error = Diagnostic::new(&source, Severity::Error, None, message, hint);
         Diagnostics(vec![error])
     }
 
-    /// Returns the error for a file whose `bytes` stop being UTF-8 at `offset`.
     fn encoding_error(&self, bytes: &[u8], offset: usize) -> Diagnostics {
         // The diagnostic quotes `text`, which has a replacement character for the invalid bytes.
         let text = String::from_utf8_lossy(bytes);
@@ -193,7 +171,6 @@ impl ConfigSource {
         Diagnostics(vec![error])
     }
 
-    /// Loads the configuration with `text` as the content of the file.
     fn load_text(&self, text: &str) -> Result<LoadedConfig, Diagnostics> {
         let env = |name: &str| self.variables.get(name).cloned();
         let context = Context {
@@ -225,49 +202,43 @@ pub fn parse(
 /// The TOML of a file, with the flags and variables merged into it.
 struct ParsedTree<'i> {
     root: Spanned<DeValue<'i>>,
-    /// The errors of the TOML parser, which are not in `report`.
+    /// The errors of the TOML parser, which are not in `sink`.
     syntax_errors: Vec<toml::de::Error>,
     /// The diagnostics about the flags and variables.
-    report: Report,
+    sink: Sink,
 }
 
-/// Takes steps 1 to 9. `text` is the content of the file called `name`, `layers` has the flags and
-/// variables to merge into it, and `context` is where `${…}` references are looked up.
 fn parse_with_layers(
     text: &str,
     name: &str,
     context: &Context<'_>,
     layers: &ConfigSource,
 ) -> Result<LoadedConfig, Diagnostics> {
-    // Steps 1 and 2 build the tree.
     let ParsedTree {
         mut root,
         syntax_errors,
-        mut report,
+        mut sink,
     } = parse_tree(text, name, layers);
 
-    // Step 3 must come before `deserialize` (steps 4 to 7), which overwrites the references.
+    // This must precede `deserialize`, which overwrites the references.
     let credential_templates = CredentialTemplates::find(root.get_ref(), context);
-    let file = deserialize(&mut root, context, &mut report);
+    let file = deserialize(&mut root, context, &mut sink);
 
     // After a syntax error, validation would report the keys that were not parsed as missing.
     if !syntax_errors.is_empty() {
-        report_syntax_errors(&syntax_errors, text, name, &mut report);
-        return Err(Diagnostics(report.finish()));
+        report_syntax_errors(&syntax_errors, text, name, &mut sink);
+        return Err(Diagnostics(sink.finish()));
     }
     let Some(mut file) = file else {
-        return Err(Diagnostics(report.finish()));
+        return Err(Diagnostics(sink.finish()));
     };
 
-    // Steps 8 and 9 check the deserialized file.
-    required::check(root.get_ref(), &mut report);
-    layers.add_required_routes(&mut file, &mut report);
-    // `rotation` is what the store calls to read the files of step 3 again.
+    structure::check_required(root.get_ref(), &mut sink);
+    layers.add_required_routes(&mut file, &mut sink);
     let rotation = credential_templates.into_rotation(&file.store);
     let (settings, warnings) =
-        validate::validate(&file, rotation, context.base_dir, context.env, report)?;
+        validate::validate(&file, rotation, context.base_dir, context.env, sink)?;
 
-    // A default is not written anywhere, so it has no span.
     let has_store_url = file.store.url.span.is_some();
     Ok(LoadedConfig {
         settings,
@@ -277,20 +248,18 @@ fn parse_with_layers(
     })
 }
 
-/// Parses `text` and merges the other `layers` into it (steps 1 and 2).
 fn parse_tree<'i>(text: &'i str, name: &str, layers: &ConfigSource) -> ParsedTree<'i> {
     let text = without_byte_order_mark(text);
-    // Diagnostics quote the file, and `redact` hides the secrets in it.
-    let mut report = Report::new(redact::source(name, text));
+    let mut sink = Sink::new(redact::source(name, text));
     let (mut table, syntax_errors) = DeTable::parse_recoverable(text);
 
-    layers.check_variable_names(table.get_ref(), &mut report);
-    layers.merge(table.get_mut(), &mut report);
+    layers.check_variable_names(table.get_ref(), &mut sink);
+    layers.merge(table.get_mut(), &mut sink);
 
     ParsedTree {
         root: Spanned::new(table.span(), DeValue::Table(table.into_inner())),
         syntax_errors,
-        report,
+        sink,
     }
 }
 
@@ -298,25 +267,111 @@ fn without_byte_order_mark(text: &str) -> &str {
     text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text)
 }
 
-/// Expands, checks and deserializes the tree (steps 4 to 7). Returns `None` after reporting an
-/// error that leaves no usable configuration.
+/// Expands, checks and deserializes the tree. Returns `None` after an error that leaves no usable
+/// configuration.
 fn deserialize(
     root: &mut Spanned<DeValue<'_>>,
     context: &Context<'_>,
-    report: &mut Report,
+    sink: &mut Sink,
 ) -> Option<ConfigFile> {
-    interpolate::interpolate(root, context, report);
+    interpolate::interpolate(root, context, sink);
     comma_list::expand(root.get_mut());
-    structure::check(root, report);
+    structure::check(root, sink);
 
-    match de::deserialize_file(root.get_ref(), report) {
+    match de::deserialize_file(root.get_ref(), sink) {
         Ok(file) => Some(file),
         Err(error) => {
             let span = error.span().filter(|span| *span != value::NO_SPAN);
-            report.error(span, "invalid value");
+            sink.error(span, "invalid value");
             None
         }
     }
+}
+
+fn report_syntax_errors(errors: &[toml::de::Error], text: &str, name: &str, sink: &mut Sink) {
+    // Values recovered from a line with a syntax error are unreliable, so the other diagnostics for
+    // that line are dropped.
+    for span in errors.iter().filter_map(toml::de::Error::span) {
+        let line = sink.source.position(span.start).line;
+        sink.diagnostics
+            .retain(|diagnostic| diagnostic.file != name || diagnostic.line != line);
+    }
+
+    // The parser's spans do not count a byte order mark.
+    let parsed_text = without_byte_order_mark(text);
+    for error in errors {
+        // The parser appends this unhelpful suffix to errors about extra input.
+        let message = error.message();
+        let message = message
+            .strip_suffix(", expected nothing")
+            .unwrap_or(message);
+        let marked_text = error.span().and_then(|span| parsed_text.get(span));
+
+        let diagnostic = sink.error(error.span(), format!("invalid TOML: {message}"));
+        if let Some(hint) = syntax_error_hint(message, marked_text) {
+            diagnostic.hint(hint);
+        }
+    }
+}
+
+/// Suggests a fix for the TOML parser's `message`. `marked_text` is the part of the file that the
+/// error points to.
+fn syntax_error_hint(message: &str, marked_text: Option<&str>) -> Option<&'static str> {
+    let is_duplicate_key = message == "duplicate key";
+    let is_redefinition = is_duplicate_key || message.starts_with("cannot extend");
+    // The parser takes a value such as `60s` for a malformed number.
+    let lacks_quotes =
+        message.starts_with("string values must be quoted") || message.starts_with("invalid float");
+
+    // A user who sets `outcome` twice probably wants a preset together with further conditions.
+    if is_redefinition && marked_text == Some("outcome") {
+        Some(COMBINATION_HINT)
+    } else if lacks_quotes {
+        Some("quote strings, durations, sizes and addresses: \"60s\"")
+    } else if is_duplicate_key {
+        Some("each key and table can be defined only once")
+    } else {
+        None
+    }
+}
+
+/// Returns the settings of the store at `url`. Nothing comes from the configuration file, so its
+/// `store.password`, which is for another store, is never sent to this one.
+///
+/// # Errors
+/// Returns a message of one line, which does not quote the URL.
+pub(crate) fn parse_store_url(url: &str) -> Result<store::Settings, String> {
+    // A JSON string is also a TOML string.
+    let quoted_url = serde_json::json!(url);
+    // The URL is parsed as part of a minimal file. That file must have an upstream, and for
+    // Sentinel and Cluster also `wait_replicas`, so both get a value that passes validation.
+    let text = format!(
+        "upstream.url = 'http://unused'\nstore.wait_replicas = 0\nstore.url = {quoted_url}"
+    );
+    let env = |name: &str| std::env::var(name).ok();
+
+    match parse(&text, "", Path::new(""), &env) {
+        Ok(loaded) => Ok(loaded.settings.store),
+        Err(diagnostics) => Err(describe_store_url_errors(diagnostics)),
+    }
+}
+
+fn describe_store_url_errors(Diagnostics(diagnostics): Diagnostics) -> String {
+    let mut parts = Vec::new();
+    for diagnostic in diagnostics {
+        if diagnostic.severity != Severity::Error {
+            continue;
+        }
+
+        parts.push(diagnostic.message);
+        // The user can set only the URL, so a hint about another key would not help.
+        if let Some(hint) = diagnostic.hint
+            && !hint.contains("`store.")
+        {
+            parts.push(hint);
+        }
+    }
+    parts.join("; ")
 }
 
 #[cfg(test)]

@@ -32,22 +32,21 @@ impl ConfigSource {
             text = admin_lines(&text).into();
         }
 
-        // `parse_tree` also merges in the flags and variables. Syntax errors are ignored, because
-        // one warning below stands for them.
+        // One warning below stands for all syntax errors.
         let ParsedTree {
             mut root,
-            mut report,
+            mut sink,
             syntax_errors: _,
         } = parse_tree(&text, &self.name(), self);
         retain_admin_keys(&mut root, keys);
 
         // `parse_tree` has reported problems with any flag or variable, which may concern keys that
         // are not loaded here. They are replaced with the errors from reading the file, if any.
-        report.diagnostics = read_errors;
+        sink.diagnostics = read_errors;
         if has_syntax_error {
             let message = "invalid TOML; using the `[admin]` settings that can still be read";
             let hint = "run `oncegate check` to find the error";
-            report.warning(None, message).hint(hint);
+            sink.warning(None, message).hint(hint);
         }
 
         let env = |name: &str| self.variables.get(name).cloned();
@@ -55,10 +54,10 @@ impl ConfigSource {
             env: &env,
             base_dir: self.base_dir(),
         };
-        let file = deserialize(&mut root, &context, &mut report).unwrap_or_else(de::default_file);
+        let file = deserialize(&mut root, &context, &mut sink).unwrap_or_else(de::default_file);
 
         let settings = validate::resolve_admin(&file.admin, self.base_dir());
-        (settings, report.finish())
+        (settings, sink.finish())
     }
 }
 
@@ -91,7 +90,6 @@ fn admin_lines(text: &str) -> String {
     lines.join("\n")
 }
 
-/// Removes everything from `root` except `keys` of `[admin]`.
 fn retain_admin_keys(root: &mut Spanned<DeValue<'_>>, keys: &[&str]) {
     retain_keys(root, &["admin"]);
 
@@ -102,7 +100,6 @@ fn retain_admin_keys(root: &mut Spanned<DeValue<'_>>, keys: &[&str]) {
     }
 }
 
-/// Removes all keys but `keys` from `value`, if it is a table.
 fn retain_keys(value: &mut Spanned<DeValue<'_>>, keys: &[&str]) {
     let DeValue::Table(table) = value.get_mut() else {
         return;

@@ -9,9 +9,6 @@ use toml::{Spanned, de::DeValue};
 const KEYS: [(&str, &str); 2] = [("server", "trusted_proxies"), ("upstream", "url")];
 
 /// Makes the schema of a list accept a string too.
-///
-/// `title` completes the message "expected …", and `x-type` names the type in the configuration
-/// reference.
 pub(super) fn allow_string(schema: &mut Schema) {
     let element = schema.remove("items").unwrap_or_default();
     schema.remove("type");
@@ -23,7 +20,6 @@ pub(super) fn allow_string(schema: &mut Schema) {
     schema.insert("anyOf".to_owned(), alternatives);
 }
 
-/// Returns the elements of a comma-separated string.
 pub(super) fn split(text: &str) -> impl Iterator<Item = &str> {
     text.split(',')
         .map(str::trim)
@@ -46,13 +42,12 @@ pub(super) fn expand(root: &mut DeValue<'_>) {
     }
 }
 
-/// Replaces `value` with the list of its elements, if it is a string.
 fn split_into_list(value: &mut Spanned<DeValue<'_>>) {
     let DeValue::String(text) = value.get_ref() else {
         return;
     };
 
-    // Each element keeps the span of the whole string. `Report::expanded` recognizes a value from
+    // Each element keeps the span of the whole string. `Sink::expanded` recognizes a value from
     // `${…}` by that span, and so keeps an element that may be a secret out of error messages.
     let elements = split(text)
         .map(|element| DeValue::String(element.to_owned().into()))

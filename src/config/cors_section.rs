@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::{
-    report::Report,
+    sink::Sink,
     value::{FromText, List, Located, ParseError},
 };
 use crate::proxy::reply::cors;
@@ -27,20 +27,16 @@ pub(super) struct Cors {
 impl Cors {
     /// Validates the section and builds its settings. `key_headers` are the request headers that
     /// carry an idempotency key or a cancellation, which the allowed origins may send.
-    pub(super) fn resolve(
-        &self,
-        key_headers: Vec<HeaderName>,
-        report: &mut Report,
-    ) -> cors::Settings {
+    pub(super) fn resolve(&self, key_headers: Vec<HeaderName>, sink: &mut Sink) -> cors::Settings {
         // An invalid list is empty too, but it has its own error.
         let has_no_origins =
-            self.allow_origins.value.is_empty() && !report.is_invalid(&self.allow_origins);
+            self.allow_origins.value.is_empty() && !sink.is_invalid(&self.allow_origins);
         if self.allow_credentials.value && has_no_origins {
             let span = self.allow_credentials.span.clone();
             let message = "`allow_credentials` requires `allow_origins`";
             let hint =
                 "list the origins of your pages: `allow_origins = [\"https://shop.example\"]`";
-            report.error(span, message).hint(hint);
+            sink.error(span, message).hint(hint);
         }
 
         let origins = self.allow_origins.value.iter();

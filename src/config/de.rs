@@ -12,9 +12,9 @@ use toml::{
 
 use super::{
     file::ConfigFile,
-    report::Report,
     route_section::Route,
     schema::{SCHEMA, defaults_toml, route_schema},
+    sink::Sink,
     value::NO_SPAN,
 };
 
@@ -23,18 +23,15 @@ pub(super) fn default_file() -> ConfigFile {
     deserialize(&FILE_DEFAULTS).expect("declared defaults are valid")
 }
 
-/// Deserializes a tree whose invalid values are rejected in `report`. They are replaced by their
+/// Deserializes a tree whose invalid values are rejected in `sink`. They are replaced by their
 /// default or inherited values.
 ///
 /// # Errors
 /// Fails only if the schema accepts a value that its type does not. The message may quote a secret.
-pub(super) fn deserialize_file(
-    root: &DeValue<'_>,
-    report: &mut Report,
-) -> Result<ConfigFile, Error> {
+pub(super) fn deserialize_file(root: &DeValue<'_>, sink: &mut Sink) -> Result<ConfigFile, Error> {
     let mut sections = root.as_table().cloned().unwrap_or_default();
     sections.remove("route");
-    let sections = merge(&sections, &FILE_DEFAULTS, report);
+    let sections = merge(&sections, &FILE_DEFAULTS, sink);
     let mut file: ConfigFile = deserialize(&sections)?;
 
     // A route inherits `[defaults]`, and the built-in defaults of the keys that only routes have.
@@ -44,8 +41,8 @@ pub(super) fn deserialize_file(
     }
 
     for table in routes(root).filter_map(|route| route.get_ref().as_table()) {
-        reject_extension_of_preset(table, &inherited, report);
-        let table = merge(table, &inherited, report);
+        reject_extension_of_preset(table, &inherited, sink);
+        let table = merge(table, &inherited, sink);
 
         // `#[serde(flatten)]` loses spans, so each part is deserialized from the whole table.
         file.routes.push(Route {
@@ -65,20 +62,20 @@ fn deserialize<T: DeserializeOwned>(table: &DeTable<'_>) -> Result<T, Error> {
 ///
 /// Nested tables are merged key by key. A list with a rejected element is dropped as a whole,
 /// because validation would otherwise complain about a list that the user never wrote.
-fn merge<'i>(table: &DeTable<'i>, base: &DeTable<'i>, report: &Report) -> DeTable<'i> {
+fn merge<'i>(table: &DeTable<'i>, base: &DeTable<'i>, sink: &Sink) -> DeTable<'i> {
     let mut merged = base.clone();
     for (key, written) in table {
         let inherited = base.get(key).map(Spanned::get_ref);
 
         let value = if let DeValue::Table(nested) = written.get_ref()
-            && !report.rejected.contains(&written.span())
+            && !sink.rejected.contains(&written.span())
         {
             // The user chooses the keys of `probe.match`, so it replaces the inherited table.
             let base = inherited
                 .and_then(DeValue::as_table)
                 .filter(|_| key.get_ref() != "match");
-            DeValue::Table(merge(nested, base.unwrap_or(&DeTable::new()), report))
-        } else if !report.has_rejected_part(written) {
+            DeValue::Table(merge(nested, base.unwrap_or(&DeTable::new()), sink))
+        } else if !sink.has_rejected_part(written) {
             written.get_ref().clone()
         } else if let Some(inherited) = inherited {
             inherited.clone()
@@ -87,7 +84,7 @@ fn merge<'i>(table: &DeTable<'i>, base: &DeTable<'i>, report: &Report) -> DeTabl
         };
 
         // An inherited value that replaces a rejected one gets its span, so that
-        // `Report::is_invalid` can tell that the user did not write it.
+        // `Sink::is_invalid` can tell that the user did not write it.
         merged.insert(key.clone(), Spanned::new(written.span(), value));
     }
     merged
@@ -95,7 +92,7 @@ fn merge<'i>(table: &DeTable<'i>, base: &DeTable<'i>, report: &Report) -> DeTabl
 
 /// Rejects the `outcome` of a `route` if it is a table, and the route inherits a preset.
 /// A table overrides single keys, but a preset has none.
-fn reject_extension_of_preset(route: &DeTable<'_>, inherited: &DeTable<'_>, report: &mut Report) {
+fn reject_extension_of_preset(route: &DeTable<'_>, inherited: &DeTable<'_>, sink: &mut Sink) {
     let Some(outcome) = route.get("outcome") else {
         return;
     };
@@ -113,15 +110,14 @@ fn reject_extension_of_preset(route: &DeTable<'_>, inherited: &DeTable<'_>, repo
     if has_conditions {
         let message = "conditions cannot extend an inherited `outcome` preset";
         let hint = r#"name it again, as in `outcome = ["webhook", { release_if = ["body!=ok"] }]`"#;
-        report.reject(outcome.span(), message).hint(hint);
+        sink.reject(outcome.span(), message).hint(hint);
     } else {
         let message = "status lists cannot extend an inherited `outcome` preset";
         let hint = "move the preset from `[defaults]` to the routes that need it";
-        report.reject(outcome.span(), message).hint(hint);
+        sink.reject(outcome.span(), message).hint(hint);
     }
 }
 
-/// Returns each `[[route]]`.
 pub(super) fn routes<'r, 'i>(
     root: &'r DeValue<'i>,
 ) -> impl Iterator<Item = &'r Spanned<DeValue<'i>>> {
@@ -129,10 +125,8 @@ pub(super) fn routes<'r, 'i>(
     list.into_iter().flatten()
 }
 
-/// The built-in defaults of every section.
 static FILE_DEFAULTS: LazyLock<DeTable<'static>> = LazyLock::new(|| defaults(&SCHEMA));
 
-/// The built-in defaults of a `[[route]]`.
 static ROUTE_DEFAULTS: LazyLock<DeTable<'static>> = LazyLock::new(|| defaults(route_schema()));
 
 /// Returns the defaults of `schema`. It leaks their text, so it is only for a `static`.
@@ -150,7 +144,6 @@ fn defaults(schema: &serde_json::Value) -> DeTable<'static> {
     table
 }
 
-/// Sets the span of `value` and of every value within it to [`NO_SPAN`].
 fn clear_spans(value: &mut Spanned<DeValue<'_>>) {
     *value = Spanned::new(NO_SPAN, value.get_ref().clone());
 

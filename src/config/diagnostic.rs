@@ -43,7 +43,6 @@ pub struct Diagnostic {
 }
 
 impl Diagnostic {
-    /// Creates a diagnostic for `span` of `source`, or for the whole file if that is `None`.
     pub(super) fn new(
         source: &Arc<Source>,
         severity: Severity,
@@ -54,8 +53,6 @@ impl Diagnostic {
         let offset = span.as_ref().map_or(0, |span| span.start);
         let position = source.position(offset);
 
-        // `source` is the file's text, followed by the settings from the command line and the
-        // environment. The offset determines which of these parts is named.
         Self {
             file: source.part_name(offset).to_owned(),
             line: position.line,
@@ -68,7 +65,6 @@ impl Diagnostic {
         }
     }
 
-    /// Sets the suggested fix.
     pub(super) fn hint(&mut self, hint: impl Into<String>) {
         self.hint = Some(hint.into());
     }
@@ -128,7 +124,6 @@ impl fmt::Display for Diagnostic {
 pub struct Diagnostics(pub Vec<Diagnostic>);
 
 impl fmt::Display for Diagnostics {
-    /// Formats one line for each diagnostic, without a trailing newline.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let lines: Vec<_> = self.0.iter().map(ToString::to_string).collect();
         f.write_str(&lines.join("\n"))

@@ -71,13 +71,11 @@ pub(super) struct ConfigFile {
 }
 
 impl ConfigFile {
-    /// Returns the rules of every route and of `[defaults]`.
     pub(super) fn all_rules(&self) -> impl Iterator<Item = &Rules> {
         let of_routes = self.routes.iter().map(|route| &route.rules);
         of_routes.chain([&self.defaults])
     }
 
-    /// Returns the `scope` entries of `[defaults]` and of every route.
     pub(super) fn scope_sources(&self) -> impl Iterator<Item = &Located<ScopeSource>> {
         let of_defaults = self.defaults.scope.value.iter();
         let of_routes = self

@@ -14,7 +14,7 @@ use std::{
 use toml::{Spanned, de::DeValue};
 
 use super::{
-    report::Report,
+    sink::Sink,
     value::{ParseError, Span},
 };
 
@@ -24,7 +24,6 @@ const MAX_FILE_BYTES: u64 = 64 * 1024;
 /// Looks up an environment variable for `${VAR}` expansion.
 pub(crate) type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-/// The environment and directory used to resolve `${…}` references.
 pub(super) struct Context<'a> {
     pub(super) env: Env<'a>,
     /// Base directory for relative `${file:PATH}` references.
@@ -36,7 +35,7 @@ pub(super) struct Context<'a> {
 pub(super) fn interpolate(
     value: &mut Spanned<DeValue<'_>>,
     context: &Context<'_>,
-    report: &mut Report,
+    sink: &mut Sink,
 ) {
     let span = value.span();
     match value.get_mut() {
@@ -45,19 +44,19 @@ pub(super) fn interpolate(
                 *text = expanded.text.into();
                 // Later diagnostics show the reference instead of the value, which may be a secret.
                 if let Some(reference) = expanded.first_reference {
-                    report.expanded.insert(span, reference);
+                    sink.expanded.insert(span, reference);
                 }
             }
-            Err(failure) => reject_string(span, failure, report),
+            Err(failure) => reject_string(span, failure, sink),
         },
         DeValue::Array(list) => {
             for element in list.iter_mut() {
-                interpolate(element, context, report);
+                interpolate(element, context, sink);
             }
         }
         DeValue::Table(table) => {
             for (_, member) in table.iter_mut() {
-                interpolate(member, context, report);
+                interpolate(member, context, sink);
             }
         }
         DeValue::String(_)
@@ -68,14 +67,12 @@ pub(super) fn interpolate(
     }
 }
 
-/// Reports that the string at `span` cannot be expanded.
-fn reject_string(span: Span, failure: FailedReference, report: &mut Report) {
+fn reject_string(span: Span, failure: FailedReference, sink: &mut Sink) {
     let FailedReference { reference, error } = failure;
 
-    // The error points to the reference if it can be found in `report.source`, the file's text with
-    // its secrets masked. If the reference is masked or written with TOML escapes, the error points
-    // to the whole string.
-    let error_span = match report.source.slice(&span).find(&reference) {
+    // If the reference is masked or written with TOML escapes, the error points to the whole
+    // string.
+    let error_span = match sink.source.slice(&span).find(&reference) {
         Some(offset) => {
             let start = span.start + offset;
             start..start + reference.len()
@@ -83,8 +80,8 @@ fn reject_string(span: Span, failure: FailedReference, report: &mut Report) {
         None => span.clone(),
     };
 
-    report.parse_error(Some(error_span), error);
-    report.rejected.insert(span);
+    sink.parse_error(Some(error_span), error);
+    sink.rejected.insert(span);
 }
 
 /// Returns whether a string in `value` contains `${NAME}` or `${NAME:-…}`.
@@ -153,7 +150,6 @@ impl Template {
     }
 }
 
-/// A string whose references have been replaced by their values.
 struct Expanded {
     text: String,
     /// The first `${…}` reference, used in error messages. `None` if every `${` was escaped as
@@ -161,7 +157,6 @@ struct Expanded {
     first_reference: Option<String>,
 }
 
-/// A reference that cannot be expanded.
 #[derive(Debug)]
 struct FailedReference {
     /// The reference as it is written, such as `${NAME}`.
@@ -169,7 +164,6 @@ struct FailedReference {
     error: ParseError,
 }
 
-/// Expands the references in `text`, and stops at the first one that fails.
 fn expand(text: &str, context: &Context<'_>) -> Result<Expanded, FailedReference> {
     let mut output = String::with_capacity(text.len());
     let mut first_reference = None;
@@ -214,7 +208,6 @@ fn expand(text: &str, context: &Context<'_>) -> Result<Expanded, FailedReference
     })
 }
 
-/// Splits `NAME` or `NAME:-DEFAULT` into the name and the default.
 fn split_default(inner: &str) -> (&str, Option<&str>) {
     match inner.split_once(":-") {
         Some((name, default)) => (name, Some(default)),
@@ -240,8 +233,7 @@ fn evaluate(inner: &str, context: &Context<'_>) -> Result<String, ParseError> {
         return Err(ParseError::new(message));
     }
 
-    let variable = (context.env)(name);
-    match (variable, default) {
+    match ((context.env)(name), default) {
         // As in a POSIX shell, the default also replaces an empty variable.
         (Some(value), Some(default)) if value.is_empty() => Ok(default.to_owned()),
         (Some(value), _) => Ok(value),
@@ -254,7 +246,6 @@ fn evaluate(inner: &str, context: &Context<'_>) -> Result<String, ParseError> {
     }
 }
 
-/// Returns whether `name` consists of ASCII letters, digits and `_`, and starts with no digit.
 fn is_variable_name(name: &str) -> bool {
     let has_valid_start = name.starts_with(|first: char| !first.is_ascii_digit());
     let has_valid_bytes = name
@@ -282,7 +273,6 @@ fn read_file(path: &str, base_dir: &Path) -> Result<String, ParseError> {
     Ok(text)
 }
 
-/// Reads a UTF-8 file of up to [`MAX_FILE_BYTES`], or returns the reason why it cannot.
 fn read_small_text(path: &Path) -> Result<String, String> {
     let file = File::open(path).map_err(|error| error.to_string())?;
 

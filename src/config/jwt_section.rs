@@ -11,7 +11,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::{
-    report::Report,
+    sink::Sink,
     value::{FromText, List, Located, ParseError},
 };
 use crate::{
@@ -32,7 +32,6 @@ pub(super) struct Jwt {
     pub(super) audience: List<String>,
 }
 
-/// The parsed value of `jwt.jwks`.
 #[derive(Clone, PartialEq)]
 pub(super) enum JwksLocation {
     File(PathBuf),
@@ -55,7 +54,6 @@ impl FromText for JwksLocation {
     }
 }
 
-/// Parses an `http://` or `https://` URL without credentials.
 fn parse_url(text: &str) -> Result<Uri, ParseError> {
     let hint = "for example `https://idp.example/.well-known/jwks.json` or \
                 `file:/etc/oncegate/jwks.json`";
@@ -85,15 +83,15 @@ pub(super) fn resolve(
     jwt: &Jwt,
     jwt_source: &Located<ScopeSource>,
     base_dir: &Path,
-    report: &mut Report,
+    sink: &mut Sink,
 ) -> Option<jwt::Settings> {
     let Some(location) = &jwt.jwks.value else {
         // An invalid value is `None` too, but it has its own error.
-        if !report.is_invalid(&jwt.jwks) {
+        if !sink.is_invalid(&jwt.jwks) {
             let entry = &jwt_source.value;
             let message = format!("`{entry}` requires `jwt.jwks` to verify tokens");
             let hint = "set `jwks = \"https://idp.example/.well-known/jwks.json\"` in `[jwt]`";
-            report.error(jwt_source.span.clone(), message).hint(hint);
+            sink.error(jwt_source.span.clone(), message).hint(hint);
         }
         return None;
     };
@@ -105,7 +103,7 @@ pub(super) fn resolve(
     let jwks = match source {
         Ok(jwks) => jwks,
         Err(message) => {
-            report.error(jwt.jwks.span.clone(), message);
+            sink.error(jwt.jwks.span.clone(), message);
             return None;
         }
     };
@@ -118,7 +116,6 @@ pub(super) fn resolve(
     Some(jwt::Settings { jwks, rules })
 }
 
-/// Returns the source for the file at `path`, or an error message if it holds no valid key set.
 fn file_source(path: PathBuf) -> Result<jwt::JwksSource, String> {
     let unusable =
         |reason: String| format!("`jwt.jwks` ({}) cannot be used: {reason}", path.display());
@@ -132,7 +129,6 @@ fn file_source(path: PathBuf) -> Result<jwt::JwksSource, String> {
     Ok(jwt::JwksSource::File(path))
 }
 
-/// Returns the source for `uri`, or an error message if it needs TLS and that cannot be set up.
 fn url_source(uri: &Uri) -> Result<jwt::JwksSource, String> {
     let tls = if uri.scheme_str() == Some("https") {
         let client = tls::Client::new(tls::ClientSettings::default())

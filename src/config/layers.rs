@@ -4,12 +4,7 @@
 //! The layers are merged into the file's TOML tree, so that later steps treat all values alike.
 //! Diagnostics need source text, so each flag and variable is also appended to the file's text as
 //! one line.
-//!
-//! A *key* is the name of a setting, such as `store.url`. A *span* is the byte range at which a
-//! value is written in that text. A default is written nowhere, so it has `NO_SPAN`.
 
-mod defaults;
-mod overrides;
 mod required_routes;
 mod unknown_variables;
 
@@ -25,10 +20,10 @@ use toml::{
     de::{DeTable, DeValue},
 };
 
-pub(super) use self::defaults::SYSTEM_TOKEN_FILE;
 use super::{
     diagnostic::redact::redact,
-    report::Report,
+    interpolate::refers_to,
+    sink::Sink,
     value::{NO_SPAN, Span},
 };
 
@@ -134,7 +129,6 @@ impl ConfigSource {
         }
     }
 
-    /// Returns the name to show in messages.
     pub(crate) fn name(&self) -> String {
         match &self.file {
             Some(file) => file.display().to_string(),
@@ -199,30 +193,134 @@ impl ConfigSource {
 
     /// Merges the other layers into the file's tree, whose references must not have been expanded
     /// yet.
-    pub(super) fn merge(&self, root: &mut DeTable<'_>, report: &mut Report) {
+    pub(super) fn merge(&self, root: &mut DeTable<'_>, sink: &mut Sink) {
         // The first two steps append variables to the text that diagnostics quote. They precede
         // `merge_flags`, so that the variables form one part of that text, and the flags another.
-        self.merge_variables(root, report);
-        self.check_defaults_variable(report);
-        self.merge_flags(root, report);
+        self.merge_variables(root, sink);
+        self.check_defaults_variable(sink);
+        self.merge_flags(root, sink);
         self.merge_defaults(root);
     }
 
-    fn check_defaults_variable(&self, report: &mut Report) {
+    fn check_defaults_variable(&self, sink: &mut Sink) {
         if let Some(value) = self.variable(DEFAULTS_VARIABLE)
             && value != "container"
         {
-            let span = append_variable(DEFAULTS_VARIABLE, report);
+            let span = append_variable(DEFAULTS_VARIABLE, sink);
             let message = format!("{DEFAULTS_VARIABLE} must be `container` or empty");
-            report.error(Some(span), message);
+            sink.error(Some(span), message);
         }
+    }
+
+    /// Sets the key of each variable, unless a flag sets it.
+    fn merge_variables(&self, root: &mut DeTable<'_>, sink: &mut Sink) {
+        let flags = self.flags.given();
+
+        for (name, key) in VARIABLES {
+            let Some(value) = self.variable(name) else {
+                continue;
+            };
+            if flags.iter().any(|flag| flag.key == key) {
+                continue;
+            }
+
+            // The value may be a secret, so diagnostics show the name in its place.
+            let span = append_variable(name, sink);
+            sink.expanded.insert(span.clone(), name.to_owned());
+
+            // `ConfigSource::new` has put this character in place of invalid bytes.
+            if value.contains(char::REPLACEMENT_CHARACTER) {
+                sink.reject(span.clone(), format!("the value of {name} is not UTF-8"));
+            }
+
+            self.set(root, &Override { name, key, value }, span, sink);
+
+            // `admin.token` normally takes precedence over `admin.token_file`. A token in the file
+            // would then defeat this variable, although variables override the file, so that token
+            // is removed. If ONCEGATE_ADMIN_TOKEN is set too, it takes precedence as usual.
+            if key == "admin.token_file" && self.variable("ONCEGATE_ADMIN_TOKEN").is_none() {
+                remove_admin_token(root, name, sink);
+            }
+        }
+    }
+
+    fn merge_flags(&self, root: &mut DeTable<'_>, sink: &mut Sink) {
+        for flag in self.flags.given() {
+            let span = append_flag(flag.name, flag.value, sink);
+            self.set(root, &flag, span, sink);
+        }
+    }
+
+    /// Writes a flag or variable into the tree, and warns if that replaces a value of the file.
+    /// Diagnostics about the new value point to `span`.
+    fn set(&self, root: &mut DeTable<'_>, setting: &Override<'_>, span: Span, sink: &mut Sink) {
+        // This fails only if the file's section is not a table, which a later step reports.
+        let Some(place) = place_of(root, setting.key) else {
+            return;
+        };
+
+        let text = self.with_absolute_paths(setting.key, setting.value);
+        // A flag or variable is taken literally, because a password may contain `${`. The whole
+        // tree is expanded later, which turns the escape `$${` back into `${`.
+        let escaped = text.replace("${", "$${");
+        let value = Spanned::new(span, DeValue::String(escaped.into()));
+
+        let name = Spanned::new(NO_SPAN, place.name.into());
+        let replaced = place.section.insert(name, value);
+        if let Some(written) = replaced {
+            warn_overridden(&written, setting.key, setting.name, sink);
+        }
+    }
+
+    /// Makes the relative paths in the `value` of a flag or variable absolute, starting from the
+    /// working directory. If they stayed relative, validation would resolve them against the
+    /// directory of the configuration file.
+    fn with_absolute_paths(&self, key: &str, value: &str) -> String {
+        let base_is_working_dir = self.base_dir().as_os_str().is_empty();
+        if base_is_working_dir {
+            return value.to_owned();
+        }
+
+        match key {
+            // The whole value is a path, so its prefix is empty.
+            "admin.token_file" => make_absolute(value, &[""]),
+            "store.url" => make_absolute(value, &["file:", "redis+unix:", "valkey+unix:"]),
+            "server.listen" => make_absolute(value, &["unix:"]),
+            "upstream.url" => {
+                let urls: Vec<_> = value
+                    .split(',')
+                    .map(|url| make_absolute(url, &["unix:"]))
+                    .collect();
+                urls.join(",")
+            }
+            _ => value.to_owned(),
+        }
+    }
+
+    /// Adds the defaults that depend on how oncegate is run. Deserialization applies all others.
+    fn merge_defaults(&self, root: &mut DeTable<'_>) {
+        let is_container = self.variable(DEFAULTS_VARIABLE) == Some("container");
+
+        if is_container {
+            set_defaults(root, &CONTAINER_DEFAULTS);
+        }
+        if is_container || self.is_system_file() {
+            set_defaults(root, &STATE_DEFAULTS);
+        }
+        if self.is_quick_start() {
+            set_defaults(root, &QUICK_START_DEFAULTS);
+        }
+    }
+
+    /// Returns whether the file is in [`SYSTEM_DIR`], however its path is written.
+    fn is_system_file(&self) -> bool {
+        // Only the directory is resolved: the file may be a link, as in a Kubernetes ConfigMap.
+        self.file.is_some() && resolve_dir(self.base_dir()) == resolve_dir(Path::new(SYSTEM_DIR))
     }
 }
 
-/// Where a key belongs in the tree.
 struct Place<'r, 'i> {
     section: &'r mut DeTable<'i>,
-    /// The name of the key within `section`.
     name: &'static str,
 }
 
@@ -244,19 +342,135 @@ fn place_of<'r, 'i>(root: &'r mut DeTable<'i>, key: &'static str) -> Option<Plac
 }
 
 /// Adds a variable's name to the text that diagnostics quote, and returns its span.
-fn append_variable(name: &str, report: &mut Report) -> Span {
-    Arc::make_mut(&mut report.source).append("environment", name)
+fn append_variable(name: &str, sink: &mut Sink) -> Span {
+    Arc::make_mut(&mut sink.source).append("environment", name)
 }
 
 /// Adds a flag to the text that diagnostics quote, and returns the span of its value.
-fn append_flag(name: &str, value: &str, report: &mut Report) -> Span {
+fn append_flag(name: &str, value: &str, sink: &mut Sink) -> Span {
     // The value must stay on one line, so that it is masked and quoted as a whole.
     let value = value.replace('\n', "␊");
     let line = redact(&format!("{name} {value}"));
-    let line_span = Arc::make_mut(&mut report.source).append("command line", &line);
+    let line_span = Arc::make_mut(&mut sink.source).append("command line", &line);
 
     let value_start = line_span.start + name.len() + " ".len();
     value_start..line_span.end
+}
+
+/// A flag or variable that sets a key.
+struct Override<'a> {
+    /// The name of the flag or variable, such as `--listen` or `ONCEGATE_LISTEN`.
+    name: &'static str,
+    /// The key as `SECTION.NAME`.
+    key: &'static str,
+    value: &'a str,
+}
+
+impl Flags {
+    /// Returns each flag that was given and sets one key. That excludes `--require`.
+    fn given(&self) -> Vec<Override<'_>> {
+        let all = [
+            ("--upstream", "upstream.url", &self.upstream),
+            ("--listen", "server.listen", &self.listen),
+            ("--admin", "admin.listen", &self.admin),
+            ("--store", "store.url", &self.store),
+            (
+                "--trusted-proxies",
+                "server.trusted_proxies",
+                &self.trusted_proxies,
+            ),
+        ];
+
+        let mut given = Vec::new();
+        for (name, key, value) in all {
+            if let Some(value) = value {
+                given.push(Override { name, key, value });
+            }
+        }
+        given
+    }
+}
+
+/// Makes the path in `text` absolute, if `text` is one of `prefixes` followed by a relative path.
+/// Returns any other text unchanged.
+fn make_absolute(text: &str, prefixes: &[&str]) -> String {
+    for prefix in prefixes {
+        if let Some(path) = text.trim_start().strip_prefix(prefix)
+            && Path::new(path).is_relative()
+            && let Ok(absolute) = std::path::absolute(path)
+        {
+            return format!("{prefix}{}", absolute.display());
+        }
+    }
+    text.to_owned()
+}
+
+fn remove_admin_token(root: &mut DeTable<'_>, variable: &str, sink: &mut Sink) {
+    let key = "admin.token";
+    let Some(place) = place_of(root, key) else {
+        return;
+    };
+
+    let removed = place.section.remove(place.name);
+    if let Some(written) = removed {
+        warn_overridden(&written, key, variable, sink);
+    }
+}
+
+fn warn_overridden(written: &Spanned<DeValue<'_>>, key: &str, name: &str, sink: &mut Sink) {
+    // A value such as `"${ONCEGATE_LISTEN:-…}"` asks for the variable, so it needs no warning.
+    let text = written.get_ref().as_str();
+    let starts_with_reference = text.is_some_and(|text| text.starts_with("${"));
+    if starts_with_reference && refers_to(written, name) {
+        return;
+    }
+
+    let message = format!("`{key}` is overridden by {name}");
+    let hint = format!("remove it from the file, or do not set {name}");
+    sink.warning(Some(written.span()), message).hint(hint);
+}
+
+/// Each key whose default differs in the container image, and its default there.
+const CONTAINER_DEFAULTS: [(&str, &str); 5] = [
+    ("server.listen", "0.0.0.0:8080"),
+    // This fits in the 30 seconds that orchestrators usually allow for a stop.
+    ("server.shutdown_grace", "25s"),
+    ("upstream.url", "http://127.0.0.1:9000"),
+    // Health probes come from outside the container.
+    ("admin.listen", "0.0.0.0:9180"),
+    ("log.format", "json"),
+];
+
+/// The directory of a system service's configuration file. The service cannot write there.
+const SYSTEM_DIR: &str = "/etc/oncegate";
+
+/// Each key that names a file that oncegate writes, and its default for a configuration file in
+/// [`SYSTEM_DIR`] and in the container image.
+const STATE_DEFAULTS: [(&str, &str); 2] = [
+    ("store.url", "file:/var/lib/oncegate/oncegate.db"),
+    ("admin.token_file", SYSTEM_TOKEN_FILE),
+];
+
+pub(super) const SYSTEM_TOKEN_FILE: &str = "/var/lib/oncegate/oncegate.token";
+
+const QUICK_START_DEFAULTS: [(&str, &str); 1] = [("defaults.anonymous", "share")];
+
+fn resolve_dir(dir: &Path) -> PathBuf {
+    // The working directory is written as an empty path, which `canonicalize` rejects.
+    let non_empty = Path::new(".").join(dir);
+    non_empty.canonicalize().unwrap_or_else(|_| dir.to_owned())
+}
+
+fn set_defaults(root: &mut DeTable<'_>, defaults: &[(&'static str, &'static str)]) {
+    for &(key, default) in defaults {
+        let Some(place) = place_of(root, key) else {
+            continue;
+        };
+
+        let name = Spanned::new(NO_SPAN, place.name.into());
+        let value = Spanned::new(NO_SPAN, DeValue::String(default.into()));
+        place.section.entry(name).or_insert(value);
+    }
 }
 
 #[cfg(test)]

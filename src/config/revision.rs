@@ -20,13 +20,11 @@ pub(crate) struct Key {
 /// be secrets, so they are not kept.
 #[derive(Clone, Debug, Default)]
 pub struct Revision {
-    /// The hash of the file's text.
     file: u64,
     values: BTreeMap<Key, u64>,
 }
 
 impl Revision {
-    /// Hashes the file's `text`, and each value in the expanded tree `root`.
     pub(super) fn new(text: &str, root: &DeValue<'_>) -> Self {
         let mut revision = Self {
             file: hash(text),
@@ -73,7 +71,6 @@ impl Revision {
         }
     }
 
-    /// Returns whether the file has the same text in both revisions.
     pub(crate) fn has_same_file(&self, other: &Self) -> bool {
         self.file == other.file
     }

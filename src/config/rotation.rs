@@ -73,9 +73,6 @@ impl CredentialTemplates {
 
 /// Returns the credentials that are now in `store.url`. If `store.password` is set, it replaces the
 /// URL's password.
-///
-/// # Errors
-/// Fails if a setting cannot be read or parsed, or if the URL now names another server.
 fn read_store_credentials(
     url: &Rereadable<Location>,
     password: &Rereadable<Option<String>>,
@@ -95,7 +92,6 @@ fn read_store_credentials(
 
 /// A setting whose value may come from files that change.
 struct Rereadable<T> {
-    /// The dotted name of the setting, for error messages.
     key: &'static str,
     /// The unexpanded setting, or `None` if it refers to no file.
     template: Option<Template>,

@@ -1,24 +1,15 @@
 //! The keys of `[defaults]` and `[[route]]`. A route inherits each of the [`Rules`] that it does
 //! not set from `[defaults]`.
 //!
-//! Each field declares one key, and its doc comment is the key's user documentation:
-//!
-//! - `Located<T>` is one value with its place in the file, and `List<T>` is a list of such values.
-//! - `extend("default" = …)` is the default. Without it, an `Option` defaults to `""`, which means
-//!   `None`, and a `List` to `[]`.
-//! - `BoundedDuration<MIN>` has a minimum in milliseconds. `BoundedInt<MIN, MAX>` and
-//!   `BoundedSize<MIN, MAX>` have a range, the latter in bytes.
-//! - A field whose type is a struct of this file is a nested table, such as `key`.
-
-mod values;
+//! The fields are declared as in [`super::file`], so their doc comments are user documentation.
 
 use std::collections::BTreeMap;
 
 use http::{HeaderName, Method};
 use oncegate_core::{
     idempotency::{
-        RouteName,
-        message::JsonPointer,
+        FieldSource, RouteName,
+        message::{JsonPointer, ParseSourceError},
         policy::{
             Anonymous, AuthorizeRequest, BodyFormat, KeyPattern, KeySource, Mode, OnStoreDown,
             ReferenceSource, ScopeSource, StatusPattern, Uniqueness,
@@ -31,14 +22,14 @@ use oncegate_core::{
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use self::values::{EchoField, LookupService, MemberPointer, ResponseField, StampField};
 use super::{
     types::{
         BoundedDuration, BoundedInt, BoundedSize, ConflictStatus, MismatchStatus, OrAuto,
         WhenInFlight, WhenUnknown, outcome::OutcomeSetting,
     },
-    value::{List, Located},
+    value::{FromText, List, Located, ParseError},
 };
+use crate::upstream::Target;
 
 /// Upper bound for the body size limits. Bodies are buffered in memory, and a record must fit in
 /// every store.
@@ -337,4 +328,119 @@ pub(super) struct Replay {
     /// This JSON field may differ in a retry, such as `json:/id` for JSON-RPC. oncegate copies it
     /// from the retry into the replay. An empty value disables this.
     pub(super) echo: Located<Option<EchoField>>,
+}
+
+impl FromText for Condition {
+    const EXPECTED: &'static str =
+        "a condition like \"json:/errors\" or \"json:/error/code=THROTTLED\"";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        text.parse()
+            .map_err(|hint: String| ParseError::new("invalid condition").hint(hint))
+    }
+}
+
+/// The value of `forward_auth.identity` or `probe.total`: a field of a response.
+#[derive(Clone)]
+pub(super) struct ResponseField(pub(super) FieldSource);
+
+impl FromText for ResponseField {
+    const EXPECTED: &'static str = "a source like \"json:/id\" or \"header:X-User-Id\"";
+    const PATTERN: &'static str = "^((json|xml):/.*|header:.+)?$";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        match text.parse::<FieldSource>() {
+            Ok(source @ (FieldSource::Header(_) | FieldSource::Json(_) | FieldSource::Xml(_))) => {
+                Ok(Self(source))
+            }
+            // The prefix is allowed but what follows is not, and the parser's message says why.
+            Err(
+                error @ (ParseSourceError::HeaderName
+                | ParseSourceError::Pointer
+                | ParseSourceError::XmlPath),
+            ) => Err(ParseError::new(error.to_string())),
+            Ok(_) | Err(_) => {
+                let message = "expected `json:/POINTER`, `xml:/PATH` or `header:NAME`";
+                Err(ParseError::new(message).hint("for example `json:/id`"))
+            }
+        }
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct EchoField(pub(super) JsonPointer);
+
+impl FromText for EchoField {
+    const EXPECTED: &'static str = "a field like \"json:/id\"";
+    const PATTERN: &'static str = "^json:/";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        let Ok(FieldSource::Json(pointer)) = text.parse() else {
+            let hint = "name a field of the JSON request and response, for example `json:/id`";
+            return Err(ParseError::new("expected `json:/POINTER`").hint(hint));
+        };
+
+        Ok(Self(pointer))
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct StampField(pub(super) FieldSource);
+
+impl FromText for StampField {
+    const EXPECTED: &'static str = "a field like \"json:/reference\"";
+    const PATTERN: &'static str = "^(json:/.*|form:.+)$";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        match text.parse() {
+            Ok(source @ (FieldSource::Json(_) | FieldSource::Form(_))) => Ok(Self(source)),
+            Ok(FieldSource::Query(_)) => {
+                let message =
+                    "a stamp cannot be in the query: a redirect would hand it to the client";
+                Err(ParseError::new(message).hint("use `json:/POINTER` or `form:NAME`"))
+            }
+            Ok(FieldSource::Header(_) | FieldSource::Xml(_) | FieldSource::Body)
+            | Err(ParseSourceError::UnknownKind | ParseSourceError::HeaderName) => {
+                let hint = "name a field that the upstream stores, for example `json:/reference`";
+                Err(ParseError::new("expected `json:/POINTER` or `form:NAME`").hint(hint))
+            }
+            Err(error) => Err(ParseError::new(error.to_string())),
+        }
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct LookupService(pub(super) Target);
+
+impl FromText for LookupService {
+    const EXPECTED: &'static str =
+        "one URL like \"http://127.0.0.1:9500\" or \"unix:/run/lookup.sock\"";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        match Target::parse(text)? {
+            Target::Tls { .. } => {
+                let hint = "run the lookup service next to oncegate, and use `http://HOST:PORT` \
+                            or `unix:PATH`";
+                Err(ParseError::new("`probe.upstream` does not support TLS").hint(hint))
+            }
+            target @ (Target::Tcp { .. } | Target::Unix(_)) => Ok(Self(target)),
+        }
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct MemberPointer(pub(super) JsonPointer);
+
+impl FromText for MemberPointer {
+    const EXPECTED: &'static str = "a JSON Pointer like \"/created_at\"";
+    const PATTERN: &'static str = "^/";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        let Ok(pointer) = JsonPointer::parse(text) else {
+            let hint = "start with `/`, as in \"/created_at\"";
+            return Err(ParseError::new("invalid JSON Pointer").hint(hint));
+        };
+
+        Ok(Self(pointer))
+    }
 }

@@ -16,9 +16,6 @@ use super::{
 };
 
 /// The schema as derived from [`ConfigFile`], with all subschemas inlined instead of `$ref`.
-///
-/// Error messages quote the keyword `title`: a value with the title `an integer` gives "expected an
-/// integer".
 pub(super) static SCHEMA: LazyLock<Value> = LazyLock::new(|| derive_schema().to_value());
 
 fn derive_schema() -> Schema {
@@ -51,12 +48,10 @@ pub(super) fn parser(schema: &Value) -> Option<Parser> {
         .copied()
 }
 
-/// Returns the part of [`SCHEMA`] for `[defaults]`.
 pub(super) fn defaults_schema() -> &'static Value {
     &SCHEMA["properties"]["defaults"]
 }
 
-/// Returns the part of [`SCHEMA`] for one `[[route]]`.
 pub(super) fn route_schema() -> &'static Value {
     &SCHEMA["properties"]["route"]["items"]
 }
@@ -94,18 +89,18 @@ fn adapt_for_editors(schema: &mut Schema) {
     }
 
     let keywords = schema.as_value();
-    // A `${…}` reference is a string of arbitrary text, which these schemas would refuse.
-    let refuses_references = is_integer_or_boolean(keywords)
+    // A `${…}` reference is a string of arbitrary text, which these schemas would reject.
+    let rejects_references = is_integer_or_boolean(keywords)
         || keywords.get("enum").is_some()
         || keywords.get("pattern").is_some();
     if keywords["type"] == "object" {
         restrict_keys(schema);
-    } else if refuses_references {
+    } else if rejects_references {
         accept_references(schema);
     }
 }
 
-/// Makes the schema of a table require the keys that have no default, and refuse unknown keys.
+/// Makes the schema of a table require the keys that have no default, and reject unknown keys.
 fn restrict_keys(table: &mut Schema) {
     let required: Value = keys(table.as_value())
         .filter(|(_, key_schema)| is_required(key_schema))
@@ -189,7 +184,6 @@ pub(super) fn defaults_toml(schema: &Value) -> String {
     document
 }
 
-/// A key that the configuration file can have.
 pub(super) struct DeclaredKey {
     /// The header of the key's table, such as `[server.tls]` or `[[route]]`.
     pub(super) table: String,

@@ -11,8 +11,9 @@ use toml::{
 };
 
 use super::{
-    report::Report,
+    de::routes,
     schema::{DeclaredKey, SCHEMA, all_keys, is_integer_or_boolean, keys, parser, with_type},
+    sink::Sink,
     suggest::{closest_match, quoted_list},
     types::outcome::COMBINATION_HINT,
 };
@@ -20,20 +21,20 @@ use super::{
 /// The most keys that a hint lists. A longer list would not be readable.
 const MAX_KEYS_IN_HINT: usize = 8;
 
-/// Reports and [rejects](Report::reject) unknown keys and invalid values.
-pub(super) fn check(root: &Spanned<DeValue<'_>>, report: &mut Report) {
-    check_value(root, &SCHEMA, "", report);
+/// Reports and [rejects](Sink::reject) unknown keys and invalid values.
+pub(super) fn check(root: &Spanned<DeValue<'_>>, sink: &mut Sink) {
+    check_value(root, &SCHEMA, "", sink);
 }
 
 /// Checks `value` and everything within it. `path` is its dotted name, or empty for the root.
-fn check_value(value: &Spanned<DeValue<'_>>, schema: &Value, path: &str, report: &mut Report) {
+fn check_value(value: &Spanned<DeValue<'_>>, schema: &Value, path: &str, sink: &mut Sink) {
     // A `${…}` reference is a string even if it stands for an integer or boolean, so its type is
     // not checked. References have been expanded by now, so they are recognized by their span: it
     // is in `expanded`, or in `rejected` if the expansion failed.
     let span = value.span();
-    let is_reference = report.expanded.contains_key(&span) || report.rejected.contains(&span);
+    let is_reference = sink.expanded.contains_key(&span) || sink.rejected.contains(&span);
     if is_reference && is_integer_or_boolean(schema) {
-        parse_value(value, schema, report);
+        parse_value(value, schema, sink);
         return;
     }
 
@@ -42,52 +43,47 @@ fn check_value(value: &Spanned<DeValue<'_>>, schema: &Value, path: &str, report:
         same_in_json => same_in_json,
     };
     let Some(form) = with_type(schema, json_type) else {
-        reject_wrong_type(value, schema, path, report);
+        reject_wrong_type(value, schema, path, sink);
         return;
     };
 
     if let Some(list) = value.get_ref().as_array() {
         for element in list {
-            check_value(element, &form["items"], path, report);
+            check_value(element, &form["items"], path, sink);
         }
     } else if let Some(table) = value.get_ref().as_table() {
-        check_table(table, form, path, report);
+        check_table(table, form, path, sink);
     }
 
     // A setting with several forms has either one parser for all, or one for each.
     let parsed_as = if parser(form).is_some() { form } else { schema };
-    parse_value(value, parsed_as, report);
+    parse_value(value, parsed_as, sink);
 }
 
-fn parse_value(value: &Spanned<DeValue<'_>>, schema: &Value, report: &mut Report) {
+fn parse_value(value: &Spanned<DeValue<'_>>, schema: &Value, sink: &mut Sink) {
     if let Some(parser) = parser(schema)
-        && !report.has_rejected_part(value)
+        && !sink.has_rejected_part(value)
         && let Some(error) = parser(value)
     {
-        report.reject_value(value.span(), error);
+        sink.reject_value(value.span(), error);
     }
 }
 
-fn reject_wrong_type(
-    value: &Spanned<DeValue<'_>>,
-    schema: &Value,
-    path: &str,
-    report: &mut Report,
-) {
+fn reject_wrong_type(value: &Spanned<DeValue<'_>>, schema: &Value, path: &str, sink: &mut Sink) {
     let expects_tables = schema["items"]["type"] == "object";
     if expects_tables && value.get_ref().is_table() {
         let message = format!("`{path}` must be an array of tables");
         let hint = format!("use double brackets: `[[{path}]]`");
-        report.reject(value.span(), message).hint(hint);
+        sink.reject(value.span(), message).hint(hint);
         return;
     }
 
     let expected = schema["title"].as_str().unwrap_or("a table");
     let found = value.get_ref().type_str();
-    report.reject(value.span(), format!("expected {expected}, found {found}"));
+    sink.reject(value.span(), format!("expected {expected}, found {found}"));
 }
 
-fn check_table(table: &DeTable<'_>, schema: &Value, path: &str, report: &mut Report) {
+fn check_table(table: &DeTable<'_>, schema: &Value, path: &str, sink: &mut Sink) {
     // In a table such as `probe.match`, the user chooses the keys. Only such a table has
     // `additionalProperties`, which is the schema of all its values.
     let any_key_schema = schema.get("additionalProperties");
@@ -101,9 +97,9 @@ fn check_table(table: &DeTable<'_>, schema: &Value, path: &str, report: &mut Rep
             } else {
                 format!("unknown key `{name}` in `{path}`")
             };
-            let diagnostic = report.error(Some(key.span()), message);
+            let diagnostic = sink.error(Some(key.span()), message);
             diagnostic.hint = unknown_key_hint(name, schema);
-            report.rejected.insert(value.span());
+            sink.rejected.insert(value.span());
             continue;
         };
 
@@ -112,7 +108,7 @@ fn check_table(table: &DeTable<'_>, schema: &Value, path: &str, report: &mut Rep
         } else {
             format!("{path}.{name}")
         };
-        check_value(value, key_schema, &key_path, report);
+        check_value(value, key_schema, &key_path, sink);
     }
 }
 
@@ -163,7 +159,6 @@ fn misplaced_key_hint(name: &str) -> Option<String> {
     ))
 }
 
-/// Lists the headers of the tables that have the key `name`, joined by "or".
 fn tables_with(name: &str, declared_keys: &[DeclaredKey]) -> String {
     let headers: Vec<_> = declared_keys
         .iter()
@@ -171,6 +166,37 @@ fn tables_with(name: &str, declared_keys: &[DeclaredKey]) -> String {
         .map(|key| format!("`{}`", key.table))
         .collect();
     headers.join(" or ")
+}
+
+/// Reports a missing `upstream.url`, and each route without a `name` or `path`. This reads the
+/// tree, because after deserialization an invalid value, which has its own error, is `None` too.
+pub(super) fn check_required(root: &DeValue<'_>, sink: &mut Sink) {
+    let upstream = root.get("upstream");
+    let url = upstream.and_then(|upstream| upstream.get_ref().get("url"));
+    if url.is_none() {
+        let span = upstream.map(Spanned::span);
+        let hint = "set the address of your API in `[upstream]`, for example \
+                    `url = \"http://127.0.0.1:9000\"`";
+        sink.error(span, "`upstream.url` is missing").hint(hint);
+    }
+
+    for route in routes(root) {
+        let Some(table) = route.get_ref().as_table() else {
+            continue;
+        };
+
+        if !table.contains_key("name") {
+            let message = "this route has no `name`";
+            let hint = "add a name for logs and metrics, for example `name = \"create-payment\"`";
+            sink.error(Some(route.span()), message).hint(hint);
+        }
+        if !table.contains_key("path") {
+            let message = "this route has no `path`";
+            let hint =
+                "add a path such as `path = \"/payments\"`, or `\"/{*rest}\"` to match all paths";
+            sink.error(Some(route.span()), message).hint(hint);
+        }
+    }
 }
 
 #[cfg(test)]

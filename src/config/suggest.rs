@@ -6,7 +6,6 @@ const MAX_INPUT_LENGTH: usize = 64;
 /// A misspelling has at most one edit per this many characters of the known name, rounded up.
 const CHARACTERS_PER_EDIT: usize = 3;
 
-/// The most edits in a misspelling, however long the name is.
 const MAX_EDITS: usize = 3;
 
 /// The shortest known name that is suggested just because the input starts with it.
@@ -29,7 +28,6 @@ pub(crate) fn closest_match<'n>(
         .min_by_key(|candidate| edit_distance(&input, candidate))
 }
 
-/// Returns whether the normalized `input` may have been meant as `candidate`.
 fn is_similar(input: &str, candidate: &str) -> bool {
     if candidate.len() >= MIN_PREFIX_LENGTH && input.starts_with(candidate) {
         return true;
@@ -42,18 +40,14 @@ fn is_similar(input: &str, candidate: &str) -> bool {
     edits <= max_edits && edits < input.chars().count()
 }
 
-/// Counts the insertions, deletions, substitutions and transpositions between the normalized
-/// `input` and `candidate`.
 fn edit_distance(input: &str, candidate: &str) -> usize {
     strsim::damerau_levenshtein(input, &normalize(candidate))
 }
 
-/// Removes the differences in case and between `-` and `_`.
 fn normalize(name: &str) -> String {
     name.to_ascii_lowercase().replace('-', "_")
 }
 
-/// Formats `names` in backticks, separated by commas.
 pub(crate) fn quoted_list(names: &[&str]) -> String {
     format!("`{}`", names.join("`, `"))
 }

@@ -29,7 +29,6 @@ const VARIABLES: [(&str, &str); 6] = [
     ("TRUE", "true"),
 ];
 
-/// Looks up `name` in [`VARIABLES`].
 fn env(name: &str) -> Option<String> {
     VARIABLES
         .iter()
@@ -57,7 +56,6 @@ fn with_upstream(rest: &str) -> String {
     format!("{UPSTREAM}{rest}")
 }
 
-/// Returns the settings of `text`, which must be valid.
 fn settings_of(text: &str) -> Settings {
     match load_text(text) {
         Ok(loaded) => loaded.settings,

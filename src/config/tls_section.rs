@@ -1,20 +1,21 @@
 //! Declares the `server.tls`, `upstream.tls` and `store.tls` sections. The doc comments of their
 //! fields are also user documentation.
 //!
-//! The submodules load the certificates and keys during validation, so that errors point at the
-//! setting. Handshakes are implemented in [`crate::tls`].
+//! Certificates and keys are loaded during validation, so that errors point at the setting.
 
-mod client;
-mod listener;
-mod pem;
-
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use schemars::{JsonSchema, Schema, json_schema};
 use serde::Deserialize;
 
-use super::value::{FromText, Located, ParseError};
-use crate::tls::server::ClientAuth;
+use super::{
+    sink::Sink,
+    value::{FromText, Located, ParseError, Span},
+};
+use crate::tls::{
+    Client, ClientSettings, Setting, SettingsError, Verification,
+    server::{self, ClientAuth, Server, ServerSettings},
+};
 
 /// The `store.tls` table: TLS for connections to PostgreSQL or Redis.
 #[derive(Deserialize, JsonSchema)]
@@ -90,6 +91,334 @@ impl FromText for PemSource {
 
     fn schema() -> Schema {
         json_schema!({ "type": "string", "x-type": "PEM" })
+    }
+}
+
+impl ClientTls {
+    pub(super) fn is_set(&self) -> bool {
+        self.ca.value.is_some()
+            || self.cert.value.is_some()
+            || self.key.value.is_some()
+            || self.server_name.value.is_some()
+    }
+
+    /// Returns where to report a problem with the whole table: at the first setting that differs
+    /// from its default.
+    pub(super) fn span(&self) -> Option<Span> {
+        for pem in [&self.ca, &self.cert, &self.key] {
+            if pem.value.is_some() {
+                return pem.span.clone();
+            }
+        }
+        if self.server_name.value.is_some() {
+            return self.server_name.span.clone();
+        }
+        None
+    }
+
+    /// Builds the TLS client, or reports an error under the name `section` and returns `None`.
+    ///
+    /// `base` has the settings from outside this table, such as those in a PostgreSQL URL. It says
+    /// how the server is verified, and its `ca` is used if this table sets none.
+    pub(super) fn build_client(
+        &self,
+        section: &str,
+        base: ClientSettings,
+        base_dir: &Path,
+        sink: &mut Sink,
+    ) -> Option<Client> {
+        let ca_setting = PemSetting::certificates(section, "ca", &self.ca, base_dir);
+        let cert_setting = PemSetting::certificates(section, "cert", &self.cert, base_dir);
+        let key_setting = PemSetting::private_key(section, &self.key, base_dir);
+
+        // All three are loaded before any failure returns, so that each reports its own error.
+        let ca = ca_setting.load(sink);
+        let cert = cert_setting.load(sink);
+        let key = key_setting.load(sink);
+        let (Ok(ca), Ok(cert), Ok(key)) = (ca, cert, key) else {
+            return None;
+        };
+
+        let settings = ClientSettings {
+            ca: ca.or(base.ca),
+            cert,
+            key,
+            server_name: self.server_name.value.clone(),
+            ..base
+        };
+        let SettingsError { setting, reason } = match Client::new(settings) {
+            Ok(client) => return Some(client),
+            Err(error) => error,
+        };
+
+        let (span, message) = match setting {
+            Setting::Ca => (&self.ca.span, ca_setting.unusable_message(&reason)),
+            Setting::Cert => (&self.cert.span, cert_setting.unusable_message(&reason)),
+            Setting::Key => (&self.key.span, key_setting.unusable_message(&reason)),
+            Setting::ServerName => {
+                let message = format!("`{section}.server_name` cannot be used: {reason}");
+                (&self.server_name.span, message)
+            }
+        };
+        // A missing `cert` or `key` has no span, so its error points to another setting in the same
+        // table.
+        sink.error(span.clone().or(self.span()), message);
+        None
+    }
+}
+
+impl UpstreamTls {
+    /// Returns the settings that this table has in common with `store.tls`.
+    fn common(&self) -> ClientTls {
+        let Self {
+            ca,
+            cert,
+            key,
+            server_name,
+            verify: _,
+        } = self.clone();
+        ClientTls {
+            ca,
+            cert,
+            key,
+            server_name,
+        }
+    }
+
+    pub(super) fn is_set(&self) -> bool {
+        self.common().is_set() || !self.verify.value
+    }
+
+    pub(super) fn span(&self) -> Option<Span> {
+        let common = self.common();
+        if common.is_set() {
+            return common.span();
+        }
+        if !self.verify.value {
+            return self.verify.span.clone();
+        }
+        None
+    }
+
+    /// Builds the TLS client, or reports an error and returns `None`.
+    ///
+    /// A `ca` together with `verify = false` is an error too, but the client is still built.
+    pub(super) fn build_client(&self, base_dir: &Path, sink: &mut Sink) -> Option<Client> {
+        if !self.verify.value && self.ca.value.is_some() {
+            let message = "`upstream.tls.ca` has no effect with `verify = false`";
+            let hint = "remove either `ca` or `verify = false`";
+            sink.error(self.ca.span.clone(), message).hint(hint);
+        }
+
+        let verification = if self.verify.value {
+            Verification::Standard
+        } else {
+            Verification::None
+        };
+        let base = ClientSettings {
+            verification,
+            ..Default::default()
+        };
+        self.common()
+            .build_client("upstream.tls", base, base_dir, sink)
+    }
+}
+
+impl ServerTls {
+    /// Builds the TLS server. Returns `None` if TLS is not configured, or after reporting an error.
+    pub(super) fn build_server(&self, base_dir: &Path, sink: &mut Sink) -> Option<Server> {
+        let section = "server.tls";
+        let cert_setting = PemSetting::certificates(section, "cert", &self.cert, base_dir);
+        let key_setting = PemSetting::private_key(section, &self.key, base_dir);
+        let ca_setting = PemSetting::certificates(section, "client_ca", &self.client_ca, base_dir);
+
+        // All three are loaded before any failure returns, so that each reports its own error.
+        let cert = cert_setting.load_for_server(sink);
+        let key = key_setting.load_for_server(sink);
+        let client_ca = ca_setting.load_for_server(sink);
+        let (Ok(cert), Ok(key), Ok(client_ca)) = (cert, key, client_ca) else {
+            return None;
+        };
+
+        self.check_client_auth(sink).ok()?;
+        let (Some(cert), Some(key)) = (cert, key) else {
+            self.report_missing_cert_or_key(sink);
+            return None;
+        };
+
+        let settings = ServerSettings {
+            cert,
+            key,
+            client_ca,
+            client_auth: self.client_auth.value,
+        };
+        let SettingsError { setting, reason } = match Server::new(settings) {
+            Ok(server) => return Some(server),
+            Err(error) => error,
+        };
+
+        let invalid = match setting {
+            Setting::Ca => ca_setting,
+            Setting::Key => key_setting,
+            // Only a TLS client has a `ServerName`, so that error does not occur here.
+            Setting::Cert | Setting::ServerName => cert_setting,
+        };
+        sink.error(invalid.pem.span.clone(), invalid.unusable_message(&reason));
+        None
+    }
+
+    fn requests_client_cert(&self) -> bool {
+        self.client_auth.value != ClientAuth::None
+    }
+
+    /// Checks that `client_auth` and `client_ca` are either both set or both unset.
+    fn check_client_auth(&self, sink: &mut Sink) -> Result<(), Reported> {
+        // If `client_auth` failed to parse, it has its default, and the checks would be misleading.
+        if sink.is_invalid(&self.client_auth) {
+            return Err(Reported);
+        }
+
+        let has_client_ca = self.client_ca.value.is_some();
+        if has_client_ca && !self.requests_client_cert() {
+            let span = self.client_ca.span.clone();
+            let message = "`server.tls.client_ca` has no effect with `client_auth = \"none\"`";
+            let hint =
+                "set `client_auth` to `\"required\"` or `\"optional\"`, or remove `client_ca`";
+            sink.error(span, message).hint(hint);
+            return Err(Reported);
+        }
+
+        if !has_client_ca && self.requests_client_cert() {
+            let span = self.client_auth.span.clone();
+            let message = "`server.tls.client_auth` requires `server.tls.client_ca`";
+            let hint = "set `client_ca = \"clients-ca.crt\"` to the CA that issues your client \
+                        certificates";
+            sink.error(span, message).hint(hint);
+            return Err(Reported);
+        }
+
+        Ok(())
+    }
+
+    /// Reports which of `cert` and `key` is missing, unless no setting asks for TLS.
+    fn report_missing_cert_or_key(&self, sink: &mut Sink) {
+        if self.cert.value.is_some() {
+            let message = "`server.tls.cert` requires `server.tls.key`";
+            sink.error(self.cert.span.clone(), message);
+        } else if self.key.value.is_some() || self.requests_client_cert() {
+            let span = self.key.span.as_ref().or(self.client_auth.span.as_ref());
+            let message = "`server.tls` requires `server.tls.cert`";
+            let hint = "set the server's certificate and private key: `cert = \"tls.crt\"`, \
+                        `key = \"tls.key\"`";
+            sink.error(span.cloned(), message).hint(hint);
+        }
+    }
+}
+
+/// A failure whose error is already in the [`Sink`].
+struct Reported;
+
+/// A setting that holds PEM data, with what is needed to load it and to name it in errors.
+struct PemSetting<'a> {
+    section: &'a str,
+    name: &'a str,
+    pem: &'a Pem,
+    is_private_key: bool,
+    base_dir: &'a Path,
+}
+
+impl<'a> PemSetting<'a> {
+    fn certificates(section: &'a str, name: &'a str, pem: &'a Pem, base_dir: &'a Path) -> Self {
+        Self {
+            section,
+            name,
+            pem,
+            is_private_key: false,
+            base_dir,
+        }
+    }
+
+    fn private_key(section: &'a str, pem: &'a Pem, base_dir: &'a Path) -> Self {
+        Self {
+            section,
+            name: "key",
+            pem,
+            is_private_key: true,
+            base_dir,
+        }
+    }
+
+    /// Returns the PEM bytes, or `None` if the setting is empty.
+    fn load(&self, sink: &mut Sink) -> Result<Option<Vec<u8>>, Reported> {
+        match &self.pem.value {
+            // The setting is empty only because it failed to parse.
+            None if sink.is_invalid(self.pem) => Err(Reported),
+            None => Ok(None),
+            Some(PemSource::File(path)) => self.read_file(path, sink).map(Some),
+            Some(PemSource::Inline(text)) => {
+                if self.is_private_key {
+                    self.reject_literal_key(sink)?;
+                }
+                Ok(Some(text.clone().into_bytes()))
+            }
+        }
+    }
+
+    /// Like [`Self::load`], but adds the file's path, so that the server can reload the file.
+    fn load_for_server(&self, sink: &mut Sink) -> Result<Option<server::Pem>, Reported> {
+        let bytes = self.load(sink)?;
+        let file = self.file();
+        Ok(bytes.map(|bytes| server::Pem { bytes, file }))
+    }
+
+    fn read_file(&self, path: &Path, sink: &mut Sink) -> Result<Vec<u8>, Reported> {
+        let path = self.base_dir.join(path);
+        match std::fs::read(&path) {
+            Ok(bytes) => Ok(bytes),
+            Err(error) => {
+                let Self { section, name, .. } = self;
+                let path = path.display();
+                let message = format!("`{section}.{name}`: cannot read the file {path}: {error}");
+                sink.error(self.pem.span.clone(), message);
+                Err(Reported)
+            }
+        }
+    }
+
+    /// Fails if the PEM text of a private key is written in the configuration file itself. Text
+    /// that comes from a `${…}` reference is allowed.
+    fn reject_literal_key(&self, sink: &mut Sink) -> Result<(), Reported> {
+        let Some(span) = &self.pem.span else {
+            return Ok(());
+        };
+        if sink.expanded.contains_key(span) {
+            return Ok(());
+        }
+
+        // Diagnostics quote the source, so the span must not cover the key material.
+        let opening_quote = span.start..span.start + 1;
+        let message = "a private key must not be written in the configuration file";
+        let hint = "use the path of the key file, or `${file:PATH}`";
+        sink.error(Some(opening_quote), message).hint(hint);
+        Err(Reported)
+    }
+
+    fn file(&self) -> Option<PathBuf> {
+        match &self.pem.value {
+            Some(PemSource::File(path)) => Some(self.base_dir.join(path)),
+            Some(PemSource::Inline(_)) | None => None,
+        }
+    }
+
+    fn unusable_message(&self, reason: &str) -> String {
+        let Self { section, name, .. } = self;
+        match self.file() {
+            Some(path) => {
+                let path = path.display();
+                format!("`{section}.{name}` ({path}) cannot be used: {reason}")
+            }
+            None => format!("`{section}.{name}` cannot be used: {reason}"),
+        }
     }
 }
 
@@ -220,7 +549,7 @@ mod tests {
     }
 
     #[test]
-    fn tls_settings_are_refused_for_a_store_without_tls() {
+    fn tls_settings_are_rejected_for_a_store_without_tls() {
         let dir = pem_files();
 
         let error = store_tls_error("redis://r", "{ ca = 'c.pem' }", dir.path());

@@ -1,8 +1,4 @@
-//! The types of configuration values. Strings, booleans and `"auto"` are here, and each submodule
-//! has one other kind of value.
-//!
-//! Each type implements [`FromText`], which parses it and describes it for the JSON Schema.
-//! `EXPECTED` completes the error message "expected …".
+//! The types of configuration values, each of which implements [`FromText`].
 
 mod address;
 mod bounded;
@@ -12,7 +8,6 @@ mod http_values;
 mod key_source;
 pub(super) mod outcome;
 mod patterns;
-mod probe;
 mod scope_source;
 pub(super) mod store_url;
 pub(super) mod strings;

@@ -1,20 +1,15 @@
 //! Checks constraints between configuration keys, resolves relative paths and builds [`Settings`].
 //!
 //! Here and in the submodules, `check` functions only report problems, and `resolve` functions also
-//! build settings. Each value is a `Located`: the value itself, and its span in the file.
+//! build settings.
 //!
 //! A value that failed to parse has been replaced by its default. A check therefore asks
-//! `Report::is_invalid` before it reports a problem that such a default could have caused.
-//!
-//! Numbers, durations and sizes are wrapped in types that enforce their range, so `.value.0` is the
-//! plain value.
+//! `Sink::is_invalid` before it reports a problem that such a default could have caused.
 
-mod addresses;
 mod conditions;
 mod echo;
 mod fields;
 mod key_sources;
-mod lookup_services;
 mod postgres_tls;
 mod probe;
 mod proxy_settings;
@@ -36,35 +31,36 @@ use super::{
     interpolate::Env,
     jwt_section,
     layers::SYSTEM_TOKEN_FILE,
-    report::Report,
+    sink::Sink,
+    types::WhenUnknown,
     value::{List, Located, Span},
 };
 use crate::{
     admin::{self, token_file::TokenFile},
-    jwt,
+    format_host_port, jwt,
+    proxy::ListenAddress,
     store::Rotation,
     telemetry::{log, otlp},
-    upstream::{self, Target},
+    upstream::{self, HttpVersion, Target},
 };
 
 /// Returns the settings and warnings of `file`. Fails if there is any error, including one that is
-/// already in `report`. `rotation` is how the store rereads its credentials from files, and
-/// relative paths are resolved against `base_dir`.
+/// already in `sink`.
 pub(super) fn validate(
     file: &ConfigFile,
     rotation: Rotation,
     base_dir: &Path,
     env: Env<'_>,
-    mut report: Report,
+    mut sink: Sink,
 ) -> Result<(Settings, Vec<Diagnostic>), Diagnostics> {
-    if let Some(settings) = build_settings(file, rotation, base_dir, env, &mut report) {
-        warnings::report_warnings(file, &settings, env, &mut report);
-        if !report.has_errors() {
-            return Ok((settings, report.finish()));
+    if let Some(settings) = build_settings(file, rotation, base_dir, env, &mut sink) {
+        warnings::report_warnings(file, &settings, env, &mut sink);
+        if !sink.has_errors() {
+            return Ok((settings, sink.finish()));
         }
     }
 
-    Err(Diagnostics(report.finish()))
+    Err(Diagnostics(sink.finish()))
 }
 
 /// Builds the settings, even if there are errors. Returns `None` if a required value is missing or
@@ -74,35 +70,30 @@ fn build_settings(
     rotation: Rotation,
     base_dir: &Path,
     env: Env<'_>,
-    report: &mut Report,
+    sink: &mut Sink,
 ) -> Option<Settings> {
-    let upstream = resolve_upstream(&file.upstream, base_dir, report);
+    let upstream = resolve_upstream(&file.upstream, base_dir, sink);
 
-    let defaults = routes::resolve_defaults(file, report);
-    let routes = routes::resolve(file, report);
+    let defaults = routes::resolve_defaults(file, sink);
+    let routes = routes::resolve(file, sink);
     if let Some(routes) = &routes {
-        // `replay.echo` names a field that may differ in each retry, such as the `id` of JSON-RPC.
-        // No route's `when` condition may read it, or a retry could match another route.
-        echo::check_when(file, routes, &defaults, report);
+        echo::check_when(file, routes, &defaults, sink);
     }
 
-    let listen = addresses::resolve_listen(&file.server.listen.value, base_dir);
-    addresses::check(&listen, upstream.as_ref(), file, report);
-    // A lookup service is a separate server that answers probes. It takes its limits from the
-    // upstream.
+    let listen = resolve_listen(&file.server.listen.value, base_dir);
+    check_addresses(&listen, upstream.as_ref(), file, sink);
     let lookup_services = match &upstream {
-        Some(upstream) => lookup_services::resolve(file, upstream, &listen, base_dir, report),
+        Some(upstream) => resolve_lookup_services(file, upstream, &listen, base_dir, sink),
         None => BTreeMap::new(),
     };
 
-    let store = store_section::resolve(&file.store, rotation, base_dir, env, report);
-    let jwt = resolve_jwt(file, base_dir, report);
-    let telemetry = resolve_telemetry(&file.telemetry, report);
+    let store = store_section::resolve(&file.store, rotation, base_dir, env, sink);
+    let jwt = resolve_jwt(file, base_dir, sink);
+    let telemetry = resolve_telemetry(&file.telemetry, sink);
 
     let mut all_routes = vec![&defaults];
     all_routes.extend(routes.iter().flatten());
-    let proxy =
-        proxy_settings::resolve(file, listen, lookup_services, &all_routes, base_dir, report);
+    let proxy = proxy_settings::resolve(file, listen, lookup_services, &all_routes, base_dir, sink);
 
     // The function gives up only now, so that a missing value does not hide other errors.
     let upstream = upstream?;
@@ -133,24 +124,24 @@ fn build_settings(
 fn resolve_upstream(
     section: &file::Upstream,
     base_dir: &Path,
-    report: &mut Report,
+    sink: &mut Sink,
 ) -> Option<upstream::Settings> {
     let response_timeout = section.response_timeout.value.0;
     // The check compares `response_timeout` with `max_execution`, so either can be at fault.
     let span = span_or_fallback(&section.response_timeout, &section.max_execution);
-    route_rules::check_response_timeout(response_timeout, span, section, report);
+    route_rules::check_response_timeout(response_timeout, span, section, sink);
 
     let urls = section.url.as_ref()?;
     if urls.value.is_empty() {
         let message = "`upstream.url` is empty";
         let hint = "for example `http://127.0.0.1:9000`";
-        report.error(urls.span.clone(), message).hint(hint);
+        sink.error(urls.span.clone(), message).hint(hint);
         return None;
     }
     let targets: Vec<Target> = urls
         .value
         .iter()
-        .map(|url| addresses::resolve_socket_path(&url.value, base_dir))
+        .map(|url| resolve_socket_path(&url.value, base_dir))
         .collect();
 
     let mut tls = None;
@@ -158,11 +149,11 @@ fn resolve_upstream(
         .iter()
         .any(|target| matches!(target, Target::Tls { .. }));
     if uses_tls {
-        tls = Some(section.tls.build_client(base_dir, report)?);
+        tls = Some(section.tls.build_client(base_dir, sink)?);
     } else if section.tls.is_set() {
         let message = "`upstream.tls` requires an `https://` upstream";
         let hint = "remove it, or set `url = \"https://HOST:PORT\"`";
-        report.error(section.tls.span(), message).hint(hint);
+        sink.error(section.tls.span(), message).hint(hint);
     }
 
     Some(upstream::Settings {
@@ -180,24 +171,24 @@ fn resolve_upstream(
 }
 
 /// Builds the settings of `[jwt]`, which is needed only if some `scope` has a `jwt:` entry.
-fn resolve_jwt(file: &ConfigFile, base_dir: &Path, report: &mut Report) -> Option<jwt::Settings> {
+fn resolve_jwt(file: &ConfigFile, base_dir: &Path, sink: &mut Sink) -> Option<jwt::Settings> {
     let first_use = file
         .scope_sources()
         .find(|source| matches!(source.value, ScopeSource::Jwt(_)))?;
 
-    jwt_section::resolve(&file.jwt, first_use, base_dir, report)
+    jwt_section::resolve(&file.jwt, first_use, base_dir, sink)
 }
 
 /// Builds the trace export settings. Reports an error if `otlp_endpoint` is set in a build without
 /// OTLP support.
-fn resolve_telemetry(section: &file::Telemetry, report: &mut Report) -> otlp::Settings {
+fn resolve_telemetry(section: &file::Telemetry, sink: &mut Sink) -> otlp::Settings {
     let setting = &section.otlp_endpoint;
 
     if setting.value.is_some() && !otlp::BUILT_IN {
         let message = "cannot export traces: this binary was built without the `otlp` feature";
         let hint = "use the container image, build with `cargo build --release --features otlp`, \
                     or remove `otlp_endpoint`";
-        report.error(setting.span.clone(), message).hint(hint);
+        sink.error(setting.span.clone(), message).hint(hint);
     }
 
     otlp::Settings {
@@ -205,7 +196,6 @@ fn resolve_telemetry(section: &file::Telemetry, report: &mut Report) -> otlp::Se
     }
 }
 
-/// Builds the settings of `[admin]`, which depend on no other section.
 pub(super) fn resolve_admin(section: &file::Admin, base_dir: &Path) -> admin::Settings {
     // A token file at a default path is read only if its owner and permissions show that no
     // untrusted user has chosen the token. `is_default` enables that check. The path also counts as
@@ -223,25 +213,21 @@ pub(super) fn resolve_admin(section: &file::Admin, base_dir: &Path) -> admin::Se
     }
 }
 
-// The remaining functions are helpers for the submodules.
-
 /// Returns where to report a conflict between two keys: at `key`, or at `fallback` if `key` has its
 /// built-in default and so has no span.
 fn span_or_fallback<T, U>(key: &Located<T>, fallback: &Located<U>) -> Option<Span> {
     key.span.clone().or_else(|| fallback.span.clone())
 }
 
-/// Returns the values of `entries` without their spans.
 fn values<T: Clone>(entries: &[Located<T>]) -> Vec<T> {
     entries.iter().map(|entry| entry.value.clone()).collect()
 }
 
-/// Returns the values of `list` without their spans and without duplicates.
 fn distinct_values<T: Clone + PartialEq>(list: &List<T>) -> Vec<T> {
     distinct(list.value.iter().map(|entry| &entry.value))
 }
 
-/// Removes duplicates, keeping the first occurrence of each value.
+/// Keeps the first occurrence of each value.
 fn distinct<'v, T: Clone + PartialEq + 'v>(all: impl IntoIterator<Item = &'v T>) -> Vec<T> {
     let mut unique = Vec::new();
     for value in all {
@@ -250,4 +236,105 @@ fn distinct<'v, T: Clone + PartialEq + 'v>(all: impl IntoIterator<Item = &'v T>)
         }
     }
     unique
+}
+
+/// Returns the client settings of each `probe.upstream` that is in use, by its URL. They have the
+/// timeouts and limits of `api`, which is the `[upstream]` section. Reports a lookup service whose
+/// address is oncegate's own.
+fn resolve_lookup_services(
+    file: &ConfigFile,
+    api: &upstream::Settings,
+    listen: &ListenAddress,
+    base_dir: &Path,
+    sink: &mut Sink,
+) -> BTreeMap<String, upstream::Settings> {
+    let mut services = BTreeMap::new();
+
+    for rules in file.all_rules() {
+        if rules.unknown.value != WhenUnknown::Probe {
+            continue;
+        }
+        let setting = &rules.probe.upstream;
+        let Some(service) = &setting.value else {
+            continue;
+        };
+
+        let target = resolve_socket_path(&service.0, base_dir);
+        if is_listener(listen, &target) {
+            let message = "`probe.upstream` equals `server.listen`";
+            let hint = "name the lookup service, or remove `probe.upstream` to ask your API";
+            sink.error(setting.span.clone(), message).hint(hint);
+        }
+
+        // `probe.upstream` cannot be an https URL, and the API's HTTP version does not apply to it.
+        let settings = upstream::Settings {
+            targets: vec![target],
+            http: HttpVersion::Http1,
+            tls: None,
+            ..api.clone()
+        };
+        services.insert(service.0.to_string(), settings);
+    }
+
+    services
+}
+
+fn resolve_socket_path(target: &Target, base_dir: &Path) -> Target {
+    match target {
+        Target::Unix(path) => Target::Unix(base_dir.join(path)),
+        Target::Tcp { .. } | Target::Tls { .. } => target.clone(),
+    }
+}
+
+fn resolve_listen(listen: &ListenAddress, base_dir: &Path) -> ListenAddress {
+    match listen {
+        ListenAddress::Unix(path) => ListenAddress::Unix(base_dir.join(path)),
+        ListenAddress::Tcp(_) => listen.clone(),
+    }
+}
+
+/// Reports an admin or upstream address that equals `server.listen`. Both listeners may use port 0
+/// (any free port).
+fn check_addresses(
+    listen: &ListenAddress,
+    upstream: Option<&upstream::Settings>,
+    file: &ConfigFile,
+    sink: &mut Sink,
+) {
+    let admin_listen = &file.admin.listen;
+    if sink.is_invalid(&file.server.listen) || sink.is_invalid(admin_listen) {
+        return;
+    }
+
+    if let ListenAddress::Tcp(address) = listen
+        && admin_listen.value.0.as_ref() == Some(address)
+        && !address.ends_with(":0")
+    {
+        let span = span_or_fallback(admin_listen, &file.server.listen);
+        let message = format!("`server.listen` and `admin.listen` are both {address}");
+        sink.error(span, message);
+    }
+
+    if let Some(upstream) = upstream
+        && upstream
+            .targets
+            .iter()
+            .any(|target| is_listener(listen, target))
+    {
+        let span = file.upstream.url.as_ref().and_then(|url| url.span.clone());
+        let message =
+            "`upstream.url` equals `server.listen`: oncegate would forward requests to itself";
+        sink.error(span, message);
+    }
+}
+
+/// Returns whether `target` is oncegate's own address, as far as the text shows.
+fn is_listener(listen: &ListenAddress, target: &Target) -> bool {
+    match (listen, target) {
+        (ListenAddress::Unix(listen), Target::Unix(path)) => listen == path,
+        (ListenAddress::Tcp(listen), Target::Tcp { host, port } | Target::Tls { host, port }) => {
+            format_host_port(host, *port).eq_ignore_ascii_case(listen)
+        }
+        (ListenAddress::Unix(_) | ListenAddress::Tcp(_), _) => false,
+    }
 }

@@ -34,9 +34,8 @@ pub(super) struct Located<T> {
 }
 
 impl<T> Located<T> {
-    /// Creates a value that was written at `span`, or a built-in default if that is [`NO_SPAN`].
     pub(super) fn new(value: T, span: Span) -> Self {
-        let span = if span == NO_SPAN { None } else { Some(span) };
+        let span = (span != NO_SPAN).then_some(span);
         Self { value, span }
     }
 
@@ -126,7 +125,6 @@ impl ParseError {
         }
     }
 
-    /// Adds a suggested fix.
     #[must_use]
     pub(super) fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
@@ -143,7 +141,6 @@ pub(super) struct ValueError {
 }
 
 impl ValueError {
-    /// Describes the failure to parse a `T`.
     pub(super) fn new<T: FromText>(error: ParseError) -> Self {
         let redacted = (!T::ERRORS_OMIT_INPUT).then(|| format!("expected {}", expected::<T>()));
         Self { error, redacted }

@@ -71,7 +71,6 @@ fn redact_line(line: &str) -> String {
         if offset < visible_length || is_in_placeholder || character.is_control() {
             redacted.push(character);
         } else {
-            // The mask has the same UTF-8 length as the character.
             redacted.push(MASKS[character.len_utf8() - 1]);
         }
     }

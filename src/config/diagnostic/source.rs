@@ -1,8 +1,7 @@
 //! The text that diagnostics quote, and the conversion of byte offsets into lines and columns.
 //!
-//! The text consists of *parts*: first the configuration file, and then the environment variables
-//! and the command-line flags, each on its own line. A *span*, which is a byte range in the text,
-//! can therefore point to a value wherever it was set.
+//! The text consists of *parts*: the file, then the variables, then the flags. A span can therefore
+//! point to a value wherever it was set.
 
 use std::ops::Range;
 
@@ -10,7 +9,6 @@ use std::ops::Range;
 /// [`redact::source`](super::redact::source).
 #[derive(Clone, Debug)]
 pub(in crate::config) struct Source {
-    /// The file name shown in diagnostics.
     name: String,
     /// The text with secrets masked. Its byte offsets are the same as in the original.
     redacted: String,
@@ -45,7 +43,6 @@ pub(super) struct Line<'s> {
 }
 
 impl Source {
-    /// Creates the source of the file `name`, whose secrets are already masked in `redacted`.
     pub(super) fn new(name: String, redacted: String) -> Self {
         Self {
             name,
@@ -102,10 +99,9 @@ impl Source {
         let span_start = self.redacted.floor_char_boundary(span.start);
         let span_end = self.redacted.floor_char_boundary(span.end);
 
-        let line_start = match self.redacted[..span_start].rfind('\n') {
-            Some(newline) => newline + 1,
-            None => 0,
-        };
+        let line_start = self.redacted[..span_start]
+            .rfind('\n')
+            .map_or(0, |newline| newline + 1);
         let line_end = match self.redacted[span_start..].find('\n') {
             Some(distance) => span_start + distance,
             None => self.redacted.len(),
@@ -122,7 +118,6 @@ impl Source {
         }
     }
 
-    /// Returns the masked text of `span`.
     pub(in crate::config) fn slice(&self, span: &Range<usize>) -> &str {
         self.redacted.get(span.clone()).unwrap_or_default()
     }

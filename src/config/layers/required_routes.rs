@@ -8,36 +8,31 @@ use oncegate_core::routes::PathTemplate;
 use super::{ConfigSource, append_flag};
 use crate::config::{
     file::ConfigFile,
-    report::Report,
     route_section::{Route, RouteSelector, Rules},
+    sink::Sink,
     value::{FromText, Located, NO_SPAN, ParseError, Span},
 };
 
 impl ConfigSource {
     /// Adds a route for each distinct `--require`. The flag is an error if the file has routes.
-    pub(in crate::config) fn add_required_routes(
-        &self,
-        file: &mut ConfigFile,
-        report: &mut Report,
-    ) {
+    pub(in crate::config) fn add_required_routes(&self, file: &mut ConfigFile, sink: &mut Sink) {
         let file_has_routes = !file.routes.is_empty();
         let mut names = BTreeSet::new();
 
         for text in &self.flags.require {
-            // This adds the flag to the text that diagnostics quote, so that they can point to it.
-            let span = append_flag("--require", text, report);
+            let span = append_flag("--require", text, sink);
             if file_has_routes {
                 let message = "--require cannot be used with a file that has routes";
                 let hint = "its route would lose the rules of a wider one; set \
                             `key.required = true` in the file";
-                report.error(Some(span), message).hint(hint);
+                sink.error(Some(span), message).hint(hint);
                 continue;
             }
 
             let required = match RequiredRoute::parse(text) {
                 Ok(required) => required,
                 Err(error) => {
-                    report.parse_error(Some(span), error);
+                    sink.parse_error(Some(span), error);
                     continue;
                 }
             };

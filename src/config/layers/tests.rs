@@ -402,7 +402,7 @@ fn require_flag_adds_route() {
 }
 
 #[test]
-fn require_flag_inherits_the_defaults_of_a_file_but_refuses_its_routes() {
+fn require_flag_inherits_the_defaults_of_a_file_but_rejects_its_routes() {
     let flags = || upstream_flag("http://a", &["POST /pay/1"]);
 
     let loaded = load(Some("defaults.retention = '7d'"), &[], flags()).unwrap();

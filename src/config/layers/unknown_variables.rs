@@ -7,9 +7,8 @@ use regex::Regex;
 use toml::de::DeTable;
 
 use super::{ConfigSource, DEFAULTS_VARIABLE, FILE_VARIABLE, VARIABLES, append_variable};
-use crate::config::{interpolate::refers_to, report::Report, suggest::closest_match};
+use crate::config::{interpolate::refers_to, sink::Sink, suggest::closest_match};
 
-/// The start of the name of every variable that configures oncegate.
 const PREFIX: &str = "ONCEGATE_";
 
 /// Matches the `NAME=VALUE` pairs that Kubernetes sets in a pod for each Service. A Service called
@@ -24,7 +23,7 @@ static SERVICE_VARIABLE: LazyLock<Regex> = LazyLock::new(|| {
 impl ConfigSource {
     /// Reports each `ONCEGATE_*` variable that has no effect. `root` is the file, which may refer
     /// to any variable.
-    pub(in crate::config) fn check_variable_names(&self, root: &DeTable<'_>, report: &mut Report) {
+    pub(in crate::config) fn check_variable_names(&self, root: &DeTable<'_>, sink: &mut Sink) {
         for (name, value) in &self.variables {
             let Some(suffix) = name.strip_prefix(PREFIX) else {
                 continue;
@@ -42,20 +41,18 @@ impl ConfigSource {
                 continue;
             }
 
-            report_unknown(name, suffix, report);
+            report_unknown(name, suffix, sink);
         }
     }
 }
 
-/// Returns the name of every variable that configures oncegate.
 fn known_names() -> impl Iterator<Item = &'static str> {
     let of_keys = VARIABLES.into_iter().map(|(name, _)| name);
     of_keys.chain([FILE_VARIABLE, DEFAULTS_VARIABLE])
 }
 
-/// Reports the variable `name`, which is [`PREFIX`] followed by `suffix`.
-fn report_unknown(name: &str, suffix: &str, report: &mut Report) {
-    let span = Some(append_variable(name, report));
+fn report_unknown(name: &str, suffix: &str, sink: &mut Sink) {
+    let span = Some(append_variable(name, sink));
 
     match suffix.split_once('_') {
         // If such a variable were ignored, oncegate could run with another store or API than the
@@ -63,17 +60,16 @@ fn report_unknown(name: &str, suffix: &str, report: &mut Report) {
         Some((section @ ("STORE" | "UPSTREAM"), key)) => {
             let message = format!("unknown variable {name}");
             let hint = section_hint(section, key);
-            report.error(span, message).hint(hint);
+            sink.error(span, message).hint(hint);
         }
         Some(_) | None => {
             let message = format!("unknown variable {name} is ignored");
             let hint = spelling_hint(suffix);
-            report.warning(span, message).hint(hint);
+            sink.warning(span, message).hint(hint);
         }
     }
 }
 
-/// Names the variable to use instead of `ONCEGATE_{section}_{unknown_key}`.
 fn section_hint(section: &str, unknown_key: &str) -> String {
     let key_prefix = format!("{}.", section.to_lowercase());
     let mut variable_by_key = BTreeMap::new();
@@ -94,7 +90,6 @@ fn section_hint(section: &str, unknown_key: &str) -> String {
     format!("use {}; set other keys in the file", choices.join(", "))
 }
 
-/// Names the variable that `ONCEGATE_{suffix}` most likely misspells, or else the list of them all.
 fn spelling_hint(suffix: &str) -> String {
     // The common prefix would make all names look similar.
     let known_suffixes = known_names().map(|name| name.trim_start_matches(PREFIX));

@@ -1,6 +1,4 @@
 //! Integers, durations and sizes whose allowed range is part of their type.
-//!
-//! In a schema, `x-type` is the name that the configuration reference shows for the type.
 
 use std::{ops::RangeInclusive, time::Duration};
 
@@ -14,7 +12,6 @@ use crate::config::value::{FromText, ParseError};
 pub(in crate::config) struct BoundedInt<const MIN: u64, const MAX: u64>(pub(in crate::config) u64);
 
 impl<const MIN: u64, const MAX: u64> BoundedInt<MIN, MAX> {
-    /// Converts to `usize`, saturating on overflow.
     pub(in crate::config) fn as_usize(self) -> usize {
         usize::try_from(self.0).unwrap_or(usize::MAX)
     }

@@ -17,8 +17,7 @@ use crate::{
     upstream::{ForwardedStyle, HostPolicy, HttpVersion},
 };
 
-/// The value of the `unknown` key. It selects how a retry is handled when the original request's
-/// outcome is unknown.
+/// The value of `unknown`.
 #[derive(Clone, Copy, PartialEq, Eq, EnumString, VariantNames)]
 #[strum(serialize_all = "kebab-case")]
 pub(in crate::config) enum WhenUnknown {
@@ -27,8 +26,7 @@ pub(in crate::config) enum WhenUnknown {
     Probe,
 }
 
-/// The value of the `in_flight` key. It selects how a duplicate is handled while the original
-/// request is running.
+/// The value of `in_flight`.
 #[derive(Clone, Copy, PartialEq, Eq, EnumString, VariantNames)]
 #[strum(serialize_all = "kebab-case")]
 pub(in crate::config) enum WhenInFlight {
@@ -54,7 +52,6 @@ impl Choice for WhenInFlight {}
 impl Choice for WhenUnknown {}
 
 impl<T: Choice> FromText for T {
-    // An error reads "expected one of", followed by the `CHOICES`.
     const EXPECTED: &'static str = "one of";
     const CHOICES: &'static [&'static str] = T::VARIANTS;
 
@@ -78,7 +75,6 @@ impl FromText for tracing::Level {
     }
 }
 
-/// Returns an error that suggests the closest choice, or lists all choices.
 fn unknown_choice(text: &str, choices: &[&str]) -> ParseError {
     let hint = match closest_match(text, choices.iter().copied()) {
         Some(suggestion) => format!("did you mean `{suggestion}`?"),

@@ -79,7 +79,6 @@ const FORBIDDEN_HEADERS: [&str; 11] = [
     "via",
 ];
 
-/// Rejects [`FORBIDDEN_HEADERS`].
 impl FromText for HeaderName {
     const EXPECTED: &'static str = "a header name";
 

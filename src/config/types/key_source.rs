@@ -1,7 +1,4 @@
 //! Parses an entry of `key.sources`, which says where a request carries its idempotency key.
-//!
-//! An entry is one source, such as `"json:/id"`, or a nested list of fields that form a *combined*
-//! key, such as `["json:/shop", "json:/id"]`.
 
 use http::HeaderName;
 use oncegate_core::idempotency::policy::KeySource;

@@ -1,10 +1,6 @@
 //! Parses the `outcome` key, which classifies upstream status codes using explicit lists or a
 //! preset.
 //!
-//! A status has one of three *classes*: `store` (the request was executed), `release` (it was not)
-//! or `unknown`. A *preset* is a named classification, such as `stripe`. A *condition*, such as
-//! `body=fail`, looks at the response to override the class `store`.
-//!
 //! The doc comments of the types that derive `JsonSchema` are also user documentation.
 
 use std::fmt;
@@ -23,8 +19,8 @@ use serde::{
 use toml::{Spanned, de::DeValue};
 
 use crate::config::{
-    report::Report,
     schema::set_parser,
+    sink::Sink,
     suggest::quoted_list,
     value::{FromText, List, Located, ParseError, Span, ValueError},
 };
@@ -72,7 +68,6 @@ pub(in crate::config) struct PresetConditions {
     unknown_if: Option<List<Condition>>,
 }
 
-/// Returns the JSON Schema of a list that holds a preset and its conditions.
 fn preset_with_conditions_schema(generator: &mut SchemaGenerator) -> Schema {
     let preset = generator.subschema_for::<Located<Preset>>();
     let conditions = generator.subschema_for::<PresetConditions>();
@@ -165,14 +160,12 @@ pub(in crate::config) struct OutcomeConditions<'s> {
 }
 
 impl<'s> OutcomeConditions<'s> {
-    /// Returns the conditions of both lists.
     pub(in crate::config) fn all(&self) -> impl Iterator<Item = &'s Located<Condition>> {
         self.release_if.iter().chain(self.unknown_if)
     }
 }
 
 impl OutcomeSetting {
-    /// Returns `release_if` and `unknown_if`. A list that is not set is empty.
     pub(in crate::config) fn conditions(&self) -> OutcomeConditions<'_> {
         fn or_empty(list: &Option<List<Condition>>) -> &[Located<Condition>] {
             match list {
@@ -194,7 +187,6 @@ impl OutcomeSetting {
         }
     }
 
-    /// Returns where the list `release` is set.
     pub(in crate::config) fn release_span(&self) -> Option<Span> {
         match self {
             Self::Preset(_) | Self::PresetWithConditions(..) => None,
@@ -203,10 +195,10 @@ impl OutcomeSetting {
     }
 
     /// Builds the status classification, reporting every status that appears in two lists.
-    pub(in crate::config) fn resolve_classes(&self, report: &mut Report) -> StatusClasses {
+    pub(in crate::config) fn resolve_classes(&self, sink: &mut Sink) -> StatusClasses {
         match self {
             Self::Preset(preset) | Self::PresetWithConditions(preset, _) => (*preset).into(),
-            Self::Lists(lists) => lists.resolve_classes(report),
+            Self::Lists(lists) => lists.resolve_classes(sink),
         }
     }
 }
@@ -221,7 +213,7 @@ struct StatusEntry {
 impl StatusLists {
     /// Builds the status classification. `StatusClasses::new` stops at the first conflict, so each
     /// conflicting entry is reported and removed until none is left.
-    fn resolve_classes(&self, report: &mut Report) -> StatusClasses {
+    fn resolve_classes(&self, sink: &mut Sink) -> StatusClasses {
         let mut entries = self.entries_in_file_order();
 
         loop {
@@ -246,7 +238,7 @@ impl StatusLists {
             } else {
                 conflict.first
             };
-            report_conflict(entry, conflict.status, other_class, report);
+            report_conflict(entry, conflict.status, other_class, sink);
         }
     }
 
@@ -288,9 +280,9 @@ fn last_conflicting_entry(
     Some(index)
 }
 
-fn report_conflict(entry: StatusEntry, status: u16, other_class: StatusClass, report: &mut Report) {
+fn report_conflict(entry: StatusEntry, status: u16, other_class: StatusClass, sink: &mut Sink) {
     // The lists in `[defaults]` are checked again for every route that inherits them.
-    if report.has_error_at(&entry.span) {
+    if sink.has_error_at(&entry.span) {
         return;
     }
 
@@ -300,5 +292,5 @@ fn report_conflict(entry: StatusEntry, status: u16, other_class: StatusClass, re
         entry.class.as_ref()
     );
     let hint = "remove it from one list; routes also inherit the lists in `[defaults]`";
-    report.error(entry.span, message).hint(hint);
+    sink.error(entry.span, message).hint(hint);
 }

@@ -1,11 +1,17 @@
-//! Parses the patterns that a request is matched against: a route's `host` and `path`, and
-//! `key.pattern`. Each type has its own parser in `oncegate_core`, to which this module adds hints.
+//! Adds hints to `oncegate_core`'s parsers of the patterns and templates of routes, keys and
+//! probes.
 //!
 //! The calls of `Self::parse` below are not recursive. They reach the type's own parser, because an
 //! inherent method takes precedence over `FromText::parse`.
 
 use oncegate_core::{
-    idempotency::policy::KeyPattern,
+    idempotency::{
+        message::JsonPointer,
+        policy::{
+            KeyPattern,
+            probe_plan::{ProbePath, Template},
+        },
+    },
     routes::{HostPattern, PathTemplate},
 };
 
@@ -120,5 +126,39 @@ impl FromText for KeyPattern {
         Err(ParseError::new(format!(
             "the regular expression is not valid: {reason}"
         )))
+    }
+}
+
+impl FromText for ProbePath {
+    const EXPECTED: &'static str = "a path like \"/payments/{key}\"";
+    const PATTERN: &'static str = "^/";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        let hint =
+            "for example `/payments/{key}`, or `/payments?reference={stamp}` with `probe.match`";
+        Self::parse(text).map_err(|message| ParseError::new(message).hint(hint))
+    }
+}
+
+impl FromText for Template {
+    const EXPECTED: &'static str = "a value like \"{json:/order_id}\"";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        Self::parse(text).map_err(ParseError::new)
+    }
+}
+
+impl FromText for JsonPointer {
+    const EXPECTED: &'static str = "a location like \"json:/items\"";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        if let Some(location) = text.strip_prefix("json:")
+            && let Ok(pointer) = Self::parse(location)
+        {
+            return Ok(pointer);
+        }
+
+        let message = "expected `json:/POINTER`, or `json:` for the whole body";
+        Err(ParseError::new(message))
     }
 }

@@ -104,7 +104,6 @@ fn parse_jwt_claim(name: &str) -> Result<ScopeSource, ParseError> {
     }
 }
 
-/// Returns the error for the entry `text`, in which `kind` is the part before the first colon.
 fn unknown_entry_error(text: &str, kind: &str) -> ParseError {
     let hint = if matches!(kind, "client-cert" | "forward-auth" | "forward_auth") {
         format!("did you mean `{}`?", kind.replace('_', "-"))

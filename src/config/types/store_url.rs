@@ -1,5 +1,4 @@
-//! Parses `store.url` and `store.sentinel_auth`. The scheme selects the store, and the submodules
-//! parse the rest of a PostgreSQL or Redis URL.
+//! Parses `store.url` and `store.sentinel_auth`.
 //!
 //! Error messages never quote the input, because any part of a malformed URL may be a password.
 

@@ -37,7 +37,6 @@ impl FromText for AdminListen {
     }
 }
 
-/// The OTLP collector URL.
 #[derive(Clone, PartialEq, Eq)]
 pub(in crate::config) struct OtlpEndpoint(pub(in crate::config) String);
 

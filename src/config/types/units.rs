@@ -5,8 +5,6 @@
 //! likely mistakes: `15M` is 15 months, `1 5s` is 15 seconds, `256` is 256 bytes and `64KB` is
 //! 64,000 bytes. Their formatters are not used, because a hint has to show an exact value in the
 //! accepted syntax.
-//!
-//! A unit's *factor* is its value in milliseconds or bytes.
 
 use std::time::Duration;
 
@@ -244,7 +242,7 @@ mod tests {
         }
 
         // The first number is `u64::MAX`. Adding the second part would overflow inside humantime,
-        // so the syntax check has to refuse the text first.
+        // so the syntax check has to reject the text first.
         assert!(parse_duration("18446744073709551615s 1000ms").is_err());
 
         for text in ["3651d", "99999999999999999999s", "18446744073709551615d"] {

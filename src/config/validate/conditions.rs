@@ -4,9 +4,6 @@
 //! another route, and with it another record ID or probe. The fingerprint must therefore cover
 //! every field in `when`. A header is simply added to it. A field of the body that the fingerprint
 //! leaves out is an error.
-//!
-//! Each condition is a `Located`: its `value` is the parsed condition, and its `span` is its place
-//! in the file.
 
 use oncegate_core::idempotency::{
     FieldSource,
@@ -18,8 +15,8 @@ use oncegate_core::idempotency::{
 
 use super::fields::is_fingerprinted;
 use crate::config::{
-    report::Report,
     route_section::{Route, Rules},
+    sink::Sink,
     types::outcome::OutcomeConditions,
     value::Located,
 };
@@ -40,10 +37,9 @@ pub(super) fn rules_with_when_headers(route: &Route) -> Rules {
     rules
 }
 
-/// Checks the `when` of `route`.
-pub(super) fn check_when(route: &Route, report: &mut Report) {
+pub(super) fn check_when(route: &Route, sink: &mut Sink) {
     let when = &route.selector.when.value;
-    refuse_negated(when, report);
+    reject_negated(when, sink);
 
     for (index, condition) in when.iter().enumerate() {
         let field = &condition.value.field;
@@ -55,12 +51,12 @@ pub(super) fn check_when(route: &Route, report: &mut Report) {
             let message = "`body` is not a field of a request";
             let hint = "use `json:/POINTER`, `xml:/PATH` or `form:NAME`; `body` is only for \
                  `outcome.release_if` and `outcome.unknown_if`";
-            report.error(span.clone(), message).hint(hint);
+            sink.error(span.clone(), message).hint(hint);
         } else if !is_header && !is_fingerprinted(field, &route.rules) {
             let message = format!("`{field}` in `when` is not covered by the fingerprint");
             let hint = "a retry could change it and get another route; change `fingerprint.body` \
                  or `fingerprint.ignore`";
-            report.error(span.clone(), message).hint(hint);
+            sink.error(span.clone(), message).hint(hint);
         }
 
         let is_contradicted = when[..index]
@@ -69,7 +65,7 @@ pub(super) fn check_when(route: &Route, report: &mut Report) {
         if is_contradicted {
             let message = format!("`when` requires two values of `{field}`");
             let hint = "all conditions must hold; write one route for each value";
-            report.error(span.clone(), message).hint(hint);
+            sink.error(span.clone(), message).hint(hint);
         }
     }
 }
@@ -78,14 +74,14 @@ pub(super) fn check_when(route: &Route, report: &mut Report) {
 pub(super) fn check_outcome(
     conditions: &OutcomeConditions<'_>,
     classes: &StatusClasses,
-    report: &mut Report,
+    sink: &mut Sink,
 ) {
     for condition in conditions.all() {
         let field = &condition.value.field;
         if matches!(field, FieldSource::Form(_) | FieldSource::Query(_)) {
             let message = format!("`{field}` is not a field of a response");
             let hint = "use `json:/POINTER`, `xml:/PATH`, `header:NAME` or `body`";
-            report.error(condition.span.clone(), message).hint(hint);
+            sink.error(condition.span.clone(), message).hint(hint);
         }
     }
 
@@ -96,15 +92,15 @@ pub(super) fn check_outcome(
             let message = "a condition in `release_if` requires a value";
             let hint = "any error can follow a commit; name a harmless one with `=VALUE`, or move \
                         this to `unknown_if`";
-            report.error(condition.span.clone(), message).hint(hint);
+            sink.error(condition.span.clone(), message).hint(hint);
         }
     }
 
-    refuse_negated(conditions.unknown_if, report);
+    reject_negated(conditions.unknown_if, sink);
     if classes.is_webhook() {
-        refuse_second_success(conditions.release_if, report);
+        reject_second_success(conditions.release_if, sink);
     } else {
-        refuse_negated(conditions.release_if, report);
+        reject_negated(conditions.release_if, sink);
     }
 }
 
@@ -114,16 +110,16 @@ fn negated(conditions: &[Located<Condition>]) -> impl Iterator<Item = &Located<C
         .filter(|condition| condition.value.is_negated())
 }
 
-fn refuse_negated(conditions: &[Located<Condition>], report: &mut Report) {
+fn reject_negated(conditions: &[Located<Condition>], sink: &mut Sink) {
     for condition in negated(conditions) {
         let message = "`!=` is allowed only in the `release_if` of the `webhook` preset";
         let hint = "it also holds for a malformed body, which could cause a duplicate; name each \
                     value with `=`";
-        report.error(condition.span.clone(), message).hint(hint);
+        sink.error(condition.span.clone(), message).hint(hint);
     }
 }
 
-fn refuse_second_success(release_if: &[Located<Condition>], report: &mut Report) {
+fn reject_second_success(release_if: &[Located<Condition>], sink: &mut Sink) {
     let mut fields = Vec::new();
 
     for condition in negated(release_if) {
@@ -132,7 +128,7 @@ fn refuse_second_success(release_if: &[Located<Condition>], report: &mut Report)
             let message = format!("`release_if` has `!=` twice for `{field}`");
             let hint = "every response differs from one of two values; keep only the one that the \
                         sender accepts";
-            report.error(condition.span.clone(), message).hint(hint);
+            sink.error(condition.span.clone(), message).hint(hint);
         }
         fields.push(field);
     }

@@ -14,10 +14,10 @@ use oncegate_core::{
     routes::Route,
 };
 
-use crate::config::{file::ConfigFile, report::Report, route_section::Rules, value::later_span};
+use crate::config::{file::ConfigFile, route_section::Rules, sink::Sink, value::later_span};
 
 /// Checks the key and the probe of `policy`, which was built from `rules`.
-pub(super) fn check(rules: &Rules, policy: &Policy, report: &mut Report) {
+pub(super) fn check(rules: &Rules, policy: &Policy, sink: &mut Sink) {
     let Some(echo) = echo_in_use(policy) else {
         return;
     };
@@ -28,14 +28,14 @@ pub(super) fn check(rules: &Rules, policy: &Policy, report: &mut Report) {
         let message = "`replay.echo` cannot be combined with `request-hash`";
         let hint = "two intended calls that differ only in that field would become one; remove \
              `request-hash`, or set `replay.echo = \"\"` on this route";
-        report.error(span, message).hint(hint);
+        sink.error(span, message).hint(hint);
     }
 
     for field in policy.key.fields().filter(|field| may_read(field, echo)) {
         let message = format!("the key `{field}` can read the field in `replay.echo`");
         let hint = "a retry with a new value would get another key and execute again; take the \
              key from another field, or set `replay.echo = \"\"` on this route";
-        report.error(span.clone(), message).hint(hint);
+        sink.error(span.clone(), message).hint(hint);
     }
 
     let probe_fields = policy.probe().map(request_fields).unwrap_or_default();
@@ -43,7 +43,7 @@ pub(super) fn check(rules: &Rules, policy: &Policy, report: &mut Report) {
         let message = format!("the placeholder `{{{field}}}` can read the field in `replay.echo`");
         let hint = "a retry with a new value would probe for another operation; remove the \
              placeholder, and let the lookup service return `null` in that field";
-        report.error(span.clone(), message).hint(hint);
+        sink.error(span.clone(), message).hint(hint);
     }
 }
 
@@ -53,17 +53,11 @@ pub(super) fn check(rules: &Rules, policy: &Policy, report: &mut Report) {
 /// if `when` did not hold. For example, let `[defaults]` echo `json:/id`, and a route have
 /// `when = ["json:/id=1"]`. A request with the ID 0 gets `[defaults]`, but its retry with the ID 1
 /// gets the route.
-pub(super) fn check_when(
-    file: &ConfigFile,
-    routes: &[Route],
-    defaults: &Route,
-    report: &mut Report,
-) {
+pub(super) fn check_when(file: &ConfigFile, routes: &[Route], defaults: &Route, sink: &mut Sink) {
     for (route, section) in routes.iter().zip(&file.routes) {
         // These are the routes between which `route`'s `when` chooses.
         let mut candidates = vec![route];
         for other in routes.iter().chain([defaults]) {
-            // This holds if some request matches both routes, and `route` is tried first.
             if route.takes_requests_from(other) {
                 candidates.push(other);
             }
@@ -84,7 +78,7 @@ pub(super) fn check_when(
             );
             let hint = "a retry with a new value would get another route; use another field, or \
                  set `replay.echo = \"\"` on that route";
-            report.error(condition.span.clone(), message).hint(hint);
+            sink.error(condition.span.clone(), message).hint(hint);
         }
     }
 }
@@ -151,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_depend_on_the_value_are_refused() {
+    fn settings_that_depend_on_the_value_are_rejected() {
         let probe = "unknown = 'probe'\nprobe.path = '/calls/{key}'";
         let in_path = "unknown = 'probe'\nprobe.path = '/calls/{key}/{json:/id}'";
         let in_match = format!("{probe}\nprobe.match = {{ '/a' = '{{key}}{{json:/id}}' }}");
@@ -169,7 +163,7 @@ mod tests {
             (&in_match, "the placeholder `{json:/id}`"),
             (&in_fetch, "the placeholder `{json:/id}`"),
         ] {
-            // Each setting is valid without `replay.echo`, and refused with an own or inherited
+            // Each setting is valid without `replay.echo`, and rejected with an own or inherited
             // one.
             assert_eq!(errors("", route), None, "{route}");
 

@@ -1,5 +1,4 @@
-//! Tells whether a route's `scope` or fingerprint reads a *field*, which is a value in a request
-//! such as `header:X-Tenant` or `json:/id`.
+//! Tells whether a route's `scope` or fingerprint reads a field of the request.
 
 use http::HeaderName;
 use oncegate_core::idempotency::{
@@ -10,7 +9,6 @@ use oncegate_core::idempotency::{
 
 use crate::config::route_section::{Fingerprint, Rules};
 
-/// Returns the header that the `scope` entry `source` names, if it names one.
 pub(super) fn header_of(source: &ScopeSource) -> Option<&HeaderName> {
     let (ScopeSource::Header(name) | ScopeSource::TrustedHeader(name)) = source else {
         return None;
@@ -51,7 +49,6 @@ pub(super) fn is_fingerprinted(field: &FieldSource, rules: &Rules) -> bool {
     }
 }
 
-/// Returns whether `fingerprint` covers `field`, which is read from the body.
 fn covers_body_field(fingerprint: &Fingerprint, field: &FieldSource) -> bool {
     use FieldSource::{Form, Json, Xml};
 
@@ -80,8 +77,6 @@ fn covers_body_field(fingerprint: &Fingerprint, field: &FieldSource) -> bool {
 /// `/a/b` is within `/a`, and `/ab` is not. An entry of `fingerprint.ignore` covers every path
 /// within it.
 pub(super) fn is_within(path: &str, ancestor: &str) -> bool {
-    match path.strip_prefix(ancestor) {
-        Some(rest) => rest.is_empty() || rest.starts_with('/'),
-        None => false,
-    }
+    path.strip_prefix(ancestor)
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }

@@ -1,11 +1,5 @@
 //! Resolves `key.sources` and its shorthand `key.header`, and checks them against the other rules
 //! of a route.
-//!
-//! A *key source* says where the idempotency key of a request is: in one field, in a combination of
-//! fields, or, with `request-hash`, nowhere, so that a hash of the request serves as the key.
-//!
-//! Each setting is a `Located`: a value and its *span*, which is where it is written. A conflict
-//! between two settings is reported at the one written last (`later_span`).
 
 use http::Method;
 use oncegate_core::idempotency::{
@@ -16,8 +10,8 @@ use oncegate_core::idempotency::{
 use super::fields::{is_within, reads_field};
 use crate::config::{
     file::ConfigFile,
-    report::Report,
     route_section::{Fingerprint, Rules},
+    sink::Sink,
     types::units::format_duration,
     value::{List, Located, Span, later_span},
 };
@@ -66,7 +60,6 @@ pub(super) fn effective(rules: &Rules, file: &ConfigFile) -> List<KeySource> {
     }
 }
 
-/// Returns the key source of a route that has exactly one.
 pub(super) fn only_source(key_sources: &[Located<KeySource>]) -> Option<&KeySource> {
     match key_sources {
         [only] => Some(&only.value),
@@ -74,21 +67,18 @@ pub(super) fn only_source(key_sources: &[Located<KeySource>]) -> Option<&KeySour
     }
 }
 
-/// Reports each conflict that involves the key sources of `rules`.
-pub(super) fn check(rules: &Rules, file: &ConfigFile, report: &mut Report) {
-    // A setting that failed to parse has been reported and replaced by its default, so a conflict
-    // with it would be misleading.
-    if report.is_invalid(&rules.key.sources) || report.is_invalid(&rules.key.header) {
+pub(super) fn check(rules: &Rules, file: &ConfigFile, sink: &mut Sink) {
+    if sink.is_invalid(&rules.key.sources) || sink.is_invalid(&rules.key.header) {
         return;
     }
 
-    check_only_one_setting(rules, file, report);
+    check_only_one_setting(rules, file, sink);
 
     let sources = effective(rules, file);
     if sources.value.is_empty() {
         let message = "`key.sources` is empty";
         let hint = "list a source such as `header:Idempotency-Key`, or set `mode = \"off\"`";
-        report.error(sources.span.clone(), message).hint(hint);
+        sink.error(sources.span.clone(), message).hint(hint);
     }
 
     let is_set_on_route = set_in(&rules.key.sources, &file.defaults.key.sources) == SetIn::Route;
@@ -99,30 +89,30 @@ pub(super) fn check(rules: &Rules, file: &ConfigFile, report: &mut Report) {
         match source.value {
             KeySource::Field(_) | KeySource::Combined(_) => {
                 for field in source.value.fields() {
-                    check_field(field, span, rules, report);
+                    check_field(field, span, rules, sink);
                 }
             }
             KeySource::RequestHash if !is_set_on_route => {
                 let message = "`request-hash` is not allowed in `[defaults]`";
                 let hint = "it merges intentional repeats, so list it on each `[[route]]` where \
                             that is harmless";
-                report.error(span.cloned(), message).hint(hint);
+                sink.error(span.cloned(), message).hint(hint);
             }
             KeySource::RequestHash if !is_last => {
                 let message = "`request-hash` must be the last key source";
                 let hint = "move it to the end: every request has a hash, so later sources would \
                             never be used";
-                report.error(span.cloned(), message).hint(hint);
+                sink.error(span.cloned(), message).hint(hint);
             }
-            KeySource::RequestHash => check_request_hash(span, rules, report),
+            KeySource::RequestHash => check_request_hash(span, rules, sink),
         }
     }
 
-    check_window_is_used(rules, file, report);
+    check_window_is_used(rules, file, sink);
 }
 
 /// Reports a section that sets both `key.header` and `key.sources`, unless they mean the same.
-fn check_only_one_setting(rules: &Rules, file: &ConfigFile, report: &mut Report) {
+fn check_only_one_setting(rules: &Rules, file: &ConfigFile, sink: &mut Sink) {
     let key = &rules.key;
     // This also covers a section that sets neither, because the built-in defaults name the same
     // header.
@@ -138,14 +128,13 @@ fn check_only_one_setting(rules: &Rules, file: &ConfigFile, report: &mut Report)
         let span = later_span(key.header.span.as_ref(), key.sources.span.as_ref());
         let message = "`key.header` and `key.sources` are both set";
         let hint = "remove `header`, and list the header in `sources` as `header:NAME`";
-        report.error(span, message).hint(hint);
+        sink.error(span, message).hint(hint);
     }
 }
 
-/// Checks one field of an idempotency key. It must not be a credential or an entry in `scope`,
-/// because a key is not secret and does not identify a caller. It gets a warning if it is inside an
-/// array that the fingerprint ignores. `span` is where its key source is written.
-fn check_field(field: &FieldSource, span: Option<&Span>, rules: &Rules, report: &mut Report) {
+/// A field of a key must not be a credential or an entry in `scope`, because a key is not secret
+/// and does not identify a caller.
+fn check_field(field: &FieldSource, span: Option<&Span>, rules: &Rules, sink: &mut Sink) {
     let scope = &rules.scope.value;
     if let Some(entry) = scope.iter().find(|entry| reads_field(&entry.value, field)) {
         let name = entry.value.name();
@@ -158,14 +147,14 @@ fn check_field(field: &FieldSource, span: Option<&Span>, rules: &Rules, report: 
         let conflict_span = later_span(entry.span.as_ref(), span);
         let message = format!("`{name}` cannot be both the {role} and an entry in `scope`");
         let hint = "in `scope`, list a credential that identifies the caller";
-        report.error(conflict_span, message).hint(hint);
+        sink.error(conflict_span, message).hint(hint);
     }
 
     if is_in_ignored_array(field, &rules.fingerprint) {
         let message = format!("`{field}` is inside an array that the fingerprint ignores");
         let hint = "a later batch with the same element gets a replay, and its other events are \
                     lost; use `request-hash`, or an ID of the whole delivery";
-        report.warning(span.cloned(), message).hint(hint);
+        sink.warning(span.cloned(), message).hint(hint);
     }
 
     if let FieldSource::Header(header) = field
@@ -173,7 +162,7 @@ fn check_field(field: &FieldSource, span: Option<&Span>, rules: &Rules, report: 
     {
         let message = format!("`{header}` cannot be the key header");
         let hint = "use a dedicated header such as `Idempotency-Key`";
-        report.error(span.cloned(), message).hint(hint);
+        sink.error(span.cloned(), message).hint(hint);
     }
 }
 
@@ -215,14 +204,14 @@ fn outermost_array(pointer: &str) -> Option<&str> {
 }
 
 /// Checks the other rules of a route that lists `request-hash` at `hash_span`.
-fn check_request_hash(hash_span: Option<&Span>, rules: &Rules, report: &mut Report) {
+fn check_request_hash(hash_span: Option<&Span>, rules: &Rules, sink: &mut Sink) {
     let body = &rules.fingerprint.body;
     if body.value == BodyFormat::None {
         let span = later_span(hash_span, body.span.as_ref());
         let message = "`request-hash` cannot be combined with `fingerprint.body = \"none\"`";
         let hint =
             "requests with different bodies would be duplicates; choose another `fingerprint.body`";
-        report.error(span, message).hint(hint);
+        sink.error(span, message).hint(hint);
     }
 
     let uniqueness = &rules.key.uniqueness;
@@ -231,7 +220,7 @@ fn check_request_hash(hash_span: Option<&Span>, rules: &Rules, report: &mut Repo
         let message = "`key.uniqueness = \"global\"` cannot be combined with `request-hash`";
         let hint = "identical requests from different callers would conflict; use \
                     `uniqueness = \"caller\"`";
-        report.error(span, message).hint(hint);
+        sink.error(span, message).hint(hint);
     }
 
     let mut methods = rules.methods.value.iter().map(|method| &method.value);
@@ -241,7 +230,7 @@ fn check_request_hash(hash_span: Option<&Span>, rules: &Rules, report: &mut Repo
             format!("`request-hash` covers {method}, where an identical request is often intended");
         let hint = "after setting A, B and A again within `key.window`, the third request is \
                     replayed and B stays; set `methods = [\"POST\"]`";
-        report.warning(hash_span.cloned(), message).hint(hint);
+        sink.warning(hash_span.cloned(), message).hint(hint);
     }
 
     let window = &rules.key.window;
@@ -254,13 +243,12 @@ fn check_request_hash(hash_span: Option<&Span>, rules: &Rules, report: &mut Repo
             format_duration(retention.value.0)
         );
         let hint = "shorten `key.window` or increase `retention`";
-        report.error(span, message).hint(hint);
+        sink.error(span, message).hint(hint);
     }
 }
 
-/// Warns about a changed `key.window` if no route that has or inherits it lists `request-hash`. The
-/// window is how long an identical request counts as a duplicate, so only that source uses it.
-fn check_window_is_used(rules: &Rules, file: &ConfigFile, report: &mut Report) {
+/// Warns about a changed `key.window` if no route that has or inherits it lists `request-hash`.
+fn check_window_is_used(rules: &Rules, file: &ConfigFile, sink: &mut Sink) {
     let window = &rules.key.window;
     if window.value.0 == KeyRules::default().window {
         return;
@@ -274,7 +262,7 @@ fn check_window_is_used(rules: &Rules, file: &ConfigFile, report: &mut Report) {
         let message = "`key.window` has no effect without `request-hash`";
         let hint =
             "add `request-hash` to `key.sources`, or use `retention` for keys that clients send";
-        report.warning(window.span.clone(), message).hint(hint);
+        sink.warning(window.span.clone(), message).hint(hint);
     }
 }
 

@@ -20,7 +20,6 @@ use crate::{
     tls::{self, ClientSettings, Verification},
 };
 
-/// Whether and how a connection uses TLS.
 pub(super) enum PostgresTls {
     /// The URL has `sslmode=disable`, or names only Unix sockets.
     RuledOutByUrl,
@@ -46,7 +45,6 @@ enum RootCert {
 }
 
 impl RootCert {
-    /// Interprets the `value` of `setting`. A relative path starts at `directory`.
     fn new(setting: &'static str, value: &str, directory: &Path) -> Self {
         if value == "system" {
             return Self::System;
@@ -92,9 +90,6 @@ pub(super) fn resolve(
 /// Returns the CAs that the URL selects, or else those of `PGSSLROOTCERT`. Returns `None` if
 /// neither is set, or if `store.tls.ca` is set, which is loaded later with the rest of
 /// `[store.tls]`.
-///
-/// # Errors
-/// Fails if both the URL and `store.tls.ca` name CAs.
 fn find_root_cert(
     store: &file::Store,
     address: &PostgresAddress,
@@ -125,9 +120,6 @@ fn find_root_cert(
 /// 2. `verify-full`, if `[store.tls]` is set.
 /// 3. `PGSSLMODE`.
 /// 4. `verify-full` with the root certificate `system`, and otherwise `prefer`.
-///
-/// # Errors
-/// Fails if the URL has no `sslmode` and `PGSSLMODE` is invalid.
 fn choose_mode(
     store: &file::Store,
     address: &PostgresAddress,
@@ -169,12 +161,10 @@ fn mode_from_variable(env: Env<'_>) -> Result<Option<SslMode>, ParseError> {
     }
 }
 
-/// Returns the value of an environment variable, unless it is unset or empty.
 fn read_variable(name: &str, env: Env<'_>) -> Option<String> {
     env(name).filter(|value| !value.is_empty())
 }
 
-/// Returns client settings that trust the CAs in the file at `path`, which `setting` names.
 fn load_ca(setting: &str, path: &Path) -> Result<ClientSettings, ParseError> {
     let unusable = |reason: String| {
         let message = format!("`{setting}` ({}) cannot be used: {reason}", path.display());
@@ -380,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn unusable_postgres_tls_settings_are_refused() {
+    fn unusable_postgres_tls_settings_are_rejected() {
         let dir = dir_with_ca();
 
         for (inputs, expected) in [
@@ -393,7 +383,7 @@ mod tests {
                 Inputs::query("sslmode=require&sslrootcert=system"),
                 "need a private CA",
             ),
-            // This error comes from `store_section`, which refuses `[store.tls]` if the URL rules
+            // This error comes from `store_section`, which rejects `[store.tls]` if the URL rules
             // out TLS.
             (
                 Inputs::query("sslmode=disable").line(TLS_CA),

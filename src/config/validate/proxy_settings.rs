@@ -1,16 +1,4 @@
 //! Builds the proxy's settings, mainly from `[server]`, `[limits]` and `[cors]`.
-//!
-//! The settings have these lists of request headers, each collected from all routes:
-//!
-//! - `key_headers` lets the proxy notice and report an unprotected request that has an idempotency
-//!   key.
-//! - The list in `cors` is what browser scripts on the allowed origins may send.
-//! - `key_and_scope_headers` are removed from a request's trailers. The proxy does not check
-//!   trailers, but an upstream may merge them into the headers.
-//! - `trusted_headers` are removed from a request unless its peer is a trusted proxy.
-//!
-//! Numbers, durations and sizes are wrapped in types that enforce their range, so `.value.0` is the
-//! plain value.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -22,7 +10,7 @@ use oncegate_core::{
 
 use super::{distinct, fields::header_of, values};
 use crate::{
-    config::{file::ConfigFile, report::Report},
+    config::{file::ConfigFile, sink::Sink},
     proxy::{self, ListenAddress},
     upstream,
 };
@@ -34,16 +22,16 @@ pub(super) fn resolve(
     lookup_services: BTreeMap<String, upstream::Settings>,
     routes: &[&Route],
     base_dir: &Path,
-    report: &mut Report,
+    sink: &mut Sink,
 ) -> proxy::Settings {
     let server = &file.server;
     let limits = &file.limits;
 
-    let tls = server.tls.build_server(base_dir, report);
+    let tls = server.tls.build_server(base_dir, sink);
     let key_headers = distinct(routes.iter().flat_map(|route| route.policy.key.headers()));
     let cors = file
         .cors
-        .resolve(with_cancel_header(key_headers.clone()), report);
+        .resolve(with_cancel_header(key_headers.clone()), sink);
 
     proxy::Settings {
         listen,
@@ -72,7 +60,6 @@ pub(super) fn resolve(
     }
 }
 
-/// Returns each header that some route's `scope` lists as `trusted-header:NAME`.
 fn trusted_headers(routes: &[&Route]) -> Vec<HeaderName> {
     let mut names = Vec::new();
     for source in routes.iter().flat_map(|route| &route.policy.scope.sources) {
@@ -83,7 +70,7 @@ fn trusted_headers(routes: &[&Route]) -> Vec<HeaderName> {
     distinct(names)
 }
 
-/// Returns the headers that carry an idempotency key or identify the caller on any route.
+/// These headers are removed from trailers, which an upstream may merge into the headers.
 fn key_and_scope_headers(routes: &[&Route]) -> Vec<HeaderName> {
     let mut names = Vec::new();
     for Route { policy, .. } in routes {
@@ -93,7 +80,6 @@ fn key_and_scope_headers(routes: &[&Route]) -> Vec<HeaderName> {
     distinct(names)
 }
 
-/// Adds `Idempotency-Cancel`, with which a retry cancels its operation, to `names`.
 fn with_cancel_header(mut names: Vec<HeaderName>) -> Vec<HeaderName> {
     names.push(HeaderName::from_static(CANCEL_HEADER));
     names

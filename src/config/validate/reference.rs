@@ -1,8 +1,5 @@
 //! Parses and checks the `reference` setting. References are shown to operators, so they must not
 //! be credentials.
-//!
-//! A *reference* is a value from the request, such as an order ID, that is stored so that operators
-//! can find the record. It has nothing to do with a `${…}` reference in the configuration.
 
 use http::HeaderName;
 use oncegate_core::idempotency::{
@@ -16,8 +13,8 @@ use oncegate_core::idempotency::{
 use super::fields::{header_of, reads_field};
 use crate::config::{
     file::ConfigFile,
-    report::Report,
     route_section::Rules,
+    sink::Sink,
     value::{FromText, ParseError},
 };
 
@@ -96,11 +93,7 @@ impl FromText for ReferenceSource {
 }
 
 /// Returns the sources in `rules`, and reports an error for each one that is not allowed.
-pub(super) fn resolve(
-    rules: &Rules,
-    file: &ConfigFile,
-    report: &mut Report,
-) -> Vec<ReferenceSource> {
+pub(super) fn resolve(rules: &Rules, file: &ConfigFile, sink: &mut Sink) -> Vec<ReferenceSource> {
     let mut sources = Vec::new();
 
     for entry in &rules.reference.value {
@@ -113,15 +106,15 @@ pub(super) fn resolve(
             let message = format!("`{source}` cannot be a reference: {cause}");
             let hint = "references are stored and shown to operators; use a business identifier \
                         such as an order ID";
-            report.error(span, message).hint(hint);
+            sink.error(span, message).hint(hint);
         } else if sources.contains(source) {
             let message = format!("`{source}` appears twice in `reference`");
-            report.error(span, message).hint("remove one of them");
+            sink.error(span, message).hint("remove one of them");
         } else if sources.len() == MAX_REFERENCES {
             // Only the first entry beyond the limit is reported.
             let message = format!("`reference` has more than {MAX_REFERENCES} entries");
             let hint = "list only the values that you need to find an operation";
-            report.error(span, message).hint(hint);
+            sink.error(span, message).hint(hint);
         }
 
         sources.push(source.clone());
@@ -197,7 +190,6 @@ pub(crate) fn is_credential_name(name: &str) -> bool {
     has_suffix && !KEY_NAMES.contains(&last_letters.as_str())
 }
 
-/// Returns the ASCII letters of `text`, in lower case.
 fn lowercase_letters(text: &str) -> String {
     let letters: String = text.chars().filter(char::is_ascii_alphabetic).collect();
     letters.to_ascii_lowercase()

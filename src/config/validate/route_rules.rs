@@ -1,8 +1,5 @@
 //! Checks the durations, `fingerprint.ignore` and `replay` of one route, or of `[defaults]`, for
 //! conflicts with each other and with the global sections.
-//!
-//! Each setting has a `value` and a `span`, which is where it is written. A built-in default has no
-//! span. A duration is wrapped in a type that enforces its range, so `.value.0` is the `Duration`.
 
 use std::time::Duration;
 
@@ -14,8 +11,8 @@ use oncegate_core::idempotency::{
 use super::{scope, span_or_fallback};
 use crate::config::{
     file::{ConfigFile, Upstream},
-    report::Report,
     route_section::{Fingerprint, Rules},
+    sink::Sink,
     types::units::format_duration,
     value::{ParseError, Span, later_span},
 };
@@ -23,21 +20,20 @@ use crate::config::{
 /// The response headers that oncegate sets on every replay.
 const REPLAY_HEADERS: [&str; 3] = ["date", "idempotency-status", "idempotent-replayed"];
 
-/// Reports an error for each conflict in `rules`.
-pub(super) fn check(rules: &Rules, file: &ConfigFile, report: &mut Report) {
-    check_lease(rules, file, report);
-    check_retention(rules, file, report);
+pub(super) fn check(rules: &Rules, file: &ConfigFile, sink: &mut Sink) {
+    check_lease(rules, file, sink);
+    check_retention(rules, file, sink);
 
     if let Some(timeout) = rules.response_timeout.value
         && rules.mode.value != Mode::Off
     {
         let span = rules.response_timeout.span.clone();
-        check_response_timeout(timeout.0, span, &file.upstream, report);
+        check_response_timeout(timeout.0, span, &file.upstream, sink);
     }
 
-    scope::check_sources(rules, file, report);
-    check_ignore(&rules.fingerprint, report);
-    check_replay(rules, report);
+    scope::check_sources(rules, file, sink);
+    check_ignore(&rules.fingerprint, sink);
+    check_replay(rules, sink);
 }
 
 /// Returns the shortest `lease` that leaves time to renew it when each store command can take
@@ -49,7 +45,7 @@ pub(crate) fn min_lease(timeout: Duration) -> Duration {
     timeout.saturating_mul(4)
 }
 
-fn check_lease(rules: &Rules, file: &ConfigFile, report: &mut Report) {
+fn check_lease(rules: &Rules, file: &ConfigFile, sink: &mut Sink) {
     let lease = rules.lease.value.0;
     let store_timeout = file.store.timeout.value.0;
     let minimum = min_lease(store_timeout);
@@ -67,10 +63,10 @@ fn check_lease(rules: &Rules, file: &ConfigFile, report: &mut Report) {
         "set `lease` to at least {} so that it can be renewed in time",
         format_duration(minimum)
     );
-    report.error(span, message).hint(hint);
+    sink.error(span, message).hint(hint);
 }
 
-fn check_retention(rules: &Rules, file: &ConfigFile, report: &mut Report) {
+fn check_retention(rules: &Rules, file: &ConfigFile, sink: &mut Sink) {
     let retention = rules.retention.value.0;
     let max_execution = file.upstream.max_execution.value.0;
     if retention > max_execution {
@@ -85,7 +81,7 @@ fn check_retention(rules: &Rules, file: &ConfigFile, report: &mut Report) {
     );
     let hint = "if a record expires while its request is running, a retry executes again; \
                 increase `retention`";
-    report.error(span, message).hint(hint);
+    sink.error(span, message).hint(hint);
 }
 
 /// Checks the `response_timeout` of a route or of `[upstream]`.
@@ -93,7 +89,7 @@ pub(super) fn check_response_timeout(
     timeout: Duration,
     span: Option<Span>,
     upstream: &Upstream,
-    report: &mut Report,
+    sink: &mut Sink,
 ) {
     let max_execution = upstream.max_execution.value.0;
     if timeout <= max_execution {
@@ -107,11 +103,11 @@ pub(super) fn check_response_timeout(
     );
     let hint =
         "`max_execution` limits the whole request; increase it or shorten `response_timeout`";
-    report.error(span, message).hint(hint);
+    sink.error(span, message).hint(hint);
 }
 
 /// Checks that each entry of `fingerprint.ignore` names a part of the body, and not all of it.
-fn check_ignore(fingerprint: &Fingerprint, report: &mut Report) {
+fn check_ignore(fingerprint: &Fingerprint, sink: &mut Sink) {
     let Fingerprint { body, ignore, .. } = fingerprint;
 
     for entry in &ignore.value {
@@ -125,13 +121,13 @@ fn check_ignore(fingerprint: &Fingerprint, report: &mut Report) {
                 let span = conflict_span.or_else(|| entry.span.clone());
                 let message = "`ignore` requires `body = \"json\"`, `\"xml\"` or `\"form\"`";
                 let hint = "change `body`, or set `ignore = []` to clear an inherited list";
-                report.error(span, message).hint(hint);
+                sink.error(span, message).hint(hint);
                 return;
             }
         };
 
         if let Err(error) = result {
-            report.parse_error(entry.span.clone(), error);
+            sink.parse_error(entry.span.clone(), error);
         }
     }
 }
@@ -177,7 +173,7 @@ fn check_ignored_form_field(name: &str) -> Result<(), ParseError> {
     Ok(())
 }
 
-fn check_replay(rules: &Rules, report: &mut Report) {
+fn check_replay(rules: &Rules, sink: &mut Sink) {
     let drop_headers = &rules.replay.drop_headers.value;
 
     for kept in &rules.replay.keep_headers.value {
@@ -186,13 +182,13 @@ fn check_replay(rules: &Rules, report: &mut Report) {
         if let Some(dropped) = drop_headers.iter().find(|dropped| dropped.value == name) {
             let span = later_span(kept.span.as_ref(), dropped.span.as_ref());
             let message = format!("`{name}` is in both `drop_headers` and `keep_headers`");
-            report.error(span, message);
+            sink.error(span, message);
         }
 
         if REPLAY_HEADERS.contains(&name.as_str()) {
             let message =
                 format!("`{name}` cannot be in `keep_headers`: oncegate sets it on every replay");
-            report.error(kept.span.clone(), message);
+            sink.error(kept.span.clone(), message);
         }
     }
 }

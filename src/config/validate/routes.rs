@@ -1,11 +1,7 @@
 //! Builds a [`Route`] and its [`Policy`] from each `[[route]]` and from `[defaults]`.
 //!
-//! [`Rules`] are the settings of one such section as they were parsed. Each has a `value` and a
-//! `span`, which is where it is written. Many values are wrapped in a type that validates them, so
-//! `.value.0` is the plain value. [`Report`] collects the errors and warnings.
-//!
-//! A route's `Rules` already include what it inherits from `[defaults]`. An inherited setting is
-//! therefore checked once per route, and `Report::finish` removes the duplicate errors.
+//! A route's [`Rules`] include what it inherits, so an inherited setting is checked once per route.
+//! `Sink::finish` removes the repeated errors.
 
 use std::collections::HashSet;
 
@@ -23,8 +19,8 @@ use super::{
 };
 use crate::config::{
     file::ConfigFile,
-    report::Report,
     route_section::Rules,
+    sink::Sink,
     types::{OrAuto, WhenInFlight},
 };
 
@@ -38,9 +34,9 @@ const ROUTE_MAX_EXECUTIONS: usize = 512;
 const DEFAULTS_MAX_EXECUTIONS: usize = 0;
 
 /// Builds the route for the requests that match no `[[route]]`.
-pub(super) fn resolve_defaults(file: &ConfigFile, report: &mut Report) -> Route {
+pub(super) fn resolve_defaults(file: &ConfigFile, sink: &mut Sink) -> Route {
     let no_path = None;
-    let policy = resolve_policy(&file.defaults, no_path, file, report);
+    let policy = resolve_policy(&file.defaults, no_path, file, sink);
 
     Route {
         name: RouteName::from(RouteName::DEFAULTS),
@@ -54,20 +50,18 @@ pub(super) fn resolve_defaults(file: &ConfigFile, report: &mut Report) -> Route 
 
 /// Checks and builds every `[[route]]`. Returns `None` if one has no valid `name` or `path`, which
 /// has already been reported.
-pub(super) fn resolve(file: &ConfigFile, report: &mut Report) -> Option<Vec<Route>> {
+pub(super) fn resolve(file: &ConfigFile, sink: &mut Sink) -> Option<Vec<Route>> {
     let mut names = HashSet::new();
     let mut routes = Vec::with_capacity(file.routes.len());
 
     for section in &file.routes {
-        // The selector has the route's name, and the settings that say which requests it matches.
         let selector = &section.selector;
         let path = selector.path.as_ref().map(|path| &path.value);
-        conditions::check_when(section, report);
+        conditions::check_when(section, sink);
 
-        // The headers that `when` reads are added to the fingerprint, so that a retry must repeat
-        // them. The policy is built even for a route that is skipped below, to report its errors.
+        // The policy is built even for a route that is skipped below, to report its errors.
         let rules = conditions::rules_with_when_headers(section);
-        let policy = resolve_policy(&rules, path, file, report);
+        let policy = resolve_policy(&rules, path, file, sink);
 
         let Some(name) = &selector.name else {
             continue;
@@ -75,7 +69,7 @@ pub(super) fn resolve(file: &ConfigFile, report: &mut Report) -> Option<Vec<Rout
         let is_new_name = names.insert(&name.value);
         if !is_new_name {
             let message = format!("duplicate route name `{}`", name.value);
-            report.error(name.span.clone(), message);
+            sink.error(name.span.clone(), message);
         }
 
         let Some(path) = path else {
@@ -130,23 +124,20 @@ fn resolve_policy(
     rules: &Rules,
     path: Option<&PathTemplate>,
     file: &ConfigFile,
-    report: &mut Report,
+    sink: &mut Sink,
 ) -> Policy {
-    key_sources::check(rules, file, report);
-    route_rules::check(rules, file, report);
+    key_sources::check(rules, file, sink);
+    route_rules::check(rules, file, sink);
 
-    // The class of an upstream status says whether the response is stored, releases the key or
-    // leaves the outcome unknown.
-    let status_classes = rules.outcome.resolve_classes(report);
+    let status_classes = rules.outcome.resolve_classes(sink);
     let outcome_conditions = rules.outcome.conditions();
-    conditions::check_outcome(&outcome_conditions, &status_classes, report);
+    conditions::check_outcome(&outcome_conditions, &status_classes, sink);
 
     let key = key_rules(rules, &status_classes, file);
     let fingerprint = fingerprint_rules(rules, &key);
-    let scope = scope::resolve(rules, &key, report);
-    // This says what a retry does if the outcome is unknown, and includes the route's probe.
-    let unknown = probe::resolve(rules, path, file, report);
-    let reference = reference::resolve(rules, file, report);
+    let scope = scope::resolve(rules, &key, sink);
+    let unknown = probe::resolve(rules, path, file, sink);
+    let reference = reference::resolve(rules, file, sink);
 
     let in_flight = match rules.in_flight.value {
         WhenInFlight::Reject => InFlight::Reject,
@@ -201,14 +192,11 @@ fn resolve_policy(
         store_may_evict: file.store.allow_eviction.value,
     };
 
-    // `replay.echo` names a field that may differ in each retry, so the key and the probe must not
-    // read it.
-    echo::check(rules, &policy, report);
+    echo::check(rules, &policy, sink);
     policy
 }
 
 fn key_rules(rules: &Rules, status_classes: &StatusClasses, file: &ConfigFile) -> KeyRules {
-    // The sources come from `key.sources` or from `key.header`, whichever takes precedence.
     let sources = key_sources::effective(rules, file);
 
     // By default, only a route with `outcome = "webhook"` has separate keys for each path. The key

@@ -1,9 +1,5 @@
 //! Checks and resolves the settings that determine a request's caller: `scope`, `forward_auth` and
 //! `caller_headers`.
-//!
-//! `rules` are the settings of one route, or of `[defaults]`. Each has a `value` and a `span`,
-//! which is where it is written. A setting for which `Report::is_invalid` holds has failed to parse
-//! and has its own error, so it is not also reported as missing.
 
 use http::{Method, header};
 use oncegate_core::idempotency::policy::{
@@ -14,15 +10,14 @@ use super::distinct_values;
 use crate::{
     config::{
         file::ConfigFile,
-        report::Report,
         route_section::Rules,
+        sink::Sink,
         value::{Located, later_span},
     },
     proxy::ListenAddress,
     tls::server::ClientAuth,
 };
 
-/// Returns the first entry of `scope` for which `is_wanted` holds.
 fn find_in_scope(
     rules: &Rules,
     is_wanted: fn(&ScopeSource) -> bool,
@@ -36,13 +31,13 @@ fn find_in_scope(
 
 /// Checks that the `jwt:CLAIM`, `trusted-header:NAME` and `client-cert` entries of `scope` fit the
 /// other entries and `[server]`.
-pub(super) fn check_sources(rules: &Rules, file: &ConfigFile, report: &mut Report) {
-    check_jwt_scope(rules, report);
-    check_trusted_header_scope(rules, file, report);
-    check_client_cert_scope(rules, file, report);
+pub(super) fn check_sources(rules: &Rules, file: &ConfigFile, sink: &mut Sink) {
+    check_jwt_scope(rules, sink);
+    check_trusted_header_scope(rules, file, sink);
+    check_client_cert_scope(rules, file, sink);
 }
 
-fn check_jwt_scope(rules: &Rules, report: &mut Report) {
+fn check_jwt_scope(rules: &Rules, sink: &mut Sink) {
     let claim = find_in_scope(rules, |source| matches!(source, ScopeSource::Jwt(_)));
     let authorization = find_in_scope(rules, ScopeSource::is_authorization);
 
@@ -53,11 +48,11 @@ fn check_jwt_scope(rules: &Rules, report: &mut Report) {
                        token would count as a different credential";
         let hint =
             "remove `header:Authorization`; `jwt:CLAIM` already verifies the token in that header";
-        report.error(entry.span.clone(), message).hint(hint);
+        sink.error(entry.span.clone(), message).hint(hint);
     }
 }
 
-fn check_trusted_header_scope(rules: &Rules, file: &ConfigFile, report: &mut Report) {
+fn check_trusted_header_scope(rules: &Rules, file: &ConfigFile, sink: &mut Sink) {
     let is_trusted_header = |source: &ScopeSource| matches!(source, ScopeSource::TrustedHeader(_));
     let Some(entry) = find_in_scope(rules, is_trusted_header) else {
         return;
@@ -70,33 +65,32 @@ fn check_trusted_header_scope(rules: &Rules, file: &ConfigFile, report: &mut Rep
         ListenAddress::Unix(_) => true,
     };
 
-    if !has_trusted_peers && !report.is_invalid(proxies) {
+    if !has_trusted_peers && !sink.is_invalid(proxies) {
         let span = later_span(entry.span.as_ref(), proxies.span.as_ref());
         let message = format!("`{}` requires `server.trusted_proxies`", entry.value);
         let hint = "in `[server]`, list the proxies that set this header: \
                     `trusted_proxies = [\"10.0.0.7/32\"]`";
-        report.error(span, message).hint(hint);
+        sink.error(span, message).hint(hint);
     }
 }
 
-fn check_client_cert_scope(rules: &Rules, file: &ConfigFile, report: &mut Report) {
+fn check_client_cert_scope(rules: &Rules, file: &ConfigFile, sink: &mut Sink) {
     let Some(entry) = find_in_scope(rules, |source| *source == ScopeSource::ClientCert) else {
         return;
     };
 
     let client_auth = &file.server.tls.client_auth;
-    if client_auth.value == ClientAuth::None && !report.is_invalid(client_auth) {
+    if client_auth.value == ClientAuth::None && !sink.is_invalid(client_auth) {
         let message = "`client-cert` requires `server.tls.client_auth`";
         let hint =
             "set `client_ca = \"ca.crt\"` and `client_auth = \"required\"` in `[server.tls]`";
-        report.error(entry.span.clone(), message).hint(hint);
+        sink.error(entry.span.clone(), message).hint(hint);
     }
 }
 
-/// Checks and builds the rules that determine a request's caller.
-pub(super) fn resolve(rules: &Rules, key: &KeyRules, report: &mut Report) -> ScopeRules {
-    let forward_auth = resolve_forward_auth(rules, report);
-    check_caller_headers(rules, report);
+pub(super) fn resolve(rules: &Rules, key: &KeyRules, sink: &mut Sink) -> ScopeRules {
+    let forward_auth = resolve_forward_auth(rules, sink);
+    check_caller_headers(rules, sink);
 
     ScopeRules {
         sources: distinct_values(&rules.scope),
@@ -107,9 +101,8 @@ pub(super) fn resolve(rules: &Rules, key: &KeyRules, report: &mut Report) -> Sco
     }
 }
 
-/// Builds the settings of the scope `forward-auth`, with which oncegate asks the upstream who the
-/// caller is. Returns `None` if `scope` does not list it, or if its settings are incomplete.
-fn resolve_forward_auth(rules: &Rules, report: &mut Report) -> Option<ForwardAuth> {
+/// Returns `None` if `scope` does not list `forward-auth`, or if its settings are incomplete.
+fn resolve_forward_auth(rules: &Rules, sink: &mut Sink) -> Option<ForwardAuth> {
     let scope_entry = find_in_scope(rules, |source| *source == ScopeSource::ForwardAuth)?;
 
     for entry in &rules.scope.value {
@@ -118,18 +111,18 @@ fn resolve_forward_auth(rules: &Rules, report: &mut Report) -> Option<ForwardAut
                            refreshed token would count as a different caller";
             let hint = "remove `header:Authorization`; `forward-auth` already sends that header \
                         to the upstream";
-            report.error(entry.span.clone(), message).hint(hint);
+            sink.error(entry.span.clone(), message).hint(hint);
         }
     }
 
     let table = &rules.forward_auth;
     let (Some(request), Some(identity)) = (&table.request.value, &table.identity.value) else {
-        if !report.is_invalid(&table.request) && !report.is_invalid(&table.identity) {
+        if !sink.is_invalid(&table.request) && !sink.is_invalid(&table.identity) {
             let message =
                 "`forward-auth` requires `forward_auth.request` and `forward_auth.identity`";
             let hint =
                 "for example `forward_auth = { request = \"GET /me\", identity = \"json:/id\" }`";
-            report.error(scope_entry.span.clone(), message).hint(hint);
+            sink.error(scope_entry.span.clone(), message).hint(hint);
         }
         return None;
     };
@@ -139,7 +132,7 @@ fn resolve_forward_auth(rules: &Rules, report: &mut Report) -> Option<ForwardAut
         let message =
             "the response to a HEAD request has no body to read `forward_auth.identity` from";
         let hint = "use GET, or `identity = \"header:NAME\"`";
-        report.error(span, message).hint(hint);
+        sink.error(span, message).hint(hint);
     }
 
     Some(ForwardAuth {
@@ -150,8 +143,7 @@ fn resolve_forward_auth(rules: &Rules, report: &mut Report) -> Option<ForwardAut
     })
 }
 
-/// Checks the names in `caller_headers` and `forward_auth.headers`.
-fn check_caller_headers(rules: &Rules, report: &mut Report) {
+fn check_caller_headers(rules: &Rules, sink: &mut Sink) {
     let include = &rules.caller_headers.include.value;
     let exclude = &rules.caller_headers.exclude.value;
 
@@ -160,7 +152,7 @@ fn check_caller_headers(rules: &Rules, report: &mut Report) {
             if name.value.as_str().contains('*') {
                 let message = "wildcards are not supported here";
                 let hint = "list each header by name";
-                report.error(name.span.clone(), message).hint(hint);
+                sink.error(name.span.clone(), message).hint(hint);
             }
         }
     }
@@ -172,7 +164,7 @@ fn check_caller_headers(rules: &Rules, report: &mut Report) {
                 name.value
             );
             let hint = "remove it from one list";
-            report.error(name.span.clone(), message).hint(hint);
+            sink.error(name.span.clone(), message).hint(hint);
         }
     }
 }
@@ -190,7 +182,7 @@ fn identifies_user(source: &ScopeSource) -> bool {
 }
 
 /// Chooses the headers outside `scope` that are hashed into the caller tag, so that a retry in
-/// which one differs is refused.
+/// which one differs is rejected.
 ///
 /// The tag covers each header whose name suggests a tenant or credential, such as `X-Tenant-Id`.
 /// The result lists only the exceptions to that rule.

@@ -1,7 +1,4 @@
 //! Validates the `[store]` section and builds the store's settings.
-//!
-//! A setting that failed to parse has been reported and replaced by its default.
-//! `Report::is_invalid` detects that, and the checks that depend on the setting are then skipped.
 
 use std::path::Path;
 
@@ -9,36 +6,35 @@ use oncegate_core::idempotency::HashKey;
 
 use super::postgres_tls::{self, PostgresTls};
 use crate::{
-    config::{file, interpolate::Env, report::Report, value::Span},
+    config::{file, interpolate::Env, sink::Sink, value::Span},
     store::{Location, PostgresAddress, QUARANTINE, RedisEndpoint, Rotation, Settings, SslMode},
     tls::{self, ClientSettings},
 };
 
-/// Builds the store's settings, even if there are errors. `rotation` is how the store rereads its
-/// credentials from files.
+/// Builds the store's settings, even if there are errors.
 pub(super) fn resolve(
     store: &file::Store,
     rotation: Rotation,
     base_dir: &Path,
     env: Env<'_>,
-    report: &mut Report,
+    sink: &mut Sink,
 ) -> Settings {
-    check_applicable_keys(store, report);
+    check_applicable_keys(store, sink);
 
     let mut location = store.url.value.clone();
     resolve_relative_path(&mut location, base_dir);
-    if !report.is_invalid(&store.url) && !report.is_invalid(&store.password) {
-        add_password(store, &mut location, report);
-        check_user_has_password(store, &location, report);
+    if !sink.is_invalid(&store.url) && !sink.is_invalid(&store.password) {
+        add_password(store, &mut location, sink);
+        check_user_has_password(store, &location, sink);
     }
 
-    let tls = if report.is_invalid(&store.url) {
+    let tls = if sink.is_invalid(&store.url) {
         None
     } else {
-        configure_tls(store, &mut location, base_dir, env, report)
+        configure_tls(store, &mut location, base_dir, env, sink)
     };
-    let hash_key = resolve_hash_key(store, report);
-    let wait_replicas = resolve_wait_replicas(store, report);
+    let hash_key = resolve_hash_key(store, sink);
+    let wait_replicas = resolve_wait_replicas(store, sink);
 
     Settings {
         location,
@@ -60,8 +56,8 @@ pub(super) fn resolve(
 
 /// Reports the keys that are set although they apply only to another store. A key that spells out
 /// its default is accepted for any store, and so is `wait_replicas = 0`.
-fn check_applicable_keys(store: &file::Store, report: &mut Report) {
-    if report.is_invalid(&store.url) {
+fn check_applicable_keys(store: &file::Store, sink: &mut Sink) {
+    if sink.is_invalid(&store.url) {
         return;
     }
     let location = &store.url.value;
@@ -69,31 +65,31 @@ fn check_applicable_keys(store: &file::Store, report: &mut Report) {
     if !is_redis(location) {
         let hint = "remove it, or use Redis: `redis://HOST:PORT/DB`";
         if store.wait_replicas.value.0.is_some_and(|count| count > 0) {
-            report_unused("wait_replicas", &store.wait_replicas.span, hint, report);
+            report_unused("wait_replicas", &store.wait_replicas.span, hint, sink);
         }
         if store.assume_noeviction.value {
             report_unused(
                 "assume_noeviction",
                 &store.assume_noeviction.span,
                 hint,
-                report,
+                sink,
             );
         }
         if store.quarantine.value.0 != QUARANTINE {
-            report_unused("quarantine", &store.quarantine.span, hint, report);
+            report_unused("quarantine", &store.quarantine.span, hint, sink);
         }
     }
 
     let is_postgres = matches!(location, Location::Postgres(_));
     if store.assume_durable.value && !is_postgres {
         let hint = "remove it, or use PostgreSQL";
-        report_unused("assume_durable", &store.assume_durable.span, hint, report);
+        report_unused("assume_durable", &store.assume_durable.span, hint, sink);
     }
 
     let is_sentinel = matches!(location, Location::Sentinel(_));
     if store.sentinel_auth.value.is_some() && !is_sentinel {
         let hint = "remove it, or use a `redis+sentinel://` or `rediss+sentinel://` URL";
-        report_unused("sentinel_auth", &store.sentinel_auth.span, hint, report);
+        report_unused("sentinel_auth", &store.sentinel_auth.span, hint, sink);
     }
 }
 
@@ -104,12 +100,11 @@ fn is_redis(location: &Location) -> bool {
     }
 }
 
-fn report_unused(key: &str, span: &Option<Span>, hint: &str, report: &mut Report) {
+fn report_unused(key: &str, span: &Option<Span>, hint: &str, sink: &mut Sink) {
     let message = format!("`store.{key}` does not apply to this store URL");
-    report.error(span.clone(), message).hint(hint);
+    sink.error(span.clone(), message).hint(hint);
 }
 
-/// Resolves a relative path to a database file or a Redis socket against `base_dir`.
 fn resolve_relative_path(location: &mut Location, base_dir: &Path) {
     match location {
         Location::File(path) => *path = base_dir.join(&path),
@@ -123,8 +118,7 @@ fn resolve_relative_path(location: &mut Location, base_dir: &Path) {
     }
 }
 
-/// Adds `store.password`, if it is set, to `location`.
-fn add_password(store: &file::Store, location: &mut Location, report: &mut Report) {
+fn add_password(store: &file::Store, location: &mut Location, sink: &mut Sink) {
     let Some(password) = &store.password.value else {
         return;
     };
@@ -132,12 +126,12 @@ fn add_password(store: &file::Store, location: &mut Location, report: &mut Repor
 
     let Some(credentials) = location.credentials_mut() else {
         let hint = "remove it, or use PostgreSQL or Redis";
-        report_unused("password", span, hint, report);
+        report_unused("password", span, hint, sink);
         return;
     };
     if credentials.password.is_some() {
         let message = "both `store.url` and `store.password` have a password";
-        report.error(span.clone(), message).hint("remove the URL's");
+        sink.error(span.clone(), message).hint("remove the URL's");
         return;
     }
 
@@ -146,13 +140,13 @@ fn add_password(store: &file::Store, location: &mut Location, report: &mut Repor
 
 /// Reports a Redis URL that has a user but no password. Redis has no such login, and some clients
 /// take the text before the `@` for the password.
-fn check_user_has_password(store: &file::Store, location: &Location, report: &mut Report) {
+fn check_user_has_password(store: &file::Store, location: &Location, sink: &mut Sink) {
     let credentials = location.credentials();
 
     if is_redis(location) && credentials.username.is_some() && credentials.password.is_none() {
         let message = "the URL has a user but no password";
         let hint = "set `store.password`, or write `:PASSWORD@HOST` or `USER:PASSWORD@HOST`";
-        report.error(store.url.span.clone(), message).hint(hint);
+        sink.error(store.url.span.clone(), message).hint(hint);
     }
 }
 
@@ -163,13 +157,13 @@ fn configure_tls(
     location: &mut Location,
     base_dir: &Path,
     env: Env<'_>,
-    report: &mut Report,
+    sink: &mut Sink,
 ) -> Option<tls::Client> {
     // For Sentinel and Cluster, `[store.tls]` enables TLS by itself. A single Redis needs
     // `rediss://`.
     let uses_tls = match location {
         Location::Postgres(address) => {
-            return configure_postgres_tls(store, address, base_dir, env, report);
+            return configure_postgres_tls(store, address, base_dir, env, sink);
         }
         Location::Memory | Location::File(_) => false,
         Location::Redis(address) => matches!(address.endpoint, RedisEndpoint::Tls(..)),
@@ -177,14 +171,14 @@ fn configure_tls(
         Location::Cluster(address) => address.tls || store.tls.is_set(),
     };
     if !uses_tls {
-        refuse_tls_section(store, report);
+        reject_tls_section(store, sink);
         return None;
     }
 
     let settings = ClientSettings::default();
     store
         .tls
-        .build_client("store.tls", settings, base_dir, report)
+        .build_client("store.tls", settings, base_dir, sink)
 }
 
 fn configure_postgres_tls(
@@ -192,11 +186,11 @@ fn configure_postgres_tls(
     address: &mut PostgresAddress,
     base_dir: &Path,
     env: Env<'_>,
-    report: &mut Report,
+    sink: &mut Sink,
 ) -> Option<tls::Client> {
     match postgres_tls::resolve(store, address, base_dir, env) {
         Ok(PostgresTls::RuledOutByUrl) => {
-            refuse_tls_section(store, report);
+            reject_tls_section(store, sink);
             None
         }
         Ok(PostgresTls::DisabledByVariable) => {
@@ -207,43 +201,37 @@ fn configure_postgres_tls(
             address.ssl_mode = Some(mode);
             store
                 .tls
-                .build_client("store.tls", settings, base_dir, report)
+                .build_client("store.tls", settings, base_dir, sink)
         }
         Err(error) => {
-            report.parse_error(store.url.span.clone(), error);
+            sink.parse_error(store.url.span.clone(), error);
             None
         }
     }
 }
 
 /// Reports `[store.tls]` if it is set, for a store whose URL rules out TLS.
-fn refuse_tls_section(store: &file::Store, report: &mut Report) {
+fn reject_tls_section(store: &file::Store, sink: &mut Sink) {
     if store.tls.is_set() {
         let hint = "remove it, or connect with TLS: `rediss://HOST:PORT/DB` or \
                     `postgres://HOST/DB?sslmode=verify-full`";
-        report_unused("tls", &store.tls.span(), hint, report);
+        report_unused("tls", &store.tls.span(), hint, sink);
     }
 }
 
-/// Returns the key with which record IDs, fingerprints and credentials are hashed, or
-/// `HashKey::PLAIN` if there is none.
-///
 /// An encrypted store requires a key. Without one, anyone who can read the store could hash a guess
 /// of a credential or request body, and compare it with the stored hashes.
-fn resolve_hash_key(store: &file::Store, report: &mut Report) -> HashKey {
+fn resolve_hash_key(store: &file::Store, sink: &mut Sink) -> HashKey {
     if let Some(secret) = &store.hash_key.value.0 {
         return secret.hash_key();
     }
 
-    // The primary key is the one that encrypts new responses.
     let is_encrypted = store.encryption_key.keyring().primary().is_some();
-    if is_encrypted && !report.is_invalid(&store.hash_key) {
+    if is_encrypted && !sink.is_invalid(&store.hash_key) {
         let message = "`store.encryption_key` requires `store.hash_key`";
         let hint = "generate a second key with `openssl rand -base64 32` and set \
                     `hash_key = \"${file:/run/secrets/oncegate-hash.key}\"`, or ONCEGATE_HASH_KEY";
-        report
-            .error(store.hash_key.span.clone(), message)
-            .hint(hint);
+        sink.error(store.hash_key.span.clone(), message).hint(hint);
     }
     HashKey::PLAIN
 }
@@ -253,7 +241,7 @@ fn resolve_hash_key(store: &file::Store, report: &mut Report) -> HashKey {
 /// For Sentinel and Cluster, an unset value is an error, because no default is safe. With 0, a
 /// failover can lose records, and their retries execute again. With 1, a primary that has no
 /// replica refuses all claims.
-fn resolve_wait_replicas(store: &file::Store, report: &mut Report) -> u32 {
+fn resolve_wait_replicas(store: &file::Store, sink: &mut Sink) -> u32 {
     if let Some(count) = store.wait_replicas.value.0 {
         return count;
     }
@@ -262,13 +250,13 @@ fn resolve_wait_replicas(store: &file::Store, report: &mut Report) -> u32 {
         store.url.value,
         Location::Sentinel(_) | Location::Cluster(_)
     );
-    if has_failover && !report.is_invalid(&store.wait_replicas) {
+    if has_failover && !sink.is_invalid(&store.wait_replicas) {
         let message = "Sentinel and Cluster require `store.wait_replicas`";
         let hint = "set it to the number of replicas per primary: a failover then loses no \
              records, but each write waits for the replicas, and new keys get 503 while one is \
              down. With 0, new keys are accepted without replicas, but a failover can lose \
              records, and their retries execute again. Its variable is ONCEGATE_WAIT_REPLICAS";
-        report.error(store.url.span.clone(), message).hint(hint);
+        sink.error(store.url.span.clone(), message).hint(hint);
     }
     0
 }

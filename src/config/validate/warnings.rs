@@ -1,64 +1,69 @@
 //! Warnings about settings that are valid but risky or ineffective.
 
-mod certificates;
 mod rules;
-mod store;
-mod unused;
 mod wildcards;
 
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 use oncegate_core::{
-    idempotency::{FieldSource, policy::risk::Risk},
+    idempotency::{
+        FieldSource,
+        policy::{ScopeSource, risk::Risk},
+    },
     routes::{Reachability, Route},
 };
 
 use super::fields::is_within;
 use crate::{
-    config::{Settings, de::default_file, file::ConfigFile, interpolate::Env, report::Report},
+    config::{
+        Settings, de::default_file, file::ConfigFile, interpolate::Env, route_section::Rules,
+        sink::Sink, tls_section::Pem, types::WhenUnknown,
+    },
     jwt,
     report::{ALL_OFF, ALL_OFF_REMEDY},
+    store::{Location, RedisEndpoint},
+    telemetry::timestamp::{self, format_unix},
+    tls::{Client, ExpiryStatus, Validity, server::Server},
 };
 
-/// Reports all warnings for `file`, from which `settings` was built.
 pub(super) fn report_warnings(
     file: &ConfigFile,
     settings: &Settings,
     env: Env<'_>,
-    report: &mut Report,
+    sink: &mut Sink,
 ) {
     // Each section is compared with what it inherits from: `[defaults]` with the built-in defaults,
     // and a route with `[defaults]`.
     let built_in = default_file().defaults;
-    rules::check(&file.defaults, &built_in, settings, report);
+    rules::check(&file.defaults, &built_in, settings, sink);
     for route in &file.routes {
-        rules::check(&route.rules, &file.defaults, settings, report);
+        rules::check(&route.rules, &file.defaults, settings, sink);
     }
 
-    certificates::check(file, settings, report);
-    check_upstream(file, report);
-    store::check(file, settings, env, report);
-    check_jwt(file, settings, report);
-    unused::check(file, report);
-    check_trusted_proxies(file, settings, report);
+    check_certificates(file, settings, sink);
+    check_upstream(file, sink);
+    check_store(file, settings, env, sink);
+    check_jwt(file, settings, sink);
+    check_unused_tables(file, sink);
+    check_trusted_proxies(file, settings, sink);
 
-    wildcards::check_paths(file, report);
-    wildcards::check_names(file, report);
+    wildcards::check_paths(file, sink);
+    wildcards::check_names(file, sink);
 
-    check_unreachable_routes(file, settings, report);
-    check_when(file, settings, report);
-    check_guarantee(file, settings, report);
+    check_unreachable_routes(file, settings, sink);
+    check_when(file, settings, sink);
+    check_guarantee(file, settings, sink);
 }
 
-fn check_upstream(file: &ConfigFile, report: &mut Report) {
+fn check_upstream(file: &ConfigFile, sink: &mut Sink) {
     let verify = &file.upstream.tls.verify;
     if !verify.value {
         let message = "`upstream.tls.verify = false` lets an attacker on the network impersonate \
              the upstream";
         let hint = "set `ca = \"ca.crt\"` to trust a private CA, and `server_name` if the \
              certificate is for another name";
-        report.warning(verify.span.clone(), message).hint(hint);
+        sink.warning(verify.span.clone(), message).hint(hint);
     }
 }
 
@@ -70,15 +75,14 @@ fn is_loopback(host: &str) -> bool {
     }
 }
 
-/// Warns about unused or insecure `[jwt]` settings.
-fn check_jwt(file: &ConfigFile, settings: &Settings, report: &mut Report) {
+fn check_jwt(file: &ConfigFile, settings: &Settings, sink: &mut Sink) {
     let jwks = &file.jwt.jwks;
 
     let Some(jwt_settings) = &settings.jwt else {
         if jwks.value.is_some() {
             let message = "`jwt.jwks` has no effect: no scope uses a JWT claim";
             let hint = "set `scope = [\"jwt:sub\"]`, or remove `jwks`";
-            report.warning(jwks.span.clone(), message).hint(hint);
+            sink.warning(jwks.span.clone(), message).hint(hint);
         }
         return;
     };
@@ -87,7 +91,7 @@ fn check_jwt(file: &ConfigFile, settings: &Settings, report: &mut Report) {
         let message = "without `jwt.audience`, tokens issued for other services are accepted";
         let hint =
             "set `audience = [\"…\"]` in `[jwt]` to the `aud` claim of tokens issued for this API";
-        report.warning(jwks.span.clone(), message).hint(hint);
+        sink.warning(jwks.span.clone(), message).hint(hint);
     }
 
     if let jwt::JwksSource::Url(url) = &jwt_settings.jwks
@@ -97,11 +101,11 @@ fn check_jwt(file: &ConfigFile, settings: &Settings, report: &mut Report) {
         let message = "the JWKS is fetched without TLS";
         let hint = "use an `https://` URL: an attacker who replaces the keys in transit can \
                     impersonate any caller";
-        report.warning(jwks.span.clone(), message).hint(hint);
+        sink.warning(jwks.span.clone(), message).hint(hint);
     }
 }
 
-fn check_trusted_proxies(file: &ConfigFile, settings: &Settings, report: &mut Report) {
+fn check_trusted_proxies(file: &ConfigFile, settings: &Settings, sink: &mut Sink) {
     // Several networks can cover every address together, as `0.0.0.0/1` and `128.0.0.0/1` do.
     let merged = IpNet::aggregate(&settings.proxy.trusted_proxies);
 
@@ -110,11 +114,11 @@ fn check_trusted_proxies(file: &ConfigFile, settings: &Settings, report: &mut Re
         let message = "`server.trusted_proxies` covers every address: any client can forge \
                        `X-Forwarded-*` and `trusted-header:` headers";
         let hint = "list only the networks of your load balancers";
-        report.warning(span, message).hint(hint);
+        sink.warning(span, message).hint(hint);
     }
 }
 
-fn check_unreachable_routes(file: &ConfigFile, settings: &Settings, report: &mut Report) {
+fn check_unreachable_routes(file: &ConfigFile, settings: &Settings, sink: &mut Sink) {
     // The two lists have the same routes in the same order, because `settings` is built only if
     // every `[[route]]` section has become a route.
     for (route, section) in settings.routes.routes.iter().zip(&file.routes) {
@@ -136,7 +140,7 @@ fn check_unreachable_routes(file: &ConfigFile, settings: &Settings, report: &mut
         let path = section.selector.path.as_ref();
         let span = path.and_then(|path| path.span.clone());
         let message = "this route can never match";
-        report.warning(span, message).hint(hint);
+        sink.warning(span, message).hint(hint);
     }
 }
 
@@ -146,16 +150,14 @@ fn check_unreachable_routes(file: &ConfigFile, settings: &Settings, report: &mut
 /// A request for which `when` does not hold goes to that other route. Its client may change the
 /// ignored field in a retry. If `when` then holds, the retry gets a different route than the
 /// original, and may execute again.
-fn check_when(file: &ConfigFile, settings: &Settings, report: &mut Report) {
+fn check_when(file: &ConfigFile, settings: &Settings, sink: &mut Sink) {
     for (route, section) in settings.routes.routes.iter().zip(&file.routes) {
         for condition in &section.selector.when.value {
             let field = &condition.value.field;
-            if !field.reads_body() || report.has_error_at(&condition.span) {
+            if !field.reads_body() || sink.has_error_at(&condition.span) {
                 continue;
             }
 
-            // `takes_requests_from` holds if a request matches both routes, and `route` is tried
-            // first.
             let ignoring_route = settings
                 .routes
                 .enforcing()
@@ -167,7 +169,7 @@ fn check_when(file: &ConfigFile, settings: &Settings, report: &mut Report) {
                 );
                 let hint = "a retry that changes it gets another route and may execute again; use \
                             another field";
-                report.warning(condition.span.clone(), message).hint(hint);
+                sink.warning(condition.span.clone(), message).hint(hint);
             }
         }
     }
@@ -180,9 +182,9 @@ fn ignores_field(route: &Route, field: &FieldSource) -> bool {
 
 /// Warns about each setting that gives up a part of the guarantee. An inherited setting has the
 /// span of the original, so it is reported once.
-fn check_guarantee(file: &ConfigFile, settings: &Settings, report: &mut Report) {
+fn check_guarantee(file: &ConfigFile, settings: &Settings, sink: &mut Sink) {
     // An invalid value has been replaced by its default, which could cause a false warning.
-    if report.has_errors() {
+    if sink.has_errors() {
         return;
     }
 
@@ -202,14 +204,158 @@ fn check_guarantee(file: &ConfigFile, settings: &Settings, report: &mut Report) 
                 Risk::UnverifiedProbe => rules.probe.verify.span.clone(),
                 Risk::StoreBypass => rules.store_down.span.clone(),
             };
-            report.warning(span, risk.to_string()).hint(risk.remedy());
+            sink.warning(span, risk.to_string()).hint(risk.remedy());
         }
     }
 
     if settings.routes.is_all_off() {
         let span = file.defaults.mode.span.clone();
-        report.warning(span, ALL_OFF).hint(ALL_OFF_REMEDY);
+        sink.warning(span, ALL_OFF).hint(ALL_OFF_REMEDY);
     }
+}
+
+/// Warns about certificates that are not yet valid, expire soon or have expired. Host names are not
+/// checked, because the names that peers expect are not known here.
+fn check_certificates(file: &ConfigFile, settings: &Settings, sink: &mut Sink) {
+    if let Some(validity) = settings.proxy.tls.as_ref().and_then(Server::validity) {
+        let hint = "clients reject an invalid certificate; replace the file, which is reloaded \
+                    automatically";
+        let cert = &file.server.tls.cert;
+        check_validity("server.tls.cert", cert, validity, hint, sink);
+    }
+
+    if let Some(validity) = settings.upstream.tls.as_ref().and_then(Client::validity) {
+        let hint = "the upstream rejects an invalid certificate and clients get 502; replace the \
+                    file and reload";
+        let cert = &file.upstream.tls.cert;
+        check_validity("upstream.tls.cert", cert, validity, hint, sink);
+    }
+
+    if let Some(validity) = settings.store.tls.as_ref().and_then(Client::validity) {
+        let hint = "the store rejects an invalid certificate and new keys get 503; replace the \
+                    file and restart";
+        let cert = &file.store.tls.cert;
+        check_validity("store.tls.cert", cert, validity, hint, sink);
+    }
+}
+
+fn check_validity(key: &str, cert: &Pem, validity: Validity, hint: &str, sink: &mut Sink) {
+    let problem = match validity.status_at(timestamp::now_seconds()) {
+        ExpiryStatus::Valid => return,
+        ExpiryStatus::NotYetValid => {
+            format!("is not valid until {}", format_unix(validity.not_before))
+        }
+        ExpiryStatus::ExpiringSoon => {
+            format!("expires soon, at {}", format_unix(validity.not_after))
+        }
+        ExpiryStatus::Expired => format!(
+            "has expired (valid until {})",
+            format_unix(validity.not_after)
+        ),
+    };
+
+    let message = format!("the certificate in `{key}` {problem}");
+    sink.warning(cert.span.clone(), message).hint(hint);
+}
+
+fn check_store(file: &ConfigFile, settings: &Settings, env: Env<'_>, sink: &mut Sink) {
+    let span = &file.store.url.span;
+    let location = &settings.store.location;
+
+    match location {
+        Location::Memory => {
+            let message = "the `memory:` store is for development and tests only";
+            let hint = "records are lost on exit, so retries execute again; use `file:PATH` for a \
+                        durable store";
+            sink.warning(span.clone(), message).hint(hint);
+        }
+        Location::File(_) => {
+            if env("KUBERNETES_SERVICE_HOST").is_some() {
+                let message = "the embedded store cannot be shared between Kubernetes pods";
+                let hint = "use a persistent volume with one replica and `strategy: Recreate`, or \
+                            use PostgreSQL or Redis";
+                sink.warning(span.clone(), message).hint(hint);
+            }
+        }
+        Location::Sentinel(_) | Location::Cluster(_) => {
+            if file.store.wait_replicas.value.0 == Some(0) {
+                let message = "a Redis failover can lose unreplicated records, and their retries \
+                               would execute again";
+                let hint = "set `wait_replicas` to the number of replicas per primary, so that \
+                            they store each idempotency key before its request is executed";
+                sink.warning(span.clone(), message).hint(hint);
+            }
+        }
+        Location::Postgres(_) | Location::Redis(_) => {}
+    }
+
+    let is_encrypted = settings.store.keys.primary().is_some();
+    if is_remote(location) && !is_encrypted {
+        let message = "responses are stored unencrypted in a remote store";
+        let hint = "generate two keys with `openssl rand -base64 32`, and set `hash_key` and \
+                    `encryption_key = \"${file:/run/secrets/oncegate.key}\"`";
+        sink.warning(span.clone(), message).hint(hint);
+    }
+}
+
+/// Returns whether the store may be on another machine.
+fn is_remote(location: &Location) -> bool {
+    match location {
+        Location::Memory | Location::File(_) => false,
+        Location::Redis(address) => match &address.endpoint {
+            RedisEndpoint::Tcp(host, _) | RedisEndpoint::Tls(host, _) => !is_loopback(host),
+            RedisEndpoint::Unix(_) => false,
+        },
+        Location::Postgres(address) => has_remote_host(&address.hosts),
+        Location::Sentinel(address) => has_remote_host(&address.sentinels),
+        Location::Cluster(address) => has_remote_host(&address.seeds),
+    }
+}
+
+fn has_remote_host(addresses: &[(String, u16)]) -> bool {
+    // A PostgreSQL host that starts with `/` is the directory of a Unix socket.
+    addresses
+        .iter()
+        .any(|(host, _)| !host.starts_with('/') && !is_loopback(host))
+}
+
+/// Warns about each `forward_auth.request` and `probe.path` that no route uses.
+///
+/// A value in `[defaults]` may be used only by a route that inherits it. An inherited value keeps
+/// its span, its position in the file, so equal spans identify the sections that share a value.
+fn check_unused_tables(file: &ConfigFile, sink: &mut Sink) {
+    for request in file.all_rules().map(|rules| &rules.forward_auth.request) {
+        let is_used = file.all_rules().any(|rules| {
+            rules.forward_auth.request.span == request.span && uses_forward_auth(rules)
+        });
+        if request.value.is_some() && !is_used {
+            let message = "`forward_auth` has no effect: `scope` does not list `forward-auth`";
+            let hint = "set `scope = [\"forward-auth\"]`";
+            sink.warning(request.span.clone(), message).hint(hint);
+        }
+    }
+
+    for path in file.all_rules().map(|rules| &rules.probe.path) {
+        let is_used = file
+            .all_rules()
+            .any(|rules| rules.probe.path.span == path.span && uses_probe(rules));
+        if path.value.is_some() && !is_used {
+            let message = "`probe` has no effect: `unknown` is not \"probe\"";
+            let hint = "set `unknown = \"probe\"`, or remove `probe`";
+            sink.warning(path.span.clone(), message).hint(hint);
+        }
+    }
+}
+
+fn uses_forward_auth(rules: &Rules) -> bool {
+    let scope = &rules.scope.value;
+    scope
+        .iter()
+        .any(|source| source.value == ScopeSource::ForwardAuth)
+}
+
+fn uses_probe(rules: &Rules) -> bool {
+    rules.unknown.value == WhenUnknown::Probe
 }
 
 #[cfg(test)]

@@ -1,24 +1,21 @@
 //! Parses a PostgreSQL URL, which has the syntax of libpq's connection URIs.
 //!
 //! A password with an unencoded `@`, `/`, `?` or `&` can end up in another part of the URL, which
-//! errors and logs would then show. Several checks here exist only to refuse such a URL, or to keep
+//! errors and logs would then show. Several checks here exist only to reject such a URL, or to keep
 //! that part out of the message.
 
-mod query;
-mod servers;
+use std::{net::Ipv6Addr, time::Duration};
 
-use self::{query::apply_query, servers::ServerList};
-use super::decode_optional;
+use super::{decode_optional, non_empty, parse_address, percent_decode};
 use crate::{
     config::value::ParseError,
-    store::{ChannelBinding, Credentials, PostgresAddress},
+    store::{ChannelBinding, Credentials, PostgresAddress, SslMode},
 };
 
 const SYNTAX_HINT: &str = "use `postgres://USER@HOST:PORT/DATABASE`, or for a Unix socket \
      `postgres:///DATABASE?host=/run/postgresql`. Put the password in `store.password`, or \
      percent-encode it";
 
-/// The hint for an invalid `sslmode`.
 pub(in crate::config) const SSL_MODE_HINT: &str =
     "use `disable`, `allow`, `prefer`, `require`, `verify-ca` or `verify-full`";
 
@@ -114,7 +111,6 @@ fn has_misplaced_password(address: &PostgresAddress, servers: &ServerList) -> bo
     shown_values.iter().any(|value| value.contains("password="))
 }
 
-/// Parses the value of the parameter `name` as a number from 1 to 65535.
 fn parse_positive(name: &str, value: &str) -> Result<u16, ParseError> {
     match value.parse() {
         Ok(0) | Err(_) => {
@@ -129,12 +125,211 @@ fn malformed() -> ParseError {
     ParseError::new("the PostgreSQL URL is malformed").hint(SYNTAX_HINT)
 }
 
+/// Applies the parameters in `query`, which override the other parts of the URL. No error quotes a
+/// value, which could be part of a password.
+fn apply_query(
+    query: &str,
+    address: &mut PostgresAddress,
+    servers: &mut ServerList,
+) -> Result<(), ParseError> {
+    for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
+        let (encoded_name, encoded_value) = parameter.split_once('=').ok_or_else(malformed)?;
+        let name = percent_decode(encoded_name)?;
+        let value = percent_decode(encoded_value)?;
+
+        match name.as_str() {
+            "host" => servers.hosts = value.split(',').map(str::to_owned).collect(),
+            "port" => servers.ports = value.split(',').map(str::to_owned).collect(),
+            "user" => address.credentials.username = non_empty(value),
+            "password" => address.credentials.password = non_empty(value),
+            "dbname" => address.database = non_empty(value),
+            "sslrootcert" => address.root_cert = non_empty(value),
+            "sslmode" => {
+                let mode = value
+                    .parse()
+                    .map_err(|_| unsupported(&name, SSL_MODE_HINT))?;
+                address.ssl_mode = Some(mode);
+            }
+            // This is JDBC's spelling, which libpq accepts too.
+            "ssl" if value == "true" => address.ssl_mode = Some(SslMode::Require),
+            "sslcert" | "sslkey" => {
+                return Err(unsupported(&name, "set `cert` and `key` in `[store.tls]`"));
+            }
+            "channel_binding" => address.channel_binding = parse_channel_binding(&value)?,
+            "target_session_attrs" => address.requires_writes = parse_requires_writes(&value)?,
+            "application_name" => address.application_name = value,
+            "connect_timeout" => address.connect_timeout = parse_connect_timeout(&value)?,
+            "pool_max_conns" => address.max_connections = parse_positive(&name, &value)?.into(),
+            _ => return Err(unknown_parameter_error(&name, query)),
+        }
+    }
+
+    Ok(())
+}
+
+fn parse_channel_binding(value: &str) -> Result<ChannelBinding, ParseError> {
+    match value {
+        "disable" => Ok(ChannelBinding::Disable),
+        "prefer" => Ok(ChannelBinding::Prefer),
+        "require" => Ok(ChannelBinding::Require),
+        _ => Err(unsupported(
+            "channel_binding",
+            "use `disable`, `prefer` or `require`",
+        )),
+    }
+}
+
+/// Parses `target_session_attrs`, and returns whether the URL demands a server that accepts writes.
+///
+/// `primary` does not, because a primary can be read-only. `any` is treated like `primary`, because
+/// oncegate never uses a standby.
+fn parse_requires_writes(value: &str) -> Result<bool, ParseError> {
+    match value {
+        "read-write" => Ok(true),
+        "any" | "primary" => Ok(false),
+        _ => {
+            let hint = "oncegate needs the primary: use `read-write` or `primary`";
+            Err(unsupported("target_session_attrs", hint))
+        }
+    }
+}
+
+fn parse_connect_timeout(value: &str) -> Result<Option<Duration>, ParseError> {
+    // With zero or less, libpq would wait forever, and never try the URL's next host. Here such a
+    // value counts as not set.
+    if value.parse::<i32>().is_ok_and(|seconds| seconds <= 0) {
+        return Ok(None);
+    }
+
+    let seconds = parse_positive("connect_timeout", value)?;
+    Ok(Some(Duration::from_secs(seconds.into())))
+}
+
+/// How the names of the unsupported libpq parameters start. For example, `gss` covers `gsslib`.
+const UNSUPPORTED_LIBPQ_PREFIXES: &[&str] = &[
+    "hostaddr",
+    "passfile",
+    "client_encoding",
+    "options",
+    "fallback_application_name",
+    "keepalives",
+    "tcp_user_timeout",
+    "replication",
+    "gss",
+    "ssl",
+    "require",
+    "krbsrvname",
+    "service",
+    "load_balance_hosts",
+    "scram_",
+    "oauth_",
+    "min_protocol",
+    "max_protocol",
+];
+
+/// Returns the error for the unsupported parameter `name` of `query`. It names the parameter only
+/// if that cannot reveal a password.
+fn unknown_parameter_error(name: &str, query: &str) -> ParseError {
+    let hint = "use `host`, `port`, `user`, `password`, `dbname`, `sslmode`, `sslrootcert`, \
+                `channel_binding`, `target_session_attrs`, `application_name`, `connect_timeout` \
+                or `pool_max_conns`";
+
+    // Part of a password that is not percent-encoded can look like a parameter. In both of these
+    // URLs, `name` would be `secret`:
+    //
+    //     postgres://db?password=my&secret=1    (the password is `my&secret=1`)
+    //     postgres://app:my/?secret=1@db        (the password is `my/?secret=1`)
+    let may_contain_password = query.contains('@') || query.contains("password=");
+
+    // A name that libpq knows is unlikely to come from a password, so it is shown anyway.
+    let is_libpq_name = UNSUPPORTED_LIBPQ_PREFIXES
+        .iter()
+        .any(|prefix| name.starts_with(prefix));
+    if may_contain_password && !is_libpq_name {
+        return ParseError::new("unsupported parameter in the URL").hint(hint);
+    }
+
+    unsupported(name, hint)
+}
+
+fn unsupported(name: &str, hint: &str) -> ParseError {
+    ParseError::new(format!("unsupported `{name}` in the URL")).hint(hint)
+}
+
+const DEFAULT_PORT: u16 = 5432;
+
+/// Where Debian, Red Hat and the official image put the socket, which is used if the URL has no
+/// host.
+const DEFAULT_SOCKET_DIRECTORY: &str = "/var/run/postgresql";
+
+/// The hosts and ports as they are written. They are separate lists, because the parameters `host`
+/// and `port` each replace one of them. An empty entry stands for the default.
+struct ServerList {
+    hosts: Vec<String>,
+    ports: Vec<String>,
+}
+
+impl ServerList {
+    /// Parses `host[:port],…`.
+    fn parse(list: &str) -> Result<Self, ParseError> {
+        let mut hosts = Vec::new();
+        let mut ports = Vec::new();
+
+        for entry in list.split(',') {
+            // In an entry such as `[::1]`, the last colon is part of the IPv6 address.
+            let (host, port) = match entry.rsplit_once(':') {
+                Some((host, port)) if !entry.ends_with(']') => (host, port),
+                Some(_) | None => (entry, ""),
+            };
+            hosts.push(percent_decode(host)?);
+            ports.push(port.to_owned());
+        }
+
+        Ok(Self { hosts, ports })
+    }
+
+    /// Pairs each host with its port. A single port applies to all hosts.
+    fn into_addresses(self) -> Result<Vec<(String, u16)>, ParseError> {
+        let Self { hosts, mut ports } = self;
+        if let [shared_port] = ports.as_slice() {
+            ports = vec![shared_port.clone(); hosts.len()];
+        }
+        if ports.len() != hosts.len() {
+            let message = "the URL must have one `port`, or one for each host";
+            return Err(ParseError::new(message).hint(SYNTAX_HINT));
+        }
+
+        hosts
+            .into_iter()
+            .zip(&ports)
+            .map(|(host, port)| parse_server(host, port))
+            .collect()
+    }
+}
+
+/// Returns a host name, IP address or socket directory, and its port. Empty text selects the
+/// default.
+fn parse_server(host: String, port_text: &str) -> Result<(String, u16), ParseError> {
+    // A socket directory also has a port, which is part of the socket's file name.
+    let port = if port_text.is_empty() {
+        DEFAULT_PORT
+    } else {
+        parse_positive("port", port_text)?
+    };
+
+    let is_socket_directory = host.starts_with('/');
+    if host.is_empty() {
+        Ok((DEFAULT_SOCKET_DIRECTORY.to_owned(), port))
+    } else if is_socket_directory || host.parse::<Ipv6Addr>().is_ok() {
+        Ok((host, port))
+    } else {
+        parse_address(&host, port, SYNTAX_HINT)
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
-    use crate::store::SslMode;
 
     /// Returns each server of the URL as `HOST PORT`.
     fn hosts(rest: &str) -> Vec<String> {

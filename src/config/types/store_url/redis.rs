@@ -171,11 +171,10 @@ fn parse_addresses(
     default_port: u16,
     syntax_hint: &str,
 ) -> Result<Vec<(String, u16)>, ParseError> {
-    let mut addresses = Vec::new();
-    for entry in list.split(',') {
-        let address = parse_address(entry, default_port, syntax_hint)?;
-        addresses.push(address);
-    }
+    let addresses = list
+        .split(',')
+        .map(|entry| parse_address(entry, default_port, syntax_hint))
+        .collect::<Result<Vec<_>, _>>()?;
 
     for (index, address) in addresses.iter().enumerate() {
         if addresses[..index].contains(address) {

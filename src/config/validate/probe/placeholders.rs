@@ -1,15 +1,6 @@
 //! Checks the placeholders of a probe, such as `{key}` in `probe.path = "/orders/{key}"`.
 //!
-//! A probe runs when a retry finds an unknown outcome, and fills in its placeholders from that
-//! retry and the record:
-//!
-//! - `{key}`, `{record_id}` and `{stamp}` are the idempotency key, the record ID and the stamp.
-//! - `{since}` is a time shortly before the operation's first attempt.
-//! - Any other plain name is a *parameter* of the route's path, such as `{id}` in `/orders/{id}`.
-//! - `{json:/id}`, `{header:NAME}` and the like are *fields* of the request.
-//! - `{result:/id}` is a value in the list element that the probe has found.
-//!
-//! A placeholder is refused if it would have no value, or not the one that the upstream saw in the
+//! A placeholder is rejected if it would have no value, or not the one that the upstream saw in the
 //! original request. The probe would then look for another operation.
 
 use oncegate_core::{
@@ -24,8 +15,8 @@ use oncegate_core::{
 };
 
 use crate::config::{
-    report::Report,
     route_section::Rules,
+    sink::Sink,
     validate::{fields::is_fingerprinted, key_sources::only_source},
     value::{Located, Span},
 };
@@ -44,9 +35,7 @@ enum Place {
 /// The settings of a route that determine which placeholders its probe can use.
 struct PlaceholderChecker<'r> {
     rules: &'r Rules,
-    /// The route's `path`, such as `/orders/{id}`.
     route_path: Option<&'r PathTemplate>,
-    /// Where the route looks for the idempotency key. Each source reads some fields of the request.
     key_sources: &'r [Located<KeySource>],
     /// Whether the route has no `stamp` setting. One that failed to parse counts as present,
     /// because it has already been reported.
@@ -54,41 +43,37 @@ struct PlaceholderChecker<'r> {
 }
 
 /// Checks the placeholders in `probe.match`, `probe.path` and `probe.fetch`.
-///
-/// `rules` are the settings of a route or of `[defaults]`, which has no `route_path`.
 pub(super) fn check(
     rules: &Rules,
     route_path: Option<&PathTemplate>,
     key_sources: &[Located<KeySource>],
-    report: &mut Report,
+    sink: &mut Sink,
 ) {
     let checker = PlaceholderChecker {
         rules,
         route_path,
         key_sources,
-        lacks_stamp: rules.stamp.value.is_none() && !report.is_invalid(&rules.stamp),
+        lacks_stamp: rules.stamp.value.is_none() && !sink.is_invalid(&rules.stamp),
     };
     let probe = &rules.probe;
 
-    // `conditions` is the setting `probe.match`.
     for condition in probe.conditions.values() {
-        checker.check(&condition.value, Place::Match, &condition.span, report);
+        checker.check(&condition.value, Place::Match, &condition.span, sink);
     }
     if let Some(ProbePath(template)) = &probe.path.value {
-        checker.check(template, Place::Path, &probe.path.span, report);
+        checker.check(template, Place::Path, &probe.path.span, sink);
     }
     if let Some(ProbePath(template)) = &probe.fetch.value {
-        checker.check(template, Place::Fetch, &probe.fetch.span, report);
+        checker.check(template, Place::Fetch, &probe.fetch.span, sink);
     }
 }
 
 impl PlaceholderChecker<'_> {
-    /// Reports each placeholder that `template`, which is written at `span`, cannot use.
-    fn check(&self, template: &Template, place: Place, span: &Option<Span>, report: &mut Report) {
+    fn check(&self, template: &Template, place: Place, span: &Option<Span>, sink: &mut Sink) {
         for (name, placeholder) in template.named_placeholders() {
             if let Err(problem) = self.check_placeholder(name, placeholder, place) {
                 let message = format!("`{{{name}}}` {}", problem.description);
-                report.error(span.clone(), message).hint(problem.hint);
+                sink.error(span.clone(), message).hint(problem.hint);
             }
         }
     }
@@ -101,7 +86,7 @@ impl PlaceholderChecker<'_> {
         place: Place,
     ) -> Result<(), Problem> {
         // On a route with the path `/items/{key}`, `{key}` could mean the parameter or the
-        // idempotency key. It is then refused as ambiguous, and so are the other built-in names.
+        // idempotency key. It is then rejected as ambiguous, and so are the other built-in names.
         let is_route_parameter = self.route_path.is_some_and(|path| path.has_parameter(name));
 
         // A `request-hash` key is a hash of the request, so neither it nor the record ID can tell
@@ -111,26 +96,26 @@ impl PlaceholderChecker<'_> {
         match placeholder {
             Placeholder::Key => {
                 let is_withheld = self.withheld_headers().count() > 0;
-                refuse_if(is_withheld, WITHHELD)?;
-                refuse_if(is_route_parameter, AMBIGUOUS_NAME)?;
-                refuse_if(has_only_request_hash, NO_CLIENT_KEY)?;
-                refuse_if(self.has_combined_key(), COMBINED_KEY)
+                reject_if(is_withheld, WITHHELD)?;
+                reject_if(is_route_parameter, AMBIGUOUS_NAME)?;
+                reject_if(has_only_request_hash, NO_CLIENT_KEY)?;
+                reject_if(self.has_combined_key(), COMBINED_KEY)
             }
             Placeholder::RecordId => {
-                refuse_if(is_route_parameter, AMBIGUOUS_NAME)?;
-                refuse_if(has_only_request_hash, NO_CLIENT_KEY)
+                reject_if(is_route_parameter, AMBIGUOUS_NAME)?;
+                reject_if(has_only_request_hash, NO_CLIENT_KEY)
             }
             Placeholder::Stamp => {
-                refuse_if(is_route_parameter, AMBIGUOUS_NAME)?;
-                refuse_if(self.lacks_stamp, NO_STAMP)
+                reject_if(is_route_parameter, AMBIGUOUS_NAME)?;
+                reject_if(self.lacks_stamp, NO_STAMP)
             }
-            Placeholder::Since => refuse_if(is_route_parameter, AMBIGUOUS_NAME),
-            Placeholder::Parameter(_) => refuse_if(!is_route_parameter, NOT_A_PARAMETER),
-            Placeholder::Result(_) => refuse_if(place != Place::Fetch, ONLY_IN_FETCH),
+            Placeholder::Since => reject_if(is_route_parameter, AMBIGUOUS_NAME),
+            Placeholder::Parameter(_) => reject_if(!is_route_parameter, NOT_A_PARAMETER),
+            Placeholder::Result(_) => reject_if(place != Place::Fetch, ONLY_IN_FETCH),
             Placeholder::Field(field) => {
                 let is_withheld = self.withheld_headers().any(|header| header == field);
-                refuse_if(is_withheld, WITHHELD)?;
-                refuse_if(self.may_differ_in_retry(field), NOT_FINGERPRINTED)
+                reject_if(is_withheld, WITHHELD)?;
+                reject_if(self.may_differ_in_retry(field), NOT_FINGERPRINTED)
             }
         }
     }
@@ -170,7 +155,6 @@ impl PlaceholderChecker<'_> {
     }
 }
 
-/// Why a placeholder cannot be used. The constants below are all such problems.
 struct Problem {
     /// The rest of a message that starts with the placeholder.
     description: &'static str,
@@ -219,6 +203,6 @@ const NOT_FINGERPRINTED: Problem = Problem {
            `fingerprint`",
 };
 
-fn refuse_if(has_problem: bool, problem: Problem) -> Result<(), Problem> {
+fn reject_if(has_problem: bool, problem: Problem) -> Result<(), Problem> {
     if has_problem { Err(problem) } else { Ok(()) }
 }

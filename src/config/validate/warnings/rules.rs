@@ -9,8 +9,8 @@ use oncegate_core::idempotency::policy::{Mode, StatusPattern};
 use crate::{
     config::{
         Settings,
-        report::Report,
         route_section::Rules,
+        sink::Sink,
         types::{
             BoundedDuration, WhenUnknown,
             units::{format_duration, format_size},
@@ -21,37 +21,31 @@ use crate::{
     proxy::body::LARGE_REQUEST_BYTES,
 };
 
-/// Reports the warnings about `rules`.
-pub(super) fn check(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Report) {
-    check_lease(rules, base, report);
-    check_anonymous(rules, base, report);
-    check_shutdown_grace(rules, base, settings, report);
+pub(super) fn check(rules: &Rules, base: &Rules, settings: &Settings, sink: &mut Sink) {
+    check_lease(rules, base, sink);
+    check_anonymous(rules, base, sink);
+    check_shutdown_grace(rules, base, settings, sink);
 
     match rules.unknown.value {
         WhenUnknown::Probe => {
-            check_settle(rules, base, settings, report);
-            check_probe_statuses(rules, base, report);
+            check_settle(rules, base, settings, sink);
+            check_probe_statuses(rules, base, sink);
         }
         WhenUnknown::Hold | WhenUnknown::Retry => {}
     }
 
-    check_body_limits(rules, settings, report);
+    check_body_limits(rules, settings, sink);
 }
 
 /// Warns at the first key that the section overrides, if there is one. `overrides` has an entry for
 /// each key that the warning concerns: where the section sets it, or `None` if it is inherited.
-fn warn_unless_inherited(
-    overrides: &[Option<Span>],
-    message: &str,
-    hint: &str,
-    report: &mut Report,
-) {
+fn warn_unless_inherited(overrides: &[Option<Span>], message: &str, hint: &str, sink: &mut Sink) {
     if let Some(span) = overrides.iter().flatten().next() {
-        report.warning(Some(span.clone()), message).hint(hint);
+        sink.warning(Some(span.clone()), message).hint(hint);
     }
 }
 
-fn check_lease(rules: &Rules, base: &Rules, report: &mut Report) {
+fn check_lease(rules: &Rules, base: &Rules, sink: &mut Sink) {
     let lease = rules.lease.value.0;
     let retention = rules.retention.value.0;
     if lease <= retention {
@@ -68,10 +62,10 @@ fn check_lease(rules: &Rules, base: &Rules, report: &mut Report) {
         format_duration(retention)
     );
     let hint = "the record would expire before its lease; shorten `lease` or increase `retention`";
-    warn_unless_inherited(&overrides, &message, hint, report);
+    warn_unless_inherited(&overrides, &message, hint, sink);
 }
 
-fn check_anonymous(rules: &Rules, base: &Rules, report: &mut Report) {
+fn check_anonymous(rules: &Rules, base: &Rules, sink: &mut Sink) {
     if !rules.scope.value.is_empty() {
         return;
     }
@@ -79,10 +73,10 @@ fn check_anonymous(rules: &Rules, base: &Rules, report: &mut Report) {
     let overrides = [rules.anonymous.span_if_overridden(&base.anonymous)];
     let message = "`anonymous` has no effect with `scope = []`: all callers share one scope";
     let hint = "remove `anonymous`, or add a credential to `scope`";
-    warn_unless_inherited(&overrides, message, hint, report);
+    warn_unless_inherited(&overrides, message, hint, sink);
 }
 
-fn check_shutdown_grace(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Report) {
+fn check_shutdown_grace(rules: &Rules, base: &Rules, settings: &Settings, sink: &mut Sink) {
     let Some(BoundedDuration(timeout)) = rules.response_timeout.value else {
         return;
     };
@@ -104,13 +98,12 @@ fn check_shutdown_grace(rules: &Rules, base: &Rules, settings: &Settings, report
     );
     let hint = "a request that outlasts the grace period at shutdown gets an unknown outcome; \
                 increase it";
-    warn_unless_inherited(&overrides, &message, hint, report);
+    warn_unless_inherited(&overrides, &message, hint, sink);
 }
 
-/// Checks `probe.settle`: how long an outcome must have been unknown before a probe's "not
-/// executed" lets a retry execute. It should outlast a request that is still running, and end
-/// before the record expires.
-fn check_settle(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Report) {
+/// `probe.settle` should outlast a request that is still running, and end before the record
+/// expires.
+fn check_settle(rules: &Rules, base: &Rules, settings: &Settings, sink: &mut Sink) {
     let Some(BoundedDuration(settle)) = rules.probe.settle.value else {
         return;
     };
@@ -136,7 +129,7 @@ fn check_settle(rules: &Rules, base: &Rules, settings: &Settings, report: &mut R
         );
         let hint = "a request that is still running could be executed again; set `settle` to at \
                     least the longest request time";
-        warn_unless_inherited(&overrides, &message, hint, report);
+        warn_unless_inherited(&overrides, &message, hint, sink);
     }
 
     let retention = rules.retention.value.0;
@@ -153,22 +146,20 @@ fn check_settle(rules: &Rules, base: &Rules, settings: &Settings, report: &mut R
         );
         let hint = "the record expires before a `not_executed` result can be used; shorten \
                     `settle` or increase `retention`";
-        warn_unless_inherited(&overrides, &message, hint, report);
+        warn_unless_inherited(&overrides, &message, hint, sink);
     }
 }
 
-/// Checks `probe.executed` and `probe.not_executed`.
-fn check_probe_statuses(rules: &Rules, base: &Rules, report: &mut Report) {
+fn check_probe_statuses(rules: &Rules, base: &Rules, sink: &mut Sink) {
     let probe = &rules.probe;
 
-    // A *search* is a probe with `match`, whose answer is in the body and not in the status.
     if probe.is_search() && !probe.not_executed.value.is_empty() {
         let overrides = [probe
             .not_executed
             .span_if_overridden(&base.probe.not_executed)];
         let message = "`not_executed` has no effect with `match`: only the body can show that the \
                        operation was not executed";
-        warn_unless_inherited(&overrides, message, "remove `not_executed`", report);
+        warn_unless_inherited(&overrides, message, "remove `not_executed`", sink);
     }
 
     for (name, list, base_list) in [
@@ -192,7 +183,7 @@ fn check_probe_statuses(rules: &Rules, base: &Rules, report: &mut Report) {
         );
         let hint =
             "remove authentication, timeout, rate limit and server error statuses from the list";
-        warn_unless_inherited(&overrides, &message, hint, report);
+        warn_unless_inherited(&overrides, &message, hint, sink);
     }
 }
 
@@ -205,7 +196,7 @@ fn first_inconclusive_status(list: &List<StatusPattern>) -> Option<u16> {
 }
 
 /// Warns about a body limit that allows more than `limits.body_memory` can hold.
-fn check_body_limits(rules: &Rules, settings: &Settings, report: &mut Report) {
+fn check_body_limits(rules: &Rules, settings: &Settings, sink: &mut Sink) {
     let memory = settings.proxy.body_memory;
     // A request body of up to `LARGE_REQUEST_BYTES` may use all of the memory, and a larger one
     // only half of it. The largest body that fits is the greater of these two bounds.
@@ -228,7 +219,6 @@ fn check_body_limits(rules: &Rules, settings: &Settings, report: &mut Report) {
         );
         let hint = "a larger body can never be buffered; raise `limits.body_memory` or lower the \
                     body limit";
-        // An inherited limit has the span of `[defaults]`, and the report removes such duplicates.
-        report.warning(limit.span.clone(), message).hint(hint);
+        sink.warning(limit.span.clone(), message).hint(hint);
     }
 }

@@ -212,7 +212,7 @@ fn warns_if_every_route_is_off() {
 }
 
 #[test]
-fn wildcards_of_other_routers_are_refused_with_the_right_spelling() {
+fn wildcards_of_other_routers_are_rejected_with_the_right_spelling() {
     let route = |path: &str| format!("[[route]]\nname = 'a'\npath = '{path}'");
 
     for (path, spelling) in [

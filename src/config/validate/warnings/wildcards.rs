@@ -4,8 +4,8 @@ use std::fmt::Display;
 
 use crate::config::{
     file::ConfigFile,
-    report::Report,
     route_section::{Probe, Rules},
+    sink::Sink,
     validate::key_sources,
     value::{List, Span},
 };
@@ -15,7 +15,7 @@ const MESSAGE: &str = "`*` is not a wildcard and only matches literally";
 /// Warns about a `*` inside a segment of a route's path, as in `/api*`. This is only a warning,
 /// because it may be meant literally. A `*` that starts a segment is an error, which
 /// `types::patterns` reports.
-pub(super) fn check_paths(file: &ConfigFile, report: &mut Report) {
+pub(super) fn check_paths(file: &ConfigFile, sink: &mut Sink) {
     for route in &file.routes {
         let Some(path) = &route.selector.path else {
             continue;
@@ -25,66 +25,66 @@ pub(super) fn check_paths(file: &ConfigFile, report: &mut Report) {
         if without_real_wildcard.contains('*') {
             let hint = "use `{id}` to match one segment, or a final `{*rest}` to match the rest of \
                         the path";
-            report.warning(path.span.clone(), MESSAGE).hint(hint);
+            sink.warning(path.span.clone(), MESSAGE).hint(hint);
         }
     }
 }
 
 /// Warns about a `*` in the name of a header, cookie, field or JSON member, which would then never
 /// be found.
-pub(super) fn check_names(file: &ConfigFile, report: &mut Report) {
+pub(super) fn check_names(file: &ConfigFile, sink: &mut Sink) {
     for route in &file.routes {
         for condition in &route.selector.when.value {
-            check_name(&condition.value.field, &condition.span, report);
+            check_name(&condition.value.field, &condition.span, sink);
         }
     }
 
     for rules in file.all_rules() {
-        check_rules(rules, file, report);
-        check_probe(&rules.probe, report);
+        check_rules(rules, file, sink);
+        check_probe(&rules.probe, sink);
     }
 }
 
-fn check_rules(rules: &Rules, file: &ConfigFile, report: &mut Report) {
+fn check_rules(rules: &Rules, file: &ConfigFile, sink: &mut Sink) {
     for condition in rules.outcome.conditions().all() {
-        check_name(&condition.value.field, &condition.span, report);
+        check_name(&condition.value.field, &condition.span, sink);
     }
 
-    check_list(&key_sources::effective(rules, file), report);
-    check_list(&rules.scope, report);
-    check_list(&rules.fingerprint.ignore, report);
-    check_list(&rules.fingerprint.headers, report);
-    check_list(&rules.reference, report);
-    check_list(&rules.replay.drop_headers, report);
-    check_list(&rules.replay.keep_headers, report);
+    check_list(&key_sources::effective(rules, file), sink);
+    check_list(&rules.scope, sink);
+    check_list(&rules.fingerprint.ignore, sink);
+    check_list(&rules.fingerprint.headers, sink);
+    check_list(&rules.reference, sink);
+    check_list(&rules.replay.drop_headers, sink);
+    check_list(&rules.replay.keep_headers, sink);
 
     if let Some(stamp) = &rules.stamp.value {
-        check_name(stamp.0.name(), &rules.stamp.span, report);
+        check_name(stamp.0.name(), &rules.stamp.span, sink);
     }
 }
 
-fn check_probe(probe: &Probe, report: &mut Report) {
+fn check_probe(probe: &Probe, sink: &mut Sink) {
     if let Some(results) = &probe.results.value {
-        check_name(results.as_str(), &probe.results.span, report);
+        check_name(results.as_str(), &probe.results.span, sink);
     }
     if let Some(timestamp) = &probe.timestamp.value {
-        check_name(timestamp.0.as_str(), &probe.timestamp.span, report);
+        check_name(timestamp.0.as_str(), &probe.timestamp.span, sink);
     }
     for (member, template) in &probe.conditions {
-        check_name(member, &template.span, report);
+        check_name(member, &template.span, sink);
     }
 }
 
-fn check_list<T: Display>(list: &List<T>, report: &mut Report) {
+fn check_list<T: Display>(list: &List<T>, sink: &mut Sink) {
     for entry in &list.value {
-        check_name(&entry.value, &entry.span, report);
+        check_name(&entry.value, &entry.span, sink);
     }
 }
 
-fn check_name(name: impl Display, span: &Option<Span>, report: &mut Report) {
+fn check_name(name: impl Display, span: &Option<Span>, sink: &mut Sink) {
     if name.to_string().contains('*') {
         let hint = "write the exact name, or list each one; in a JSON Pointer, an array element \
                     needs its index";
-        report.warning(span.clone(), MESSAGE).hint(hint);
+        sink.warning(span.clone(), MESSAGE).hint(hint);
     }
 }

@@ -14,7 +14,7 @@ use super::{
 
 /// The diagnostics so far, and what later steps need to know to avoid repeating an error or
 /// revealing a secret.
-pub(super) struct Report {
+pub(super) struct Sink {
     /// The text that the diagnostics quote.
     pub(super) source: Arc<Source>,
     pub(super) diagnostics: Vec<Diagnostic>,
@@ -25,8 +25,7 @@ pub(super) struct Report {
     pub(super) rejected: HashSet<Span>,
 }
 
-impl Report {
-    /// Creates an empty report about `source`.
+impl Sink {
     pub(super) fn new(source: Source) -> Self {
         Self {
             source: Arc::new(source),
@@ -36,7 +35,6 @@ impl Report {
         }
     }
 
-    /// Adds a diagnostic and returns it, so that the caller can add a hint.
     fn add(
         &mut self,
         severity: Severity,
@@ -116,7 +114,6 @@ impl Report {
         error_spans.any(|span| value_span.start <= span.start && span.end <= value_span.end)
     }
 
-    /// Returns whether any diagnostic is an error.
     pub(super) fn has_errors(&self) -> bool {
         self.errors().next().is_some()
     }
@@ -127,7 +124,7 @@ impl Report {
             .filter(|diagnostic| diagnostic.severity == Severity::Error)
     }
 
-    /// Returns the diagnostics in file order, without duplicates.
+    /// Returns the distinct diagnostics in file order.
     pub(super) fn finish(self) -> Vec<Diagnostic> {
         let mut diagnostics = self.diagnostics;
         diagnostics.sort_by_cached_key(|diagnostic| {
