@@ -81,7 +81,7 @@ function consequence(executed, status, body) {
   }
 
   const content = body ? "the body below" : "an empty body";
-  const reply = status ? `status ${status} with ${content}` : "409 response-not-stored";
+  const reply = status ? `status ${status} with ${content}` : "the error response-not-stored";
   return (
     `Retries will not reach your API. They will get ${reply}. ` +
     "If an operation did not run, it will stay undone."

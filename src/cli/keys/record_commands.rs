@@ -47,7 +47,7 @@ impl Show {
 /// Resolve an unknown outcome as executed or not executed
 ///
 /// First check in your API whether the operation ran, because oncegate cannot verify it. With
-/// --executed, retries receive the response you supply, or 409 response-not-stored if you supply
+/// --executed, retries receive the response you supply, or response-not-stored if you supply
 /// none. With --not-executed, the next retry is forwarded to the API. If the API's response to the
 /// original request arrives later and contradicts your decision, oncegate logs the conflict.
 ///
