@@ -7,11 +7,9 @@
 //! header.
 //!
 //! Anyone can send a body, so a lookup takes time in proportion to its length, and memory that does
-//! not depend on it. The parser of each format takes a list of sources, so that [`Fields`] can
-//! read several values in one pass. [`FieldSource::extract`] passes a list of one.
+//! not depend on it.
 
 mod body;
-mod by_name;
 pub(crate) mod fields;
 mod form;
 mod json;
@@ -20,7 +18,7 @@ mod pointer;
 pub mod request;
 pub mod xml;
 
-use std::str::FromStr;
+use std::{collections::HashMap, str::FromStr};
 
 use http::{HeaderMap, HeaderName, header};
 
@@ -90,7 +88,6 @@ fn at_most_one<T>(mut items: impl Iterator<Item = T>) -> Result<Option<T>, Extra
     }
 }
 
-/// Fails if `value` is too long to be copied.
 fn check_length(value: &[u8]) -> Result<(), ExtractError> {
     if value.len() > MAX_VALUE_BYTES {
         return Err(ExtractError::TooLarge);
@@ -98,7 +95,6 @@ fn check_length(value: &[u8]) -> Result<(), ExtractError> {
     Ok(())
 }
 
-/// Copies `value` into a string. Fails if it is too long or is not UTF-8.
 fn to_text(value: &[u8]) -> Result<String, ExtractError> {
     check_length(value)?;
     String::from_utf8(value.to_vec()).map_err(|_| ExtractError::NotText)
@@ -125,16 +121,11 @@ impl<'a> Message<'a> {
         }
     }
 
-    /// Returns the body together with its parsed `Content-Type`.
-    ///
-    /// # Errors
-    /// Fails if the body is compressed, or if its `Content-Type` is malformed.
     pub(super) fn typed_body(&self) -> Result<Body<'a>, ExtractError> {
         if has_content_encoding(self.headers) {
             return Err(ExtractError::Encoded);
         }
 
-        // The first piece is the media type, and the others are its parameters.
         let content_type = self.content_type()?;
         let mut pieces = split_unquoted(content_type, b';').ok_or(ExtractError::Malformed)?;
         if pieces.is_empty() {
@@ -151,7 +142,6 @@ impl<'a> Message<'a> {
         })
     }
 
-    /// Returns the value of `Content-Type`, which is empty if the header is absent.
     fn content_type(&self) -> Result<&'a [u8], ExtractError> {
         let values = self.headers.get_all(header::CONTENT_TYPE);
         match at_most_one(values.iter()) {
@@ -207,7 +197,7 @@ pub enum FieldSource {
     #[display("query:{_0}")]
     Query(String),
     /// `body`: the whole text of a response, without surrounding whitespace. Only the conditions
-    /// that classify a response can use it. `FromStr` parses other settings, and so refuses it.
+    /// that classify a response can use it. `FromStr` parses other settings, and so rejects it.
     #[display("body")]
     Body,
 }
@@ -301,13 +291,40 @@ impl FromStr for FieldSource {
     }
 }
 
-/// Parses the name of a form field or query parameter.
 fn parse_field_name(name: &str) -> Result<String, ParseSourceError> {
     let is_padded = name.trim() != name;
     if name.is_empty() || is_padded || name.contains(char::is_control) {
         return Err(ParseSourceError::FieldName);
     }
     Ok(name.to_owned())
+}
+
+/// The value that has been found for each wanted name. The time to add a value does not depend on
+/// the number of names.
+struct ByName<'n, T> {
+    found: HashMap<&'n str, Result<Option<T>, ExtractError>>,
+}
+
+impl<'n, T: Clone> ByName<'n, T> {
+    fn new(names: &[&'n str]) -> Self {
+        let found = names.iter().map(|&name| (name, Ok(None))).collect();
+        Self { found }
+    }
+
+    fn add(&mut self, name: &str, value: T) {
+        let Some(found) = self.found.get_mut(name) else {
+            return;
+        };
+
+        *found = match found {
+            Ok(None) => Ok(Some(value)),
+            Ok(Some(_)) | Err(_) => Err(ExtractError::Ambiguous),
+        };
+    }
+
+    fn get(&self, name: &str) -> Result<Option<T>, ExtractError> {
+        self.found.get(name).cloned().unwrap_or(Ok(None))
+    }
 }
 
 #[cfg(test)]
@@ -321,7 +338,6 @@ mod tests {
     const FORM: &str = "application/x-www-form-urlencoded";
     const MULTIPART: &str = "multipart/form-data; boundary=\"*b=\"";
 
-    /// The closing delimiter of a [`MULTIPART`] body.
     const CLOSE: &str = "--*b=--";
 
     type Extracted = Result<Option<String>, ExtractError>;
@@ -346,7 +362,6 @@ mod tests {
         Ok(Some(value.to_owned()))
     }
 
-    /// Returns one part of a [`MULTIPART`] body, whose `Content-Disposition` has `parameters`.
     fn part(parameters: &str, value: &str) -> String {
         format!("--*b=\r\nContent-Disposition: form-data; {parameters}\r\n\r\n{value}\r\n")
     }
@@ -512,7 +527,6 @@ mod tests {
 
     #[test]
     fn multipart_fields_cannot_be_hidden_or_repeated() {
-        // This is the wanted field, `k`.
         let key = part("name=\"k\"", "1");
         // This is the field `f`. Only its file name is `k`.
         let file = part("name=f; filename=\"k\"", &"x".repeat(100_000));

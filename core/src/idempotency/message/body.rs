@@ -15,7 +15,6 @@ pub(super) const MAX_JSON_DEPTH: usize = 1 << 20;
 pub struct Body<'a> {
     /// The body without a UTF-8 byte order mark.
     pub(crate) content: &'a [u8],
-    /// Whether a UTF-8 byte order mark preceded `content`.
     pub(crate) has_byte_order_mark: bool,
     /// The media type in lowercase, such as `text/xml`. It is empty if the header is absent.
     pub(crate) media_type: Vec<u8>,
@@ -25,7 +24,7 @@ pub struct Body<'a> {
 
 impl<'a> Body<'a> {
     /// Parses the content as JSON, whatever the media type is. `serde_json::Value` is unsuitable as
-    /// the result, because it rounds large integers and hides duplicate members.
+    /// the result, because it rounds large integers and hides repeated members.
     ///
     /// # Errors
     /// Fails with `Malformed` if the content is invalid but seems to be meant as JSON, with
@@ -43,7 +42,6 @@ impl<'a> Body<'a> {
         }
     }
 
-    /// Returns the content without surrounding whitespace, or `None` if nothing else is left.
     pub(super) fn trimmed_text(&self) -> Result<Option<String>, ExtractError> {
         // The bytes of UTF-16 text can also be valid UTF-8. Without this check, such a body would
         // be read as other text, and a condition such as `body=fail` would wrongly be false.
@@ -56,7 +54,6 @@ impl<'a> Body<'a> {
         to_text(trimmed).map(Some)
     }
 
-    /// Returns the [`parameter`] `name` of the `Content-Type`.
     pub(crate) fn parameter(&self, name: &str) -> Result<Option<String>, ExtractError> {
         parameter(&self.parameters, name)
     }
@@ -70,8 +67,6 @@ impl<'a> Body<'a> {
         }
     }
 
-    /// Returns whether the content resembles JSON, or has a JSON media type and does not resemble
-    /// XML.
     fn is_meant_as_json(&self) -> bool {
         self.resembles_json() || (self.media_type.ends_with(b"json") && !self.resembles_xml())
     }
@@ -82,7 +77,6 @@ impl<'a> Body<'a> {
         matches!(self.first_significant_byte(), Some(b'{' | b'[' | b'/'))
     }
 
-    /// Returns whether the content starts like an XML document.
     pub(crate) fn resembles_xml(&self) -> bool {
         self.first_significant_byte() == Some(b'<')
     }
@@ -114,7 +108,6 @@ pub(super) fn parameter(parameters: &[&[u8]], name: &str) -> Result<Option<Strin
     Ok(Some(text))
 }
 
-/// Returns the value of `parameter` as sent, or `None` if it has no value or another name.
 fn value_if_named<'a>(parameter: &'a [u8], name: &str) -> Option<&'a [u8]> {
     let equals_sign = parameter.iter().position(|&byte| byte == b'=')?;
     let own_name = trim_ows(&parameter[..equals_sign]);
@@ -144,7 +137,6 @@ fn extends_ascii(charset: &str) -> bool {
     PREFIXES.iter().any(|&prefix| charset.starts_with(prefix))
 }
 
-/// Returns whether `json` has more than [`MAX_JSON_DEPTH`] levels of arrays and objects.
 fn is_nested_too_deeply(json: &[u8]) -> bool {
     // Each level takes at least one byte.
     if json.len() <= MAX_JSON_DEPTH {

@@ -40,7 +40,6 @@ pub(crate) struct Reading {
     pub(crate) range: Result<Option<Range<usize>>, ExtractError>,
 }
 
-/// Returns whether `value` is anything but `null`, `false` and `[]`.
 fn is_set(value: &RawValue) -> bool {
     match value.get().strip_prefix('[') {
         Some(elements) => elements.trim_ascii_start() != "]",
@@ -48,7 +47,6 @@ fn is_set(value: &RawValue) -> bool {
     }
 }
 
-/// Converts a JSON value for [`Reading::scalar`]. Fails if it is too long to be copied.
 fn limited_scalar(value: &RawValue) -> Result<Option<String>, ExtractError> {
     // An object or array is not copied, so it may have any length.
     if value.get().starts_with(['{', '[']) {
@@ -138,7 +136,6 @@ impl Reading {
         reading
     }
 
-    /// Converts the value of a query parameter, a form field or the whole body.
     fn from_text(value: Result<Option<String>, ExtractError>) -> Self {
         match value {
             Ok(Some(_)) => Self::present(value),
@@ -198,7 +195,6 @@ impl<'r, L> Group<'r, L> {
         }
     }
 
-    /// Like [`read`](Self::read), for a search of the body of `message`.
     fn read_body(
         self,
         message: &Message<'_>,
@@ -377,7 +373,6 @@ mod tests {
         (select(KINDS), select(NAMES)).prop_map(|(kind, name)| format!("{kind}:{name}"))
     }
 
-    /// Returns a `Content-Type` and a body.
     fn content() -> impl Strategy<Value = (&'static str, String)> {
         const OTHER_TYPES: &[&str] = &["text/plain", "text/plain; charset=utf-7", FORM];
         prop_oneof![

@@ -3,23 +3,18 @@
 use http::{HeaderName, header};
 
 use super::{
-    Body, ExtractError, body::parameter, by_name::ByName, check_length, multipart,
-    request::split_unquoted, to_text,
+    Body, ByName, ExtractError, body::parameter, check_length, multipart, request::split_unquoted,
+    to_text,
 };
 
 /// The longest multipart boundary. RFC 2046 allows 70 bytes, but some clients send more.
 const MAX_BOUNDARY_BYTES: usize = 256;
 
-/// The limit for the headers of one part of a multipart form.
 const MAX_PART_HEAD_BYTES: usize = 16 << 10;
 
 /// The decoded value of one field, or `None` if it is absent.
 type Value = Result<Option<String>, ExtractError>;
 
-/// Returns the value of each of `names` in a form body.
-///
-/// # Errors
-/// Fails if the body is not a form, or is malformed.
 pub(super) fn find_all(body: &Body<'_>, names: &[&str]) -> Result<Vec<Value>, ExtractError> {
     if body.media_type == b"application/x-www-form-urlencoded" {
         return Ok(url_encoded(body.content, names));
@@ -56,7 +51,6 @@ fn find_in_possible_form(body: &Body<'_>, names: &[&str]) -> Result<Vec<Value>, 
     Ok(values)
 }
 
-/// Returns the value of each of `names` in URL-encoded `input`.
 pub(super) fn url_encoded(input: &[u8], names: &[&str]) -> Vec<Value> {
     // Decoding a name copies it, so a name is decoded only if its length allows it to be one of
     // `names`. An escape such as `%61` spells one byte with three.
@@ -64,7 +58,6 @@ pub(super) fn url_encoded(input: &[u8], names: &[&str]) -> Vec<Value> {
     let min_length = lengths.clone().min().unwrap_or(0);
     let max_length = 3 * lengths.max().unwrap_or(0);
 
-    // `found` keeps only the fields in `names`, and its `get` fails for one that is repeated.
     let mut found = ByName::new(names);
     for field in input.split(|&byte| byte == b'&') {
         let equals_sign = field.iter().position(|&byte| byte == b'=');
@@ -80,21 +73,19 @@ pub(super) fn url_encoded(input: &[u8], names: &[&str]) -> Vec<Value> {
     names.iter().map(value_of).collect()
 }
 
-/// Returns the value of a URL-encoded `field`, which is `NAME=VALUE` or `NAME`.
 fn decode_value(field: &[u8]) -> Result<String, ExtractError> {
     check_length(field)?;
     let mut pairs = form_urlencoded::parse(field);
     let (_, value) = pairs.next().unwrap_or_default();
 
     // The decoder replaces invalid UTF-8 with U+FFFD, which would make different values equal. A
-    // value that really contains that character cannot be told apart, and is refused too.
+    // value that really contains that character cannot be told apart, and is rejected too.
     if value.contains(char::REPLACEMENT_CHARACTER) {
         return Err(ExtractError::NotText);
     }
     Ok(value.into_owned())
 }
 
-/// Returns the value of each of `names` in a `multipart/form-data` body.
 fn find_in_multipart(
     content: &[u8],
     boundary: &str,
@@ -103,7 +94,6 @@ fn find_in_multipart(
     let mut found = ByName::new(names);
     let mut has_malformed_part = false;
 
-    // `split` calls the closure with each part, and returns `None` if the delimiters are malformed.
     // The closure cannot stop it, so a malformed part is remembered in a flag.
     let delimited = multipart::split(content, boundary.as_bytes(), |part| {
         if has_malformed_part {
@@ -122,7 +112,6 @@ fn find_in_multipart(
     Ok(names.iter().map(value_of).collect())
 }
 
-/// One part of a multipart form.
 struct Field<'a> {
     name: String,
     value: &'a [u8],

@@ -1,11 +1,6 @@
 //! Follows several JSON Pointers (RFC 6901) at once.
 //!
-//! Each object or array on the way is parsed once, however many pointers lead through it. For
-//! example, `/a/x`, `/a/y` and `/b` are followed in two passes:
-//!
-//! 1. One pass over the document finds its members `a` and `b`, and leaves them as unparsed text
-//!    ([`RawValue`]). `/b` ends there.
-//! 2. One pass over the text of `a` finds `x` and `y`.
+//! Each object or array on the way is parsed once, however many pointers lead through it.
 
 use std::{
     borrow::Cow,
@@ -17,7 +12,7 @@ use std::{
 use serde::de::{Deserializer as _, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::{ExtractError, by_name::ByName};
+use super::{ByName, ExtractError};
 
 /// Where a pointer leads.
 #[derive(Clone, Copy)]
@@ -39,14 +34,10 @@ impl<'a> Target<'a> {
 
 impl<'a> From<Option<&'a RawValue>> for Target<'a> {
     fn from(value: Option<&'a RawValue>) -> Self {
-        match value {
-            Some(value) => Self::Value(value),
-            None => Self::Absent,
-        }
+        value.map_or(Self::Absent, Self::Value)
     }
 }
 
-/// The result of following one pointer.
 type Selected<'a> = Result<Target<'a>, ExtractError>;
 
 /// Returns the target of each of `pointers`, which are lists of unescaped segments. A result does
@@ -68,7 +59,6 @@ pub(super) fn select_all<'a>(document: &'a RawValue, pointers: &[&[String]]) -> 
 
 /// The part of a pointer that has not been followed yet.
 struct Cursor<'p> {
-    /// The position of the pointer in the list that [`select_all`] was given.
     result_index: usize,
     segments: &'p [String],
 }
@@ -119,7 +109,6 @@ fn select_children<'a>(parent: &'a RawValue, segments: &[&str]) -> Vec<Selected<
     }
 }
 
-/// The serde visitor of [`select_children`].
 struct ChildSelector<'s> {
     segments: &'s [&'s str],
 }
@@ -136,8 +125,6 @@ impl<'de> Visitor<'de> for ChildSelector<'_> {
         let max_lengths = segments.iter().map(|name| *quoted_lengths(name).end());
         let max_length = max_lengths.max().unwrap_or(0);
 
-        // `found` keeps only the members in `segments`, and its `get` fails for one that is
-        // repeated.
         let mut found = ByName::new(segments);
 
         // A name with an unpaired surrogate, such as `"id\ud800"`, cannot be decoded here, but a
@@ -201,7 +188,6 @@ fn quoted_lengths(name: &str) -> RangeInclusive<usize> {
     name.len() + 2..=6 * name.len() + 2
 }
 
-/// Returns the text of a member's name, or `None` if it has an invalid escape.
 fn decode_name(quoted: &RawValue) -> Option<Cow<'_, str>> {
     let quoted = quoted.get();
     if quoted.contains('\\') {
@@ -215,8 +201,5 @@ fn decode_name(quoted: &RawValue) -> Option<Cow<'_, str>> {
 /// Parses an array index, which has no sign or leading zeros (RFC 6901 §4).
 fn array_index(segment: &str) -> Option<usize> {
     let index: usize = segment.parse().ok()?;
-    if index.to_string() != segment {
-        return None;
-    }
-    Some(index)
+    (index.to_string() == segment).then_some(index)
 }

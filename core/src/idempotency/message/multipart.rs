@@ -4,7 +4,7 @@
 //! The *delimiter* is `--` and the boundary. It precedes each part, and the *closing delimiter*,
 //! which ends in another `--`, follows the last.
 //!
-//! Parsing is strict, so that a body is refused if different parsers could split it differently:
+//! Parsing is strict, so that a body is rejected if different parsers could split it differently:
 //! delimiter lines must end in CRLF, and the delimiter must not appear anywhere else.
 
 use memchr::memmem::{Finder, find};
@@ -57,7 +57,6 @@ pub(crate) fn split<'a>(
     Some(Envelope { preamble, epilogue })
 }
 
-/// Returns whether the delimiter for `boundary` occurs anywhere in `body`.
 pub(crate) fn contains_delimiter(body: &[u8], boundary: &[u8]) -> bool {
     find(body, &delimiter(boundary)).is_some()
 }
@@ -72,7 +71,6 @@ mod tests {
 
     use super::{contains_delimiter, split};
 
-    /// Everything that [`split`] finds in a body. The default has no preamble, parts or epilogue.
     #[derive(Debug, Default, PartialEq)]
     struct Pieces<'a> {
         preamble: Option<&'a str>,
@@ -198,7 +196,6 @@ mod tests {
         assert!(!contains_delimiter(b"", b"B"));
     }
 
-    /// Returns a multipart body that has `parts`.
     fn join(boundary: &str, parts: &[Vec<u8>]) -> Vec<u8> {
         let mut body = Vec::new();
         for part in parts {

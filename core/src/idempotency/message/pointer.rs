@@ -21,13 +21,11 @@ impl JsonPointer {
             return Err(ParseSourceError::Pointer);
         }
 
-        // The only escapes are `~0` for `~`, and `~1` for `/`.
         let mut after_tildes = text.split('~').skip(1);
         if !after_tildes.all(|rest| rest.starts_with(['0', '1'])) {
             return Err(ParseSourceError::Pointer);
         }
 
-        // Each segment follows a `/`.
         let escaped_segments = text.split('/').skip(1);
         let segments = escaped_segments
             .map(|segment| segment.replace("~1", "/").replace("~0", "~"))
@@ -63,7 +61,6 @@ impl JsonPointer {
         Ok(target.and_then(json::Target::value))
     }
 
-    /// Returns the pointer without its last segment, and that segment.
     pub(crate) fn split_last(&self) -> Option<(Self, &str)> {
         let (last, segments) = self.segments.split_last()?;
         let parent = Self {

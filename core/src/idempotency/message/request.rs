@@ -25,10 +25,7 @@ pub struct RequestHead<'a> {
 impl<'a> RequestHead<'a> {
     /// Returns the query without the `?`, or an empty string.
     pub fn query(&self) -> &'a str {
-        match self.target.split_once('?') {
-            Some((_path, query)) => query,
-            None => "",
-        }
+        self.target.split_once('?').map_or("", |(_, query)| query)
     }
 }
 
@@ -136,7 +133,6 @@ pub(crate) fn unquote(value: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// Returns whether a message has a content encoding other than `identity`.
 pub(crate) fn has_content_encoding(headers: &HeaderMap) -> bool {
     headers
         .get_all(header::CONTENT_ENCODING)
@@ -225,7 +221,6 @@ pub(crate) fn connection_may_list(headers: &HeaderMap, predicate: impl Fn(&str) 
         length += 1;
     }
 
-    // A length of zero means that there is no `Connection` header.
     length != 0 && connection_lists(headers, predicate)
 }
 

@@ -4,9 +4,9 @@
 //!
 //! A document type declaration (`<!DOCTYPE …>`) can define entities and default attributes, which
 //! change the values that an application sees:
-//! - An *internal subset* has those definitions inside the declaration. Such a document is refused.
-//! - An external DTD is never fetched, and references to its entities are refused. It can therefore
-//!   affect only attributes, which [`ExtractError::DependsOnDtd`] reports.
+//! - An *internal subset* has those definitions inside the declaration. It is rejected.
+//! - An external DTD is never fetched, and references to its entities are rejected. It can
+//!   therefore affect only attributes, which [`ExtractError::DependsOnDtd`] reports.
 
 mod doctype;
 mod encoding;
@@ -28,9 +28,7 @@ const WHITESPACE: [char; 4] = [' ', '\t', '\r', '\n'];
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct XmlPath {
     text: String,
-    /// The names of the elements, from the root.
     elements: Vec<String>,
-    /// The name of an attribute of the last element.
     attribute: Option<String>,
 }
 
@@ -121,7 +119,6 @@ pub(crate) fn without(fields: &Fields<'_>, ignored: &[String]) -> Result<String,
     Ok(kept)
 }
 
-/// Returns whether `name` is a local name with an optional prefix, such as `soap:Body`.
 fn is_qualified_name(name: &str) -> bool {
     name.splitn(2, ':').all(is_local_name)
 }
@@ -172,7 +169,6 @@ mod tests {
         Ok(Some(value.to_owned()))
     }
 
-    /// Returns `body` without the nodes at the `ignored` paths.
     fn remove(ignored: &[&str], body: &[u8]) -> Extracted {
         let ignored: Vec<String> = ignored.iter().map(ToString::to_string).collect();
         let message = Message {
@@ -316,7 +312,6 @@ mod tests {
         }
     }
 
-    /// Returns a document that declares `encoding`, and whose root `r` contains `text`.
     fn declared(encoding: &str, text: &[u8]) -> Vec<u8> {
         let start = format!("<?xml version='1.0' encoding='{encoding}'?><r>");
         [start.as_bytes(), text, b"</r>"].concat()

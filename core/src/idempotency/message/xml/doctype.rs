@@ -1,18 +1,10 @@
 //! Checks the syntax of a document type declaration (XML 1.0 §2.8).
 //!
-//! An *internal subset* is a list of definitions in square brackets inside the declaration. It can
-//! define entities and default attributes, which change the document's values, so it is refused.
-//!
 //! The check is strict, so that no parser can find an internal subset or the end of the declaration
-//! in another place. Each `skip_` function returns `None` if the text does not have the expected
-//! form.
+//! in another place.
 
 use super::{ExtractError, WHITESPACE, is_qualified_name};
 
-/// Checks a `declaration`, from `<!DOCTYPE` to its closing `>`.
-///
-/// # Errors
-/// Fails if it is malformed or has an internal subset.
 pub(super) fn check(declaration: &str) -> Result<(), ExtractError> {
     let rest = skip_name(declaration)
         .and_then(skip_external_id)
@@ -25,17 +17,13 @@ pub(super) fn check(declaration: &str) -> Result<(), ExtractError> {
     }
 }
 
-/// Returns what follows `<!DOCTYPE name`.
 fn skip_name(declaration: &str) -> Option<&str> {
     let text = skip_space(declaration.strip_prefix("<!DOCTYPE")?)?;
     let ends_name = |next: char| WHITESPACE.contains(&next) || next == '[' || next == '>';
     let end = text.find(ends_name)?;
 
     let (name, rest) = text.split_at(end);
-    if !is_qualified_name(name) {
-        return None;
-    }
-    Some(rest)
+    is_qualified_name(name).then_some(rest)
 }
 
 /// Returns what follows `SYSTEM "uri"` or `PUBLIC "id" "uri"`, or all of `text` if it has neither.
@@ -64,7 +52,6 @@ fn skip_literal(text: &str) -> Option<&str> {
     Some(rest)
 }
 
-/// Returns what follows the whitespace that `text` must start with.
 fn skip_space(text: &str) -> Option<&str> {
     let rest = text.strip_prefix(WHITESPACE)?;
     Some(rest.trim_start_matches(WHITESPACE))

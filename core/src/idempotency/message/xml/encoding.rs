@@ -1,7 +1,7 @@
 //! Determines the character encoding of an XML body, and converts the body to text.
 //!
 //! The byte order mark, the `charset` parameter and the XML declaration can each name an encoding.
-//! Parsers disagree about their precedence, so a body is refused if they lead to different texts.
+//! Parsers disagree about their precedence, so a body is rejected if they lead to different texts.
 //! Only UTF-8, ISO-8859-1 (Latin-1) and US-ASCII are supported.
 
 use std::borrow::Cow;
@@ -19,11 +19,6 @@ pub(super) const MAX_CONVERTED_BYTES: usize = 4 << 20;
 /// The XML declaration must end within this many bytes.
 const MAX_DECLARATION_BYTES: usize = 1024;
 
-/// Returns the text of an XML `body`.
-///
-/// # Errors
-/// Fails if the body does not start like XML or is too large to convert. Fails with `Encoded` if
-/// its encoding is unsupported or ambiguous.
 pub(crate) fn decode<'a>(body: &Body<'a>) -> Result<Cow<'a, str>, ExtractError> {
     // A body that does not start with `<` is not XML. It counts as malformed only if it is labelled
     // as XML and does not look like JSON either.
@@ -59,7 +54,6 @@ struct NamedEncodings {
 }
 
 impl NamedEncodings {
-    /// Collects the encodings that `body` names. Fails if one is unsupported.
     fn of(body: &Body<'_>) -> Result<Self, ExtractError> {
         let declared = declared_encoding(body.content)?;
         let charset = body.parameter("charset")?;
@@ -81,7 +75,6 @@ impl NamedEncodings {
     }
 }
 
-/// Returns the `encoding` of the `<?xml …?>` declaration, or `None` if `content` has none.
 fn declared_encoding(content: &[u8]) -> Result<Option<String>, ExtractError> {
     let start = &content[..content.len().min(MAX_DECLARATION_BYTES)];
 

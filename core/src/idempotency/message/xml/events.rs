@@ -22,9 +22,6 @@ const REFERENCE_BYTES_LIMIT: usize = 100;
 
 /// Calls `visit` with each event of `document` and the range of its bytes. An empty element, such
 /// as `<a/>`, is reported as a start and an end.
-///
-/// # Errors
-/// Fails if the document is malformed or exceeds a limit, or if `visit` fails.
 pub(super) fn for_each_event(
     document: &str,
     mut visit: impl FnMut(&Event<'_>, Range<usize>) -> Result<(), ExtractError>,
@@ -75,7 +72,6 @@ fn limit_next_tag(unread: &[u8]) -> &[u8] {
 struct Progress {
     /// The memory that the parser uses for the open elements. It is zero only if none is open.
     open_name_bytes: usize,
-    /// Whether the root element has started.
     has_root: bool,
     has_doctype: bool,
 }
@@ -115,7 +111,6 @@ impl Progress {
         Ok(())
     }
 
-    /// Records `event`, and fails if the open elements now take too much memory.
     fn advance(&mut self, event: &Event<'_>) -> Result<(), ExtractError> {
         match event {
             // Empty elements are expanded into a start and an end, so `Event::Empty` never occurs.
@@ -164,7 +159,6 @@ fn is_valid_attribute(attribute: &Attribute<'_>) -> bool {
     value.is_ok_and(|value| has_legal_characters(&value))
 }
 
-/// Returns whether `reference` names a predefined entity or a legal character.
 fn is_valid_reference(reference: &str) -> bool {
     reference.len() < REFERENCE_BYTES_LIMIT
         && unescape(reference).is_ok_and(|text| has_legal_characters(&text))

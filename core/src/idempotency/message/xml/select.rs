@@ -1,6 +1,4 @@
-//! Selects the nodes of several paths in one pass over a document. A *node* is an element or an
-//! attribute, with its position and its text. A path matches *local names*, which are names without
-//! their namespace prefix.
+//! Selects the nodes of several paths in one pass over a document.
 //!
 //! 1. [`Search::add_path`] merges the paths into a tree of [`Step`]s. For example, `/a/b` and
 //!    `/a/c/@id` share the step `a`. Its children are `b` and `c`, and `c` wants the attribute
@@ -11,8 +9,7 @@
 //!
 //! A document with a `DOCTYPE` may have an external DTD, which is not loaded. A parser that does
 //! load it can see other attributes, because a DTD can supply a default for a missing attribute,
-//! and can collapse the spaces in a value (XML 1.0 §3.3.2 and §3.3.3). The first case sets
-//! [`Selection::dtd_may_add_it`], and the second makes the value the error `DependsOnDtd`.
+//! and can collapse the spaces in a value (XML 1.0 §3.3.2 and §3.3.3).
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -34,7 +31,6 @@ use crate::idempotency::message::{
 /// What one path selects in a document.
 #[derive(Default)]
 pub(in crate::idempotency::message) struct Selection {
-    /// The node, or `None` if the document does not have it.
     pub(in crate::idempotency::message) node: Option<Node>,
     /// Whether the path names an attribute that the document's DTD could add to an element.
     pub(in crate::idempotency::message) dtd_may_add_it: bool,
@@ -70,7 +66,6 @@ struct Step<'p> {
     is_repeated: bool,
 }
 
-/// The state of one pass over a document.
 struct Search<'d, 'p> {
     document: &'d str,
     steps: Vec<Step<'p>>,
@@ -117,7 +112,6 @@ impl<'d, 'p> Search<'d, 'p> {
         }
     }
 
-    /// Adds the steps of `path` that the tree does not have yet.
     fn add_path(&mut self, path: &'p XmlPath) {
         let mut step = DOCUMENT;
         for name in &path.elements {
@@ -143,7 +137,6 @@ impl<'d, 'p> Search<'d, 'p> {
         new_id
     }
 
-    /// Handles the next `event`, which is at `range` in the document.
     fn visit(&mut self, event: &Event<'_>, range: Range<usize>) -> Result<(), ExtractError> {
         if self.skipped_depth > 0 {
             self.skip(event);
@@ -158,7 +151,6 @@ impl<'d, 'p> Search<'d, 'p> {
             }
             Event::Text(text) => self.append_text(&text.xml10_content()),
             Event::CData(text) => self.append_text(&text.xml10_content()),
-            // This is a reference such as `&amp;` or `&#38;`.
             Event::GeneralRef(_) => match unescape(&self.document[range]) {
                 Ok(text) => self.append_text(&text),
                 Err(_) => self.invalidate_text(Malformed),
@@ -170,7 +162,6 @@ impl<'d, 'p> Search<'d, 'p> {
         Ok(())
     }
 
-    /// Handles an event inside a skipped element, where only the nesting matters.
     fn skip(&mut self, event: &Event<'_>) {
         if let Event::Start(_) = event {
             self.skipped_depth += 1;
@@ -179,7 +170,6 @@ impl<'d, 'p> Search<'d, 'p> {
         }
     }
 
-    /// Handles the start of a child of the current element.
     fn enter(&mut self, tag: &BytesStart<'_>, range: Range<usize>) -> Result<(), ExtractError> {
         // `current` is still the parent here. Now that it has a child, it has no text value.
         self.invalidate_text(NotText);
@@ -204,14 +194,14 @@ impl<'d, 'p> Search<'d, 'p> {
         self.read_attributes(tag)
     }
 
-    /// Records the wanted attributes in the `tag` of the current element.
     fn read_attributes(&mut self, tag: &BytesStart<'_>) -> Result<(), ExtractError> {
         let wanted = &mut self.steps[self.current].attributes;
         if wanted.is_empty() {
             return Ok(());
         }
 
-        // `for_each_event` has refused any tag with a malformed attribute, so `flatten` drops none.
+        // `for_each_event` has rejected any tag with a malformed attribute, so `flatten` drops
+        // none.
         for attribute in tag.attributes().flatten() {
             let key = attribute.key;
 
@@ -247,7 +237,6 @@ impl<'d, 'p> Search<'d, 'p> {
         Ok(())
     }
 
-    /// Handles the end of the current element, whose last byte precedes the offset `end`.
     fn leave(&mut self, end: usize) {
         let step = &mut self.steps[self.current];
         if let Some(element) = &mut step.element {
@@ -303,7 +292,6 @@ impl<'d, 'p> Search<'d, 'p> {
         };
 
         match &path.attribute {
-            // An attribute is contained in its element, so a repeated element fails the path.
             Some(_) if step.is_repeated => Err(Ambiguous),
             Some(name) => {
                 let found = &step.attributes[name.as_str()];
@@ -336,12 +324,10 @@ fn attribute_range(document: &str, attribute: &Attribute<'_>) -> Range<usize> {
     name_start - 1..value_end + 1
 }
 
-/// Returns whether collapsing consecutive spaces would change `value` after it is trimmed.
 fn has_collapsible_spaces(value: &str) -> bool {
     value.trim_matches(WHITESPACE).contains("  ")
 }
 
-/// Returns a copy of `node` without the whitespace around its value.
 fn trimmed(node: &Node) -> Node {
     let value = match &node.value {
         Ok(text) => Ok(text.trim_matches(WHITESPACE).to_owned()),
