@@ -1,13 +1,6 @@
 //! The idempotency settings of a route, after defaults and inheritance have been applied.
 //!
-//! [`Policy`], at the end of this file, holds all of them. The types of its fields come first: the
-//! mode, then who the caller is ([`ScopeRules`]), what a retry must repeat ([`FingerprintRules`]),
-//! and how a retry is answered. `docs/reference/configuration.md` describes each setting for
-//! operators.
-//!
-//! Two mechanisms keep callers apart. The values that `scope` lists are part of the record ID by
-//! default, so two callers that send the same key get separate records. The caller tag in a record
-//! also covers other headers ([`CallerHeaders`]), and a retry with another tag is rejected.
+//! `docs/reference/configuration.md` describes each setting for operators.
 
 pub mod condition;
 mod key_rules;
@@ -112,7 +105,6 @@ impl ScopeSource {
 }
 
 impl fmt::Display for ScopeSource {
-    /// Uses the configuration syntax.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::ClientCert | Self::ForwardAuth => f.write_str(self.kind()),

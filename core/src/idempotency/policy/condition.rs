@@ -40,22 +40,12 @@ impl Condition {
         matches!(self.test, Test::Differs(_))
     }
 
-    /// Returns whether the condition holds for `message`.
-    ///
-    /// # Errors
-    /// Fails if the field cannot be read.
     pub(crate) fn holds(&self, message: &Message<'_>) -> Result<bool, ExtractError> {
         let fields = Fields::read(message, [&self.field]);
         self.holds_for(fields.get(&self.field))
     }
 
-    /// Returns whether the condition holds, given the `reading` of its field.
-    ///
-    /// # Errors
-    /// Fails if the field could not be read.
     pub(crate) fn holds_for(&self, reading: &Reading) -> Result<bool, ExtractError> {
-        // `reading` says separately whether the field is present, and what its value (`scalar`) is.
-        // Either can be an error: a repeated header is present, but has no single value.
         let found = reading.scalar.as_ref().map_err(|error| *error);
         match &self.test {
             Test::Present => reading.is_present,
@@ -133,7 +123,6 @@ fn parse_field(text: &str) -> Result<FieldSource, String> {
     }
 }
 
-/// Returns whether `text` starts or ends with whitespace.
 fn is_padded(text: &str) -> bool {
     text.trim() != text
 }

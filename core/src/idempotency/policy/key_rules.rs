@@ -28,7 +28,6 @@ pub struct KeyRules {
 }
 
 impl Default for KeyRules {
-    /// Returns the defaults of the configuration file.
     fn default() -> Self {
         let standard_header = HeaderName::from_static("idempotency-key");
 
@@ -89,9 +88,7 @@ impl KeyRules {
 /// A regular expression that must match the whole key.
 #[derive(Clone, Debug)]
 pub struct KeyPattern {
-    /// The pattern as configured.
     source: String,
-    /// The compiled pattern, anchored at both ends.
     anchored: Regex,
 }
 
@@ -117,7 +114,6 @@ impl KeyPattern {
         })
     }
 
-    /// Returns whether the whole of `key` matches.
     pub(crate) fn matches(&self, key: &str) -> bool {
         self.anchored.is_match(key)
     }

@@ -1,15 +1,4 @@
 //! Probe settings: how to query the upstream about an unknown outcome.
-//!
-//! A conclusive probe has one of two *verdicts*: "executed" or "not executed". There are two kinds
-//! of probe, and [`verdict`](crate::idempotency::probe::verdict) has the rules for both:
-//!
-//! - In a *probe by status*, the status of the response decides. For example, `GET /orders/{key}`
-//!   answers 200 if the operation was executed, and 404 if it was not.
-//! - A *search*, which has `probe.match`, looks for the operation among the *elements* of a JSON
-//!   body. For example, `GET /orders` lists orders, and the probe looks for the one whose member
-//!   `reference` is the request's stamp.
-//!
-//! `{key}` is a [`Placeholder`], which is replaced with a value of the operation in question.
 
 mod template;
 
@@ -42,7 +31,7 @@ pub struct ProbePlan {
     /// execute. Until then, the first request may still take effect. If this is `None`, that
     /// verdict never lets a retry execute.
     pub settle: Option<Duration>,
-    /// Whether oncegate tests the probe before it trusts a verdict:
+    /// Whether oncegate verifies the probe before it trusts a verdict:
     ///
     /// - "Executed" counts only if the same probe does not also find an invented operation.
     /// - "Not executed" lets a retry execute only if the probe finds operations that are known to
@@ -108,7 +97,6 @@ impl ProbePlan {
         any_covers(&self.executed, status)
     }
 
-    /// Returns whether `status` is in `probe.not_executed`.
     pub(crate) fn is_not_executed_status(&self, status: StatusCode) -> bool {
         any_covers(&self.not_executed, status)
     }

@@ -48,7 +48,6 @@ static HTML_ROOT: LazyLock<Condition> =
 /// The usual starts of an HTML page, which need not be well-formed XML.
 const HTML_OPENINGS: [&[u8]; 2] = [b"<!doctype html", b"<html"];
 
-/// The byte order mark of UTF-8.
 const BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";
 
 /// The parts of a response that conditions read.
@@ -61,7 +60,6 @@ pub struct ResponseFields<'a> {
     pub content: Option<&'a [u8]>,
 }
 
-/// The result of one condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Truth {
     True,
@@ -136,7 +134,6 @@ fn is_json_or_xml(message: &Message<'_>) -> bool {
 }
 
 impl ResponseFields<'_> {
-    /// Evaluates `condition` on this response.
     fn test(self, condition: &Condition) -> Truth {
         if !condition.field.reads_body() {
             let head = Message {
@@ -168,14 +165,12 @@ impl ResponseFields<'_> {
         }
     }
 
-    /// Returns the first of `conditions` that holds.
     fn first_match(self, conditions: &[Condition]) -> Option<&Condition> {
         conditions
             .iter()
             .find(|condition| self.test(condition) == Truth::True)
     }
 
-    /// Fails unless all `conditions` are false.
     fn rule_out<'c>(
         self,
         conditions: impl Iterator<Item = &'c Condition>,
@@ -190,7 +185,6 @@ impl ResponseFields<'_> {
         Ok(())
     }
 
-    /// Returns whether `condition` is false, and no array can hide its field.
     fn is_certainly_false(self, condition: &Condition) -> bool {
         self.test(condition) == Truth::False && !self.array_may_hide_field(condition)
     }
@@ -227,13 +221,11 @@ impl ResponseFields<'_> {
     }
 }
 
-/// Returns `content` without a byte order mark and leading whitespace.
 fn trim_start(content: &[u8]) -> &[u8] {
     let content = content.strip_prefix(BYTE_ORDER_MARK).unwrap_or(content);
     content.trim_ascii_start()
 }
 
-/// Returns whether the trimmed `content` is a whole HTML page.
 fn is_html_page(content: &[u8]) -> bool {
     for opening in HTML_OPENINGS {
         let start = content.get(..opening.len());
@@ -299,7 +291,6 @@ impl Policy {
 
     /// Returns whether a condition in `unknown_if` may hold and take precedence over `release_if`.
     fn may_override_release(&self, response: ResponseFields<'_>) -> bool {
-        // A bare `FIELD` is a general rule, to which `release_if` makes exceptions.
         self.unknown_if
             .iter()
             .filter(|condition| condition.test != Test::Present)

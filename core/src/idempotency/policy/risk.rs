@@ -145,7 +145,6 @@ mod tests {
         samples,
     };
 
-    /// Returns the risks of a safe policy after `change`.
     fn risks(change: impl FnOnce(&mut Policy)) -> Vec<Risk> {
         let mut policy = samples::policy();
         policy.scope.sources = vec![ScopeSource::ClientCert];
@@ -153,7 +152,6 @@ mod tests {
         Risk::of(&policy)
     }
 
-    /// Returns an `outcome` that releases the key for the statuses in `pattern`.
     fn releasing(pattern: &str) -> StatusClasses {
         StatusClasses::new(&[(pattern.parse().unwrap(), StatusClass::Release)]).unwrap()
     }

@@ -31,19 +31,16 @@ pub(crate) fn is_slash_redirect(
     // `https://api.test` has an empty path. That is the same URL as `/`, and so corrects nothing.
     let has_absolute_path = redirected.path.starts_with('/');
 
-    // `normalize_authority` ignores case and the ports 80 and 443.
     normalize_authority(redirected.authority) == normalize_authority(requested.authority)
         && redirected.query == requested.query
         && has_absolute_path
         && differ_by_trailing_slash(redirected.path, requested.path)
 }
 
-/// Returns the value of `Location`, unless that header is missing, repeated or not ASCII.
 fn single_location(headers: &HeaderMap) -> Option<&str> {
     let mut values = headers.get_all(header::LOCATION).iter();
     let first = values.next()?;
-    let second = values.next();
-    if second.is_some() {
+    if values.next().is_some() {
         return None;
     }
 
@@ -59,12 +56,10 @@ fn differ_by_trailing_slash(one: &str, other: &str) -> bool {
 struct Url<'a> {
     authority: &'a str,
     path: &'a str,
-    /// The query without the `?`, or an empty string if there is none.
     query: &'a str,
 }
 
 impl<'a> Url<'a> {
-    /// Splits `target` into a path and a query.
     fn new(authority: &'a str, target: &'a str) -> Self {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         Self {

@@ -12,7 +12,6 @@ pub const STATUS_HEADER: &str = "idempotency-status";
 /// The lowest status of a final response (RFC 9110 §15).
 const MIN_FINAL_STATUS: u16 = 200;
 
-/// The highest status with three digits.
 const MAX_STATUS: u16 = 999;
 
 /// The effect of a response status on the record.
@@ -41,10 +40,10 @@ fn default_class(status: StatusCode) -> StatusClass {
     match status.as_u16() {
         // These redirects ask the client to send the same request elsewhere.
         307 | 308 => StatusClass::Release,
-        // The server refused the request before it processed it.
+        // The server denied the request before it processed it.
         401 | 403..=405 | 407 | 409 | 411..=415 | 417 => StatusClass::Release,
         421 | 423 | 425 | 426 | 428 | 429 | 431 => StatusClass::Release,
-        // Laravel refused an expired CSRF token.
+        // Laravel denied an expired CSRF token.
         419 => StatusClass::Release,
         // Cloudflare could not connect to the origin.
         521 | 523 | 525 | 526 => StatusClass::Release,
@@ -159,7 +158,6 @@ impl FromStr for StatusPattern {
 const OUT_OF_BOUNDS_HINT: &str = "use a status from 200 to 999";
 const SYNTAX_HINT: &str = "for example 404, \"4xx\" or \"411-415\"";
 
-/// Parses the three `digits` of a status. They are a part of `pattern`, which an error quotes.
 fn parse_status(digits: &str, pattern: &str) -> Result<u16, ParseStatusError> {
     // `parse` alone would also accept `+40` and `0404`.
     let has_three_digits = digits.len() == 3 && digits.bytes().all(|byte| byte.is_ascii_digit());
@@ -244,7 +242,6 @@ impl StatusClasses {
     /// Fails if the most specific patterns for a status assign it different classes.
     pub fn new(lists: &[(StatusPattern, StatusClass)]) -> Result<Self, StatusConflict> {
         for status in MIN_FINAL_STATUS..=MAX_STATUS {
-            // Only the error matters here, which reports a conflict for this status.
             configured_class(lists, status)?;
         }
 
@@ -281,7 +278,7 @@ impl StatusClasses {
     }
 
     fn listed_class(&self, status: StatusCode) -> Option<StatusClass> {
-        // The error cannot occur, because `new` has refused lists with a conflict.
+        // The error cannot occur, because `new` has rejected lists with a conflict.
         configured_class(&self.lists, status.as_u16()).unwrap_or(None)
     }
 }
@@ -307,12 +304,10 @@ mod tests {
         StatusPattern::{self, Exact, FirstDigit, Range},
     };
 
-    /// Returns the class of a response without headers.
     fn class(classes: &StatusClasses, status: u16) -> StatusClass {
         classes.class(StatusCode::from_u16(status).unwrap(), &HeaderMap::new())
     }
 
-    /// Returns the class of a response with these values of `Idempotency-Status`.
     fn declared_class(classes: &StatusClasses, status: u16, values: &[&str]) -> StatusClass {
         let mut headers = HeaderMap::new();
         for value in values {
@@ -321,13 +316,11 @@ mod tests {
         classes.class(StatusCode::from_u16(status).unwrap(), &headers)
     }
 
-    /// Statuses that release the key by default.
     const RELEASED: [u16; 26] = [
         307, 308, 401, 403, 404, 405, 407, 409, 411, 412, 413, 414, 415, 417, 419, 421, 423, 425,
         426, 428, 429, 431, 521, 523, 525, 526,
     ];
 
-    /// Statuses that leave the outcome unknown by default.
     const UNKNOWN: [u16; 9] = [408, 502, 503, 504, 520, 522, 524, 530, 600];
 
     #[test]

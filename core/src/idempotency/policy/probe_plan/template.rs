@@ -38,7 +38,6 @@ pub enum Placeholder {
 }
 
 impl Placeholder {
-    /// Parses the `name` between the braces.
     fn parse(name: &str) -> Result<Self, ParseSourceError> {
         if let Some(pointer) = name.strip_prefix("result:") {
             return JsonPointer::parse(pointer).map(Self::Result);
@@ -64,18 +63,15 @@ pub type Values<'a> = &'a (dyn Fn(&Placeholder) -> Option<String> + Sync);
 /// uses this syntax.
 ///
 /// The values come from the client, so they are escaped, and a value that could change the meaning
-/// of a probe is refused.
+/// of a probe is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Template {
     parts: Vec<Part>,
-    /// The literal text after the last placeholder.
     suffix: String,
 }
 
-/// A placeholder of a [`Template`], with the literal text before it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Part {
-    /// The literal text between the previous placeholder and this one.
     prefix: String,
     /// The text between the braces, as configured.
     name: String,
@@ -135,7 +131,6 @@ impl Template {
         self.fill(values, |_, value| Ok(value))
     }
 
-    /// Replaces each placeholder with its value, after passing that through `encode`.
     fn fill(&self, values: Values<'_>, encode: Encode) -> Result<String, String> {
         let mut text = String::new();
 
@@ -164,7 +159,6 @@ impl fmt::Display for Template {
     }
 }
 
-/// Splits `{name}rest` into the name and the rest. Returns `None` if `text` has another form.
 fn split_braced(text: &str) -> Option<(&str, &str)> {
     let (name, rest) = text.strip_prefix('{')?.split_once('}')?;
     if name.contains('{') {
