@@ -2,13 +2,11 @@
 //!
 //! Keys are scoped to a caller, so that one client cannot receive another's stored response. The
 //! caller is a hash of the request's credentials, as listed in the route's `scope` setting. Header
-//! and cookie values are treated as secrets and compared without verification. What the proxy has
-//! verified is passed in as a [`VerifiedIdentity`]: a JWT, a client certificate, or the user ID
-//! that an upstream endpoint such as `GET /me` returned for the credentials (`forward-auth`).
+//! and cookie values are treated as secrets and compared without verification.
 //!
 //! A [`Caller`] has two hashes. The [`CallerId`] goes into the [`RecordId`], and so selects the
 //! record. The [`CallerTag`] is stored in the record and must match for a replay. They are separate
-//! so that a retry with a refreshed credential finds its record and is refused, instead of
+//! so that a retry with a refreshed credential finds its record and is rejected, instead of
 //! executing again.
 //!
 //! For example, a client retries with a new JWT for the same user, and the route does not verify
@@ -21,21 +19,20 @@ mod header_names;
 mod headers;
 mod jwt;
 mod jwt_subject;
-mod on_behalf;
-mod record_id;
 pub mod signed;
 mod trusted_headers;
 mod verified;
 
+use std::{fmt, str::FromStr};
+
+use hex::FromHex;
 use http::{HeaderMap, HeaderName, header};
 
 pub(crate) use self::headers::is_caller_header;
 pub use self::{
     credential::bearer_token,
     header_names::{is_credential_header, is_csrf_header},
-    headers::compared_headers,
-    on_behalf::{credential_headers, with_query_credentials},
-    record_id::{ParseRecordIdError, RecordId},
+    headers::{compared_headers, credential_headers, with_query_credentials},
     trusted_headers::{PeerTrust, strip_untrusted_headers},
     verified::{ClaimValue, ClientCertificate, UpstreamIdentity, VerifiedIdentity, VerifiedToken},
 };
@@ -47,9 +44,10 @@ use self::{
 use super::{digest::Digest, key::IdempotencyKey, keyring::HashKey};
 use crate::idempotency::policy::{Anonymous, ForwardAuth, ScopeRules, ScopeSource, Uniqueness};
 
-// The domain strings keep the two kinds of hash distinct. These and all other literals that are
+// The domain strings keep the kinds of hash distinct. These and all other literals that are
 // hashed in this file are frozen: changing one makes existing records unreachable or unusable.
 const CALLER_ID_DOMAIN: &str = "oncegate/caller-id/v1";
+const RECORD_ID_DOMAIN: &str = "oncegate/record-id/v1";
 const TAG_DOMAIN: &str = "oncegate/caller-tag/v1";
 
 /// A hash that identifies a caller. Unlike the tag, it survives a new JWT or request signature.
@@ -81,7 +79,6 @@ impl CallerTag {
         Self(digest.finish())
     }
 
-    /// Returns a tag that also covers the headers in `names`.
     #[must_use]
     fn with_headers(self, rules: &ScopeRules, names: &[&HeaderName], headers: &HeaderMap) -> Self {
         let mut digest = Digest::new(TAG_DOMAIN);
@@ -96,7 +93,6 @@ impl CallerTag {
         Self(digest.finish())
     }
 
-    /// Returns a tag that also covers all cookies in `headers`.
     #[must_use]
     fn with_cookies(self, headers: &HeaderMap) -> Self {
         let cookies = all_cookies(headers);
@@ -108,7 +104,6 @@ impl CallerTag {
     }
 }
 
-/// The unfinished hashes of a caller's ID and tag.
 struct CallerDigests {
     id: Digest,
     tag: Digest,
@@ -132,8 +127,7 @@ impl CallerDigests {
     /// The tag gets the whole of an unverified credential. Anyone can write a user's name into a
     /// token, so only the identical credential shows that a retry has the same sender.
     fn add_credential(&mut self, credential: &Credential<'_>) {
-        // Each arm starts with a label, which keeps different kinds of credential distinct. `text`
-        // is the whole credential as it was sent.
+        // Each arm starts with a label, which keeps different kinds of credential distinct.
         match credential {
             Credential::Opaque(text) => {
                 self.add_to_both(b"as sent");
@@ -145,7 +139,6 @@ impl CallerDigests {
                         self.id.part(b"jwt");
                         self.id.part(issuer.as_bytes());
                     }
-                    // The `iss` claim is not a string, so its JSON text is hashed.
                     Issuer::Other(json) => {
                         self.id.part(b"jwt of an issuer in JSON");
                         self.id.part(json.as_bytes());
@@ -192,13 +185,9 @@ pub struct Caller {
     /// The hash of the full credentials and of the [`compared_headers`]. A response is replayed
     /// only if this equals the hash in its record.
     tag: CallerTag,
-    /// Whether one of the credentials is an unverified JWT.
     by_unverified_jwt: bool,
-    /// Whether one of them is a verified JWT, a client certificate or a `forward-auth` user.
     is_verified: bool,
-    /// Whether one of them is a `trusted-header:` of `scope`, which a trusted proxy has set.
     has_trusted_header: bool,
-    /// `key.uniqueness`: whether the record ID contains `identity`, or is the same for all callers.
     uniqueness: Uniqueness,
 }
 
@@ -218,7 +207,7 @@ impl Caller {
     ///
     /// The order of the `scope` list and whitespace around values (RFC 9110 §5.5) are ignored. An
     /// empty value, or `Bearer` or `Basic` without credentials, is treated as absent, but still
-    /// counts when checking for duplicates. Multiple `Cookie` headers form one list (RFC 9113
+    /// counts when checking for repetition. Multiple `Cookie` headers form one list (RFC 9113
     /// §8.2.3).
     ///
     /// # Errors
@@ -239,9 +228,6 @@ impl Caller {
             caller.tag = caller.tag.with_endpoint(auth);
         }
 
-        // A header such as `X-Tenant-Id` can change whom the upstream acts for, even if `scope`
-        // does not list it. `compared_headers` recognizes such headers by name. The tag covers
-        // them, so a retry that changes one is refused.
         let compared = compared_headers(rules, headers);
         if !compared.is_empty() {
             caller.tag = caller.tag.with_headers(rules, &compared, headers);
@@ -261,8 +247,6 @@ impl Caller {
             return Ok(Self::shared("everyone", rules.uniqueness));
         }
 
-        // Each value is an entry of `scope` and the request's credential for it. Entries without a
-        // credential are omitted, and the order does not depend on that of `scope`.
         let values = scope_values(rules, headers, query, verified)?;
         if !values.is_empty() {
             return Ok(Self::from_values(&values, rules.uniqueness));
@@ -293,7 +277,6 @@ impl Caller {
         }
     }
 
-    /// Returns the caller that `values` together identify.
     fn from_values(values: &[ScopeValue<'_>], uniqueness: Uniqueness) -> Self {
         let mut digests = CallerDigests::new();
         digests.add_to_both(b"sources");
@@ -355,15 +338,84 @@ impl Caller {
         self.is_verified
     }
 
-    /// Returns whether a trusted proxy identified the caller, in a `trusted-header:` of `scope`.
     pub(crate) fn has_trusted_header(&self) -> bool {
         self.has_trusted_header
     }
 
-    /// Returns whether the caller was identified by an unverified JWT. The proxy warns about this
-    /// once per process.
+    /// Returns whether the caller was identified by an unverified JWT.
     pub fn uses_unverified_jwt(&self) -> bool {
         self.by_unverified_jwt
+    }
+}
+
+/// The ID of a record: a hash of the namespace, caller and idempotency key.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
+#[debug("record:{}", hex::encode(&_0[..4]))]
+pub struct RecordId(pub [u8; 32]);
+
+impl RecordId {
+    /// Derives the record ID for a caller's key.
+    pub fn derive(namespace: &str, caller: &Caller, key: &IdempotencyKey) -> Self {
+        match caller.uniqueness {
+            Uniqueness::Caller => Self::hash_of(namespace, &caller.identity.0, key),
+            Uniqueness::Global => Self::global(namespace, key),
+        }
+    }
+
+    /// Derives the record ID for a key on a route with `key.uniqueness = "global"`.
+    pub fn global(namespace: &str, key: &IdempotencyKey) -> Self {
+        Self::hash_of(namespace, b"global", key)
+    }
+
+    /// `owner` is the caller's ID, or a fixed text if all callers share their keys.
+    fn hash_of(namespace: &str, owner: &[u8], key: &IdempotencyKey) -> Self {
+        let mut digest = Digest::new(RECORD_ID_DOMAIN);
+        digest.part(namespace.as_bytes());
+        digest.part(owner);
+        digest.part(key.as_str().as_bytes());
+
+        if let Some(path) = key.path() {
+            digest.part(path.as_bytes());
+        }
+
+        Self(digest.finish())
+    }
+
+    /// Returns the HMAC of this record ID, or the ID unchanged if `store.hash_key` is not set.
+    #[must_use]
+    pub fn keyed(self, hmac_key: &HashKey) -> Self {
+        Self(hmac_key.apply("oncegate/record-id/keyed/v1", self.0))
+    }
+}
+
+impl fmt::Display for RecordId {
+    /// Writes 64 hexadecimal digits, as used by the admin API and the CLI.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Every Redis operation formats an ID, so this avoids the allocation in `hex::encode`.
+        let mut digits = [0; 64];
+        hex::encode_to_slice(self.0, &mut digits).map_err(|_| fmt::Error)?;
+
+        let text = str::from_utf8(&digits).map_err(|_| fmt::Error)?;
+        f.write_str(text)
+    }
+}
+
+/// An error from parsing a [`RecordId`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("a record ID must be 64 lowercase hexadecimal digits")]
+pub struct ParseRecordIdError;
+
+impl FromStr for RecordId {
+    type Err = ParseRecordIdError;
+
+    /// Accepts only the output of `Display`, so that each ID has exactly one text form.
+    fn from_str(text: &str) -> Result<Self, ParseRecordIdError> {
+        if text.bytes().any(|byte| byte.is_ascii_uppercase()) {
+            return Err(ParseRecordIdError);
+        }
+
+        let bytes = <[u8; 32]>::from_hex(text).map_err(|_| ParseRecordIdError)?;
+        Ok(Self(bytes))
     }
 }
 

@@ -4,8 +4,6 @@
 //! The fingerprint leaves its value out, and a replay gets the value of the retry. For example, the
 //! first request has `"id": 1`, and so has the stored response. A retry with `"id": 2` counts as
 //! the same request, and its replay has `"id": 2`.
-//!
-//! In this file, a *token* is the JSON text of a value, including any quotes and escapes.
 
 use std::ops::Range;
 
@@ -27,7 +25,7 @@ pub struct Echo {
     pointer: JsonPointer,
     /// The position of the value in the request's body.
     range: Range<usize>,
-    /// The value as the client wrote it, which is exactly one JSON string or number.
+    /// The JSON text of the value, with any quotes and escapes: exactly one string or number.
     token: String,
     value: Scalar,
 }
@@ -67,7 +65,6 @@ impl Echo {
         })
     }
 
-    /// Returns the configured field.
     pub(super) fn pointer(&self) -> &JsonPointer {
         &self.pointer
     }
@@ -86,8 +83,6 @@ impl Echo {
             Scalar::Number(text) => digest.part(b"number").part(text.as_bytes()),
         };
 
-        // `apply` returns the HMAC of the digest, or the digest itself if `store.hash_key` is not
-        // set.
         let hash = hmac_key.apply("oncegate/echo/keyed/v1", digest.finish());
         HeaderValue::try_from(hex::encode(&hash[..HASH_BYTES]))
             .expect("invariant: hexadecimal digits are a valid header value")
@@ -130,7 +125,6 @@ impl Echo {
     }
 }
 
-/// A value that can be echoed.
 #[derive(Clone, PartialEq, Eq)]
 enum Scalar {
     /// A string, unescaped.
@@ -155,10 +149,7 @@ impl Scalar {
         };
 
         let (Self::String(text) | Self::Number(text)) = &scalar;
-        if text.len() > MAX_VALUE_BYTES {
-            return None;
-        }
-        Some(scalar)
+        (text.len() <= MAX_VALUE_BYTES).then_some(scalar)
     }
 }
 

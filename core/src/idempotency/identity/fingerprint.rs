@@ -11,24 +11,18 @@ mod body;
 mod content_type;
 mod form;
 mod json;
-mod operation_headers;
 
-use http::{HeaderMap, HeaderName, header};
+use http::{HeaderMap, HeaderName, Method, header};
 
+pub(crate) use self::body::{MAX_DETECTED_JSON_BYTES, may_detect_json};
 use self::{body::HashedAs, content_type::ContentType};
-pub use self::{
-    body::format_of, content_type::has_json_type, operation_headers::selects_operation,
-};
-pub(crate) use self::{
-    body::{MAX_DETECTED_JSON_BYTES, may_detect_json},
-    operation_headers::overriding_methods,
-};
+pub use self::{body::format_of, content_type::has_json_type};
 use super::{digest::Digest, keyring::HashKey};
 use crate::idempotency::{
     RequestHead,
     message::{
         FieldSource, Fields, Message,
-        request::{normalize_authority, trim_ows},
+        request::{is_same_name, normalize_authority, trim_ows},
         xml,
     },
     policy::{BodyFormat, FingerprintRules},
@@ -59,17 +53,14 @@ impl Fingerprint {
     /// The body is normalized according to `rules.body`. Its raw bytes are hashed instead if it:
     ///
     /// - has a content encoding other than `identity`;
-    /// - has a syntax error, a duplicate JSON member, or a repeated XML element that `rules.ignore`
+    /// - has a syntax error, a repeated JSON member, or a repeated XML element that `rules.ignore`
     ///   names;
     /// - is expected to be a form, but has another content type or over 10,000 fields;
     /// - is JSON, XML or a form of over 1 MiB, or JSON of over 64 KiB if `rules.body` is `Auto`.
     pub fn compute(rules: &FingerprintRules, head: &RequestHead<'_>, body: &[u8]) -> Self {
         let needed = Self::fields(rules, body);
-        Self::from_fields(
-            rules,
-            head,
-            &Fields::read(&Message::request(head, body), &needed),
-        )
+        let fields = Fields::read(&Message::request(head, body), &needed);
+        Self::from_fields(rules, head, &fields)
     }
 
     /// Returns the fields that must be located before `body` is hashed under `rules`.
@@ -120,13 +111,11 @@ impl Fingerprint {
 /// never change, because records store fingerprints.
 const DOMAIN: &str = "oncegate/fingerprint/v1";
 
-/// The result of [`hash_request`].
 struct HashedRequest {
     fingerprint: Fingerprint,
     body: HashedAs,
 }
 
-/// Hashes the parts of a request that [`Fingerprint::compute`] lists.
 fn hash_request(
     rules: &FingerprintRules,
     head: &RequestHead<'_>,
@@ -157,7 +146,6 @@ fn hash_request(
     }
 }
 
-/// Hashes the path without a trailing slash, and the query.
 fn hash_target(digest: &mut Digest, target: &str) {
     let (path, query) = match target.split_once('?') {
         Some((path, query)) => (path, Some(query.as_bytes())),
@@ -173,7 +161,6 @@ fn hash_target(digest: &mut Digest, target: &str) {
     digest.part(trimmed_path.as_bytes()).optional(query);
 }
 
-/// Hashes every value of the header `name`, in order.
 fn hash_values(digest: &mut Digest, headers: &HeaderMap, name: &HeaderName) {
     let values = headers.get_all(name);
 
@@ -183,7 +170,6 @@ fn hash_values(digest: &mut Digest, headers: &HeaderMap, name: &HeaderName) {
     }
 }
 
-/// Hashes the headers in `names`, independently of their order.
 fn hash_headers<'a>(
     digest: &mut Digest,
     headers: &HeaderMap,
@@ -200,9 +186,48 @@ fn hash_headers<'a>(
     }
 }
 
-/// Returns whether the request has a multipart content type with a valid boundary.
 pub(crate) fn is_multipart(headers: &HeaderMap) -> bool {
     ContentType::from_headers(headers).boundary().is_some()
+}
+
+/// Headers that some frameworks use in place of the request method.
+const METHOD_OVERRIDES: [&str; 3] = [
+    "x-http-method-override",
+    "x-http-method",
+    "x-method-override",
+];
+
+/// Headers that name one of several operations at the same URL: those of Next.js Server Actions,
+/// SOAP 1.1 (§6.1.1) and AWS's JSON protocols.
+const OPERATION_HEADERS: [&str; 3] = ["next-action", "soapaction", "x-amz-target"];
+
+/// Returns whether the lowercase header `name` is a method override or names the operation. Such a
+/// header is part of every fingerprint.
+pub fn selects_operation(name: &str) -> bool {
+    let names_operation = OPERATION_HEADERS
+        .iter()
+        .any(|canonical| is_same_name(canonical, name));
+
+    names_operation || is_method_override(name)
+}
+
+fn is_method_override(name: &str) -> bool {
+    METHOD_OVERRIDES
+        .iter()
+        .any(|canonical| is_same_name(canonical, name))
+}
+
+/// Returns the valid methods in all method override headers, in uppercase.
+///
+/// Every list element is included, because some frameworks use the first and others the last.
+pub(crate) fn overriding_methods(headers: &HeaderMap) -> impl Iterator<Item = Method> + '_ {
+    headers
+        .keys()
+        .filter(|name| is_method_override(name.as_str()))
+        .flat_map(|name| headers.get_all(name))
+        .flat_map(|value| value.as_bytes().split(|&byte| byte == b','))
+        .map(|element| element.trim_ascii().to_ascii_uppercase())
+        .filter_map(|name| Method::from_bytes(&name).ok())
 }
 
 #[cfg(test)]

@@ -74,10 +74,6 @@ pub enum KeyError {
 }
 
 impl IdempotencyKey {
-    /// Returns the key in the header `name`, or `None` if the header is absent.
-    ///
-    /// # Errors
-    /// Fails if the header is repeated, is malformed or violates `rules`.
     pub(crate) fn from_header(
         headers: &HeaderMap,
         name: &HeaderName,
@@ -88,8 +84,7 @@ impl IdempotencyKey {
             return Ok(None);
         };
 
-        let second_value = values.next();
-        if second_value.is_some() {
+        if values.next().is_some() {
             return Err(KeyError::DuplicateHeader);
         }
 
@@ -127,7 +122,6 @@ impl IdempotencyKey {
         Self::validate(value, rules)
     }
 
-    /// Returns the `request-hash` key of a request with this fingerprint.
     pub(crate) fn request_hash(fingerprint: &[u8; 32]) -> Self {
         Self {
             text: format!("{REQUEST_HASH_PREFIX}{}", hex::encode(fingerprint)),
@@ -144,11 +138,7 @@ impl IdempotencyKey {
     /// Returns how long the completed record of a `request-hash` key is kept (`key.window`).
     /// Returns `None` for any other key, whose record is kept for the route's retention.
     pub fn window(&self, rules: &KeyRules) -> Option<Duration> {
-        if self.is_request_hash() {
-            Some(rules.window)
-        } else {
-            None
-        }
+        self.is_request_hash().then_some(rules.window)
     }
 
     /// Appends `part` to this key, forming a combined key.
@@ -165,7 +155,6 @@ impl IdempotencyKey {
         self.text.split(PART_SEPARATOR)
     }
 
-    /// Applies the rules that hold for a key from any source.
     fn validate(text: String, rules: &KeyRules) -> Result<Self, KeyError> {
         // A blank key usually comes from an unfilled template, and would be shared by unrelated
         // requests.
@@ -202,7 +191,6 @@ impl IdempotencyKey {
         }
     }
 
-    /// Returns the path that [`on_path`](Self::on_path) has set.
     pub(crate) fn path(&self) -> Option<&str> {
         self.path.as_deref()
     }
@@ -225,9 +213,8 @@ fn parse_bare(value: &[u8]) -> Result<String, KeyError> {
 /// Parses a structured field string (RFC 9651 §4.2.5). Parameters are rejected rather than ignored,
 /// because a client may intend `"a";v=1` and `"a";v=2` to be different keys.
 fn parse_quoted(value: &[u8]) -> Result<String, KeyError> {
-    // The `sfv` parser passes the item to `visit_item`, which accepts only a string. It then passes
-    // any parameters to the `NoParameters` that `visit_item` returns. Every failure becomes
-    // `Malformed`, so `fmt::Error` serves only as an error type without content.
+    // Every failure becomes `Malformed`, so `fmt::Error` serves only as an error type without
+    // content.
     let visit_item = |item: BareItemFromInput<'_>| match item.as_string() {
         Some(text) => Ok(NoParameters(text.as_str().to_owned())),
         None => Err(fmt::Error),
@@ -238,7 +225,6 @@ fn parse_quoted(value: &[u8]) -> Result<String, KeyError> {
         .map_err(|_| KeyError::Malformed)
 }
 
-/// A visitor that returns the item's value, and fails if the item has parameters.
 struct NoParameters(String);
 
 impl<'de> ParameterVisitor<'de> for NoParameters {
@@ -277,7 +263,6 @@ mod tests {
         Ok(key.as_str().to_owned())
     }
 
-    /// Returns what [`parse`] returns for a valid key with this text.
     fn key(text: &str) -> Result<String, KeyError> {
         Ok(text.to_owned())
     }

@@ -70,24 +70,20 @@ pub fn find_key<'r>(
     }
 
     // The upstream may accept the format of the body and find a key in it, so the request is
-    // refused instead of being treated as having no key.
+    // rejected instead of being treated as having no key.
     if reader.body_status == BodyStatus::OnlySkipped {
         return Err(KeyError::Unreadable(ExtractError::OtherFormat));
     }
     Ok(KeyLookup::Absent)
 }
 
-/// Returns the `request-hash` key of a request.
 fn hash_request(
     rules: &FingerprintRules,
     head: &RequestHead<'_>,
     body: &Fields<'_>,
 ) -> Result<IdempotencyKey, KeyError> {
-    // `compute_normalized` returns `None` if the body is not valid in the format that
-    // `fingerprint.body` names. Hashing the raw bytes instead would give a retry that is encoded
-    // differently another key, and it would execute again.
-    let fingerprint = Fingerprint::compute_normalized(rules, head, body);
-    let fingerprint = fingerprint.ok_or(KeyError::NotNormalized)?;
+    let fingerprint =
+        Fingerprint::compute_normalized(rules, head, body).ok_or(KeyError::NotNormalized)?;
 
     Ok(IdempotencyKey::request_hash(&fingerprint.0))
 }
@@ -103,7 +99,6 @@ struct FieldReader<'a> {
 /// What has become of the fields that were looked for in the body.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum BodyStatus {
-    /// There has been no such field.
     NotSearched,
     /// Each of them was skipped, because the body has another format.
     OnlySkipped,
@@ -112,7 +107,6 @@ enum BodyStatus {
 }
 
 impl FieldReader<'_> {
-    /// Looks for the key in one source, which is present only if all of its fields are.
     fn read_source<'r>(&mut self, source: &'r KeySource) -> Result<KeyLookup<'r>, KeyError> {
         let mut key: Option<IdempotencyKey> = None;
 
@@ -136,7 +130,6 @@ impl FieldReader<'_> {
         }
     }
 
-    /// Returns the validated value of one `field` of `source`, or `None` if it is absent.
     fn read_field(
         &mut self,
         field: &FieldSource,
@@ -154,7 +147,6 @@ impl FieldReader<'_> {
         let found = match text {
             Ok(found) => found,
             // The body is not in this field's format, but a later source may be able to read it.
-            // `find_key` refuses the request if none can.
             Err(ExtractError::OtherFormat) => {
                 if self.body_status == BodyStatus::NotSearched {
                     self.body_status = BodyStatus::OnlySkipped;

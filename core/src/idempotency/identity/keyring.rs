@@ -3,8 +3,6 @@
 //! Record IDs, fingerprints and caller tags (which cover the caller's credentials) are hashes of
 //! client data. Applying an HMAC to them prevents an attacker who can read the store from testing
 //! guesses of that data.
-//!
-//! In this file, a *key* is always a cryptographic key, and never an idempotency key.
 
 use std::fmt;
 
@@ -45,7 +43,6 @@ impl StoreKey {
         self.derive("oncegate/encryption-key/v1")
     }
 
-    /// Derives an independent value for the purpose that `domain` names.
     fn derive(&self, domain: &str) -> [u8; 32] {
         mac(&self.0, domain, b"")
     }
@@ -68,7 +65,6 @@ impl KeyId {
 #[derive(Clone, PartialEq, Eq)]
 pub struct HashKey(Option<DerivedKey>);
 
-/// An HMAC key, and the ID of the secret that it is derived from.
 #[derive(Clone, PartialEq, Eq)]
 struct DerivedKey {
     store_key_id: KeyId,
@@ -95,7 +91,6 @@ impl HashKey {
 }
 
 impl fmt::Debug for HashKey {
-    /// Shows only the ID, because the key is a secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.id() {
             Some(id) => write!(f, "HashKey({id})"),
@@ -113,8 +108,8 @@ impl fmt::Debug for HashKey {
 pub struct Keyring(Vec<Option<StoreKey>>);
 
 impl Keyring {
-    /// Creates a keyring, removing duplicates. `None` stands for plaintext, and an empty list is
-    /// the same as `[None]`.
+    /// Creates a keyring, removing repeated entries. `None` stands for plaintext, and an empty list
+    /// is the same as `[None]`.
     pub fn new(listed: impl IntoIterator<Item = Option<StoreKey>>) -> Self {
         let mut keys = Vec::new();
         for key in listed {
@@ -202,8 +197,6 @@ mod tests {
 
     #[test]
     fn plain_key_leaves_hashes_unchanged() {
-        // A `ClaimRequest` holds a record ID, a fingerprint and a caller tag (`caller`), and its
-        // `keyed` applies the HMAC to all three.
         let request = samples::claim_request(&samples::policy());
 
         assert_eq!(request.clone().keyed(&HashKey::PLAIN), request);

@@ -49,7 +49,6 @@ impl Stamp {
     }
 }
 
-/// Returns the first four bytes of a hash of `field`, as it is written in the configuration.
 fn hash_field(field: &FieldSource) -> [u8; 4] {
     let mut digest = Digest::new("oncegate/stamp-field/v1");
     digest.part(field.to_string().as_bytes());
@@ -81,9 +80,7 @@ pub enum NotStamped {
 pub struct Insertion {
     /// Where to insert the [text](Self::text): this many bytes before the end of the body.
     pub from_end: usize,
-    /// The text that precedes the stamp: a separator and the field's name.
     before: String,
-    /// The text that follows the stamp.
     after: &'static str,
 }
 
@@ -153,7 +150,6 @@ impl Insertion {
         format!("{}{stamp}{}", self.before, self.after)
     }
 
-    /// Returns the edit that adds a last member to the parent object of `pointer`.
     fn in_json(pointer: &JsonPointer, fields: &Fields<'_>) -> Option<Self> {
         let body = fields.message.body;
         let (parent, name) = pointer.split_last()?;
@@ -190,7 +186,6 @@ impl Insertion {
         Ok(Self::in_url_encoded("", name))
     }
 
-    /// Returns the edit that adds a last field to a URL-encoded or multipart form with a body.
     fn in_form(name: &str, request: &Message<'_>) -> Result<Self, NotStamped> {
         let body = request.typed_body()?;
         let boundary = body.parameter("boundary")?;
@@ -209,7 +204,6 @@ impl Insertion {
         Err(NotStamped::NoParent)
     }
 
-    /// Returns the edit that appends `separator` and a field to a URL-encoded form.
     fn in_url_encoded(separator: &str, name: &str) -> Self {
         let encoded_name: String = form_urlencoded::byte_serialize(name.as_bytes()).collect();
 
@@ -272,7 +266,7 @@ fn may_be_present(field: &FieldSource, fields: &Fields<'_>) -> bool {
 /// Returns whether a header or query parameter looks like a digest or signature of the request.
 ///
 /// This errs towards `true`. A request that is wrongly taken for signed only loses its stamp,
-/// whereas the upstream would refuse a signed request that was edited.
+/// whereas the upstream would deny a signed request that was edited.
 fn is_signed(request: &Message<'_>) -> bool {
     let mut header_names = request.headers.keys();
     if header_names.any(|name| suggests_signature(name.as_str())) {
@@ -286,11 +280,9 @@ fn is_signed(request: &Message<'_>) -> bool {
 
     let mut credentials = request.headers.get_all(header::AUTHORIZATION).iter();
 
-    // `signer` recognizes the schemes that sign a request, such as AWS Signature Version 4.
     credentials.any(|credential| signer(credential.as_bytes()).is_some())
 }
 
-/// Returns whether the lowercase `name` of a header or parameter suggests a digest or signature.
 fn suggests_signature(name: &str) -> bool {
     const ANYWHERE: [&str; 9] = [
         "signature",
@@ -321,7 +313,6 @@ mod tests {
 
     const FORM: (&str, &str) = ("content-type", "application/x-www-form-urlencoded");
     const MULTIPART: (&str, &str) = ("content-type", "multipart/form-data; boundary=b");
-    /// The first part of a multipart form with the boundary `b`.
     const PART: &str = "--b\r\nContent-Disposition: form-data; name=\"a\"\r\n\r\n1\r\n";
 
     /// Records contain this hash. The expected values were computed independently.

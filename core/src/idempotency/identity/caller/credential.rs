@@ -1,6 +1,4 @@
 //! Reads the credentials that `scope` lists from a request.
-//!
-//! They identify the [`Caller`](super::Caller). The tests of the parent module cover this file.
 
 use std::borrow::Cow;
 
@@ -20,17 +18,20 @@ use crate::idempotency::{
 pub(super) enum Credential<'a> {
     /// A header, cookie or query value without a known structure, such as an API key.
     Opaque(Cow<'a, [u8]>),
-    /// A JWT whose signature was not checked.
     UnverifiedJwt {
         claims: UnverifiedJwt,
         text: Cow<'a, [u8]>,
     },
-    /// A request signature that was not checked.
-    Signed { signer: Signer, text: Cow<'a, [u8]> },
+    Signed {
+        signer: Signer,
+        text: Cow<'a, [u8]>,
+    },
     /// The user that the `forward-auth` endpoint reported.
     Upstream(UpstreamIdentity),
-    /// A [`ClientCertificate::Named`].
-    Certificate { name: &'a [u8], all_names: &'a [u8] },
+    Certificate {
+        name: &'a [u8],
+        all_names: &'a [u8],
+    },
     /// The claim of a verified JWT that `scope` lists, which survives a refresh of the token.
     VerifiedClaim {
         issuer: &'a str,
@@ -55,7 +56,6 @@ impl<'a> Credential<'a> {
         Some(Self::Opaque(text))
     }
 
-    /// Returns the HTTP message signature (RFC 9421) in `headers`, if there is one.
     fn from_message_signature(headers: &HeaderMap) -> Option<Self> {
         let signature = signed::message_signature(headers)?;
 
@@ -74,18 +74,13 @@ impl<'a> Credential<'a> {
     }
 }
 
-/// An entry of the `scope` setting, and the request's credential for it.
 pub(super) struct ScopeValue<'a> {
     pub(super) source: &'a ScopeSource,
     pub(super) credential: Credential<'a>,
 }
 
 /// Returns the entries of `scope` for which the request has a credential. They are sorted, so that
-/// the order of the setting does not affect record IDs. `verified` holds what has been checked
-/// already: the client certificate, the JWT and the answer of the `forward-auth` endpoint.
-///
-/// # Errors
-/// Fails if a credential is repeated or unreadable, or if a `jwt:` entry has no verified claim.
+/// the order of the setting does not affect record IDs.
 pub(super) fn scope_values<'a>(
     rules: &'a ScopeRules,
     headers: &'a HeaderMap,
@@ -118,7 +113,6 @@ pub(super) fn scope_values<'a>(
     Ok(values)
 }
 
-/// Returns the request's credential for `source`, or `None` if it is absent or blank.
 fn read_credential<'a>(
     source: &ScopeSource,
     headers: &'a HeaderMap,
@@ -142,7 +136,6 @@ fn read_credential<'a>(
             let issuer = &token.issuer;
             Ok(Some(Credential::VerifiedClaim { issuer, value }))
         }
-        // `header:Cookie` makes all cookies together the credential.
         ScopeSource::Header(name) if name == header::COOKIE => {
             Ok(all_cookies(headers).and_then(Credential::from_text))
         }
@@ -160,7 +153,6 @@ fn read_credential<'a>(
     }
 }
 
-/// Returns the credential in the header `name`, which the entry `source` lists.
 fn header_credential<'a>(
     source: &ScopeSource,
     name: &HeaderName,
@@ -205,16 +197,13 @@ pub fn bearer_token(headers: &HeaderMap) -> Result<Option<&[u8]>, CallerError> {
     }
 }
 
-/// Returns the value of a header, and fails if it is repeated.
 fn single_header<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,
 ) -> Result<Option<&'a [u8]>, CallerError> {
     let mut values = headers.get_all(name).iter();
     let first = values.next();
-    let second = values.next();
-
-    if second.is_some() {
+    if values.next().is_some() {
         return Err(CallerError::DuplicateCredential);
     }
     Ok(first.map(|value| trim_ows(value.as_bytes())))
@@ -243,7 +232,7 @@ fn single_parameter(
 /// header.
 ///
 /// A name without `=`, or with whitespace before `=`, also matches. Some servers accept those
-/// forms, so a duplicate must not go undetected.
+/// forms, so a repetition must not go undetected.
 pub(super) fn single_cookie<'a>(
     headers: &'a HeaderMap,
     name: &str,

@@ -1,13 +1,5 @@
 //! Recognizes tenant, credential and CSRF headers by their names.
 //!
-//! [`classify`] reduces a name to its letters and digits, and applies these rules:
-//!
-//! 1. A name that ends in one of the [`TENANT_ENDINGS`] names a tenant. One of the [`QUALIFIERS`]
-//!    may follow the ending, as `id` follows `tenant` in `X-Tenant-Id`.
-//! 2. Any other name is a credential if it ends in one of the [`CREDENTIAL_ENDINGS`] in the same
-//!    way, or if it contains one of the [`CREDENTIAL_WORDS`].
-//! 3. As an exception to both, a name that contains one of the [`PER_REQUEST_WORDS`] is neither.
-//!
 //! The word lists are documented in `docs/reference/callers.md`.
 
 use http::HeaderName;
@@ -47,7 +39,6 @@ const PER_REQUEST_WORDS: &[&str] = &[
     "requestkey", "requesttoken", "requestverification", "secfetch", "trace", "turnstile", "xsrf",
 ];
 
-/// Words that mark a CSRF token anywhere in a name.
 const CSRF_WORDS: &[&str] = &["antiforgery", "csrf", "nonce", "requesttoken", "xsrf"];
 
 /// Only this many letters and digits at the end of a name are examined, which bounds the work for a
@@ -138,7 +129,6 @@ pub fn is_csrf_header(name: &HeaderName) -> bool {
 mod tests {
     use super::*;
 
-    /// Asserts that each of the space-separated `names` is classified as `kind`.
     fn assert_kind(names: &str, kind: Option<Kind>) {
         let is_credential = kind == Some(Kind::Credential);
 

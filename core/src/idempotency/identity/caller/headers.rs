@@ -1,15 +1,18 @@
-//! Decides which headers outside `scope` belong to the caller.
+//! Decides which headers belong to the caller, and copies credentials into oncegate's own requests.
 //!
 //! A header such as `X-Tenant-Id` or `X-Auth-Token` can change whom the upstream acts for even if
 //! `scope` does not list it. Most such headers are *compared*: hashed into the caller tag, but not
-//! into the record ID. A retry in which one differs therefore finds the record and is refused.
+//! into the record ID. A retry in which one differs therefore finds the record and is rejected.
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
-use super::header_names::{Kind, classify, is_credential_header};
+use super::{
+    credential::single_cookie,
+    header_names::{Kind, classify, is_credential_header},
+};
 use crate::idempotency::{
-    message::request::trim_ows,
-    policy::{ScopeRules, ScopeSource},
+    message::request::{filter_headers, trim_ows},
+    policy::{Policy, ScopeRules, ScopeSource},
 };
 
 /// Why a header belongs to the caller on a route.
@@ -84,7 +87,6 @@ pub(super) fn compared_values<'a>(
         .collect()
 }
 
-/// Returns the value of a `host` parameter, without its quotes.
 fn forwarded_host(parameter: &[u8]) -> Option<&[u8]> {
     const PREFIX: &[u8] = b"host=";
 
@@ -93,7 +95,6 @@ fn forwarded_host(parameter: &[u8]) -> Option<&[u8]> {
     prefix.eq_ignore_ascii_case(PREFIX).then_some(host)
 }
 
-/// Returns whether `scope` lists `name` as `header:NAME` or `trusted-header:NAME`.
 fn is_in_scope(rules: &ScopeRules, name: &HeaderName) -> bool {
     rules.sources.iter().any(|source| match source {
         ScopeSource::Header(listed) | ScopeSource::TrustedHeader(listed) => listed == name,
@@ -130,10 +131,73 @@ fn replaces_credential(source: &ScopeSource, headers: &HeaderMap, name: &HeaderN
     }
 }
 
-/// Returns whether the request has a cookie or a credential header besides `name`.
 fn has_other_credential(headers: &HeaderMap, name: &HeaderName) -> bool {
     headers
         .keys()
         .filter(|other| *other != name)
         .any(|other| *other == header::COOKIE || is_credential_header(other))
+}
+
+/// Returns the request's credential and tenant headers, for sending another request on the caller's
+/// behalf. Cookies are limited to those listed in `scope`, unless the route uses `forward-auth` or
+/// lists the whole `Cookie` header.
+pub fn credential_headers(policy: &Policy, headers: &HeaderMap) -> HeaderMap {
+    // The name of the key's header may look like that of a credential, as `X-Key` does.
+    let carries_key = |name: &HeaderName| policy.key.headers().any(|listed| listed == name);
+
+    // A proxy adds the host to every request, so it is no sign that the client has credentials.
+    let mut selected = filter_headers(headers, |name| {
+        is_caller_header(&policy.scope, name)
+            && !carries_key(name)
+            && classify(name) != Some(Kind::Host)
+    });
+
+    // `is_caller_header` has selected `Cookie`, with all of its cookies, if the route uses
+    // `forward-auth` or lists the whole header.
+    if !selected.contains_key(header::COOKIE)
+        && let Some(cookies) = listed_cookies(&policy.scope, headers)
+    {
+        selected.append(header::COOKIE, cookies);
+    }
+    selected
+}
+
+fn listed_cookies(rules: &ScopeRules, headers: &HeaderMap) -> Option<HeaderValue> {
+    let mut cookies = Vec::new();
+    for source in &rules.sources {
+        // The error for a repeated cookie can be ignored, because identifying the caller rejects
+        // such a request.
+        if let ScopeSource::Cookie(name) = source
+            && let Ok(Some(value)) = single_cookie(headers, name)
+        {
+            cookies.push([name.as_bytes(), b"=", value].concat());
+        }
+    }
+    if cookies.is_empty() {
+        return None;
+    }
+
+    let joined = cookies.join(&b"; "[..]);
+    HeaderValue::from_bytes(&joined).ok()
+}
+
+/// Appends to `target` the parameters of the caller's `query` that `scope` lists. `target` is the
+/// path and query of a request that oncegate sends on the caller's behalf.
+pub fn with_query_credentials(rules: &ScopeRules, target: &str, query: &str) -> String {
+    let mut extended = target.to_owned();
+
+    for parameter in query.split('&') {
+        // The name is compared after decoding, but the parameter is copied as it was sent.
+        let mut decoded = form_urlencoded::parse(parameter.as_bytes());
+        let Some((name, _)) = decoded.next() else {
+            continue;
+        };
+
+        if rules.query_names().any(|listed| listed == name) {
+            let separator = if extended.contains('?') { '&' } else { '?' };
+            extended.push(separator);
+            extended.push_str(parameter);
+        }
+    }
+    extended
 }

@@ -3,9 +3,6 @@
 //! This lets a retry with a refreshed token find its record instead of executing again. The
 //! unverified values never grant access: the record stores a hash of the whole token, and any other
 //! token for the same subject gets 409 `caller-changed`.
-//!
-//! In this file, a *claim* is a member of a JWT's payload. The tests of the parent module cover
-//! this file.
 
 use std::fmt;
 
@@ -21,7 +18,6 @@ use serde_json::Value;
 
 use super::jwt_subject::substitute_subject;
 
-/// Whom a JWT names, without proof.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct UnverifiedJwt {
     pub(super) issuer: Issuer,
@@ -30,7 +26,6 @@ pub(super) struct UnverifiedJwt {
     pub(super) subject: String,
 }
 
-/// The `iss` claim.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Issuer {
     /// A string. Empty if the claim is absent or `null`.
@@ -68,8 +63,7 @@ pub(super) fn parse_unverified(credential: &[u8]) -> Option<UnverifiedJwt> {
     let scheme_and_header = parts.next()?;
     let payload = parts.next()?;
     let signature = parts.next()?;
-    let fourth_part = parts.next();
-    if fourth_part.is_some() || !is_base64url(signature) {
+    if parts.next().is_some() || !is_base64url(signature) {
         return None;
     }
 
@@ -124,7 +118,6 @@ pub(super) fn strip_bearer(authorization: &[u8]) -> Option<&[u8]> {
     Some(rest.trim_ascii_start())
 }
 
-/// Accepts any JSON object as the token's header.
 #[derive(Deserialize)]
 struct AnyObject {}
 
@@ -169,7 +162,6 @@ impl<'de> Visitor<'de> for ClaimsVisitor {
     }
 }
 
-/// Decodes a base64url-encoded JSON object.
 fn decode_object<T: DeserializeOwned>(part: &[u8]) -> Option<T> {
     let bytes = BASE64URL.decode(part).ok()?;
     let json = str::from_utf8(&bytes).ok()?;

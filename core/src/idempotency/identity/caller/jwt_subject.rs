@@ -1,12 +1,4 @@
 //! Finds the user in the payload of an unverified JWT that has no usable `sub`.
-//!
-//! In this file, a *claim* is a member of that payload. There are three steps, shown here for
-//! `{"user": {"id": 7, "name": "a"}, "org_id": "x"}`:
-//!
-//! 1. [`flatten`] lists the strings and numbers, as `userid`, `username` and `orgid`.
-//! 2. [`preferred_value`] chooses the best claim for the user, `userid`, and for the tenant,
-//!    `orgid`.
-//! 3. [`substitute_subject`] joins their values, `7` and `x`, with a NUL character.
 
 use serde_json::Value;
 
@@ -47,7 +39,6 @@ const WRAPPERS: &[&str] = &[
 
 /// The most claims that are examined, which bounds the work for a hostile token.
 const MAX_CLAIMS: usize = 128;
-/// The longest name of a claim that is examined, in bytes.
 const MAX_NAME_BYTES: usize = 64;
 
 /// A string or number at any depth of a token's payload.
@@ -87,7 +78,6 @@ pub(super) fn substitute_subject(payload: &Value) -> String {
     }
 }
 
-/// Appends the numbers and non-empty strings in `value`, which is at `path`, to `claims`.
 fn flatten(path: &str, value: &Value, claims: &mut Vec<FlatClaim>) {
     if claims.len() >= MAX_CLAIMS || path.len() > MAX_NAME_BYTES {
         return;
@@ -113,7 +103,6 @@ fn flatten(path: &str, value: &Value, claims: &mut Vec<FlatClaim>) {
     }
 }
 
-/// Returns `prefix`, followed by the lowercase letters and digits of a member's `name`.
 fn member_path(prefix: &str, name: &str) -> String {
     // A namespace is ignored, as in `https://example.com/user_id`, `cognito:username` or
     // `x-hasura-user-id`.
@@ -128,7 +117,6 @@ fn member_path(prefix: &str, name: &str) -> String {
 }
 
 /// Returns the value of a claim whose name is one of `stems` followed by one of the [`QUALIFIERS`].
-/// For example, `userid` has the stem `user` and the qualifier `id`.
 ///
 /// The earliest stem wins, then the earliest qualifier, and then the smallest value. The order of
 /// the claims in the token is therefore irrelevant.

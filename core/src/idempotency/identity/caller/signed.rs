@@ -125,7 +125,6 @@ fn has_signature_parameter(parameters: &Parameters<'_>) -> bool {
         .any(|name| parameters.get(name).is_some())
 }
 
-/// Returns the value of the first of the [`SIGNER_PARAMETERS`] that is present.
 fn preferred_signer_parameter(parameters: &Parameters<'_>) -> Option<Vec<u8>> {
     for &name in SIGNER_PARAMETERS {
         let Some(mut value) = parameters.get(name) else {
@@ -143,7 +142,6 @@ fn preferred_signer_parameter(parameters: &Parameters<'_>) -> Option<Vec<u8>> {
     None
 }
 
-/// Returns whether credentials of `scheme` have the form `signer:signature`.
 fn is_colon_scheme(scheme: &[u8]) -> bool {
     const HMAC: &str = "hmac";
     let mentions_hmac = scheme
@@ -176,14 +174,11 @@ pub fn is_ntlm(credential: &[u8]) -> bool {
     starts_with("NTLM ") || starts_with("Negotiate TlRMTVNT")
 }
 
-/// Returns whether `name` is one of the headers that [`message_signature`] reads.
 pub(super) fn is_message_signature_header(name: &HeaderName) -> bool {
     matches!(name.as_str(), "signature" | "signature-input")
 }
 
-/// An HTTP message signature.
 pub(super) struct MessageSignature {
-    /// The signature's key ID.
     pub(super) signer: Signer,
     /// All values of `Signature-Input` and `Signature`, joined with commas.
     pub(super) text: Vec<u8>,

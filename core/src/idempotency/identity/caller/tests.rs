@@ -1,12 +1,4 @@
 //! Tests for caller identification and record IDs.
-//!
-//! A caller has two hashes. Its *ID* goes into the record ID, and so selects the record. Its *tag*
-//! is stored in the record, and a retry with another tag gets 409 `caller-changed`. The same ID
-//! with a different tag therefore means that a retry is refused instead of executed again.
-//!
-//! A *source* is an entry of the `scope` setting, and `rules` are a route's settings for
-//! identifying callers. In this file, a *claim* is always a member of a JWT's payload. A credential
-//! is *opaque* if oncegate does not look inside it.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
@@ -28,17 +20,14 @@ use crate::idempotency::{
     samples,
 };
 
-/// Returns the `scope` entry `header:NAME`.
 fn header(name: &str) -> ScopeSource {
     ScopeSource::Header(name.parse().unwrap())
 }
 
-/// Returns the `scope` entry `cookie:NAME`.
 fn cookie(name: &str) -> ScopeSource {
     ScopeSource::Cookie(name.to_owned())
 }
 
-/// Returns rules with `sources` as their `scope`.
 fn rules(sources: impl IntoIterator<Item = ScopeSource>) -> ScopeRules {
     ScopeRules {
         sources: sources.into_iter().collect(),
@@ -46,12 +35,10 @@ fn rules(sources: impl IntoIterator<Item = ScopeSource>) -> ScopeRules {
     }
 }
 
-/// Returns rules whose `scope` lists `Authorization` and `X-Api-Key`.
 fn default_rules() -> ScopeRules {
     rules([header("authorization"), header("x-api-key")])
 }
 
-/// Changes `rules` so that all requests without a credential are one caller, instead of an error.
 fn share_anonymous(rules: ScopeRules) -> ScopeRules {
     ScopeRules {
         anonymous: Anonymous::Share,
@@ -59,7 +46,6 @@ fn share_anonymous(rules: ScopeRules) -> ScopeRules {
     }
 }
 
-/// Returns rules that look up the caller with a request that carries `X-Shop-Id` and `X-Region`.
 fn forward_auth() -> ScopeRules {
     let auth = ForwardAuth {
         request: AuthorizeRequest {
@@ -89,7 +75,6 @@ fn headers<V: AsRef<[u8]>>(lines: impl IntoIterator<Item = (&'static str, V)>) -
     headers
 }
 
-/// Identifies the caller of a request that has the header `lines`, and nothing verified.
 fn identify(rules: &ScopeRules, lines: &[(&'static str, &str)]) -> Result<Caller, CallerError> {
     identify_verified(rules, lines, &VerifiedIdentity::default())
 }
@@ -106,7 +91,6 @@ fn caller(rules: &ScopeRules, lines: &[(&'static str, &str)]) -> Caller {
     identify(rules, lines).unwrap()
 }
 
-/// Returns the caller of a request with this `Authorization` header, under the default rules.
 fn authorized(credential: &str) -> Caller {
     caller(&default_rules(), &[("authorization", credential)])
 }
@@ -115,12 +99,10 @@ fn caller_error(rules: &ScopeRules, lines: &[(&'static str, &str)]) -> CallerErr
     identify(rules, lines).unwrap_err()
 }
 
-/// Returns the record ID for the key `k`.
 fn record_id(caller: &Caller) -> RecordId {
     RecordId::derive("oncegate", caller, &key("k"))
 }
 
-/// Returns the idempotency key with this text, which may be any printable ASCII.
 fn key(text: &str) -> IdempotencyKey {
     let rules = KeyRules {
         max_length: usize::MAX,
@@ -132,13 +114,11 @@ fn key(text: &str) -> IdempotencyKey {
     IdempotencyKey::parse(quoted.as_bytes(), &rules).unwrap()
 }
 
-/// Encodes the three parts of a JWT.
 fn token(header: &str, payload: &str, signature: &str) -> String {
     let parts = [header, payload, signature].map(|part| URL_SAFE_NO_PAD.encode(part));
     parts.join(".")
 }
 
-/// Returns an `Authorization` value with a JWT that has this payload.
 fn bearer(payload: &str) -> String {
     let token = token(r#"{"alg":"ES256"}"#, payload, "signature");
     format!("Bearer {token}")
@@ -148,12 +128,10 @@ fn bearer_caller(payload: &str) -> Caller {
     authorized(&bearer(payload))
 }
 
-/// Returns the `scope` entry `jwt:CLAIM`, which needs a verified JWT.
 fn claim(name: &str) -> ScopeSource {
     ScopeSource::Jwt(name.to_owned())
 }
 
-/// Returns the identity of a request with a verified JWT.
 fn verified(issuer: &str, claims: &[(&str, ClaimValue)]) -> VerifiedIdentity {
     let claims = claims
         .iter()
@@ -176,7 +154,6 @@ fn integer_claim(digits: &str) -> ClaimValue {
     ClaimValue::Integer(digits.to_owned())
 }
 
-/// Returns the identity of a request with a verified client certificate.
 fn certified(name: &str) -> VerifiedIdentity {
     certified_by("ca", name)
 }
@@ -428,10 +405,6 @@ fn message_signature_does_not_replace_another_credential() {
 fn tenant_headers_and_unverified_credentials_are_compared() {
     let trusted = rules([ScopeSource::TrustedHeader("x-user".parse().unwrap())]);
 
-    // A header is *compared* if it goes into the tag although `scope` does not list it. A tenant
-    // header is compared unless `forward-auth` verifies it. A credential header is compared unless
-    // `scope` is empty or provides a verified identity in its place.
-    //
     // Each row has the rules, the headers of a request, and those of them that are compared.
     for (rules, sent, compared) in [
         (
@@ -662,8 +635,6 @@ fn split_cookie_headers_are_joined() {
     assert_ne!(record_id(&whole), record_id(&fewer));
 }
 
-/// A `request-hash` key is computed from the request, so two users can have the same one. Their
-/// cookies may then be the only difference between them.
 #[test]
 fn cookies_are_compared_only_for_a_request_hash_and_if_configured() {
     let request_hash = IdempotencyKey::request_hash(&[0; 32]);
@@ -699,7 +670,6 @@ fn anonymous_request_follows_route_policy() {
     assert_ne!(record_id(&anonymous), record_id(&named_anonymous));
 }
 
-/// Any cookie could be a login session, and logged-in users must not become one caller.
 #[test]
 fn request_with_unrecognized_cookie_is_never_shared() {
     let by_header = share_anonymous(default_rules());
@@ -733,10 +703,6 @@ fn empty_scope_is_shared_by_all() {
 }
 
 // Unverified JWTs
-//
-// If a credential is a JWT, the caller's ID is derived from its issuer and subject, without
-// checking the signature. A refreshed token thus finds the same record. A forged one does too, but
-// the tag covers the whole token, so neither gets the stored response.
 
 #[test]
 fn refreshed_jwt_has_same_id_and_different_tag() {
@@ -1324,7 +1290,6 @@ fn bearer_token_is_extracted() {
 
 // Properties
 
-/// The inputs of a record ID.
 #[derive(Clone, Debug, PartialEq)]
 struct IdInputs {
     namespace: String,
@@ -1374,7 +1339,6 @@ fn any_inputs() -> impl Strategy<Value = IdInputs> {
     })
 }
 
-/// Generates any byte that a header value may contain.
 fn any_header_byte() -> impl Strategy<Value = u8> {
     prop_oneof![Just(b'\t'), b' '..=b'~', 0x80u8..=0xFF]
 }

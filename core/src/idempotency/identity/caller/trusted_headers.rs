@@ -23,7 +23,6 @@ pub fn strip_untrusted_headers(headers: &mut HeaderMap, names: &[HeaderName], pe
     let is_spoofed = |sent: &HeaderName, listed: &HeaderName| {
         let is_allowed = peer == PeerTrust::Trusted && sent == listed;
 
-        // `is_same_name` treats `_` and `-` as equal.
         is_same_name(sent.as_str(), listed.as_str()) && !is_allowed
     };
 
@@ -41,7 +40,6 @@ mod tests {
         *,
     };
 
-    /// A request with three spellings of `X-User-Id`.
     const HEADERS: [(&str, &str); 6] = [
         ("host", "a"),
         ("x-user-id", "alice"),

@@ -1,6 +1,4 @@
 //! Caller identities that the `jwt` and `tls` modules or the upstream have verified.
-//!
-//! In this file, a *claim* is a member of a JWT's payload.
 
 use crate::idempotency::identity::digest::Digest;
 
@@ -15,8 +13,7 @@ pub struct VerifiedIdentity {
     pub upstream: Option<UpstreamIdentity>,
 }
 
-/// A hash of the ID that the upstream reported for a caller. With `forward-auth` in `scope`,
-/// oncegate sends the request's credentials to an endpoint such as `GET /me` to learn that ID.
+/// A hash of the ID that the upstream reported for a caller.
 #[derive(Clone, Copy, PartialEq, Eq, derive_more::Debug)]
 #[debug("UpstreamIdentity(…)")]
 pub struct UpstreamIdentity(pub(crate) [u8; 32]);
@@ -84,7 +81,6 @@ impl ClaimValue {
         }
     }
 
-    /// Returns the string, or the digits of the integer.
     pub(super) fn text(&self) -> &str {
         match self {
             Self::Text(text) | Self::Integer(text) => text,

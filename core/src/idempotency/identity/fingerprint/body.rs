@@ -1,18 +1,7 @@
 //! Adds a request's body to its fingerprint.
 //!
-//! To *normalize* a body is to remove differences that do not change its meaning, such as the order
-//! of JSON members. [`hash`] takes these steps:
-//!
-//! 1. `replay.echo` can name a JSON member that a client changes in each attempt, such as the `id`
-//!    of JSON-RPC. If the body has it, its location is hashed, and later steps leave its value out.
-//! 2. With `fingerprint.body = "none"`, no byte of the body is hashed.
-//! 3. Otherwise the body is normalized and hashed. The setting names the format, or is `"auto"`,
-//!    which recognizes multipart and small JSON bodies.
-//! 4. If the setting is `"raw"`, or the body cannot be normalized, its bytes are hashed as sent.
-//!
 //! A label such as `json` or `raw` is hashed before the body, so that bodies in different formats
-//! cannot collide. The labels must never change, because records store fingerprints. The tests of
-//! the parent module cover this file.
+//! cannot collide. The labels must never change, because records store fingerprints.
 
 use http::HeaderMap;
 
@@ -26,28 +15,20 @@ use crate::idempotency::{
     policy::{BodyFormat, FingerprintRules},
 };
 
-/// The largest JSON, XML or form body that is normalized, in bytes.
 const MAX_NORMALIZED_BYTES: usize = 1 << 20;
-/// The most fields in a form that is normalized.
 const MAX_FORM_FIELDS: usize = 10_000;
-/// The largest JSON body that `fingerprint.body = "auto"` normalizes, in bytes.
 pub(crate) const MAX_DETECTED_JSON_BYTES: usize = 64 << 10;
 
-/// How a body was added to a fingerprint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HashedAs {
-    /// No byte of it was hashed.
     Ignored,
-    /// It was parsed and normalized first.
     Normalized,
-    /// It was hashed as sent.
     Raw,
 }
 
 /// The error for a body that cannot be normalized. Nothing was added to the hash.
 struct NotNormalized;
 
-/// Adds the body of a request to `digest`.
 pub(super) fn hash(
     digest: &mut Digest,
     rules: &FingerprintRules,
@@ -84,7 +65,6 @@ pub(super) fn hash(
     HashedAs::Raw
 }
 
-/// Hashes the normalized body, in the format that `rules` select.
 fn hash_normalized(
     digest: &mut Digest,
     rules: &FingerprintRules,
@@ -111,7 +91,6 @@ fn hash_normalized(
     }
 }
 
-/// Hashes a normalized JSON body, without the members that `fingerprint.ignore` lists.
 fn hash_json(digest: &mut Digest, body: &[u8], ignore: &[String]) -> Result<(), NotNormalized> {
     let canonical = json::canonical(body, ignore).ok_or(NotNormalized)?;
 
@@ -151,7 +130,6 @@ fn hash_json_without_echo(
     hash_json(digest, &with_placeholder, &rules.ignore)
 }
 
-/// Hashes the text of an XML body outside the ignored elements and attributes.
 fn hash_xml(
     digest: &mut Digest,
     fields: &Fields<'_>,
@@ -163,7 +141,6 @@ fn hash_xml(
     Ok(())
 }
 
-/// Hashes the decoded and sorted fields of a URL-encoded form.
 fn hash_form(digest: &mut Digest, body: &[u8], ignore: &[String]) -> Result<(), NotNormalized> {
     let pairs = form::pairs(body, ignore).ok_or(NotNormalized)?;
 
@@ -174,7 +151,6 @@ fn hash_form(digest: &mut Digest, body: &[u8], ignore: &[String]) -> Result<(), 
     Ok(())
 }
 
-/// Hashes the parts of a multipart body without its boundary.
 fn hash_multipart(
     digest: &mut Digest,
     body: &[u8],
@@ -194,7 +170,6 @@ fn hash_multipart(
     let envelope = multipart::split(body, boundary, add_part).ok_or(NotNormalized)?;
     with_parts.optional(None);
 
-    // The preamble and the epilogue are the text before and after the parts.
     with_parts.optional(envelope.preamble);
     with_parts.part(envelope.epilogue);
 
@@ -202,20 +177,17 @@ fn hash_multipart(
     Ok(())
 }
 
-/// Hashes the body byte for byte.
 fn hash_raw(digest: &mut Digest, body: &[u8], content_type: &ContentType<'_>) {
     // The fingerprint includes `Content-Type`, but not its multipart boundary, which a client may
     // choose anew for a retry. If the body contains the boundary, it is hashed here, because the
     // same bytes with another boundary would be split into other parts.
-    let used_boundary = match content_type.boundary() {
-        Some(boundary) if multipart::contains_delimiter(body, boundary) => Some(boundary),
-        Some(_) | None => None,
-    };
+    let used_boundary = content_type
+        .boundary()
+        .filter(|boundary| multipart::contains_delimiter(body, boundary));
 
     digest.part(b"raw").optional(used_boundary).part(body);
 }
 
-/// Hashes the bytes of a JSON body before and after the value of `echo`.
 fn hash_raw_without_echo(digest: &mut Digest, body: &[u8], echo: &Echo) {
     let (before, after) = echo.split(body);
 

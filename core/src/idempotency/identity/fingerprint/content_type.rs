@@ -8,14 +8,11 @@ use crate::idempotency::{
     message::request::{split_unquoted, trim_ows, unquote},
 };
 
-/// The name of the parameter that holds a multipart boundary.
 const BOUNDARY: &[u8] = b"boundary";
 /// The longest boundary, in bytes (RFC 2046 §5.1.1).
 const MAX_BOUNDARY_BYTES: usize = 70;
 
-/// The content type of a request.
 pub(super) struct ContentType<'a> {
-    /// All header values, with surrounding whitespace trimmed.
     values: Vec<&'a [u8]>,
     /// The parsed value, if there is exactly one and it is a valid multipart type.
     multipart: Option<Multipart<'a>>,
@@ -23,14 +20,12 @@ pub(super) struct ContentType<'a> {
 
 /// A multipart type with exactly one valid boundary (RFC 2046 §5.1.1).
 struct Multipart<'a> {
-    /// The media type, followed by each parameter except the boundary.
     other_pieces: Vec<&'a [u8]>,
     /// The boundary, unquoted.
     boundary: Vec<u8>,
 }
 
 impl<'a> ContentType<'a> {
-    /// Reads every `Content-Type` header.
     pub(super) fn from_headers(headers: &'a HeaderMap) -> Self {
         let values: Vec<&[u8]> = headers
             .get_all(header::CONTENT_TYPE)
@@ -56,7 +51,6 @@ impl<'a> ContentType<'a> {
         };
     }
 
-    /// Returns the boundary of a multipart type.
     pub(super) fn boundary(&self) -> Option<&[u8]> {
         self.multipart
             .as_ref()
@@ -84,8 +78,6 @@ impl<'a> Multipart<'a> {
             return None;
         }
 
-        // The pieces are the media type and the parameters. A `;` inside quotes does not split
-        // them.
         let mut pieces = split_unquoted(value, b';')?;
         let position = pieces.iter().position(|piece| may_be_boundary(piece))?;
         let parameter = pieces.remove(position);
@@ -121,8 +113,7 @@ pub fn has_json_type(headers: &HeaderMap) -> bool {
     let Some(value) = values.next() else {
         return false;
     };
-    let second_value = values.next();
-    if second_value.is_some() {
+    if values.next().is_some() {
         return false;
     }
 
@@ -131,7 +122,6 @@ pub fn has_json_type(headers: &HeaderMap) -> bool {
     has_suffix || lowercase == b"application/json" || lowercase == b"text/json"
 }
 
-/// Returns the media type without its parameters.
 fn media_type(value: &[u8]) -> &[u8] {
     let first_piece = value.split(|&byte| byte == b';').next();
     trim_ows(first_piece.unwrap_or_default())
@@ -143,7 +133,6 @@ fn may_be_boundary(parameter: &[u8]) -> bool {
     trim_ows(name.unwrap_or_default()).eq_ignore_ascii_case(BOUNDARY)
 }
 
-/// A boundary has 1 to 70 permitted characters and does not end in a space.
 fn is_valid_boundary(boundary: &[u8]) -> bool {
     let has_valid_length = (1..=MAX_BOUNDARY_BYTES).contains(&boundary.len());
     let is_permitted = |byte: &u8| byte.is_ascii_alphanumeric() || b"'()+_,-./:=? ".contains(byte);

@@ -5,7 +5,6 @@ use std::borrow::Cow;
 
 use hex::FromHex;
 
-/// A decoded form field.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Pair<'a> {
     pub(super) name: Cow<'a, [u8]>,
@@ -35,7 +34,6 @@ pub(super) fn pairs<'a>(body: &'a [u8], ignore: &[String]) -> Option<Vec<Pair<'a
     Some(pairs)
 }
 
-/// Decodes `name=value` or `name`. Returns `None` on a malformed escape.
 fn decode_field(field: &[u8]) -> Option<Pair<'_>> {
     let mut halves = field.splitn(2, |&byte| byte == b'=');
     let encoded_name = halves.next()?;

@@ -1,7 +1,7 @@
 //! Canonicalizes JSON bodies (RFC 8259) for hashing.
 //!
 //! Member order, whitespace and string escapes are normalized. Numbers are copied byte for byte,
-//! because converting them to `f64` would make distinct large IDs equal. Input with duplicate
+//! because converting them to `f64` would make distinct large IDs equal. Input with repeated
 //! members, trailing text, a byte order mark or excessive nesting has no canonical form and is
 //! compared raw.
 
@@ -12,16 +12,12 @@ use crate::idempotency::message::JsonPointer;
 /// Maximum nesting of arrays and objects, which bounds the recursion.
 const MAX_DEPTH: usize = 128;
 
-/// Starts a string in the canonical form.
 const STRING_TAG: u8 = b'"';
 /// Ends a string in the canonical form. It occurs neither in UTF-8 nor in an encoded surrogate.
 const STRING_END: u8 = 0xFF;
-/// Starts a number in the canonical form.
 const NUMBER_TAG: u8 = b'#';
 
-/// The UTF-16 code units that start a surrogate pair.
 const HIGH_SURROGATES: RangeInclusive<u32> = 0xD800..=0xDBFF;
-/// The UTF-16 code units that end a surrogate pair.
 const LOW_SURROGATES: RangeInclusive<u32> = 0xDC00..=0xDFFF;
 
 /// The segments of a JSON Pointer that lead from the current value to an ignored one. An empty
@@ -81,7 +77,6 @@ struct Member {
 }
 
 impl Canonicalizer<'_> {
-    /// Reads a value at nesting level `depth`, and omits the values inside it that `ignored` lists.
     fn read_value(&mut self, depth: usize, ignored: &[Path<'_>]) -> Option<()> {
         self.skip_whitespace();
 
@@ -106,8 +101,7 @@ impl Canonicalizer<'_> {
         self.skip_whitespace();
         let mut has_more = self.rest.first() != Some(&b'}');
         while has_more {
-            let member = self.read_member(depth, ignored)?;
-            members.push(member);
+            members.push(self.read_member(depth, ignored)?);
             has_more = self.accept(b',');
         }
         self.expect(b'}')?;
@@ -118,7 +112,7 @@ impl Canonicalizer<'_> {
     }
 
     /// Reads a member's name and value. An ignored member is written too, so that `sort_members`
-    /// can detect a duplicate before it removes the member.
+    /// can detect a repetition before it removes the member.
     fn read_member(&mut self, depth: usize, ignored: &[Path<'_>]) -> Option<Member> {
         let start = self.out.len();
         self.skip_whitespace();
@@ -141,23 +135,23 @@ impl Canonicalizer<'_> {
     }
 
     /// Sorts the members of the object at `start` by name and removes the ignored ones. Returns
-    /// `None` if any name is duplicated, even an ignored one.
+    /// `None` if any name is repeated, even an ignored one.
     fn sort_members(&mut self, start: usize, mut members: Vec<Member>) -> Option<()> {
         let out = &self.out;
         let name = |member: &Member| out.get(member.start..member.value_start);
 
         // The output can stay as it is if the members are sorted and none is ignored. The
-        // comparison is `<`, so a duplicate name does not count as sorted.
+        // comparison is `<`, so a repeated name does not count as sorted.
         let has_ignored = members.iter().any(|member| member.is_ignored);
         if !has_ignored && members.is_sorted_by(|one, next| name(one) < name(next)) {
             return Some(());
         }
 
         members.sort_unstable_by(|one, other| name(one).cmp(&name(other)));
-        let has_duplicate = members
+        let has_repeated_name = members
             .windows(2)
             .any(|neighbours| name(&neighbours[0]) == name(&neighbours[1]));
-        if has_duplicate {
+        if has_repeated_name {
             return None;
         }
 
@@ -194,7 +188,6 @@ impl Canonicalizer<'_> {
         Some(())
     }
 
-    /// Reads and unescapes a string.
     fn read_string(&mut self) -> Option<()> {
         self.rest = self.rest.strip_prefix(b"\"")?;
         self.out.push(STRING_TAG);
@@ -206,8 +199,7 @@ impl Canonicalizer<'_> {
             self.out.extend_from_slice(plain);
             self.rest = rest;
 
-            let special = self.take_byte()?;
-            match special {
+            match self.take_byte()? {
                 b'"' => break,
                 b'\\' => self.read_escape()?,
                 // A control character must be escaped.
@@ -219,7 +211,6 @@ impl Canonicalizer<'_> {
         Some(())
     }
 
-    /// Reads an escape sequence, after its backslash.
     fn read_escape(&mut self) -> Option<()> {
         const BACKSPACE: u8 = 0x08;
         const FORM_FEED: u8 = 0x0C;
@@ -269,7 +260,6 @@ impl Canonicalizer<'_> {
         Some(())
     }
 
-    /// Reads `true`, `false` or `null`, and writes its first letter.
     fn read_literal(&mut self, keyword: &[u8]) -> Option<()> {
         self.rest = self.rest.strip_prefix(keyword)?;
         self.out.push(*keyword.first()?);
@@ -290,7 +280,6 @@ impl Canonicalizer<'_> {
         None
     }
 
-    /// Consumes four hexadecimal digits, and returns their value.
     fn take_code_unit(&mut self) -> Option<u32> {
         let (digits, rest) = self.rest.split_at_checked(4)?;
         self.rest = rest;
@@ -327,10 +316,8 @@ impl Canonicalizer<'_> {
         }
     }
 
-    /// Like [`accept`](Self::accept), but fails if `byte` is not next.
     fn expect(&mut self, byte: u8) -> Option<()> {
-        let is_next = self.accept(byte);
-        if is_next { Some(()) } else { None }
+        self.accept(byte).then_some(())
     }
 }
 
@@ -348,7 +335,6 @@ fn descend<'p>(paths: &[Path<'p>], names_child: impl Fn(&str) -> bool) -> Vec<Pa
     in_child
 }
 
-/// Returns whether one of `paths` ends at the current value, which is then ignored.
 fn selects_current_value(paths: &[Path<'_>]) -> bool {
     paths.iter().any(|path| path.is_empty())
 }
@@ -384,7 +370,6 @@ fn skip_number(text: &[u8]) -> Option<&[u8]> {
     Some(rest)
 }
 
-/// Returns what follows the digits at the start of `text`, or `None` if there are none.
 fn skip_digits(text: &[u8]) -> Option<&[u8]> {
     let count = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
     if count == 0 {
@@ -401,7 +386,6 @@ fn combine_surrogates(high: u32, low: u32) -> u32 {
     0x1_0000 + (high_bits << 10) + low_bits
 }
 
-/// Writes a code point as UTF-8.
 fn write_code_point(out: &mut Vec<u8>, code_point: u32) {
     if let Some(character) = char::from_u32(code_point) {
         let mut buffer = [0; 4];

@@ -1,8 +1,4 @@
 //! Tests for request fingerprints.
-//!
-//! Equal fingerprints mean that a request counts as a retry, and different ones that it gets 422. A
-//! test named `covers_…` checks that a part of the request changes the fingerprint. A body is
-//! *compared raw* if it is hashed byte for byte, which is the fallback if it cannot be parsed.
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use proptest::prelude::*;
@@ -14,7 +10,6 @@ use crate::idempotency::{
     policy::{BodyFormat, FingerprintRules},
 };
 
-/// A request builder for fingerprint tests.
 #[derive(Clone, Debug, PartialEq)]
 struct Request {
     method: String,
@@ -24,7 +19,6 @@ struct Request {
     body: Vec<u8>,
 }
 
-/// Returns the request that the tests vary.
 fn request() -> Request {
     Request {
         method: "POST".into(),
@@ -86,12 +80,10 @@ impl Request {
         Fingerprint::compute(rules, &head, &self.body)
     }
 
-    /// Returns the fingerprint on a route that sets only `fingerprint.body`.
     fn hashed_as(&self, format: BodyFormat) -> Fingerprint {
         self.fingerprint(&rules(format))
     }
 
-    /// Returns the fingerprint on a route that compares bodies byte for byte.
     fn raw(&self) -> Fingerprint {
         self.hashed_as(BodyFormat::Raw)
     }
@@ -571,8 +563,6 @@ fn auto_compares_json_raw_if_detection_is_off() {
     assert!(!is_compared_as_json(&request(), &without_detection));
 }
 
-/// Returns rules with `replay.echo` at `/amount`. A client may change the value of that field in
-/// each attempt, so the fingerprint leaves it out if it is a string or a number.
 fn rules_with_echo(body: BodyFormat) -> FingerprintRules {
     FingerprintRules {
         echo: JsonPointer::parse("/amount").ok(),
@@ -671,7 +661,6 @@ fn form_field_boundaries_are_significant() {
     assert_all_different(requests.map(|request| request.hashed_as(BodyFormat::Form)));
 }
 
-/// Returns a request with a multipart form that has these parts.
 fn multipart(boundary: &str, parts: &[&str]) -> Request {
     let mut body = String::new();
     for part in parts {
@@ -805,8 +794,6 @@ const HEADERS: [&str; 8] = [
 /// The five other parts are the method, the authority, the path, the query and the body.
 const PART_COUNT: usize = HEADERS.len() + 5;
 
-/// Builds a request from the method, a value for each of [`HEADERS`], the authority, the path, the
-/// query and the body.
 fn request_from_parts(parts: &[String]) -> Request {
     let (method, rest) = parts.split_first().unwrap();
     let (values, rest) = rest.split_at(HEADERS.len());

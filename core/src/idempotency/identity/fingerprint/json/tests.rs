@@ -1,7 +1,4 @@
 //! Tests for JSON canonicalization.
-//!
-//! Two bodies count as the same request if they have the same canonical form. The JSON Pointers in
-//! `ignore` name the values that are left out of that form.
 
 use proptest::prelude::*;
 
@@ -40,7 +37,6 @@ fn assert_all_different(bodies: &[&str]) {
     }
 }
 
-/// Asserts that `body` has no canonical form.
 fn assert_no_canonical_form(body: &str) {
     assert_eq!(canonicalize(body), None, "{body}");
 }
@@ -412,7 +408,6 @@ enum Value {
     Object(Vec<(String, Value)>),
 }
 
-/// Generates a value of up to 4 levels and about 24 nodes.
 fn any_value() -> impl Strategy<Value = Value> {
     let scalar = prop_oneof![
         prop::sample::select(vec!["true", "false", "null"]).prop_map(Value::Literal),
@@ -436,14 +431,12 @@ impl<'a> Choices<'a> {
         Self(bytes.iter().cycle())
     }
 
-    /// Returns a number below `count`.
     fn pick(&mut self, count: usize) -> usize {
         let byte = *self.0.next().unwrap();
         usize::from(byte) % count
     }
 }
 
-/// Appends `value` to `out` as JSON.
 fn print(value: &Value, choices: &mut Choices<'_>, out: &mut String) {
     print_space(choices, out);
     match value {
@@ -524,7 +517,6 @@ fn print_escape(letter: char, choices: &mut Choices<'_>, out: &mut String) {
     }
 }
 
-/// Returns `value` as JSON. The bytes of `choices` determine the formatting.
 fn printed(value: &Value, choices: &[u8]) -> String {
     let mut out = String::new();
     print(value, &mut Choices::new(choices), &mut out);
