@@ -44,7 +44,7 @@ impl WallMillis {
     }
 }
 
-/// Who *resolved* a record: found out that its request was executed, and completed the record.
+/// Who resolved a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::Display)]
 pub enum Resolver {
     /// An operator, through the admin API.
@@ -161,7 +161,6 @@ pub enum State {
 }
 
 impl State {
-    /// Returns whether the record is completed, by a response, a resolution or a cancellation.
     pub(crate) fn is_completed(&self) -> bool {
         match self {
             Self::Completed(_) => true,
@@ -233,7 +232,7 @@ pub struct Record {
     pub token: ClaimToken,
     /// The fingerprint of the request.
     pub fingerprint: Fingerprint,
-    /// The caller tag: a hash of the credentials that the request carried.
+    /// The caller tag of the request.
     pub caller: CallerTag,
     /// How long the claim stays valid without renewal. Other instances use this value, not their
     /// own setting.
@@ -305,13 +304,8 @@ impl Record {
             };
         };
 
-        let started_at = match details.first_started_at {
-            Some(millis) => WallMillis(millis),
-            // The record has not been taken over.
-            None => self.started_at,
-        };
         FirstAttempt {
-            started_at,
+            started_at: details.first_started_at.map_or(self.started_at, WallMillis),
             stamp: details.stamp,
         }
     }
@@ -345,7 +339,6 @@ impl Record {
     /// write fails because the token has changed, so it cannot overwrite `response`.
     #[must_use]
     pub fn resolved(&self, token: ClaimToken, response: StoredResponse) -> Self {
-        // To save space, a completed record keeps only some details, such as its references.
         let details = self
             .details
             .as_deref()
@@ -460,7 +453,6 @@ mod tests {
         samples::{claim, policy},
     };
 
-    /// Returns a record in each state.
     fn records() -> Vec<Record> {
         let claim = claim(1, &policy());
         let response = StoredResponse {

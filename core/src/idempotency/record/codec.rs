@@ -32,17 +32,6 @@
 //! one representation. The time of the last write is not encoded: each backend tracks it
 //! separately.
 //!
-//! [`encode`] and its helpers come first in this file, and the decoders follow.
-//!
-//! A store reads no more of a record than it needs, so there are four decoders:
-//!
-//! | Function | Input | Use |
-//! |---|---|---|
-//! | [`decode_header`] | The header. | Evaluating a predicate. |
-//! | [`decode_summary`] | The metadata. | Listing records. |
-//! | [`decode_without_response`] | The bytes before the response. | Skipping a large response. |
-//! | [`decode`] | The whole record. | Everything else. |
-//!
 //! The format is frozen. A later release may append fields to the request details, which this one
 //! keeps without reading them. Any other change needs a higher first byte. See `docs/upgrading.md`.
 
@@ -81,7 +70,6 @@ pub const SUMMARY_LEN: usize = 4096;
 /// [`RequestDetails::later_fields`]. [`SUMMARY_LEN`] leaves room for them.
 pub const MAX_LATER_FIELDS_LEN: usize = 256;
 
-// The positions of two fields in the header, as in the table above.
 const FINGERPRINT_OFFSET: usize = 50;
 const ENCODING_OFFSET: usize = 122;
 
@@ -115,7 +103,6 @@ const BODY_STREAMED: u8 = 2;
 const BODY_BROKEN: u8 = 3;
 const BODY_RESOLVED: u8 = 4;
 
-// The values of the byte that holds an `UnknownReason`.
 const REASON_RESPONSE_LOST: u8 = 1;
 const REASON_UPSTREAM_TIMEOUT: u8 = 2;
 const REASON_UPSTREAM_STATUS: u8 = 3;
@@ -123,7 +110,6 @@ const REASON_LEASE_EXPIRED: u8 = 4;
 const REASON_SHUTDOWN: u8 = 5;
 const REASON_INTERNAL_ERROR: u8 = 6;
 
-// The values of the flag that precedes the references.
 const REFERENCES_PLAIN: u8 = 0;
 const REFERENCES_ENCRYPTED: u8 = 1;
 
@@ -241,7 +227,6 @@ pub fn encode(id: &RecordId, record: &Record) -> Vec<u8> {
     out
 }
 
-/// Returns a capacity that is usually enough for a record with these parts.
 fn estimate_len(details: &[u8], response: Option<&StoredResponse>) -> usize {
     const ROUTE_NAME_ROOM: usize = 64;
     // An HTTP header has a length before its name, and another before its value.
@@ -258,7 +243,6 @@ fn estimate_len(details: &[u8], response: Option<&StoredResponse>) -> usize {
     HEADER_LEN + ROUTE_NAME_ROOM + details.len() + response_len
 }
 
-/// Writes the first [`HEADER_LEN`] bytes of a record.
 fn put_header(out: &mut Vec<u8>, id: &RecordId, record: &Record) {
     let state = match record.state {
         State::Claimed => STATE_CLAIMED,
@@ -320,13 +304,11 @@ fn put_http_headers(out: &mut Vec<u8>, headers: &HeaderList) {
     }
 }
 
-/// Writes the length of `bytes`, and then the bytes.
 fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     put_length(out, bytes.len());
     out.extend_from_slice(bytes);
 }
 
-/// Writes a length or count as LEB128.
 fn put_length(out: &mut Vec<u8>, mut length: usize) {
     while length > usize::from(LEB128_VALUE) {
         let lowest_bits = length as u8 & LEB128_VALUE;
@@ -428,7 +410,6 @@ pub fn decode_header(id: &RecordId, bytes: &[u8]) -> Result<Header, DecodeError>
     let lease = decode_duration(fields.get_u64())?;
     let retention = decode_duration(fields.get_u64())?;
 
-    // The next field is the record ID prefix.
     if !fields.starts_with(id_prefix(id)) {
         return Err(DecodeError::WrongId);
     }
@@ -491,7 +472,6 @@ impl Reader {
         Err(INVALID_LENGTH)
     }
 
-    /// Reads a length, and then that many bytes.
     fn bytes(&mut self) -> Result<Bytes, DecodeError> {
         let length = self.length()?;
         if length > self.rest.len() {
@@ -520,7 +500,6 @@ impl Reader {
         }
     }
 
-    /// Reads a final HTTP status, or `None` for [`NO_STATUS`].
     fn status(&mut self) -> Result<Option<StatusCode>, DecodeError> {
         let code = u16::from_be_bytes(self.array()?);
         if code == NO_STATUS {
@@ -589,7 +568,6 @@ impl Reader {
         })
     }
 
-    /// Reads a list of HTTP headers or trailers.
     fn http_headers(&mut self) -> Result<HeaderList, DecodeError> {
         /// The size of two length prefixes and a name of one byte.
         const MIN_HEADER_LEN: usize = 3;
@@ -605,8 +583,7 @@ impl Reader {
 
         let mut headers = Vec::with_capacity(count);
         for _ in 0..count {
-            let header = self.http_header()?;
-            headers.push(header);
+            headers.push(self.http_header()?);
         }
         Ok(headers)
     }
@@ -630,7 +607,6 @@ impl Reader {
     }
 }
 
-/// The fields of a record that come before its response and the response's flag.
 struct Metadata {
     header: Header,
     fingerprint: Fingerprint,
@@ -642,7 +618,6 @@ struct Metadata {
 }
 
 impl Metadata {
-    /// Builds the record. Fails if it is completed but has no `response`.
     fn into_record(self, response: Option<StoredResponse>) -> Result<Record, DecodeError> {
         let state = match self.state {
             StateKind::Claimed => State::Claimed,
@@ -720,8 +695,7 @@ pub fn decode(id: &RecordId, bytes: &Bytes) -> Result<Record, DecodeError> {
         return Err(INVALID_ENCODING);
     }
 
-    let has_response = reader.response_follows(metadata.state)?;
-    let response = if has_response {
+    let response = if reader.response_follows(metadata.state)? {
         Some(reader.response()?)
     } else {
         None
@@ -741,8 +715,7 @@ pub fn decode(id: &RecordId, bytes: &Bytes) -> Result<Record, DecodeError> {
 pub fn decode_without_response(id: &RecordId, prefix: &Bytes) -> Result<Record, DecodeError> {
     let (metadata, mut reader) = decode_metadata(id, prefix)?;
 
-    let has_response = reader.response_follows(metadata.state)?;
-    if !has_response {
+    if !reader.response_follows(metadata.state)? {
         // This function is for values that go on after `prefix`. A record without a response ends
         // here, so the rest of such a value would be trailing bytes.
         return Err(TRAILING_BYTES);
@@ -764,8 +737,7 @@ pub fn decode_without_response(id: &RecordId, prefix: &Bytes) -> Result<Record, 
 pub fn response_offset(id: &RecordId, bytes: &Bytes) -> Result<Option<usize>, DecodeError> {
     let (metadata, mut reader) = decode_metadata(id, bytes)?;
 
-    let has_response = reader.response_follows(metadata.state)?;
-    if !has_response {
+    if !reader.response_follows(metadata.state)? {
         return Ok(None);
     }
 
@@ -799,7 +771,6 @@ pub fn decode_summary(
     })
 }
 
-/// Decodes the result of [`encode_details`].
 fn decode_details(bytes: Bytes) -> Result<RequestDetails, DecodeError> {
     let mut reader = Reader { rest: bytes };
     let method = reader.optional(decode_method)?;
@@ -867,7 +838,6 @@ fn decode_text(bytes: Bytes) -> Result<String, DecodeError> {
     String::from_utf8(bytes.to_vec()).map_err(|_| INVALID_DETAILS)
 }
 
-/// Fails unless there are exactly `N` bytes.
 fn decode_array<const N: usize>(bytes: Bytes) -> Result<[u8; N], DecodeError> {
     bytes[..].try_into().map_err(|_| INVALID_DETAILS)
 }

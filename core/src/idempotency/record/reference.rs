@@ -30,7 +30,6 @@ pub fn collect(
     references
 }
 
-/// Returns the value of `source` in a request, or `None` if it is missing or cannot be read.
 fn read(
     source: &ReferenceSource,
     head: &RequestHead<'_>,
@@ -46,7 +45,6 @@ fn read(
         // The client did not send this key, so an operator could not look it up anywhere.
         ReferenceSource::Key if key.is_request_hash() => None,
         ReferenceSource::Key => {
-            // A key that is composed of several fields has one part for each.
             let parts: Vec<_> = key.parts().collect();
             Some(parts.join(" "))
         }

@@ -157,7 +157,6 @@ impl StoredResponse {
     }
 }
 
-/// Returns the total size in bytes of the names and values.
 fn headers_size(headers: &HeaderList) -> usize {
     headers
         .iter()
@@ -165,7 +164,6 @@ fn headers_size(headers: &HeaderList) -> usize {
         .sum()
 }
 
-/// Copies each value into its own allocation.
 fn detach_headers(headers: &mut HeaderList) {
     for (_, value) in headers {
         // This cannot fail, because the bytes come from a valid header value.
@@ -245,11 +243,7 @@ pub fn set_trace_link(headers: &mut HeaderList, traceparent: HeaderValue) {
 /// treated as untrusted.
 pub fn trace_link(headers: &HeaderList) -> Option<&HeaderValue> {
     let (name, value) = headers.first()?;
-    if name == TRACE_LINK_HEADER {
-        Some(value)
-    } else {
-        None
-    }
+    (name == TRACE_LINK_HEADER).then_some(value)
 }
 
 /// Returns whether `status` reports a success. A redirect does, because it is how a server answers

@@ -1,23 +1,4 @@
 //! Tests for the record format: golden files, round trips and corrupt input.
-//!
-//! The parent module describes the byte layout. In short, a record has these parts, in order:
-//!
-//! 1. The *record header*, of [`HEADER_LEN`] bytes. It is unrelated to the HTTP headers of a
-//!    response.
-//! 2. The route name, after its length.
-//! 3. The *request details*, such as the method and references, after their length.
-//! 4. The *state data*: nothing for a claim, the response for a completed record, and a reason and
-//!    an optional response for an unknown outcome.
-//!
-//! These terms recur too:
-//!
-//! - A *golden file* holds the bytes that the first release wrote for a record. They must never
-//!   change.
-//! - A *prefix* is the first bytes of a record. A store reads only those if it does not need the
-//!   response.
-//! - A *summary* is what a listing shows of a record. It is decoded from a prefix.
-//! - *Later fields* are bytes that a future release may append to the request details. This release
-//!   keeps them without interpreting them.
 
 use http::HeaderName;
 use proptest::{collection::vec, option, prelude::*};
@@ -66,7 +47,6 @@ fn response() -> StoredResponse {
     }
 }
 
-/// A record, and the bytes that the first release wrote for it.
 struct Golden {
     name: &'static str,
     record: Record,
@@ -74,7 +54,6 @@ struct Golden {
     file: &'static str,
 }
 
-/// Pairs the record in each state with the golden file of that name.
 macro_rules! golden {
     ($($name:literal: $state:expr,)*) => {
         vec![$(Golden {
@@ -87,7 +66,6 @@ macro_rules! golden {
     };
 }
 
-/// Returns every kind of record.
 fn golden() -> Vec<Golden> {
     let not_stored = |status, reason| {
         State::Completed(StoredResponse {
@@ -129,7 +107,6 @@ fn golden() -> Vec<Golden> {
     }
 }
 
-/// Formats `bytes` like a golden file, with 32 bytes on each line.
 fn to_hex(bytes: &[u8]) -> String {
     bytes
         .chunks(32)
@@ -142,7 +119,6 @@ fn from_hex(file: &str) -> Vec<u8> {
     hex::decode(digits).unwrap()
 }
 
-/// Returns the placeholder for a response that was not read from the store.
 fn not_loaded() -> StoredResponse {
     StoredResponse {
         status: None,
@@ -165,7 +141,6 @@ fn encode_claimed_with(details: RequestDetails) -> Vec<u8> {
     encode(&ID, &claimed)
 }
 
-/// Returns `bytes` with `replacement` written at `offset`.
 fn overwrite(mut bytes: Vec<u8>, offset: usize, replacement: &[u8]) -> Vec<u8> {
     bytes[offset..][..replacement.len()].copy_from_slice(replacement);
     bytes
@@ -279,8 +254,6 @@ fn format_of_request_details_is_stable() {
     assert_eq!(encode_claimed_with(details), expected);
 }
 
-/// A summary includes the request details, and must fit in [`SUMMARY_LEN`] bytes. That leaves
-/// [`MAX_LATER_FIELDS_LEN`], or 256 bytes, for later fields.
 #[test]
 fn later_fields_are_limited_to_the_room_in_a_summary() {
     let with_later_fields = |length| {
@@ -469,9 +442,6 @@ fn too_many_headers_are_rejected() {
     assert_eq!(with_headers(MAX_HEADERS + 1), corrupt("too many headers"));
 }
 
-/// A store calls [`decode_without_response`] only if it has left some bytes of the record unread.
-/// The function therefore expects a response, and returns a placeholder for it. In a record without
-/// a response, unread bytes could only be trailing bytes, so the function reports it as corrupt.
 #[test]
 fn prefix_decodes_without_response() {
     // The prefix ends inside the response, if there is one. At most 4 bytes of state data precede
@@ -516,7 +486,6 @@ fn invalid_prefix_is_rejected() {
     assert!(decoded_prefix(&garbage).is_err());
 }
 
-/// The placeholder has no encoding of its own. If it were ever written, it must not be replayed.
 #[test]
 fn unloaded_response_is_encoded_as_not_replayable() {
     let bytes = encode_completed(not_loaded());
