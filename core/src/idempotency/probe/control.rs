@@ -89,7 +89,6 @@ impl ProbePlan {
         }
     }
 
-    /// Returns whether `status` shows that the API has looked the decoy up.
     fn is_lookup_status(&self, status: StatusCode) -> bool {
         status.is_success()
             || status == StatusCode::NOT_FOUND

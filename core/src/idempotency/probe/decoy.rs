@@ -87,7 +87,6 @@ fn strip_quotes(text: &str) -> Option<&str> {
 }
 
 impl UuidLayout {
-    /// Returns the layout of `text`, if it is a UUID.
     fn of(text: &str) -> Option<&'static Self> {
         Uuid::try_parse(text).ok()?;
 
@@ -139,8 +138,6 @@ fn leading_digit(old: char, length: usize, random_byte: u8) -> char {
     }
 }
 
-/// Returns another character of the same kind as `old`, or `old` itself if it is not an ASCII digit
-/// or letter.
 fn replace_character(old: char, random_byte: u8) -> char {
     let alphabet = match old {
         '0'..='9' => DIGITS,
@@ -153,7 +150,6 @@ fn replace_character(old: char, random_byte: u8) -> char {
     pick_other(alphabet, old, random_byte)
 }
 
-/// Returns a character of `alphabet` other than `old`.
 fn pick_other(alphabet: &str, old: char, random_byte: u8) -> char {
     let others = alphabet.chars().filter(|&other| other != old);
     // Cycling takes the random byte modulo the number of characters. No alphabet is empty, so the

@@ -17,10 +17,8 @@ use crate::idempotency::Message;
 /// The largest body whose paths are compared.
 const MAX_BODY_BYTES: usize = 1 << 20;
 
-/// A description names at most this many missing paths, and as many added ones.
 const MAX_NAMED_PATHS: usize = 10;
 
-/// A description shows at most this many characters of a name.
 const MAX_QUOTED_CHARACTERS: usize = 200;
 
 /// The parts of a response that are compared.
@@ -128,7 +126,6 @@ pub fn difference(replay: &Sample, real: &Sample) -> Option<Difference> {
     })
 }
 
-/// Lists the first few of `paths`, and counts the rest.
 fn list_paths(paths: &[&str]) -> String {
     let named = paths.iter().copied().take(MAX_NAMED_PATHS);
     let list = named.map(quote).collect::<Vec<_>>().join(", ");
@@ -213,7 +210,6 @@ mod tests {
         let description = list_paths(&["/a"; 12]);
         assert_eq!(description, ["`/a`"; 10].join(", ") + " and 2 more");
 
-        // The name is cut to 200 characters, between two backticks.
         assert_eq!(quote(&"n".repeat(1000)).len(), 202);
     }
 

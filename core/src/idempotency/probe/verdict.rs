@@ -147,21 +147,16 @@ pub enum InconclusiveReason {
     TotalUnreadable(MatchCounts),
 }
 
-/// The time of an element, compared with that of the operation's first attempt.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Age {
-    /// The attempt may have created or changed the element.
     Recent,
-    /// The element was last changed before the attempt.
     Old,
     /// The time is unreadable, in the future, or so shortly before the attempt that clock skew
     /// could explain it.
     Unclear,
 }
 
-/// The times with which an element is compared to determine its [`Age`].
 struct AgeRule<'s> {
-    /// `probe.timestamp`: the member with an element's time.
     timestamp: Option<&'s JsonPointer>,
     /// When the first attempt arrived, in Unix seconds.
     attempt: i64,
@@ -217,7 +212,6 @@ pub fn parse_time(text: &str) -> Option<i64> {
     Some(time.unix_timestamp())
 }
 
-/// One entry of `probe.match`: a JSON member that the operation's element has, and its value.
 struct ExpectedMember<'s> {
     pointer: &'s JsonPointer,
     value: String,
@@ -225,7 +219,6 @@ struct ExpectedMember<'s> {
 
 impl ExpectedMember<'_> {
     fn is_in(&self, element: &RawValue) -> bool {
-        // `scalar` returns a string's content, or a number or boolean as it is written.
         self.pointer.scalar(element).as_ref() == Some(&self.value)
     }
 
@@ -259,18 +252,15 @@ struct Expected<'s> {
 }
 
 impl<'s> Expected<'s> {
-    /// Returns whether `element` has every member, written exactly as expected.
     fn matches(&self, element: &RawValue) -> bool {
         self.members.iter().all(|member| member.is_in(element))
     }
 
-    /// Returns whether each member that `element` does not have exactly may still be in it.
     fn nearly_matches(&self, element: &RawValue) -> bool {
         self.differences(element)
             .all(|member| member.may_be_in(element))
     }
 
-    /// Returns the members that `element` does not have exactly as expected.
     fn differences(&self, element: &RawValue) -> impl Iterator<Item = &ExpectedMember<'s>> {
         self.members.iter().filter(|member| !member.is_in(element))
     }
@@ -334,7 +324,6 @@ impl ProbePlan {
     }
 }
 
-/// Returns the `Date` header (RFC 9110 §6.6.1) in Unix seconds, unless it is missing or malformed.
 fn parse_date(headers: &HeaderMap) -> Option<i64> {
     let text = headers.get(header::DATE)?.to_str().ok()?;
     let date = httpdate::parse_http_date(text).ok()?;
@@ -346,7 +335,6 @@ fn unix_seconds(time: WallMillis) -> i64 {
 }
 
 impl Search {
-    /// Returns what the elements in the body of `response` prove.
     fn verdict<'b>(
         &self,
         age_rule: &AgeRule<'_>,
@@ -384,7 +372,6 @@ impl Search {
         Ok(Verdict::NotExecuted)
     }
 
-    /// Fills in the placeholders of `probe.match`.
     fn expected(&self, values: Values<'_>) -> Result<Expected<'_>, InconclusiveReason> {
         let mut members = Vec::new();
 
@@ -398,8 +385,6 @@ impl Search {
         Ok(Expected { members })
     }
 
-    /// Returns the elements of the array at `probe.results`, or else the single object that is the
-    /// body.
     fn elements<'b>(&self, body: &'b [u8]) -> Result<Vec<&'b RawValue>, InconclusiveReason> {
         let document: &RawValue =
             serde_json::from_slice(body).map_err(|_| InconclusiveReason::NotJson)?;
@@ -435,8 +420,7 @@ impl Search {
             return Err(InconclusiveReason::AbsenceUnproven(counts));
         }
 
-        // A list proves absence only if it is complete. `probe.total` names the field of the
-        // response that counts the elements on all pages.
+        // A list proves absence only if it is complete.
         if let Some(total_field) = &self.total {
             return check_total(total_field, response, counts);
         }
@@ -475,10 +459,6 @@ impl Search {
     }
 }
 
-/// Returns the elements that match and are recent.
-///
-/// # Errors
-/// Fails if a matching element is neither recent nor old.
 fn recent_matches<'b>(
     elements: &[&'b RawValue],
     expected: &Expected<'_>,
@@ -499,7 +479,6 @@ fn recent_matches<'b>(
     Ok(recent)
 }
 
-/// Checks that `response` has the whole list, according to the total in `field`.
 fn check_total(
     field: &FieldSource,
     response: &Message<'_>,
@@ -518,7 +497,6 @@ fn check_total(
     Ok(())
 }
 
-/// Returns a phrase such as `/amount is 10.50`.
 fn describe_member(pointer: &JsonPointer, element: &RawValue) -> String {
     let found = match pointer.select(element) {
         Ok(Some(value)) => value.get(),
@@ -553,7 +531,6 @@ mod tests {
     const MATCHING_MEMBER: &str = r#""r":12345678901234567890123"#;
     const OTHER_MEMBER: &str = r#""r":12345678901234567890124"#;
 
-    /// An optional part of a probe.
     #[derive(Debug, PartialEq)]
     enum Setting {
         /// The body is an array of elements.
@@ -566,7 +543,6 @@ mod tests {
         Since,
     }
 
-    /// The result of [`ProbePlan::verdict`], without its details.
     #[derive(Debug, PartialEq)]
     enum Conclusion {
         Executed,
@@ -610,7 +586,6 @@ mod tests {
         status: u16,
         /// The `Date` header, in Unix seconds.
         date: Option<u64>,
-        /// The `Total` header.
         total: &'a str,
         /// JSON in which `M` stands for [`MATCHING_MEMBER`], and `X` for [`OTHER_MEMBER`].
         body: &'a str,

@@ -1,5 +1,4 @@
-//! Lists the paths of all JSON members or XML elements in a body, without their values. The
-//! parent module compares the paths of two responses, to tell whether they have the same shape.
+//! Lists the paths of all JSON members or XML elements in a body, without their values.
 //!
 //! - A JSON path is a pointer (RFC 6901) with `*` for every index, as in `/items/*/id`.
 //! - An XML path has a namespace in braces wherever it differs from the parent's, as in
@@ -39,8 +38,7 @@ impl Paths {
     /// Lists the paths in the body of `message`. A body that is neither JSON nor XML has none.
     pub(super) fn of(message: &Message<'_>) -> Self {
         let mut paths = Self::default();
-        let result = paths.add_body(message);
-        paths.is_complete = result.is_ok();
+        paths.is_complete = paths.add_body(message).is_ok();
         paths
     }
 
@@ -67,19 +65,12 @@ impl Paths {
         // element, but extracting it parses the whole document.
         match FieldSource::Xml(XmlPath::default()).extract(message) {
             Ok(_) => {}
-            // The body is not XML either, so it has no paths.
             Err(ExtractError::Malformed | ExtractError::OtherFormat) => return Ok(()),
             // The body may be XML, but cannot be read, for example because of its encoding.
             Err(_) => return Err(Incomplete),
         }
 
-        let read = message.read_body(|body| {
-            let document = xml::decode(body)?;
-            let listing = self.add_xml(&document);
-            Ok(Some(listing))
-        });
-
-        match read {
+        match message.read_body(|body| Ok(Some(self.add_xml(&xml::decode(body)?)))) {
             Ok(Some(listing)) => listing,
             // The body is empty, so `read_body` did not call the closure.
             Ok(None) => Ok(()),
@@ -120,7 +111,6 @@ impl Paths {
         }
     }
 
-    /// Adds `path`, and fails if that would exceed a limit.
     fn add(&mut self, path: &str) -> Result<(), Incomplete> {
         if self.found.contains(path) {
             return Ok(());
@@ -138,7 +128,6 @@ impl Paths {
 #[derive(Default)]
 struct XmlElement {
     path: String,
-    /// The namespace's URI, or an empty string if the element is in no namespace.
     namespace: String,
 }
 
@@ -204,14 +193,11 @@ impl<'de> Visitor<'de> for JsonValue<'_> {
                 paths: self.paths,
                 path: &path,
             };
-            let visited = elements.next_element_seed(element)?;
-            if visited.is_none() {
+            if elements.next_element_seed(element)?.is_none() {
                 return Ok(());
             }
         }
     }
-
-    // The remaining kinds of value have no members.
 
     fn visit_unit<E: Error>(self) -> Result<(), E> {
         Ok(())
@@ -254,7 +240,6 @@ mod tests {
 
     #[test]
     fn members_and_elements_are_listed_once() {
-        // The expected paths are separated by spaces.
         for (body, expected) in [
             ("", ""),
             ("hello", ""),
