@@ -102,7 +102,6 @@ impl ShadowDecision {
     }
 }
 
-/// The [`Rejection::label`] for a retry of an unknown outcome.
 const OUTCOME_UNKNOWN: &str = "outcome-unknown";
 
 /// The log target for shadow decisions. It names the binary and not this crate, so that log filters
@@ -145,12 +144,8 @@ impl Buffering {
 /// Returns the buffering that the fingerprint of a request needs. A body is buffered only if the
 /// fingerprint may parse it.
 pub fn buffering_for_fingerprint(rules: &FingerprintRules, headers: &HeaderMap) -> Buffering {
-    // `fingerprint.body` can name a format: JSON, XML, a form or multipart. With `auto`, only
-    // multipart bodies and small JSON bodies are parsed.
     let has_fixed_format = rules.body.names_a_format();
     let detects_multipart = rules.body == BodyFormat::Auto && is_multipart(headers);
-    // `replay.echo` names a JSON field whose value may differ between attempts, and is therefore
-    // left out of the fingerprint. The body must be parsed to find that value.
     let omits_a_field = rules.echo.is_some();
 
     if has_fixed_format || detects_multipart || omits_a_field {
@@ -186,7 +181,6 @@ impl BodyHasher {
         let mut digest = Digest::new("oncegate/fingerprint/shadow/v1");
         digest.part(&head_fingerprint.0);
         if rules.body == BodyFormat::None {
-            // `fingerprint.body = "none"` ignores the body, so a constant replaces its hash.
             digest.number(0);
         } else {
             digest.part(&self.0.finalize());
@@ -238,8 +232,6 @@ mod tests {
         samples,
     };
 
-    /// Returns the decision for a retry that finds a record in `state`, which was last written
-    /// `idle` ago.
     fn decision_for(state: State, idle: Duration) -> ShadowDecision {
         let policy = samples::policy();
         let first = samples::claim(1, &policy);
@@ -308,7 +300,6 @@ mod tests {
             hasher.fingerprint(rules, &head)
         };
 
-        // These rules compare the body.
         let raw = samples::policy().fingerprint;
         assert_eq!(
             fingerprint(&raw, &[b"abc", b"", b"def"]),

@@ -1,7 +1,7 @@
 //! Counts the decisions of a shadow route, and the duplicates that reached the upstream.
 //!
-//! A shadow route forwards every request, and notes what enforce mode would have done. A request is
-//! a *duplicate* if enforce mode would have stopped it because of the first request with its key:
+//! A request is a *duplicate* if enforce mode would have stopped it because of the first request
+//! with its key:
 //!
 //! | The first request | Decision for the duplicate |
 //! |---|---|
@@ -32,7 +32,7 @@ pub struct ShadowStats {
     pub would_execute: u64,
     /// Requests that would have received the stored response.
     pub would_replay: u64,
-    /// Duplicates that arrived while the first request was executing.
+    /// Concurrent retries: those that arrived while the first request was executing.
     pub would_block: u64,
     /// Requests that would have been rejected, by reason.
     pub would_reject: BTreeMap<String, u64>,
@@ -44,8 +44,8 @@ pub struct ShadowStats {
     /// Counts of duplicates that reached the upstream. Each map key is the first request's outcome
     /// followed by the duplicate's status, such as `201 -> 201`.
     pub duplicates: BTreeMap<String, u64>,
-    /// Repeats that reached the upstream, except for those that it refused both times.
-    /// The report lists a problem if there are any. It has no JSON member for this count.
+    /// Repeats that reached the upstream, except for those that it denied both times. The report
+    /// lists a problem if there are any. It has no JSON member for this count.
     #[serde(skip)]
     pub accepted_repeats: u64,
 }
@@ -71,7 +71,7 @@ impl ShadowStats {
             self.count_duplicate(decision.first_outcome(), status.map(u16::from));
         }
 
-        // Anyone can be refused twice, by inventing credentials. A refusal after a success does
+        // Anyone can be denied twice, by inventing credentials. A denial after a success does
         // count, because enforce mode would have replayed the success.
         let is_repeat = is_duplicate || decision.reason() == Rejection::CallerChanged.label();
         let is_refused = status.is_some_and(|status| status.is_client_error());

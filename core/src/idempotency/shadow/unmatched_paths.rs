@@ -4,10 +4,8 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use http::Method;
 
-/// The most paths that have a count at one time.
 const MAX_COUNTED: usize = 1000;
 
-/// The number of paths that [`UnmatchedPaths::busiest`] returns.
 const MAX_LISTED: usize = 20;
 
 // The client chooses the method and the path, so longer ones are truncated.
