@@ -1,4 +1,4 @@
-//! Tells whether an execution succeeded, for the report and the checks of probes.
+//! Tells whether an execution succeeded, for the report and the verification of probes.
 
 use super::{
     Disposition, Policy,
@@ -7,12 +7,12 @@ use super::{
 };
 
 /// What the end of an execution shows about its operation. A [`Disposition`] does not say that: a
-/// stored response can be an error, and an unknown outcome can be a refusal inside a 200.
+/// stored response can be an error, and an unknown outcome can be an error inside a 200.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// A 2xx that matches none of the route's conditions.
     Succeeded,
-    /// A success or a refusal: a redirect, which may lead to a login page, or a 2xx whose body the
+    /// A success or an error: a redirect, which may lead to a login page, or a 2xx whose body the
     /// conditions could not read.
     Doubtful,
     /// A 2xx or 3xx on a shadow route with conditions on the body, which shadow mode never reads.

@@ -1,19 +1,5 @@
 //! The protocol that executes an operation at most once. Start reading at [`swap`] and [`acquire`].
 //!
-//! # Terms
-//!
-//! - A *record* tracks one operation. Its ID is a hash of the namespace, caller and idempotency
-//!   key.
-//! - A *claim* is the exclusive right to execute the operation. A random fencing token identifies
-//!   its holder.
-//! - To *release* a claim is to give it up, so that a retry can execute.
-//! - A *lease* is the time for which a claim stays valid without renewal.
-//! - An outcome is *unknown* if the record is marked `Unknown`, or is `Claimed` with an expired
-//!   lease.
-//! - A *takeover* replaces a record whose outcome is unknown with a new claim.
-//! - A *cancellation* is a retry that completes its claim without executing. See [`cancel`].
-//! - To *resolve* an unknown outcome is to state whether it was executed. See [`operator`].
-//!
 //! # Record states
 //!
 //! ```text
@@ -30,8 +16,7 @@
 //! ```
 //!
 //! A takeover requires `unknown = "retry"`, or a probe that reports "not executed" after the
-//! `probe.settle` period. That is the time after which the upstream is assumed to have finished a
-//! request whose outcome is unknown.
+//! `probe.settle` period.
 //!
 //! A record in any state expires when its retention ends, by the store's clock.
 

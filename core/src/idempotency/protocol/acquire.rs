@@ -172,9 +172,7 @@ pub struct Situation<'a> {
     pub request: &'a ClaimRequest,
     /// Time since the previous call to `next`.
     pub elapsed: Duration,
-    /// The state of another request that is executing the same key in this process, if any. It is
-    /// waiting for the upstream (`Executing`), is storing its outcome (`Persisting`), or is still
-    /// running although its claim was replaced or deleted (`ClaimLost`).
+    /// The state of another request that is executing the same key in this process, if any.
     pub local: Option<LocalExecution>,
     /// The resource limit that a new execution would exceed, if any.
     pub exceeded_limit: Option<Overload>,
@@ -197,11 +195,8 @@ enum IfAbsent {
 /// How to continue once an unused claim has been released.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum AfterRelease {
-    /// Claim or read the key again.
     Retry,
-    /// Reject the request because of this limit.
     Overloaded(Overload),
-    /// Reject the request because the store cannot be trusted.
     Unavailable,
 }
 
@@ -210,24 +205,18 @@ enum AfterRelease {
 enum Pending {
     #[default]
     Nothing,
-    /// A [`Step::Claim`] of a key without a record.
     Claim,
-    /// A [`Step::Claim`] that replaces an unknown outcome.
     Takeover,
     Read(IfAbsent),
     Renew,
     Wait {
-        /// When the request that holds the claim arrived.
         started_at: WallMillis,
     },
     MarkExpired {
-        /// When the request whose claim has expired arrived.
         started_at: WallMillis,
     },
     Probe {
         record: Box<Record>,
-        /// Whether the outcome had been unknown for `probe.settle` before the probe was sent. After
-        /// that time, the upstream is assumed to have finished the request.
         settlement: Settlement,
     },
     Resolve,
@@ -254,7 +243,6 @@ pub struct Acquire {
     /// executes it.
     is_execution_confirmed: bool,
 
-    // Each of these counts is limited by the `MAX_` constant of the same name.
     starts: u8,
     conflicts: u8,
     probes: u8,
@@ -317,7 +305,6 @@ impl Acquire {
         self.is_execution_confirmed || !self.outcome_ttl.is_zero()
     }
 
-    /// Returns whether the request has had too many conflicts, and so is rejected.
     fn is_exhausted(&self) -> bool {
         self.conflicts >= MAX_CONFLICTS
     }
@@ -327,7 +314,6 @@ impl Acquire {
         self.advance_time(situation.elapsed);
         let pending = mem::take(&mut self.pending);
 
-        // Each paragraph handles the results of one step.
         match (pending, event) {
             (_, Event::Start) => self.start(situation),
 
@@ -400,7 +386,6 @@ impl Acquire {
         }
     }
 
-    /// Begins, or starts over after the driver has released a claim with too little lease left.
     fn start(&mut self, situation: &Situation<'_>) -> Step {
         if self.starts >= MAX_STARTS {
             return Step::Reject(Rejection::Overloaded(Overload::StaleClaims));
@@ -446,7 +431,6 @@ impl Acquire {
         self.issue(Pending::Claim, step)
     }
 
-    /// Counts a conflict, and claims or reads the key again unless there have been too many.
     fn try_again(&mut self, situation: &Situation<'_>) -> Step {
         self.conflicts = self.conflicts.saturating_add(1);
         if self.is_exhausted() {
@@ -466,7 +450,6 @@ impl Acquire {
         self.intent == Intent::Execute && route_allows_it && is_new_key
     }
 
-    /// Handles a read that found no record.
     fn on_absent(&mut self, if_absent: IfAbsent, situation: &Situation<'_>) -> Step {
         // The store has lost the record of a request that runs in this process. That request's
         // renewal writes the record again.
@@ -490,7 +473,6 @@ impl Acquire {
         }
     }
 
-    /// Handles a record that another request wrote.
     fn on_record(&mut self, current: StoredRecord, situation: &Situation<'_>) -> Step {
         let Situation {
             policy, request, ..
@@ -519,7 +501,6 @@ impl Acquire {
         }
     }
 
-    /// Waits for the request that arrived at `started_at`, unless `wait_timeout` is used up.
     fn wait(&mut self, started_at: WallMillis, request: &ClaimRequest) -> Step {
         if self.wait_remaining.is_zero() {
             return Step::Reject(Rejection::InProgress { started_at });
@@ -532,7 +513,6 @@ impl Acquire {
         self.issue(Pending::Wait { started_at }, Step::Wait(timeout))
     }
 
-    /// Looks at the key again after a wait, whose duration is `situation.elapsed`.
     fn after_wait(&mut self, started_at: WallMillis, situation: &Situation<'_>) -> Step {
         // A wait can overrun its timeout. If it took as long as `key.window`, the first request may
         // have completed and its record expired unnoticed, so a claim could execute it again.

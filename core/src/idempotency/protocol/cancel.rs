@@ -6,13 +6,13 @@
 //!
 //! A cancellation that finds no record tells its client that the operation never ran. That is true
 //! only if every execution leaves a record under the ID that the cancellation looks up. Wherever a
-//! route or a request cannot ensure that, the cancellation is refused. It is also refused unless
+//! route or a request cannot ensure that, the cancellation is rejected. It is also rejected unless
 //! its caller is verified, because strangers could otherwise fill the store and block keys.
 //!
 //! The proxy uses the methods of [`CancelHeader`] in this order:
 //!
 //! 1. `take` reads the header, before the request is routed.
-//! 2. `admit` refuses a cancellation that would be forwarded without protection.
+//! 2. `admit` rejects a cancellation that would be forwarded without protection.
 //! 3. `on_unidentified` chooses the error if the caller cannot be identified.
 //! 4. `intent` checks the route's settings, the key and the caller.
 //!
@@ -116,10 +116,8 @@ impl CancelHeader {
 
     /// Adjusts the `rejection` of a request whose caller could not be identified.
     ///
-    /// `CallerUnknown` means that the request has none of the credentials in `scope`. A
-    /// cancellation is told instead that only a verified caller can cancel. Every other rejection
-    /// is unchanged. For example, a client whose JWT is missing or expired must learn that, so that
-    /// it can get a new one.
+    /// A cancellation is told instead that only a verified caller can cancel. For example, a client
+    /// whose JWT is missing or expired must learn that, so that it can get a new one.
     #[must_use]
     pub fn on_unidentified(self, rejection: Rejection) -> Rejection {
         if self != Self::Absent && rejection == Rejection::CallerUnknown {
@@ -164,7 +162,7 @@ impl CancelHeader {
 /// Checks that a route with this `policy` honours at least some cancellations.
 ///
 /// # Errors
-/// Returns the reason for which it refuses all of them.
+/// Returns the reason for which it rejects all of them.
 pub fn check_route(policy: &Policy) -> Result<(), CancelRefusal> {
     match policy.mode {
         Mode::Enforce => {}
@@ -212,7 +210,6 @@ pub fn check_route(policy: &Policy) -> Result<(), CancelRefusal> {
     }
 }
 
-/// Returns whether the value of `source` is verified, so that a stranger cannot invent one.
 fn verifies_caller(source: &ScopeSource) -> bool {
     match source {
         ScopeSource::Jwt(_)

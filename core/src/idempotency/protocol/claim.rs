@@ -1,7 +1,4 @@
 //! A claim on an idempotency key, and the store writes that acquire, renew and end it.
-//!
-//! A [`ClaimRequest`] holds what a request contributes to its record. Adding a token makes it a
-//! [`Claim`]. An [`Attempt`] is the public ID by which operators refer to one claim.
 
 use std::{ops::Deref, str::FromStr, sync::Arc, time::Duration};
 
@@ -27,7 +24,7 @@ pub struct ClaimRequest {
     pub id: RecordId,
     /// The fingerprint of the request.
     pub fingerprint: Fingerprint,
-    /// The caller tag: a hash of the credentials that the request carried.
+    /// The caller tag of the request.
     pub caller: CallerTag,
     /// The route that the request matched.
     pub route: RouteName,
@@ -48,8 +45,6 @@ pub struct ClaimRequest {
 
 /// A claim on a key, which the store may not have accepted yet. It builds each of its own writes,
 /// from acquisition to the final outcome.
-///
-/// It dereferences to its [`ClaimRequest`], so `claim.id` is short for `claim.request.id`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claim {
     /// The request that makes this claim.
@@ -129,7 +124,6 @@ pub enum Disposition {
 impl Claim {
     /// Returns this claim's record in `state`.
     pub fn record(&self, state: State) -> Record {
-        // To save space, a completed record keeps only some details, such as its references.
         let details = match state {
             State::Completed(_) => self
                 .details
@@ -184,8 +178,6 @@ impl Claim {
     pub fn release(&self) -> Write {
         match &self.previous {
             None => Write::Delete,
-            // If the previous record is an expired claim, `to_unknown` marks it unknown. Written
-            // back unchanged, it would have a new lease and look like a running claim.
             Some(previous) => Write::Restore(previous.to_unknown()),
         }
     }

@@ -1,11 +1,7 @@
 //! Judges a *late* request: one that finishes after it has lost its claim.
 //!
 //! For example, the request's lease expires while the upstream is still working on it. Before the
-//! response arrives, one of two things happens:
-//!
-//! - A retry claims the key, to execute the operation or to cancel it.
-//! - An operator or a probe, the [`Resolver`], *resolves* the record: it declares that the
-//!   operation was executed, and may supply a response for replays.
+//! response arrives, a retry claims the key, or a [`Resolver`] completes the record.
 //!
 //! The store then refuses the late request's final write. Comparing that write with the current
 //! record shows whether the operation may have run twice, or whether clients get a wrong result.
@@ -40,8 +36,6 @@ pub enum LateOutcome {
 /// The write shows what became of the late request: `Complete` means executed or cancelled,
 /// `MarkUnknown` means perhaps executed, and `Delete` and `Restore` mean not executed.
 pub fn classify_late_outcome(write: &Write, current: &Record) -> LateOutcome {
-    // A resolver writes a token with a recognizable prefix. A request's token is random, and gives
-    // `None`.
     let resolver = current.token.resolver();
 
     match write {
@@ -66,7 +60,6 @@ pub fn classify_late_outcome(write: &Write, current: &Record) -> LateOutcome {
     }
 }
 
-/// Compares the completed record that a late request could not write with the `current` one.
 fn classify_late_completion(late: &Record, current: &Record) -> LateOutcome {
     // A late cancellation has no effect. It executes nothing, and its client is told "cancelled"
     // only if the store accepts the write.
@@ -131,7 +124,6 @@ mod tests {
         }
     }
 
-    /// Returns a record that an operator has resolved as executed, without supplying a response.
     fn resolved_without_response() -> Record {
         let token = ClaimToken::for_resolver(Resolver::Operator, [7; 12]);
         let no_response = StoredResponse {
@@ -149,7 +141,6 @@ mod tests {
         use LateOutcome::{Consistent, MayHaveRunTwice, ResponseDiffers, WronglyMarkedExecuted};
         use Resolver::{Operator, Probe};
 
-        // These are the records that the late write finds.
         let resolved = |resolver, status, body| {
             let token = ClaimToken::for_resolver(resolver, [7; 12]);
             sample_claim()
@@ -166,7 +157,6 @@ mod tests {
         let reclaimed = later_claim.record(State::Claimed);
         let re_executed = later_claim.record(State::Completed(response(201, "paid")));
 
-        // These are the late writes.
         let completed = sample_claim().finish(Disposition::Complete(response(201, "paid")));
         let marked_unknown = sample_claim().finish(Disposition::Unknown {
             reason: UnknownReason::ResponseLost,

@@ -1,8 +1,7 @@
 //! Rules for resolving and releasing records by hand.
 //!
-//! To *resolve* an unknown outcome is to state whether the operation was executed. To *release* a
-//! record is to delete it. Completed and unknown records can be released, but a live claim or an
-//! unreadable record requires `force`.
+//! Completed and unknown records can be released, but a live claim or an unreadable record requires
+//! `force`.
 
 use super::swap::{Expect, Write};
 use crate::idempotency::record::{
@@ -188,7 +187,6 @@ mod tests {
         stored(state, Duration::ZERO)
     }
 
-    /// Returns a named record in each state.
     fn stored_records() -> [(&'static str, StoredRecord); 4] {
         let lease = sample_claim().lease;
         let over_lease = lease + Duration::from_millis(1);
@@ -202,7 +200,6 @@ mod tests {
         ]
     }
 
-    /// Returns what is written if an operator resolves [`unknown_record`] without a response.
     fn resolved_without_response() -> Record {
         let action = OperatorAction::Resolve(Resolution::Executed(None));
 

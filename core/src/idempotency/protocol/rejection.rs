@@ -1,7 +1,4 @@
 //! The reasons for rejecting a request. `proxy::error` converts them to HTTP responses.
-//!
-//! Two parts of those responses are computed here: the `Retry-After` value, and the Stripe-style
-//! `error` member that the proxy and the admin API both add to a problem's JSON body.
 
 use std::time::Duration;
 

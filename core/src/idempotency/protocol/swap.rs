@@ -16,9 +16,6 @@
 //! record, and the holder may recreate it. With one (the phase `Released`), someone has ended the
 //! claim on purpose, and the holder may only store the upstream's response.
 //!
-//! Two periods start at each write of a record. When the *lease* expires, a claim's outcome becomes
-//! unknown, but the record stays. When the *retention* ends, the record counts as absent.
-//!
 //! Nothing here depends on a route's policy, which [`decide`](super::decide) applies.
 
 use std::time::Duration;
@@ -75,7 +72,7 @@ pub enum Expect {
     /// store the outcome.
     HeldBy(ClaimToken),
     /// The record has this token and its outcome is unknown at the time of the swap. Used to take
-    /// over a claim, mark an expired lease, or let a probe or an operator *resolve* the record by
+    /// over a claim, mark an expired lease, or let a probe or an operator resolve the record by
     /// completing it. An operator's release can use it too.
     OutcomeUnknown(ClaimToken),
     /// Like `OutcomeUnknown`, and the outcome has been unknown for at least this long.
@@ -92,7 +89,6 @@ pub enum Expect {
 }
 
 impl Expect {
-    /// Returns the token that the record must have, if any.
     fn token(self) -> Option<ClaimToken> {
         match self {
             Self::HeldBy(token)
@@ -103,7 +99,6 @@ impl Expect {
         }
     }
 
-    /// Returns how long the outcome must have been unknown.
     fn min_unknown_for(self) -> Duration {
         match self {
             Self::UnknownFor(_, minimum) => minimum,
@@ -293,7 +288,7 @@ impl WriteKind {
 }
 
 /// The fields of a record that a backend needs to evaluate a [`Predicate`] and to apply the
-/// retention. They are unrelated to HTTP headers.
+/// retention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
     /// The phase at the time of the write: `Running`, `Unknown` or `Completed`.
@@ -307,7 +302,6 @@ pub struct Header {
 }
 
 impl Header {
-    /// Returns the phase of the record once `idle` has passed since its last write.
     fn phase_after(&self, idle: Duration) -> RecordPhase {
         if self.phase == RecordPhase::Running && idle > self.lease {
             RecordPhase::LeaseExpired

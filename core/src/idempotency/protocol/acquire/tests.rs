@@ -1,16 +1,5 @@
 //! Tests for the acquisition state machine. `tests/tiers/model` checks its behaviour under
 //! concurrency.
-//!
-//! The machine returns a [`Step`] to perform, and gets that step's result as an [`Event`]. So
-//! `assert_eq!(request.next(Event::Done), Step::Execute)` reads: the previous step has succeeded,
-//! and the next is to execute. A test clones a request to try several events from the same state.
-//!
-//! - A claim that meets a record reports that record, so it also serves as a read. `Step::Read` is
-//!   for a request that must not create a record.
-//! - A *restart* is another `Event::Start`. The request has released its claim unused, because too
-//!   little of the lease was left to send it, and begins again.
-//! - To *bypass* is to forward the request unprotected, because the store is unreachable.
-//! - A *local execution* is another request with the same key that is running in this process.
 
 use http::StatusCode;
 
@@ -23,15 +12,12 @@ use crate::idempotency::{
 
 const SECOND: Duration = Duration::from_secs(1);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The `probe.settle` of the tests: how long an outcome must have been unknown before a probe's
-/// "not executed", also called a *miss*, is trusted.
 const SETTLE: Duration = Duration::from_secs(60);
 
 // `samples::claim` makes a claim's token from one of these bytes.
 const MINE: u8 = 1;
 const EARLIER: u8 = 2;
 
-/// The claim of a key that has no record, as opposed to a takeover.
 const CLAIM: Step = Step::Claim {
     expect: Expect::Absent,
     previous: None,
@@ -57,15 +43,12 @@ const LOCAL_EXECUTIONS: [LocalExecution; 3] = [
     LocalExecution::ClaimLost,
 ];
 
-/// A state machine and the situation that it runs in.
 #[derive(Clone)]
 struct Request {
     machine: Acquire,
     policy: Policy,
     local: Option<LocalExecution>,
-    /// The limit that a new execution would exceed.
     exceeded_limit: Option<Overload>,
-    /// For a `request-hash` key, the retention of the completed record (`key.window`).
     window: Option<Duration>,
 }
 
@@ -90,28 +73,24 @@ impl Request {
         }
     }
 
-    /// Returns a request that has sent its first claim.
     fn claiming(unknown: OnUnknown) -> Self {
         let mut request = Self::new(unknown, Intent::Execute);
         assert_eq!(request.start(), CLAIM);
         request
     }
 
-    /// Returns a cancellation that has sent its first claim.
     fn cancelling(unknown: OnUnknown) -> Self {
         let mut request = Self::new(unknown, Intent::Cancel);
         assert_eq!(request.start(), CLAIM);
         request
     }
 
-    /// Returns a request that is probing an outcome that has been unknown for `age`.
     fn probing(age: Duration) -> Self {
         let mut request = Self::claiming(probe_policy());
         assert_eq!(request.next(found(UNKNOWN, age)), probe());
         request
     }
 
-    /// Returns a request that is taking over an unknown outcome, as `unknown = "retry"` allows.
     fn taking_over() -> Self {
         let mut request = Self::claiming(OnUnknown::Retry);
         let step = request.next(found(UNKNOWN, SECOND));
@@ -127,7 +106,6 @@ impl Request {
         self.after(Duration::ZERO, event)
     }
 
-    /// Reports that the previous step took `elapsed` and ended with `event`. Returns the next step.
     fn after(&mut self, elapsed: Duration, event: Event) -> Step {
         let request = ClaimRequest {
             window: self.window,
@@ -149,7 +127,6 @@ fn probe_policy() -> OnUnknown {
     OnUnknown::Probe(samples::probe_plan(Some(SETTLE)))
 }
 
-/// Returns the record of an earlier attempt at the same operation.
 fn record(state: State) -> Box<Record> {
     Box::new(samples::claim(EARLIER, &samples::policy()).record(state))
 }
@@ -166,13 +143,10 @@ fn response() -> StoredResponse {
     }
 }
 
-// Events
-
 fn found_record(record: Record, idle: Duration) -> Event {
     Event::Found(Some(Box::new(StoredRecord { record, idle })))
 }
 
-/// Returns the event of finding the earlier attempt's record, last written `idle` ago.
 fn found(state: State, idle: Duration) -> Event {
     found_record(*record(state), idle)
 }
@@ -189,12 +163,9 @@ fn completed() -> Event {
     found(State::Completed(response()), SECOND)
 }
 
-/// Returns the event of a probe that has found the operation.
 fn executed() -> Event {
     Event::Probed(ProbeOutcome::Executed(response()))
 }
-
-// Steps
 
 fn takeover(previous: Box<Record>) -> Step {
     Step::Claim {
@@ -312,9 +283,6 @@ fn takeover_carries_previous_record_and_never_bypasses() {
     assert_eq!(request.next(Event::Done), Step::Execute);
 }
 
-/// A forged delivery must not block the real one with the same key, so a webhook route takes over
-/// an unknown outcome despite a mismatch. But another route's record can have the same ID, and that
-/// route may forbid executing again.
 #[test]
 fn webhook_takes_over_a_different_request_only_on_its_own_route() {
     let step_after = |earlier: &Record| {
@@ -479,9 +447,6 @@ fn probe_response_is_stored_before_replay() {
 #[test]
 fn probe_miss_allows_takeover_only_after_settle_and_without_local_execution() {
     let settled = Request::probing(SETTLE);
-    // The takeover must fail if the record was rewritten during the probe. It therefore requires
-    // the age that an unchanged record has by now: `SETTLE` plus the probe's one second, less a
-    // tolerance for the difference between the local clock and the store's.
     let min_age = SETTLE + SECOND - CLOCK_TOLERANCE;
     let takeover = Step::Claim {
         expect: Expect::UnknownFor(record(UNKNOWN).token, min_age),
@@ -538,9 +503,6 @@ fn unexpected_event_never_executes() {
     assert_eq!(probing.next(Event::Done), UNAVAILABLE);
 }
 
-/// The completed record of a `request-hash` key lasts only for `window`. A waiting request reads it
-/// four times per window. After a wait of a whole window, the record may have been completed and
-/// have expired unnoticed, so a claim could execute the operation again.
 #[test]
 fn waiter_that_may_have_missed_the_window_does_not_claim() {
     let window = SECOND;
@@ -601,8 +563,6 @@ fn cancellation_takes_over_only_after_a_probe_has_shown_absence() {
     assert!(matches!(after_a_miss(SETTLE), Step::Claim { .. }));
 }
 
-/// The local execution has lost its claim, for example to an operator's release. A retry may then
-/// execute again, but a cancellation would wrongly report that the operation never ran.
 #[test]
 fn cancellation_does_not_claim_a_released_key_that_still_runs_here() {
     for (intent, expected) in [(Intent::Execute, CLAIM), (Intent::Cancel, Step::Read)] {

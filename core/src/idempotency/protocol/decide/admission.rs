@@ -89,7 +89,6 @@ pub(crate) fn admit(
     }
 }
 
-/// Reports what enforce mode would do, without protecting or rejecting the request.
 fn admit_shadowing(
     policy: &Policy,
     head: &RequestHead<'_>,
@@ -117,8 +116,7 @@ fn admit_enforcing(
         return Admission::Passthrough(PassthroughReason::Preflight);
     }
 
-    // This precedes the key lookup, which must not read a hop-by-hop header. `connection_may_list`
-    // is also true if `Connection` is too long to be searched.
+    // This precedes the key lookup, which must not read a hop-by-hop header.
     if connection_may_list(headers, |name| is_essential_header(policy, name)) {
         return reject_as_invalid(InvalidRequest::HopByHopAbuse);
     }
@@ -194,7 +192,6 @@ fn is_essential_header(policy: &Policy, name: &str) -> bool {
         ScopeSource::Query(_) | ScopeSource::ClientCert | ScopeSource::ForwardAuth => false,
     };
 
-    // `selects_operation` covers method overrides, and headers such as `SOAPAction`.
     ON_EVERY_ROUTE.into_iter().any(is_named)
         || selects_operation(name)
         || configured.any(|header| is_named(header.as_str()))
@@ -207,9 +204,9 @@ fn is_essential_header(policy: &Policy, name: &str) -> bool {
 /// Unlike [`is_essential_header`], this covers headers outside `scope`, such as an `X-Api-Key` that
 /// is recognized by its name. They matter only for a request that has a key.
 fn has_hop_by_hop_caller_header(policy: &Policy, headers: &HeaderMap) -> bool {
-    let identifies_caller = |name: &str| match name.parse::<HeaderName>() {
-        Ok(name) => is_caller_header(&policy.scope, &name),
-        Err(_) => false,
+    let identifies_caller = |name: &str| {
+        name.parse::<HeaderName>()
+            .is_ok_and(|name| is_caller_header(&policy.scope, &name))
     };
 
     connection_lists(headers, |name| {

@@ -12,9 +12,6 @@
 //! | Unknown outcome | `unknown = "probe"` | Probe. |
 //!
 //! Any other request is rejected, with one exception for webhooks ([`on_mismatch`]).
-//!
-//! [`on_existing`] decides from the record alone. If this process is still running the original
-//! request, it knows more, and [`Decision::with_local_execution`] adjusts the decision.
 
 use std::time::Duration;
 
@@ -111,7 +108,6 @@ fn on_mismatch(policy: &Policy, current: &StoredRecord, rejection: Rejection) ->
     }
 }
 
-/// Handles a retry of an operation that was completed with `response`.
 fn on_completed(response: &StoredResponse) -> Decision {
     if response.is_cancellation() {
         return Decision::Reject(Rejection::Cancelled);
@@ -131,7 +127,6 @@ fn on_completed(response: &StoredResponse) -> Decision {
     })
 }
 
-/// Handles a retry whose record is marked unknown, or is a claim with an expired lease.
 fn on_unknown_outcome(policy: &Policy, current: &StoredRecord) -> Decision {
     let record = &current.record;
     match &policy.unknown {
@@ -146,7 +141,6 @@ fn on_unknown_outcome(policy: &Policy, current: &StoredRecord) -> Decision {
     }
 }
 
-/// Compares the time for which the outcome of `current` has been unknown with `probe.settle`.
 fn settlement(plan: &ProbePlan, current: &StoredRecord) -> Settlement {
     if let Some(settle) = plan.settle
         && let Some(unknown_for) = current.unknown_for()
@@ -158,7 +152,6 @@ fn settlement(plan: &ProbePlan, current: &StoredRecord) -> Settlement {
     }
 }
 
-/// Handles a retry of a request that is executing, or whose outcome has not been stored yet.
 fn on_in_flight(policy: &Policy, started_at: WallMillis) -> Decision {
     match policy.in_flight {
         InFlight::Wait { .. } => Decision::Wait,
@@ -226,7 +219,6 @@ mod tests {
     const MINE: u8 = 1;
     const OTHER: u8 = 2;
 
-    /// The smallest step of time, for testing boundaries.
     const TICK: Duration = Duration::from_nanos(1);
     /// The `probe.settle` of the tests. A probe's "not executed" is also called a *miss*.
     const SETTLE: Duration = Duration::from_secs(60);
@@ -261,7 +253,6 @@ mod tests {
         }
     }
 
-    /// Returns the record of the original request, which was last written `idle` ago.
     fn stored(state: State, idle: Duration) -> StoredRecord {
         let claim = samples::claim(OTHER, &samples::policy());
         let record = Record {
@@ -277,7 +268,6 @@ mod tests {
         on_existing(policy, record.caller, record.fingerprint, current)
     }
 
-    /// The kinds of record that a request can find.
     #[derive(Clone, Copy, Debug, strum::VariantArray)]
     enum Found {
         FreshClaim,
@@ -376,7 +366,6 @@ mod tests {
             on_existing(&self.policy, caller, fingerprint, &self.current)
         }
 
-        /// Returns the decision that a retry must get.
         fn expected(&self) -> Decision {
             let takeover = Decision::TakeOver(Expect::OutcomeUnknown(self.current.record.token));
             let still_unknown = Decision::Reject(Rejection::OutcomeUnknown {

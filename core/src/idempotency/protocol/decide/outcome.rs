@@ -83,7 +83,6 @@ fn classify_response(
         StatusClass::Store => {}
     }
 
-    // The conditions are those in `outcome.release_if` and `outcome.unknown_if`.
     if let Some(class) = policy.class_by_conditions(response) {
         return class;
     }
@@ -92,7 +91,6 @@ fn classify_response(
         return StatusClass::Unknown;
     }
 
-    // A redirect that only corrects a trailing slash comes from a router, before the handler runs.
     if is_slash_redirect(policy, request, status, response.headers) {
         return StatusClass::Release;
     }
@@ -128,7 +126,6 @@ mod tests {
         samples,
     };
 
-    /// The name and value of a header.
     type Line<'a> = (&'static str, &'a [u8]);
 
     const RETRY_AFTER: Line = ("retry-after", b"1");
@@ -161,7 +158,6 @@ mod tests {
         }
     }
 
-    /// Returns the disposition of `POST /orders`.
     fn disposition(policy: &Policy, outcome: Outcome<'_>) -> Disposition {
         let request = RequestHead {
             method: &Method::POST,
@@ -182,7 +178,6 @@ mod tests {
         }
     }
 
-    /// Returns the class of a response with this status and header.
     fn class_of(policy: &Policy, code: u16, line: Line<'_>) -> StatusClass {
         let headers = headers(&[line]);
 
@@ -193,7 +188,6 @@ mod tests {
         }
     }
 
-    /// Returns a policy for each combination of `in_flight` and `unknown`.
     fn policies() -> Vec<Policy> {
         let wait = InFlight::Wait {
             timeout: Duration::from_secs(10),
@@ -288,7 +282,6 @@ mod tests {
     fn release_rules_and_slash_redirects_release_only_a_stored_status() {
         use StatusClass::{Release, Store, Unknown};
 
-        // The conditions see the content `{"error": "throttled"}` in every response.
         for (condition, code, (name, value), expected) in [
             ("json:/error=throttled", 200, ("x-error", "none"), Release),
             ("json:/error=throttled", 502, ("x-error", "none"), Unknown),

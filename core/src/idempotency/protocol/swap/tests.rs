@@ -1,25 +1,5 @@
 //! Tests for `RecordSlot::swap`: single transitions, the full transition table, timing, and
 //! invariants over random sequences of writes.
-//!
-//! A *slot* ([`RecordSlot`]) is an ideal store for one record ID. Its `entry` is the record and the
-//! time of its last write. `get` returns the record with its `idle` time since that write, or
-//! `None` once the retention has ended.
-//!
-//! A swap applies a [`Write`] if its precondition, an [`Expect`], holds:
-//!
-//! | Precondition | Holds if | Is used by |
-//! |---|---|---|
-//! | `Absent` | There is no record. | A new claim |
-//! | `HeldBy` | The record has the token, or is missing. | The claim's holder |
-//! | `OutcomeUnknown` | It has the token and an unknown outcome. | A retry, probe or operator |
-//! | `UnknownFor` | Likewise, and has had for a minimum time. | A takeover after a probe |
-//! | `AnyState` | It has the token. | An operator |
-//! | `Unreadable` | It cannot be decoded, which never happens in a slot. | An operator |
-//!
-//! Each precondition allows only some writes, which [`TABLE`] lists.
-//!
-//! Two things can expire. A claim whose *lease* has expired still exists, and has an unknown
-//! outcome. A *record* expires when its retention ends, and then counts as absent.
 
 use std::{sync::LazyLock, time::Duration};
 
@@ -34,7 +14,6 @@ use crate::idempotency::{
 
 const LEASE: Duration = Duration::from_secs(30);
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
-/// The smallest step of time, for testing boundaries.
 const TICK: Duration = Duration::from_nanos(1);
 
 /// The time of the first write. It is not zero, so that arithmetic mistakes are not masked.
@@ -45,7 +24,6 @@ const MINE: u8 = 1;
 const OTHER: u8 = 2;
 const THIRD: u8 = 3;
 
-/// Returns the time at which `elapsed` has passed since [`START`].
 fn after(elapsed: Duration) -> StoreTime {
     StoreTime(START.0 + elapsed)
 }
@@ -64,7 +42,6 @@ fn token(owner: u8) -> ClaimToken {
     claim(owner).token
 }
 
-/// Returns a response whose body identifies `owner`.
 fn response(owner: u8) -> StoredResponse {
     StoredResponse {
         status: Some(StatusCode::CREATED),
@@ -75,8 +52,6 @@ fn response(owner: u8) -> StoredResponse {
         },
     }
 }
-
-// Preconditions
 
 fn held_by(owner: u8) -> Expect {
     Expect::HeldBy(token(owner))
@@ -90,9 +65,6 @@ fn any_state(owner: u8) -> Expect {
     Expect::AnyState(token(owner))
 }
 
-// Writes
-
-/// Returns the `Write::Claim` of `owner`.
 fn acquire(owner: u8) -> Write {
     claim(owner).acquire()
 }
@@ -119,7 +91,6 @@ fn restore(owner: u8) -> Write {
     takeover.finish(Disposition::Release)
 }
 
-/// Returns the claim of `MINE` that replaces `previous`.
 fn takeover_of(previous: Record) -> Claim {
     Claim {
         previous: Some(Box::new(previous)),
@@ -150,7 +121,6 @@ fn unknown(owner: u8) -> RecordSlot {
 }
 
 impl RecordSlot {
-    /// Asserts that the swap is applied.
     #[track_caller]
     fn assert_applies(&mut self, expect: Expect, write: &Write, now: StoreTime) {
         let result = self.swap(expect, write, now);
@@ -382,8 +352,6 @@ fn response_size_is_zero_without_a_response() {
     assert_eq!(Write::Delete.response_size(), 0);
 }
 
-/// A conflict returns the existing record. `needs_response` says whether the store must include the
-/// response in it.
 #[test]
 fn only_matching_claim_and_late_completion_need_response() {
     let completed_by_other = record_of(&complete(OTHER));
@@ -417,7 +385,6 @@ fn only_matching_claim_and_late_completion_need_response() {
     assert!(!acquire(MINE).needs_response(&other_caller));
 }
 
-/// A write needs replication if it must survive a failover of the store.
 #[test]
 fn claims_and_outcomes_need_replication_and_only_claims_start_an_execution() {
     use WriteKind::*;
@@ -496,8 +463,6 @@ fn cancellation_completes_only_its_own_existing_claim() {
     claimed(MINE).assert_applies(held_by(MINE), &cancel, after(LEASE + TICK));
     unknown(MINE).assert_applies(held_by(MINE), &cancel, after(TICK));
 
-    // Unlike other completions, a cancellation does not recreate a missing record, because another
-    // request may have executed the operation in the meantime.
     RecordSlot::default().assert_conflicts(held_by(MINE), &cancel, after(TICK));
     claimed(MINE).assert_conflicts(held_by(MINE), &cancel, after(RETENTION));
     claimed(OTHER).assert_conflicts(held_by(MINE), &cancel, after(TICK));
@@ -544,11 +509,9 @@ const TABLE: [(&str, [&str; 4]); 15] = [
     ("completed, other",         ["......", "......", "......", "......"]),
 ];
 
-/// The initial state of a row of [`TABLE`].
 struct Row {
     name: String,
     slot: RecordSlot,
-    /// The time of the swap.
     now: StoreTime,
 }
 
@@ -576,7 +539,6 @@ fn table_rows() -> Vec<Row> {
     rows
 }
 
-/// Returns the six writes of a cell of [`TABLE`], in order.
 fn table_writes() -> [Write; 6] {
     [
         acquire(MINE),
@@ -588,7 +550,6 @@ fn table_writes() -> [Write; 6] {
     ]
 }
 
-/// Checks one swap against `code`, its character in [`TABLE`].
 fn check_swap(row: &Row, expect: Expect, write: &Write, code: char) {
     let case = format!("{write:?} expecting {expect:?} on {}", row.name);
     let written = write.record().map(|record| (record.clone(), row.now));
@@ -645,7 +606,6 @@ fn all_transitions_match_table() {
             }
         }
     }
-    // The table has 15 rows, 4 preconditions and 6 writes.
     assert_eq!(checked, 15 * 4 * 6);
 }
 
@@ -806,7 +766,6 @@ fn clock_going_backwards_expires_nothing() {
 
 // Random sequences of writes
 
-/// A delay followed by a swap.
 #[derive(Clone, Debug)]
 struct Step {
     elapsed: Duration,
@@ -890,7 +849,6 @@ prop_compose! {
     }
 }
 
-/// Performs `step` at the time `now`, and checks its result.
 fn check_step(slot: &mut RecordSlot, step: &Step, now: StoreTime) -> TestCaseResult {
     let before = slot.clone();
     let current = before.get(now);
@@ -938,7 +896,6 @@ fn check_replacement(step: &Step, replaced: &StoredRecord) -> TestCaseResult {
         prop_assert!(step.expect == Expect::HeldBy(record.token) || step.is_operator_delete());
     }
 
-    // `UnknownFor` enforces its minimum age.
     if let Expect::UnknownFor(_, min_age) = step.expect {
         prop_assert!(replaced.unknown_for().is_some_and(|age| age >= min_age));
         prop_assert!(matches!(step.write, Write::Claim(_)));
@@ -966,8 +923,6 @@ proptest! {
         }
     }
 }
-
-// Stored names
 
 /// The Redis scripts and the SQL function compare these names, and the embedded store writes them.
 #[test]

@@ -5,7 +5,6 @@ use http::{HeaderValue, Method};
 use super::*;
 use crate::idempotency::{policy::KeySource, samples};
 
-/// The name and value of a header.
 type Line<'a> = (&'static str, &'a [u8]);
 
 const KEY_VALUE: &[u8] = b"8e03978e-40d5-43dd-bc93-6894a57f9324";
@@ -16,8 +15,6 @@ const GRPC: Line = ("content-type", b"application/grpc");
 const KEY_MISSING: Admission = Admission::Reject(Rejection::KeyMissing);
 const NO_KEY: Admission = Admission::Passthrough(PassthroughReason::NoKey);
 const OTHER_METHOD: Admission = Admission::Passthrough(PassthroughReason::Method);
-/// A proxy removes the headers that `Connection` lists. This is the rejection of a request that
-/// lists one on which its protection depends.
 const HOP_BY_HOP_ABUSE: Admission =
     Admission::Reject(Rejection::RequestInvalid(InvalidRequest::HopByHopAbuse));
 
@@ -47,7 +44,6 @@ fn admit_post(policy: &Policy, lines: &[Line<'_>]) -> Admission {
     admit_method(policy, &Method::POST, lines)
 }
 
-/// Returns the admission of a request that is protected with [`KEY_VALUE`].
 fn protected() -> Admission {
     let key = IdempotencyKey::parse(KEY_VALUE, &key_optional().key).unwrap();
     Admission::Protect(key)
