@@ -13,16 +13,12 @@
 //!
 //! A route with `key.required` rejects requests without an idempotency key. A client must not avoid
 //! that by making oncegate and the upstream disagree about the route. [`RouteTable::admit`] handles
-//! a `%2F` in the path, and [`method_override`] a header such as `X-HTTP-Method-Override`.
-//!
-//! To *admit* a request is to decide whether it is protected, rejected or only forwarded. The
-//! result is an [`Admission`].
+//! a `%2F` in the path, and [`RouteTable::check_method_override`] a header such as
+//! `X-HTTP-Method-Override`.
 
 mod host;
 pub mod id_settings;
-mod method_override;
 mod path;
-mod reachability;
 mod route;
 pub mod samples;
 mod template;
@@ -33,14 +29,16 @@ use std::{cell::OnceCell, sync::Arc};
 pub use host::HostPattern;
 use http::Method;
 pub use path::canonical;
-pub use reachability::Reachability;
 pub use route::{Matcher, OwnFields, Route};
 use template::Case;
 pub use template::PathTemplate;
 use when::FailedCondition;
 pub use when::FailureCause;
 
-use crate::idempotency::{Admission, Fields, Message, RequestHead, policy::Mode};
+use crate::idempotency::{
+    Admission, Fields, InvalidRequest, Message, Rejection, RequestHead,
+    identity::fingerprint::overriding_methods, policy::Mode,
+};
 
 /// All routes of a configuration.
 #[derive(Clone, Debug)]
@@ -72,7 +70,6 @@ pub struct Routed<'t> {
 }
 
 impl<'t> Routed<'t> {
-    /// Returns a result that has no `body_limit` and no `failed` conditions.
     fn new(route: &'t Arc<Route>, admission: Admission) -> Self {
         Self {
             route,
@@ -82,7 +79,6 @@ impl<'t> Routed<'t> {
         }
     }
 
-    /// Returns whether the request would be forwarded without protection.
     fn is_unprotected(&self) -> bool {
         match self.route.policy.mode {
             Mode::Off | Mode::Shadow => true,
@@ -100,7 +96,6 @@ struct Candidates<'t> {
 }
 
 impl<'t> Candidates<'t> {
-    /// Returns all candidates, in the order in which they are tried.
     fn iter(&self) -> impl Iterator<Item = &'t Arc<Route>> {
         self.conditional.iter().copied().chain([self.fallback])
     }
@@ -108,6 +103,17 @@ impl<'t> Candidates<'t> {
     fn any_requires_key(&self, method: &Method) -> bool {
         self.iter().any(|route| route.requires_key(method))
     }
+}
+
+/// Whether any request can get a route.
+#[derive(Debug)]
+pub enum Reachability<'t> {
+    /// The route is not known to be unreachable.
+    Reachable,
+    /// The route's `methods` list is empty.
+    NoMethods,
+    /// These routes are tried earlier, and together match all of the route's requests.
+    HiddenBy(Vec<&'t Route>),
 }
 
 impl RouteTable {
@@ -127,6 +133,33 @@ impl RouteTable {
     /// Returns whether no route enforces or shadows.
     pub fn is_all_off(&self) -> bool {
         self.all().all(|route| route.policy.mode == Mode::Off)
+    }
+
+    /// Returns whether `route` can be selected.
+    pub fn reachability(&self, route: &Route) -> Reachability<'_> {
+        if route.policy.methods.is_empty() {
+            return Reachability::NoMethods;
+        }
+
+        let mut covering: Vec<&Route> = Vec::new();
+        for other in &self.routes {
+            if other.precedes(route)
+                && other.matcher.covers(&route.matcher)
+                && other.shares_method_with(route)
+            {
+                covering.push(other);
+            }
+        }
+
+        for method in &route.policy.methods {
+            let is_covered = covering
+                .iter()
+                .any(|other| other.policy.methods.contains(method));
+            if !is_covered {
+                return Reachability::Reachable;
+            }
+        }
+        Reachability::HiddenBy(covering)
     }
 
     /// Reads the fields of every route that [`admit`](Self::admit) could select for a request, in
@@ -215,7 +248,6 @@ impl RouteTable {
         candidates.iter().map(AsRef::as_ref).collect()
     }
 
-    /// Returns the routes that match `method`, `authority` and `canonical_path`.
     fn find_candidates(
         &self,
         method: &Method,
@@ -273,13 +305,61 @@ impl RouteTable {
         }
     }
 
-    /// Returns the host by which a request with `authority`, which may be empty, is routed.
     fn host_of<'a>(&'a self, authority: &'a str) -> &'a str {
         if authority.is_empty() {
             host::from_authority(&self.authority)
         } else {
             host::from_authority(authority)
         }
+    }
+
+    /// Returns a rejection if an override would bypass `key.required`, even if the request has a
+    /// key. Otherwise, or if `admission` already is a rejection, returns `admission` unchanged.
+    ///
+    /// A route is selected by the actual method, whereas the upstream may act on the override. If
+    /// `POST /pay` requires a key, `GET /pay` with the override `POST` would pay unprotected.
+    ///
+    /// `admission` is the final result of [`admit`](Self::admit), after any body that it needs has
+    /// been read.
+    pub fn check_method_override(&self, head: &RequestHead<'_>, admission: Admission) -> Admission {
+        if let Admission::Reject(_) = admission {
+            return admission;
+        }
+
+        let bypasses_key = |override_method| {
+            self.override_bypasses_key(head.method, head.authority, head.target, &override_method)
+        };
+        if overriding_methods(head.headers).any(bypasses_key) {
+            return Admission::Reject(Rejection::RequestInvalid(InvalidRequest::MethodOverride));
+        }
+        admission
+    }
+
+    /// Returns whether a request that is routed by `actual_method` would bypass a route that
+    /// requires a key for `override_method`. A query in `path` is ignored.
+    fn override_bypasses_key(
+        &self,
+        actual_method: &Method,
+        authority: &str,
+        path: &str,
+        override_method: &Method,
+    ) -> bool {
+        // Each method can have several candidates, among which the `when` conditions would choose.
+        let actual_routes = self.candidates(actual_method, authority, path);
+        let override_routes = self.candidates(override_method, authority, path);
+
+        let actual_indices = actual_routes.iter().map(|route| route.index);
+        let override_indices = override_routes.iter().map(|route| route.index);
+        let has_same_routes = actual_indices.eq(override_indices);
+
+        // The request could reach any candidate of the override, so each one that requires a key
+        // counts as bypassed. The exception is a route that protects the request anyway: both
+        // methods have the same candidates, and so end up on the same route, and that route
+        // requires a key for the actual method too.
+        override_routes.iter().any(|route| {
+            let is_required_anyway = has_same_routes && route.requires_key(actual_method);
+            route.requires_key(override_method) && !is_required_anyway
+        })
     }
 }
 

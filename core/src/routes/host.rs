@@ -91,7 +91,6 @@ fn is_domain_name(name: &str) -> bool {
         .all(|label| !label.is_empty() && label.bytes().all(is_label_byte))
 }
 
-/// Returns whether `name` is an IPv6 address in brackets.
 fn is_ipv6_literal(name: &str) -> bool {
     let address = name
         .strip_prefix('[')

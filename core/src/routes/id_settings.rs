@@ -30,12 +30,10 @@ use crate::idempotency::HashKey;
 /// Maps the name of a setting to its values, in the configuration syntax.
 type Values = BTreeMap<String, Vec<String>>;
 
-/// Returns the values of the setting `name`, which are empty if it is absent.
 fn get<'v>(settings: &'v Values, name: &str) -> &'v [String] {
     settings.get(name).map(Vec::as_slice).unwrap_or_default()
 }
 
-/// Stores `values` as the setting `name`, as texts and in their order.
 fn set(settings: &mut Values, name: &str, values: impl IntoIterator<Item = impl ToString>) {
     let texts = values.into_iter().map(|value| value.to_string()).collect();
     settings.insert(name.to_owned(), texts);
@@ -47,7 +45,6 @@ fn sorted(values: &[impl ToString]) -> Vec<String> {
     texts.into_iter().collect()
 }
 
-/// Describes each setting that differs between `old` and `new`. Each text starts with `place`.
 fn compare(place: &str, old: &Values, new: &Values) -> Vec<String> {
     let names: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
 
@@ -172,12 +169,9 @@ fn describe_requests(route: &Route) -> String {
     text
 }
 
-/// The settings of a custom route.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct RouteSettings {
-    /// Which requests `rules` apply to.
     matcher: Values,
-    /// How the route derives record IDs.
     rules: Values,
 }
 
@@ -186,7 +180,6 @@ struct RouteSettings {
 /// The store holds this type in serialized form, so the names of its fields must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdSettings {
-    /// The settings of `[store]`.
     store: Values,
     /// The rules of `[defaults]`.
     defaults: Values,
@@ -198,15 +191,13 @@ pub struct IdSettings {
     /// The matchers of the unprotected routes, by name. Their rules are left out, because these
     /// routes protect no request.
     unprotected: BTreeMap<String, Values>,
-    /// Whether `[defaults]` or any route enforces.
     is_enforcing: bool,
 }
 
 impl IdSettings {
     /// Describes `table`, `store.namespace` and `store.hash_key`.
     pub fn new(table: &RouteTable, namespace: &str, hash_key: &HashKey) -> Self {
-        // The hash key is a secret, so only its public ID is stored. An `Option` serves as a list
-        // of values, which is empty if there is no hash key.
+        // The hash key is a secret, so only its public ID is stored.
         let hash_key_id = hash_key.id().map(|id| format!("digest {id}"));
         let mut store = Values::new();
         set(&mut store, "namespace", [namespace]);

@@ -11,15 +11,11 @@ use std::borrow::Cow;
 
 use hex::FromHex;
 
-/// The length of a percent escape, such as `%2F`.
 const ESCAPE_BYTES: usize = 3;
 
-/// How [`decode`] treats `%2F`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum EncodedSlash {
-    /// It becomes `/`, and so separates two segments.
     Decode,
-    /// It stays encoded inside its segment.
     Keep,
 }
 
@@ -132,8 +128,6 @@ pub(super) fn decode(path: &str, slashes: EncodedSlash) -> String {
     decoded
 }
 
-/// Returns the byte that the escape at the start of `text` stands for, or `None` if `text` does not
-/// start with a valid escape.
 fn leading_escape(text: &[u8]) -> Option<u8> {
     let digits = text.strip_prefix(b"%")?.get(..2)?;
     let [byte] = <[u8; 1]>::from_hex(digits).ok()?;
@@ -167,12 +161,8 @@ pub(super) fn normalize_segments(decoded: &str) -> String {
     format!("/{}", segments.join("/"))
 }
 
-/// Returns `segment` up to its first `;`.
 fn without_parameters(segment: &str) -> &str {
-    match segment.split_once(';') {
-        Some((name, _parameters)) => name,
-        None => segment,
-    }
+    segment.split_once(';').map_or(segment, |(name, _)| name)
 }
 
 /// Returns a form of a canonical path in which case no longer matters, for comparison with other
@@ -369,7 +359,6 @@ pub(super) mod tests {
             prop_assume!(segments.iter().all(|segment| segment != "." && segment != ".."));
             let plain: String = segments.iter().map(|segment| format!("/{segment}")).collect();
 
-            // Each number in `decorations` selects one redundant way to write a segment.
             let mut decorated = String::new();
             for (segment, decoration) in segments.iter().zip(decorations) {
                 let encoded: String = segment.bytes().map(|byte| format!("%{byte:02x}")).collect();

@@ -18,7 +18,6 @@ use crate::idempotency::{
     protocol::decide,
 };
 
-/// The rejection of a path that cannot be part of a record ID. See [`path::is_ambiguous`].
 const AMBIGUOUS_PATH: Rejection = Rejection::RequestInvalid(InvalidRequest::Http(
     "the path must not contain a dot segment or %2F",
 ));
@@ -84,7 +83,28 @@ impl Matcher {
         }
     }
 
-    /// Returns whether one request could match both `self` and `other`.
+    /// Returns whether `self` matches every request that `other` does.
+    ///
+    /// The result is `false` if `self` has a broader path template, such as `/orders/{id}` against
+    /// `/orders/new`. Such a route is tried later, so it cannot hide `other` anyway.
+    pub(super) fn covers(&self, other: &Self) -> bool {
+        let covers_hosts = match (&self.host, &other.host) {
+            (None, _) => true,
+            (Some(_), None) => false,
+            (Some(ours), Some(theirs)) => ours.covers(theirs),
+        };
+
+        // If `other` ignores case, `self` must too, or it would miss some of the paths that `other`
+        // matches.
+        let covers_case = self.ignore_case || !other.ignore_case;
+        let covers_paths = covers_case && self.path.is_equivalent(&other.path, self.case());
+
+        let is_implied = |ours| other.when.iter().any(|theirs| theirs.implies(ours));
+        let covers_conditions = self.when.iter().all(is_implied);
+
+        covers_hosts && covers_paths && covers_conditions
+    }
+
     fn overlaps(&self, other: &Self) -> bool {
         let hosts_overlap = match (&self.host, &other.host) {
             (Some(ours), Some(theirs)) => ours.covers(theirs) || theirs.covers(ours),
@@ -166,9 +186,8 @@ impl Route {
             })
     }
 
-    /// Decides whether a request on this route is protected. [`decide::admit`] finds the key and
-    /// applies the policy. With `key.per_path`, the key is then tied to the request's path, so that
-    /// the same key on another path has another record.
+    /// Decides whether a request on this route is protected. With `key.per_path`, the key is then
+    /// tied to the request's path, so that the same key on another path has another record.
     pub fn admit(&self, head: &RequestHead<'_>, body: Option<&Fields<'_>>) -> Admission {
         let admission = decide::admit(&self.policy, head, body);
         if self.policy.key.per_path {
@@ -178,7 +197,6 @@ impl Route {
         }
     }
 
-    /// Ties the key in `admission` to the path of `target`, or rejects an ambiguous path.
     fn apply_per_path(&self, admission: Admission, target: &str) -> Admission {
         // A request that is forwarded for another reason than a missing key, such as its method,
         // would not be protected even if it had a key. Its path does not matter.
@@ -188,10 +206,9 @@ impl Route {
             return admission;
         }
 
-        // A path is ambiguous if it has a dot segment or `%2F`. The upstream may give such a path
-        // to another handler, whose response would then be stored under the key of the canonical
-        // path. It is rejected even if the request has no key. Shadow mode only records that
-        // rejection.
+        // The upstream may give such a path to another handler, whose response would then be stored
+        // under the key of the canonical path. It is rejected even if the request has no key.
+        // Shadow mode only records that rejection.
         if path::is_ambiguous(target) {
             return match self.policy.mode {
                 Mode::Shadow => Admission::Shadow(Err(AMBIGUOUS_PATH)),
@@ -226,7 +243,6 @@ impl Route {
             && self.precedes(other)
     }
 
-    /// Returns whether this route is tried before `other`.
     pub(super) fn precedes(&self, other: &Self) -> bool {
         self.compare_order(other).is_lt()
     }
@@ -243,7 +259,6 @@ impl Route {
         more_specific_first.then(conditional_first).then(file_order)
     }
 
-    /// Returns whether the route has `when`.
     pub(super) fn is_conditional(&self) -> bool {
         !self.matcher.when.is_empty()
     }
@@ -253,7 +268,6 @@ impl Route {
         methods.any(|method| other.policy.methods.contains(method))
     }
 
-    /// Returns whether the route rejects a request with `method` that has no key.
     pub(super) fn requires_key(&self, method: &Method) -> bool {
         let policy = &self.policy;
         policy.mode == Mode::Enforce && policy.key.required && policy.has_method(method)

@@ -1,11 +1,4 @@
 //! Path templates: the `path` setting of a route, and how it matches a [canonical] request path.
-//!
-//! The canonical form gives all spellings of a path the same text. For example, `/api//%70ay;v=1/`
-//! and `/x/../api/pay` both become `/api/pay`.
-//!
-//! A [`PathTemplate`], such as `/orders/{id}.json`, is a list of [`Segment`]s. Each is either
-//! literal text (`orders`) or a [`Parameter`] (`{id}.json`). A final `{*name}` matches the rest of
-//! the path. If several templates match a path, the most specific one is preferred.
 
 use std::{cmp::Ordering, iter};
 
@@ -13,14 +6,12 @@ use percent_encoding::percent_decode_str;
 
 use super::path::{EncodedSlash, canonical, decode, fold_case, normalize_segments};
 
-/// Whether paths are compared with or without regard to case, as a route's `ignore_case` says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Case {
     Sensitive,
     Ignored,
 }
 
-/// Literal text of a template, in two spellings: one for each [`Case`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Text {
     exact: String,
@@ -89,7 +80,6 @@ enum Specificity {
     Literal,
 }
 
-/// A segment of a template, which matches one segment of a path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Segment {
     Literal(Text),
@@ -151,10 +141,8 @@ impl Segment {
 /// The syntax of a template segment with braces: `prefix{name}suffix` or `{*name}`.
 struct Braces<'a> {
     prefix: &'a str,
-    /// The name, without a `*`.
     name: &'a str,
     suffix: &'a str,
-    /// Whether the segment is `{*name}`.
     is_rest: bool,
 }
 
@@ -204,11 +192,9 @@ impl<'a> Braces<'a> {
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 #[display("{source}")]
 pub struct PathTemplate {
-    /// The template as configured.
     source: String,
     /// The segments, except for a final `{*name}`.
     segments: Vec<Segment>,
-    /// Whether the template ends in `{*name}`.
     has_rest: bool,
 }
 
@@ -264,7 +250,6 @@ impl PathTemplate {
         })
     }
 
-    /// Returns `/{*rest}`, which matches every path.
     pub(crate) fn any() -> Self {
         Self {
             source: "/{*rest}".to_owned(),
@@ -331,7 +316,6 @@ impl PathTemplate {
         parameter.value_in(path_segment)
     }
 
-    /// Returns the parameter `{name}` with the index of its segment.
     fn find_parameter(&self, name: &str) -> Option<(usize, &Parameter)> {
         for (index, segment) in self.segments.iter().enumerate() {
             if let Segment::Parameter(parameter) = segment
@@ -349,7 +333,6 @@ impl PathTemplate {
         self.specificities().cmp(other.specificities())
     }
 
-    /// Returns the specificity of each segment, followed by that of the template's end.
     fn specificities(&self) -> impl Iterator<Item = Specificity> + '_ {
         let end = if self.has_rest {
             Specificity::Rest
@@ -375,7 +358,6 @@ impl PathTemplate {
         lengths_fit && pairs.all(|(ours, theirs)| ours.overlaps(theirs))
     }
 
-    /// Returns whether both templates match the same paths.
     pub(super) fn is_equivalent(&self, other: &Self, case: Case) -> bool {
         if self.has_rest != other.has_rest || self.segments.len() != other.segments.len() {
             return false;
@@ -386,7 +368,6 @@ impl PathTemplate {
     }
 }
 
-/// Fails if a template contains a character that could never match.
 fn check_characters(source: &str) -> Result<(), String> {
     for character in source.chars() {
         let forbidden = match character {
@@ -403,7 +384,6 @@ fn check_characters(source: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the segments of a canonical path. The root has none.
 fn split_segments(path: &str) -> impl Iterator<Item = &str> {
     path.split('/')
         .skip(1)

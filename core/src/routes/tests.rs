@@ -1,8 +1,4 @@
 //! Tests of route selection, and of its effect on the ID settings.
-//!
-//! `route(name, path, methods)` returns an enforcing route that does not require a key. `table`
-//! adds the route `_defaults`, which protects POST and PATCH and gets every request that no other
-//! route matches.
 
 use http::{HeaderMap, HeaderValue};
 
@@ -24,7 +20,6 @@ impl Route {
         self
     }
 
-    /// Sets `key.required`, so that the route rejects a request without a key.
     fn required(mut self) -> Self {
         self.policy.key.required = true;
         self
@@ -33,13 +28,11 @@ impl Route {
 
 const POST: &[Method] = &[Method::POST];
 
-/// Returns the name of the first route that is tried for a request.
 fn route_name(table: &RouteTable, method: &Method, host: &str, path: &str) -> String {
     let candidates = table.candidates(method, host, path);
     candidates[0].name.to_string()
 }
 
-/// Returns the name of the first route that is tried for a POST to `path`.
 fn post_route(table: &RouteTable, path: &str) -> String {
     route_name(table, &Method::POST, "a", path)
 }
@@ -124,8 +117,6 @@ fn equivalent_path_spellings_match_same_route() {
     }
 }
 
-/// An upstream may read `%2F` as a separator or as part of a segment. The first interpretation is
-/// the canonical path, and is used unless only the second leads to a route that requires a key.
 #[test]
 fn encoded_slash_cannot_bypass_required_key() {
     let mut off = route("off", "/off/{id}/x", POST).required();
@@ -363,8 +354,6 @@ fn partners(path: &str, methods: &[Method]) -> Route {
     route
 }
 
-/// Returns the ID settings of a table with `routes`. If they differ between two tables, a request
-/// may have different record IDs under the two.
 fn id_settings(routes: Vec<Route>) -> IdSettings {
     IdSettings::new(&table(routes), "ns", &HashKey::PLAIN).with_custom_routes_only()
 }

@@ -21,8 +21,6 @@
 //!
 //! If only shadow routes might protect or reject it, the request is forwarded, and the rejection is
 //! only reported.
-//!
-//! An `Evaluator` judges the conditions of each candidate, and `select` then applies this table.
 
 use std::{cmp::Reverse, sync::Arc};
 
@@ -67,7 +65,6 @@ impl FailedCondition<'_> {
     }
 }
 
-/// Evaluates the conditions of one path's routes for one request.
 struct Evaluator<'r> {
     head: &'r RequestHead<'r>,
     /// Whether the body has been read. It may be empty.
@@ -179,7 +176,6 @@ fn check_headers(field: &FieldSource, head: &RequestHead<'_>) -> Result<(), Extr
 
     let is_needed = |listed: &str| needed.iter().any(|name| is_same_name(name, listed));
 
-    // `connection_may_list` is also true if `Connection` is too long to be searched.
     if connection_may_list(head.headers, is_needed) {
         return Err(ExtractError::HopByHop);
     }
@@ -197,7 +193,6 @@ fn batch_could_bypass(route: &Route) -> bool {
     route.policy.mode != Mode::Off && needs_own_route
 }
 
-/// The rejection of a request for which several routes are possible.
 const UNDECIDED: Rejection = Rejection::RequestInvalid(InvalidRequest::Http(
     "its operation cannot be determined, because a field that names it is repeated, inside an \
      array or left to a DTD, or the body is malformed, compressed, too large or in another format",
@@ -251,8 +246,6 @@ pub(super) fn select<'t>(
         };
     }
 
-    // Several routes are possible, so the request may have to be rejected. If `Connection` lists a
-    // header that a condition needs, the rejection names that mistake.
     let is_hop_by_hop = failed
         .iter()
         .any(|failure| failure.cause == FailureCause::Undecided(ExtractError::HopByHop));
@@ -270,7 +263,6 @@ pub(super) fn select<'t>(
     routed
 }
 
-/// Admits a request whose route is certain.
 fn admit_selected(route: &Route, head: &RequestHead<'_>, body: Option<&Fields<'_>>) -> Admission {
     let admission = route.admit(head, body);
 
@@ -337,7 +329,6 @@ fn admit_undecided<'t>(
     Routed::new(route, route.admit(head, None))
 }
 
-/// Returns the largest `max_request_body` of those `routes` whose conditions read the body.
 fn largest_body_limit(routes: &[&Arc<Route>]) -> Option<u64> {
     let reads_body = |condition: &Condition| condition.field.reads_body();
     routes
