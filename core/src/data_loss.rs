@@ -15,16 +15,8 @@
 //! records until it is repaired, and a [`new_store`] cannot be told from an emptied one at first.
 //! [`partition`] combines the results into the decision whether a claim may be written.
 //!
-//! # Terms
-//!
-//! - A *key* is a Redis key, unless it is called an idempotency key.
-//! - An *epoch* is a random ID that is stored in each partition, and replaced after each loss.
-//! - A *poll* is one round of the monitor's checks on one primary.
-//! - A *rollback* returns Redis to an earlier state, so that it loses its newest writes.
-//! - To *report* a loss is to store a quarantine and a new epoch in Redis, where the other
-//!   instances find them.
-//!
-//! # Times
+//! A *key* is a Redis key here. To *report* a loss is to store a quarantine and a new epoch in
+//! Redis, where the other instances find them.
 //!
 //! A time is a `Duration` on one of two local clocks. `now` is on a monotonic clock with any
 //! origin. `since_boot` also advances while the machine is suspended, as the Redis clock does.

@@ -1,11 +1,9 @@
 //! Detects a rollback with a counter that each instance raises on each primary, once per second.
 //!
-//! A *rollback* returns Redis to an earlier state, as when an old dump is restored or a lagging
-//! replica is promoted. The counter in Redis is then missing, or lower than the value that the
-//! instance wrote last.
+//! After a rollback, the counter is missing or lower than the value that the instance wrote last.
 //!
-//! A partition's *epoch*, a random ID, cannot reveal a rollback. It is replaced only when an
-//! instance reports a loss, so the earlier state usually has the current epoch.
+//! A partition's epoch cannot reveal a rollback. It is replaced only when an instance reports a
+//! loss, so the earlier state usually has the current epoch.
 
 use std::time::Duration;
 
@@ -66,10 +64,7 @@ impl WrittenCounter {
             return false;
         }
 
-        match reading.count {
-            Some(stored) => stored < self.count,
-            None => true,
-        }
+        reading.count.is_none_or(|stored| stored < self.count)
     }
 }
 

@@ -4,8 +4,8 @@
 //! and up to seven earlier ones. The key never expires, so if it is missing, the partition has lost
 //! its keys. In a new store, it is an empty string until the first epoch is stored.
 //!
-//! An oncegate instance *reports* a loss to the others through Redis. It writes the partition's
-//! `quarantine` key, which suspends new claims until it expires, and then starts a new epoch.
+//! An instance reports a loss to the others through Redis. It writes the partition's `quarantine`
+//! key, which suspends new claims until it expires, and then starts a new epoch.
 //!
 //! Each instance remembers the epoch that it read last, the *known* epoch. For example, two
 //! instances know the epoch A, and Redis loses its data. The first finds the key missing, reports
@@ -14,7 +14,6 @@
 
 use super::{cause::LossCause, quarantine::StoredQuarantine};
 
-/// The most epochs that an `epoch` key lists.
 const MAX_EPOCHS: usize = 8;
 
 /// A random ID for the period between two losses in one partition.
@@ -26,19 +25,16 @@ pub struct Epoch(pub [u8; 16]);
 pub struct EpochList(pub Vec<u8>);
 
 impl EpochList {
-    /// Returns the newest epoch, if there is one.
     pub(crate) fn current(&self) -> Option<Epoch> {
         self.0.first_chunk().copied().map(Epoch)
     }
 
-    /// Returns whether `epoch` is the current epoch or one of those before it.
     pub(crate) fn contains(&self, epoch: Epoch) -> bool {
         let (epochs, _remainder) = self.0.as_chunks();
         epochs.contains(&epoch.0)
     }
 
-    /// Returns the list that replaces this one when the epoch `new` starts. `known` is the epoch
-    /// that this instance read last.
+    /// Returns the list that replaces this one when the epoch `new` starts.
     #[must_use]
     pub fn with_new_epoch(&self, new: Epoch, known: Option<Epoch>) -> Self {
         let mut epochs = new.0.to_vec();
@@ -118,8 +114,7 @@ pub struct LossKeys {
 }
 
 impl LossKeys {
-    /// Returns the loss that the keys reveal, unless an instance has reported it already. `known`
-    /// is the epoch that this instance read last.
+    /// Returns the loss that the keys reveal, unless an instance has reported it already.
     #[must_use]
     pub(crate) fn loss_to_report(&self, known: Option<Epoch>) -> Option<LossCause> {
         let Some(epochs) = &self.epochs else {
@@ -170,16 +165,13 @@ mod tests {
         // The columns are the `epoch` key, the epoch that this instance read last, the `quarantine`
         // key, and the loss that this instance must report.
         for (epochs, known, quarantine, expected) in [
-            // The key is missing.
             (None, None, None, Some(EpochMissing)),
             (None, Some(OLD), running, Some(EpochMissing)),
-            // This instance knows no epoch.
             (Some(list(&[])), None, None, None),
             (Some(list(&[NEW])), None, None, None),
             // The store was emptied and set up again.
             (Some(list(&[])), Some(OLD), None, Some(EpochReplaced)),
             (Some(list(&[])), Some(OLD), running, Some(EpochReplaced)),
-            // The known epoch is listed.
             (Some(list(&[OLD])), Some(OLD), None, None),
             (Some(list(&[NEW, OLD])), Some(OLD), None, None),
             // The known epoch is not listed, so only a running quarantine shows a report.

@@ -1,9 +1,9 @@
 //! Decides how long claims must wait on an empty store, which may be new or may have lost its data.
 //!
 //! A new instance cannot tell the two apart. An instance that used the store earlier can, because
-//! it remembers a random ID, the *epoch*, that the store no longer has. It then starts a
-//! quarantine, which makes all instances refuse new claims. If there may be such an instance, the
-//! new one waits for a *grace period*, so that the other has time to notice the loss.
+//! it remembers an epoch that the store no longer has. It then starts a quarantine, which makes all
+//! instances refuse new claims. If there may be such an instance, the new one waits for a *grace
+//! period*, so that the other has time to notice the loss.
 
 use std::time::Duration;
 
@@ -27,7 +27,6 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// Returns whether the primary has more connections than this instance can have opened.
     fn suggest_another_instance(&self) -> bool {
         let own = BASE_CONNECTIONS + self.own_extra;
         self.connected.is_some_and(|connected| connected > own)

@@ -51,7 +51,6 @@ impl Preconditions {
     pub fn check(self, epoch: EpochReply) -> ClaimVerdict {
         match epoch {
             EpochReply::Current(current) if current == self.epoch => ClaimVerdict::Safe,
-            // `Blank` means that the `epoch` key exists but lists no epoch, as in a new store.
             EpochReply::Current(_) | EpochReply::Blank => {
                 ClaimVerdict::Unsafe(LossCause::EpochReplaced)
             }
@@ -240,8 +239,6 @@ impl PartitionState {
 
     /// Decides what a poll does after it has read `keys`.
     pub fn next_step(&self, keys: &LossKeys) -> NextStep {
-        // The keys themselves can reveal a loss, if the known epoch is gone and no instance has
-        // reported that. Otherwise `record_loss` may have left a loss that awaits its report.
         if let Some(cause) = keys.loss_to_report(self.epoch) {
             return NextStep::ReportLoss(cause);
         }

@@ -1,14 +1,10 @@
 //! The period after a loss in which new claims are refused, and the count of losses.
 //!
 //! Records that Redis has lost look like new idempotency keys, so their retries would execute
-//! again. After a loss, a partition therefore refuses new claims for a *quarantine*, whose length
-//! is the setting `store.quarantine`.
+//! again. After a loss, a partition therefore refuses new claims for `store.quarantine`.
 //!
 //! A quarantine is stored in its partition's Redis key `quarantine`, so other instances adopt it,
 //! and it follows the partition to another node.
-//!
-//! This crate reads no clock, so a point in time is a `Duration`: the time since the origin of this
-//! instance's monotonic clock. That origin is arbitrary, so only differences have a meaning.
 
 use std::time::Duration;
 
@@ -28,7 +24,6 @@ pub struct Quarantine {
 }
 
 impl Quarantine {
-    /// Returns whether the quarantine has not ended yet.
     pub(super) fn is_active(self, now: Duration) -> bool {
         now < self.until
     }
@@ -47,7 +42,6 @@ pub struct StoredQuarantine {
 #[derive(Debug, Default)]
 pub struct LossCounter {
     count: u64,
-    /// The [`Quarantine::until`] of the quarantine that was counted last, or `None` if none was.
     counted_until: Option<Duration>,
 }
 
@@ -61,10 +55,9 @@ impl LossCounter {
         // A detection after the previous quarantine has ended is always a new loss, so the window
         // is never longer than a quarantine.
         let window = length.min(SAME_LOSS_WINDOW);
-        let is_new_loss = match self.counted_until {
-            Some(counted_until) => latest.until >= counted_until + window,
-            None => true,
-        };
+        let is_new_loss = self
+            .counted_until
+            .is_none_or(|counted| latest.until >= counted + window);
 
         if is_new_loss {
             self.count += 1;

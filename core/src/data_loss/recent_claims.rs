@@ -11,9 +11,6 @@
 //!    writes first. They all become [verified](RecentClaims::set_verified) on the connection.
 //! 3. If it is missing, [`RecentClaims::is_lost`] decides whether that is data loss. If not, the
 //!    monitor forgets the claim and looks for the next older one.
-//!
-//! `now`, `acknowledged_at` and `exists_until` are points in time. Each is the `Duration` since the
-//! arbitrary origin of this instance's monotonic clock.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -33,7 +30,6 @@ fn certain_lifetime(retention: Duration) -> Duration {
     retention / 2
 }
 
-/// A claim whose record is expected to exist.
 #[derive(Debug)]
 struct RecentClaim {
     id: RecordId,
@@ -69,8 +65,8 @@ impl RecentClaims {
             self.claims.pop_front();
         }
 
-        // An operator's bulk deletion, a *purge*, leaves only a marker with this TTL as evidence.
-        // Once that has expired, a purged record would look like a lost one.
+        // A purge leaves only a marker with this TTL as evidence. Once that has expired, a purged
+        // record would look like a lost one.
         let lifetime = certain_lifetime(retention).min(PURGE_MARKER_TTL);
         self.claims.push_back(RecentClaim {
             id: *id,
@@ -116,7 +112,6 @@ impl RecentClaims {
         self.claims.retain(|claim| !predicate(&claim.id));
     }
 
-    /// Returns the claims that still have to be checked on `connection`, newest first.
     fn unverified_claims(
         &self,
         connection: ConnectionId,
@@ -180,7 +175,6 @@ mod tests {
     const OLD: RecordId = RecordId([1; 32]);
     const NEW: RecordId = RecordId([2; 32]);
 
-    // Three connections, in the order in which they were opened.
     const FIRST: ConnectionId = 1;
     const LATER: ConnectionId = 2;
     const LATEST: ConnectionId = 3;

@@ -42,8 +42,7 @@ struct Clocks {
 
 impl ServerHistory {
     /// Records `info`, and returns the loss that it reveals. `since_boot` is when `info` was
-    /// requested, as the time since oncegate's host booted. `eviction` says whether the operator
-    /// accepts evicted keys, which then do not count as a loss.
+    /// requested, as the time since oncegate's host booted.
     #[must_use]
     pub fn observe(
         &mut self,
