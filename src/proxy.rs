@@ -1,20 +1,6 @@
 //! Handles requests: validates them, applies idempotency, and calls the upstream.
 //!
-//! `service` validates and routes each request. Unprotected requests go to `passthrough`, or to
-//! `shadow` in shadow mode. A protected request, one with an idempotency key on an enforcing route,
-//! takes three steps in `protect`:
-//!
-//! 1. `identify` determines the caller, and `operation` buffers the body and computes the
-//!    fingerprint.
-//! 2. `acquire` claims the record, or finds that the request must be replayed or rejected.
-//! 3. `execute` calls the upstream and stores the outcome, in a task that the client cannot cancel.
-//!
-//! A *duplicate* is a request whose key is in use by a running execution. Depending on the route,
-//! it is rejected or waits for the outcome.
-//!
-//! `request` holds what the client sent, and `reply` builds what it receives. This file defines
-//! what requests share: the long-lived [`Proxy`], and the [`ConfigSnapshot`] that a reload
-//! replaces.
+//! Requests share the long-lived [`Proxy`], and a [`ConfigSnapshot`] that a reload replaces.
 
 pub(crate) mod access_log;
 pub(crate) mod body;
@@ -114,9 +100,9 @@ pub struct Settings {
     pub namespace: String,
     /// Maximum total size of buffered bodies, in bytes.
     pub body_memory: u64,
-    /// Maximum number of duplicate requests waiting for an execution to finish.
+    /// Maximum number of concurrent retries waiting for an execution to finish.
     pub waiters: usize,
-    /// Maximum number of waiting duplicates per key.
+    /// Maximum number of waiting concurrent retries per key.
     pub waiters_per_key: usize,
     /// Maximum new keys per caller per second, or 0 for no limit.
     pub new_keys_per_caller: u32,
@@ -198,18 +184,10 @@ impl ConfigSnapshot {
         &self.upstream
     }
 
-    /// Returns the route whose share of `upstream.max_connections` a request on `route` counts
-    /// against, for [`Upstream::acquire_permit`].
-    ///
-    /// Normally that is `route` itself: each route may use only part of the connections, so that
-    /// some remain for the others. It is `None` if the configuration has no `[[route]]`, because
-    /// `[defaults]` may then use them all.
+    /// Returns the route whose share of `upstream.max_connections` a request counts against.
+    /// Without any `[[route]]`, `[defaults]` may use all connections.
     fn permit_share<'r>(&self, route: &'r RouteName) -> Option<&'r RouteName> {
-        if self.routes.routes.is_empty() {
-            None
-        } else {
-            Some(route)
-        }
+        (!self.routes.routes.is_empty()).then_some(route)
     }
 
     /// Returns the metrics for `route`, which must belong to this snapshot.
@@ -229,7 +207,6 @@ const ROUTING_MEMORY_DIVISOR: u64 = 4;
 
 /// The state shared by all requests of one oncegate instance.
 pub struct Proxy {
-    /// The snapshot that new requests use.
     pub(crate) config: ArcSwap<ConfigSnapshot>,
     store: Arc<Store>,
     /// The optional HMAC key for record IDs, fingerprints and caller tags.
@@ -238,22 +215,17 @@ pub struct Proxy {
     pub(crate) metrics: Arc<Metrics>,
     /// Metrics for requests that end before routing.
     unrouted_metrics: Arc<RouteMetrics>,
-    /// The executions of this instance, on which duplicates can wait.
     in_flight: Arc<protect::inflight::InFlightTable>,
-    /// The running probes, so that each record has only one at a time.
     probes: protect::probe::ProbeTable,
-    /// Tests each route's probe on operations that have just succeeded, which it must find.
-    probe_checks: protect::probe::check::ProbeChecks,
-    /// Tests whether a response was right to release its key: a probe must not find the operation.
-    release_checks: protect::probe::release_check::ReleaseChecks,
+    verifications: protect::probe::verification::Verifications,
+    release_verifications: protect::probe::release_verification::ReleaseVerifications,
     observations: observe::Observations,
     /// Counts each route's running executions, for `max_executions`.
     execution_limiter: Arc<limits::RouteLimiter>,
-    /// Counts each route's waiting duplicates.
+    /// Counts each route's waiting concurrent retries.
     waiter_limiter: Arc<limits::RouteLimiter>,
     /// Counts the responses that are still read after their client has disconnected.
     abandoned: limits::AbandonedLimiter,
-    /// Enforces `limits.new_keys_per_caller`.
     new_keys: limits::NewKeyLimiter,
     /// The budget for buffered bodies (`limits.body_memory`).
     pub(crate) memory: MemoryBudget,
@@ -261,7 +233,6 @@ pub struct Proxy {
     /// `when` condition. It is separate, so that they cannot take memory from protected requests or
     /// from shadow mode.
     routing_memory: MemoryBudget,
-    /// The state of shadow mode.
     shadow: shadow::ShadowState,
     /// Running requests and upgraded connections. Shutdown waits for them until the grace period
     /// expires.
@@ -301,8 +272,9 @@ impl Proxy {
             metrics,
             in_flight: Arc::default(),
             probes: protect::probe::ProbeTable::default(),
-            probe_checks: protect::probe::check::ProbeChecks::default(),
-            release_checks: protect::probe::release_check::ReleaseChecks::default(),
+            verifications: protect::probe::verification::Verifications::default(),
+            release_verifications:
+                protect::probe::release_verification::ReleaseVerifications::default(),
             observations,
             execution_limiter: Arc::default(),
             waiter_limiter: Arc::default(),

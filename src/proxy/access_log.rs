@@ -4,23 +4,17 @@
 //! too, so unless `log.path` is set, the line has the route's template instead, such as
 //! `/orders/{id}`. Some clients use their idempotency key as a request ID or trace ID too, so those
 //! IDs are logged only if they do not reveal the key.
-//!
-//! Here an *outcome* is how the request ended for its client, and not what its record stores. The
-//! metrics label it with a [`RequestOutcome`]. The log line and the span mostly use the response's
-//! `Idempotency-Status` instead. In all three, `abandoned` means that the client has disconnected.
-
-mod client_ids;
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use http::{Method, Request, StatusCode};
+use http::{HeaderMap, HeaderName, Method, Request, StatusCode, request::Parts};
+use memchr::memmem;
 use oncegate_core::{
-    idempotency::{Admission, RecordId},
+    idempotency::{Admission, FieldSource, RecordId, Rejection, policy::KeyRules},
     routes::Route,
 };
 use tokio::time::Instant;
 
-use self::client_ids::ClientIds;
 use super::{
     ConfigSnapshot, Proxy,
     reply::{IdempotencyStatus, problem::ProblemType},
@@ -29,22 +23,24 @@ use super::{
 use crate::telemetry::{
     metrics::{RequestOutcome, RouteMetrics},
     otlp::{RequestInfo, RequestSpan, ResponseInfo},
-    trace_context::TraceId,
+    trace_context::{TraceContext, TraceId},
 };
 
 /// A longer path is cut to this many characters.
 const MAX_PATH_LENGTH: usize = 1024;
 
+const REQUEST_ID: &str = "x-request-id";
+const TRACEPARENT: &str = "traceparent";
+
+const MAX_REQUEST_ID_LENGTH: usize = 128;
+
 /// Time a request spent waiting, by cause.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Timings {
-    /// Waiting for the request body.
     pub(super) upload: Duration,
     /// Waiting for another request with the same key. It is logged as `waited_ms`.
     pub(super) waited: Duration,
-    /// Waiting for the upstream.
     pub(super) upstream: Duration,
-    /// Waiting for the store.
     pub(super) store: Duration,
 }
 
@@ -72,21 +68,17 @@ pub(crate) struct AccessLog {
     /// The client's address. It is `None` if the request came over a Unix socket, and no header
     /// gives the address.
     client: Option<IpAddr>,
-    /// The client's request ID and trace context, as far as they are safe to log.
     client_ids: ClientIds,
     /// The server span, which is inactive if the request is not traced.
     pub(super) span: RequestSpan,
     route: Option<Arc<Route>>,
     route_metrics: Arc<RouteMetrics>,
     pub(super) record_id: Option<RecordId>,
-    /// Whether the request has an `Idempotency-Cancel` header.
     pub(super) is_cancellation: bool,
     /// The `outcome` label of the request metrics. It starts as `Abandoned`, because a disconnect
     /// can drop the request at any point. Every other ending overwrites it.
     pub(super) outcome: RequestOutcome,
-    /// The value for the response's `Idempotency-Status` header, such as `replayed`.
     idempotency_status: Option<IdempotencyStatus>,
-    /// The problem type, if the response is one of oncegate's own errors (RFC 9457).
     problem: Option<&'static str>,
     /// Time since the request's existing record was last written.
     pub(super) age: Option<Duration>,
@@ -103,11 +95,10 @@ impl AccessLog {
         let config = proxy.config.load();
         let started = Instant::now();
 
-        let path = if config.settings.log_path {
-            Some(format!("{:.MAX_PATH_LENGTH$}", request.uri().path()))
-        } else {
-            None
-        };
+        let path = config
+            .settings
+            .log_path
+            .then(|| format!("{:.MAX_PATH_LENGTH$}", request.uri().path()));
         let is_trusted_proxy = |address| is_trusted(&config, address);
         let client = client::find_address(peer, request.headers(), is_trusted_proxy);
 
@@ -132,12 +123,8 @@ impl AccessLog {
         }
     }
 
-    /// Records the matched route, the request ID and the trace ID. Omits an ID that would reveal
-    /// the idempotency key.
-    ///
-    /// `admission` is the decision to protect, reject or just forward the request, and holds the
-    /// key if one was found. If the route or the key depends on the body, this function is called
-    /// twice: before and after the body is read.
+    /// Records the route, and the client's IDs unless they would reveal the key. If the route or
+    /// the key depends on the body, this is called again once that has been read.
     pub(super) fn set_route(
         &mut self,
         route: &Arc<Route>,
@@ -148,7 +135,7 @@ impl AccessLog {
         self.route = Some(Arc::clone(route));
         self.route_metrics = Arc::clone(config.route_metrics(route));
 
-        if client_ids::has_any(&inbound.parts.headers) {
+        if has_client_ids(&inbound.parts.headers) {
             self.client_ids = ClientIds::loggable(&route.policy.key, &inbound.parts, admission);
         }
     }
@@ -184,7 +171,6 @@ impl AccessLog {
         self.problem = Some(problem.into());
     }
 
-    /// Returns the problem type, if the response is a problem document.
     pub(super) fn problem_type(&self) -> Option<&'static str> {
         self.problem
     }
@@ -237,8 +223,6 @@ impl AccessLog {
         }
     }
 
-    /// Returns the `path` field of the log line: the request's path if `log.path` is set, and
-    /// otherwise the route's template.
     fn logged_path(&self) -> Option<&str> {
         match &self.path {
             Some(path) => Some(path),
@@ -246,7 +230,6 @@ impl AccessLog {
         }
     }
 
-    /// Writes the log line. Fields that are `None` are omitted.
     fn write(&self, total: Duration) {
         tracing::info!(
             target: "oncegate::access",
@@ -303,20 +286,143 @@ impl Drop for AccessLog {
     }
 }
 
-/// Returns `duration` in seconds, with three decimals.
 fn seconds(duration: Duration) -> f64 {
     (duration.as_secs_f64() * 1e3).round() / 1e3
 }
 
-/// Returns `duration` in milliseconds, with three decimals.
 fn millis(duration: Duration) -> f64 {
     (duration.as_secs_f64() * 1e6).round() / 1e3
 }
 
 fn millis_unless_zero(duration: Duration) -> Option<f64> {
-    if duration.is_zero() {
-        None
-    } else {
-        Some(millis(duration))
+    (!duration.is_zero()).then(|| millis(duration))
+}
+
+fn has_client_ids(headers: &HeaderMap) -> bool {
+    // One pass over the names that are present is cheaper than two lookups.
+    headers
+        .keys()
+        .any(|name| matches!(name.as_str(), REQUEST_ID | TRACEPARENT))
+}
+
+/// The IDs that a client has sent. Each is `None` if it is missing, invalid or not safe to log.
+#[derive(Debug, Default)]
+struct ClientIds {
+    request_id: Option<String>,
+    trace: Option<TraceContext>,
+}
+
+impl ClientIds {
+    fn loggable(rules: &KeyRules, request: &Parts, admission: &Admission) -> Self {
+        let Some(keys) = sent_keys(rules, request, admission) else {
+            // Either ID could reveal a key that is not known.
+            return Self::default();
+        };
+
+        Self {
+            request_id: loggable_request_id(&request.headers, &keys),
+            trace: loggable_trace(&request.headers, &keys),
+        }
     }
+}
+
+/// Returns every value that the client sent in the route's key sources, whether or not it is a
+/// valid key. Returns `None` if the body may contain a key that has not been extracted.
+fn sent_keys(rules: &KeyRules, request: &Parts, admission: &Admission) -> Option<Vec<Vec<u8>>> {
+    let mut keys = Vec::new();
+    for field in rules.fields() {
+        match field {
+            FieldSource::Header(name) => {
+                for line in request.headers.get_all(name) {
+                    keys.push(line.as_bytes().to_vec());
+                }
+            }
+            FieldSource::Query(name) => {
+                let query = request.uri.query().unwrap_or_default();
+                for (parameter, value) in form_urlencoded::parse(query.as_bytes()) {
+                    if parameter == *name {
+                        keys.push(value.as_bytes().to_vec());
+                    }
+                }
+            }
+            FieldSource::Json(_)
+            | FieldSource::Xml(_)
+            | FieldSource::Form(_)
+            | FieldSource::Body => keys.extend(keys_in_body(admission)?),
+        }
+    }
+    Some(keys)
+}
+
+/// Returns the key values that may have come from the body, or `None` if they are not known. The
+/// body is not parsed again, so only a key that `admission` holds is known.
+fn keys_in_body(admission: &Admission) -> Option<Vec<Vec<u8>>> {
+    match admission {
+        // A `request-hash` key is computed by the proxy, so the client has not sent it.
+        Admission::Protect(key) | Admission::Shadow(Ok(key)) if key.is_request_hash() => {
+            Some(Vec::new())
+        }
+        // A key that combines several fields has one part for each of them.
+        Admission::Protect(key) | Admission::Shadow(Ok(key)) => {
+            Some(key.parts().map(|part| part.as_bytes().to_vec()).collect())
+        }
+        // The request has no key, or the route does not look for one.
+        Admission::Passthrough(_) | Admission::Reject(Rejection::KeyMissing) => Some(Vec::new()),
+        // The body has not been read, or it may have a key that was rejected.
+        Admission::Reject(_) | Admission::Shadow(Err(_)) | Admission::NeedsBody => None,
+    }
+}
+
+fn loggable_request_id(headers: &HeaderMap, keys: &[Vec<u8>]) -> Option<String> {
+    /// An ID that contains a key is omitted however short the key is.
+    const MIN_KEY_LENGTH: usize = 0;
+
+    let name = const { HeaderName::from_static(REQUEST_ID) };
+    let id = headers.get(name)?.to_str().ok()?;
+    let is_valid = (1..=MAX_REQUEST_ID_LENGTH).contains(&id.len())
+        && id.bytes().all(|byte| byte.is_ascii_graphic());
+    if !is_valid || reveals_key(id, MIN_KEY_LENGTH, keys) {
+        return None;
+    }
+    Some(id.to_owned())
+}
+
+fn loggable_trace(headers: &HeaderMap, keys: &[Vec<u8>]) -> Option<TraceContext> {
+    /// A trace ID that contains a shorter key is still logged, as that often happens by chance.
+    const MIN_KEY_LENGTH: usize = 8;
+
+    let context = TraceContext::from_headers(headers)?;
+
+    // The format is `version-traceid-parentid-flags`. Only the two IDs can hold a key.
+    let text = context.to_string();
+    let mut ids = text.split('-').skip(1).take(2);
+    if ids.any(|id| reveals_key(id, MIN_KEY_LENGTH, keys)) {
+        return None;
+    }
+    Some(context)
+}
+
+/// Returns whether `id` is part of one of `keys`, or contains a key of at least `min_key_length`
+/// characters.
+fn reveals_key(id: &str, min_key_length: usize, keys: &[Vec<u8>]) -> bool {
+    for key in keys {
+        let id = normalize(id.as_bytes());
+        let key = normalize(key);
+
+        let is_part_of_key = memmem::find(&key, &id).is_some();
+        let contains_key = key.len() >= min_key_length && memmem::find(&id, &key).is_some();
+        if is_part_of_key || contains_key {
+            return true;
+        }
+    }
+    false
+}
+
+/// Removes case and punctuation from `text`, because UUIDs are written both with and without
+/// dashes.
+fn normalize(text: &[u8]) -> Vec<u8> {
+    text.iter()
+        .filter(|byte| byte.is_ascii_alphanumeric())
+        .map(u8::to_ascii_lowercase)
+        .collect()
 }

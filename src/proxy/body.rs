@@ -1,12 +1,4 @@
 //! The bodies of requests and responses.
-//!
-//! This file builds the bodies that are sent to clients. The submodules read bodies:
-//!
-//! - `upload` defines an *upload*, which is a client's request body.
-//! - `request_buffer` reads the whole upload of a protected request.
-//! - `peek` reads the start of an unprotected upload, to choose its route.
-//! - `discard` disposes of the upload of a rejected request.
-//! - `response_buffer` reads an upstream's response.
 
 mod discard;
 mod peek;
@@ -67,7 +59,6 @@ pub(crate) fn header_bytes(headers: &HeaderMap) -> usize {
         .sum()
 }
 
-/// Returns a body that consists of `bytes`.
 pub(super) fn full(bytes: Bytes) -> Body {
     Full::new(bytes)
         .map_err(|never| match never {})
@@ -81,7 +72,6 @@ pub(super) fn concatenated(parts: impl IntoIterator<Item = Bytes>) -> Body {
     Concatenated { unsent }.boxed_unsync()
 }
 
-/// A body that sends each of its parts as one frame.
 struct Concatenated {
     unsent: VecDeque<Bytes>,
 }

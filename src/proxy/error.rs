@@ -30,7 +30,6 @@ pub(super) enum ProxyError {
     /// The idempotency rules or a limit reject the request.
     #[from]
     Rejected(Rejection),
-    /// The request head cannot be rewritten for the upstream.
     #[from]
     Protocol(ProtocolError),
     /// The client disconnected while waiting for another request with its key. `started_at` is when
@@ -53,7 +52,6 @@ pub(super) enum ProxyError {
     /// The upstream responded, but its body was truncated.
     ResponseTruncated {
         original_status: StatusCode,
-        /// The value for the `Idempotency-Status` header, which says how the claim has ended.
         idempotency_status: IdempotencyStatus,
     },
     /// The `replay.authorize` request, which checks that the caller may get a stored response,
@@ -70,8 +68,6 @@ impl From<Overload> for ProxyError {
 }
 
 impl ProxyError {
-    /// Builds the reply with [`problem_reply`]. If the error is an overload, this also counts and
-    /// logs the limit that was reached.
     pub(super) fn into_reply(
         self,
         context: &RequestContext,
@@ -96,7 +92,6 @@ impl ProxyError {
         )
     }
 
-    /// Returns the `outcome` label for request metrics.
     fn outcome(&self) -> RequestOutcome {
         match self {
             Self::Rejected(rejection) | Self::Settling { rejection, .. } => {
@@ -112,7 +107,6 @@ impl ProxyError {
         }
     }
 
-    /// Returns the problem for a routed request with these `headers`.
     fn to_problem(&self, policy: &Policy, headers: &HeaderMap) -> Problem {
         match self {
             Self::Rejected(rejection) => Problem::rejection(rejection, policy, headers),

@@ -1,10 +1,4 @@
-//! Limits that keep one route or caller from using up the proxy or the store:
-//!
-//! - `concurrency` limits what each route does at the same time.
-//! - `new_keys` limits each caller's rate of new keys.
-//! - `store_space` reserves the last part of the store for configured routes.
-//!
-//! This file logs which limit has caused an overload.
+//! Limits that keep one route or caller from using up the proxy or the store.
 
 mod concurrency;
 mod new_keys;
@@ -15,7 +9,7 @@ use oncegate_core::idempotency::{Overload, RouteName};
 pub(super) use self::{
     concurrency::{AbandonedLimiter, RouteLimiter, RoutePermit, UNLIMITED},
     new_keys::NewKeyLimiter,
-    store_space::{omit_response, refuses_new_keys},
+    store_space::{omit_response, rejects_new_keys},
 };
 use crate::telemetry::LogLimiter;
 

@@ -1,13 +1,5 @@
 //! Forwards unprotected requests. Bodies stream in both directions, and the request is cancelled if
 //! the client disconnects.
-//!
-//! A request passes through these functions:
-//!
-//! 1. [`forward`] rewrites the request head, and starts a tunnel after a protocol upgrade.
-//! 2. [`call_upstream`] starts the span, and tracks the progress of the request body, the *upload*.
-//!    A request that is forwarded because of `store_down = "bypass"` skips step 1.
-//! 3. [`await_response`] sends the request, enforces `response_timeout`, and turns a failure into a
-//!    problem response.
 
 mod sender;
 mod upload_progress;
@@ -52,7 +44,6 @@ pub(super) enum ForwardOutcome {
     Lost,
 }
 
-/// The result of [`forward`] and [`call_upstream`].
 pub(super) struct ForwardResult {
     /// The upstream's response, or a problem document if there is none.
     pub(super) response: Response<Body>,
@@ -74,14 +65,9 @@ pub(super) fn take_upgrade<B>(request: &mut Request<B>) -> Option<OnUpgrade> {
     // the client's socket open. hyper adds one to each HTTP/1.1 request that has `Upgrade`.
     let upgrade = request.extensions_mut().remove::<OnUpgrade>()?;
 
-    if asks_for_upgrade(request) {
-        Some(upgrade)
-    } else {
-        None
-    }
+    asks_for_upgrade(request).then_some(upgrade)
 }
 
-/// Returns whether `request` asks for an upgrade that may be forwarded (RFC 9110 §7.8).
 fn asks_for_upgrade<B>(request: &Request<B>) -> bool {
     if request.version() != Version::HTTP_11 {
         return false;
@@ -94,7 +80,6 @@ fn asks_for_upgrade<B>(request: &Request<B>) -> bool {
     offers_protocol && connection_lists(request.headers(), |name| name == "upgrade")
 }
 
-/// Forwards an unprotected request and starts a tunnel if the upstream accepts an upgrade.
 pub(super) async fn forward(
     context: &mut RequestContext,
     body: RequestBody,
@@ -251,8 +236,6 @@ impl NoResponse {
     }
 }
 
-/// Sends `request`, and waits until the response head arrives, `response_timeout` passes without
-/// progress, or the client disconnects.
 async fn await_response(
     context: &RequestContext,
     request: Box<Request<RequestBody>>,
@@ -327,8 +310,6 @@ fn stream_to_client(
     context.abort_on_disconnect(body.boxed_unsync(), HalfCloseGrace::Short)
 }
 
-/// Returns the response to a request that the upstream has not answered, and records it in
-/// `access`.
 fn problem_response(
     context: &RequestContext,
     reason: NoResponse,

@@ -1,11 +1,7 @@
 //! Handles a protected request: one with an idempotency key on an enforcing route.
-//!
-//! `identify` determines the caller, and `operation` reads the request. `acquire` then looks at the
-//! store, and its result decides whether the request is executed, cancelled or replayed.
 
 mod acquire;
 pub(super) mod auth_request;
-mod cancel;
 mod claim;
 mod execute;
 pub(crate) mod forward_auth;
@@ -19,14 +15,15 @@ mod replay;
 use std::sync::Arc;
 
 use oncegate_core::{
-    idempotency::{IdempotencyKey, Intent},
+    idempotency::{Disposition, IdempotencyKey, Intent, Rejection, StoredResponse},
     routes::Route,
 };
+use tokio::time::Instant;
 
 use self::{
     acquire::{Acquired, Acquirer},
     auth_request::AuthResponse,
-    cancel::cancel,
+    claim::ClaimGuard,
     execute::{Executed, execute},
     identify::{Identified, identify},
     operation::Operation,
@@ -36,9 +33,9 @@ use self::{
 use super::{
     access_log::AccessLog,
     body::{self, UnreadBody, Upload, discard_upload},
-    error::ProxyError,
+    error::{ProxyError, problem_reply},
     passthrough::{self, ForwardResult, OnDisconnect},
-    reply::{IdempotencyStatus, Reply},
+    reply::{IdempotencyStatus, Reply, problem::Problem},
     request::RequestContext,
 };
 use crate::{telemetry::metrics::RequestOutcome, upstream::headers::RequestKind};
@@ -57,15 +54,11 @@ pub(super) async fn protect(
     parsed: Option<Box<ParsedBody>>,
     access: &mut AccessLog,
 ) -> Result<Reply, ProxyError> {
-    // `context.cancel` is the request's `Idempotency-Cancel` header. If the request has that header
-    // and names no caller, `on_unidentified` changes the error to say that only a verified caller
-    // can cancel. It leaves every other error unchanged.
     let identified = identify(context, route, access).await;
     let caller = match identified.map_err(|cause| context.cancel.on_unidentified(cause))? {
         Identified::Caller(caller) => caller,
         Identified::Denied(response) => {
-            let denial = Box::pin(deny(context, *response, upload)).await;
-            return Ok(denial);
+            return Ok(Box::pin(deny(context, *response, upload)).await);
         }
     };
 
@@ -75,7 +68,6 @@ pub(super) async fn protect(
     loop {
         match acquirer.acquire(access).await? {
             Acquired::Stored(response) => return replay(&operation, response, access).await,
-            // The store is unreachable, and the route allows forwarding without it.
             Acquired::Bypass => return Box::pin(bypass(&operation, access)).await,
             Acquired::Claim(guard) if operation.intent == Intent::Cancel => {
                 return Box::pin(cancel(context, guard, upload, access)).await;
@@ -94,8 +86,6 @@ pub(super) async fn protect(
 async fn deny(context: &RequestContext, response: AuthResponse, upload: &mut impl Upload) -> Reply {
     let mut reply = response.into_denial(context);
 
-    // The request's body may be unread. `discard_upload` reads and drops it, so that the connection
-    // can be reused. If it cannot, it adds `Connection: close` to the reply.
     let request = &context.inbound.parts;
     let reply_headers = reply.response.headers_mut();
     discard_upload(request, upload, UnreadBody::Drain, reply_headers).await;
@@ -124,4 +114,39 @@ async fn bypass(operation: &Operation<'_>, access: &mut AccessLog) -> Result<Rep
         status: IdempotencyStatus::Unprotected,
         outcome: RequestOutcome::Bypassed,
     })
+}
+
+/// Completes the claim as cancelled, and returns the 410 once the store has acknowledged that.
+///
+/// The request is never sent, so dropping this future releases the claim. The key is then as it was
+/// before, unless the store has already applied the cancellation.
+async fn cancel(
+    context: &RequestContext,
+    guard: Box<ClaimGuard>,
+    upload: &mut impl Upload,
+    access: &mut AccessLog,
+) -> Result<Reply, ProxyError> {
+    let started = Instant::now();
+    let disposition = Disposition::Complete(StoredResponse::cancellation());
+
+    let status = guard.finish(disposition, None).await;
+    access.timings.store += started.elapsed();
+
+    // Until the store has the outcome, the claim can expire, and a retry can then take it over and
+    // execute. The client repeats the cancellation to learn which of the two happened.
+    //
+    // `finish` reports every stored completion as `Executed`, including a cancellation.
+    if status != IdempotencyStatus::Executed {
+        return Err(Rejection::StoreUnavailable.into());
+    }
+
+    let reply = problem_reply(
+        Problem::cancelled(),
+        RequestOutcome::Cancelled,
+        &context.config,
+        &context.inbound.parts,
+        upload,
+        access,
+    );
+    Ok(reply.await)
 }

@@ -18,7 +18,6 @@ pub(super) fn random_token() -> ClaimToken {
 
 /// Returns a random token that marks a record as resolved by `resolver`.
 pub(super) fn resolution_token(resolver: Resolver) -> ClaimToken {
-    // The first four bytes are replaced by a prefix that identifies the resolver.
     let [_, _, _, _, random @ ..] = random_token().0;
     ClaimToken::for_resolver(resolver, random)
 }

@@ -36,7 +36,6 @@ pub(super) struct Reply {
     pub(super) outcome: RequestOutcome,
 }
 
-/// What to do with the trailers of a buffered or stored response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Trailers {
     Send,
@@ -177,7 +176,6 @@ pub(super) fn replay(
     Some(assemble(parts, bytes, &trailers))
 }
 
-/// Returns the trace context of the request that produced the stored response.
 pub(super) fn original_trace(stored: &StoredResponse) -> Option<TraceContext> {
     let link = trace_link(&stored.headers)?;
     TraceContext::parse(link.as_bytes())

@@ -1,4 +1,4 @@
-//! Builds the report from the routes' settings, the observations and the checks of probes.
+//! Builds the report from the routes' settings, the observations and the verifications of probes.
 
 mod probe;
 
@@ -35,7 +35,6 @@ impl Proxy {
         report
     }
 
-    /// Returns the notes that are not about one route.
     fn general_notes(&self, config: &ConfigSnapshot) -> Vec<Finding> {
         let mut notes = Vec::new();
 
@@ -90,8 +89,6 @@ impl Proxy {
         report
     }
 
-    /// Adds what happens after a lost response on an enforcing route, and the findings about its
-    /// probe if it has one.
     fn add_lost_response(&self, report: &mut RouteReport, route: &Arc<Route>) {
         report.lost_response = match &route.policy.unknown {
             OnUnknown::Hold => {
@@ -104,11 +101,11 @@ impl Proxy {
                 Finding::new("executes-again", message)
             }
             OnUnknown::Probe(plan) => {
-                let history = self.probe_checks.history(route);
+                let history = self.verifications.history(route);
                 let now = BootTime::now();
                 probe::add_failed_tests(report, &history, now);
                 probe::add_replay_difference(report, plan, &history);
-                probe::add_wrong_releases(report, &self.release_checks.wrong_causes(route));
+                probe::add_wrong_releases(report, &self.release_verifications.wrong_causes(route));
 
                 probe::lost_response(plan, &history, now)
             }

@@ -1,5 +1,4 @@
-//! The per-request context: the validated head, the client, and the configuration snapshot. It also
-//! rewrites the *inbound* head, as the client sent it, into the *outbound* head for the upstream.
+//! The per-request context: the validated head, the client, and the configuration snapshot.
 
 pub(crate) mod client;
 pub(super) mod key_forwarding;
@@ -116,7 +115,6 @@ impl RequestContext {
         AbortOnDisconnect::new(body, client, grace, self.response_timeout).boxed_unsync()
     }
 
-    /// Returns a copy of the request head, rewritten for the upstream.
     pub(super) fn outbound_head(&self, kind: RequestKind) -> Result<Parts, ProtocolError> {
         self.inbound.outbound_head(&self.proxy, &self.config, kind)
     }
@@ -151,7 +149,6 @@ impl RequestContext {
 }
 
 impl InboundHead {
-    /// Returns a copy of the request head, rewritten for the upstream.
     pub(super) fn outbound_head(
         &self,
         proxy: &Proxy,
@@ -178,7 +175,6 @@ impl InboundHead {
             trusted: is_trusted(config, self.peer),
             scheme: if self.is_encrypted { "https" } else { "http" },
             authority: &self.validated.authority,
-            // This is the proxy's name in `Via`.
             pseudonym: &proxy.pseudonym,
             version: self.parts.version,
         };
@@ -281,10 +277,6 @@ pub(super) fn request_head(inbound: &InboundHead) -> RequestHead<'_> {
     }
 }
 
-/// Returns the path and query of a request target, or `/` if it has none.
 pub(super) fn path_and_query(uri: &Uri) -> &str {
-    match uri.path_and_query() {
-        Some(target) => target.as_str(),
-        None => "/",
-    }
+    uri.path_and_query().map_or("/", |target| target.as_str())
 }

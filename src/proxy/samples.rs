@@ -62,14 +62,12 @@ impl Fixture {
     }
 }
 
-/// Returns the head of a payment request.
 pub(super) fn head() -> Parts {
     let request = Request::post("/payments").header("host", "api.test");
     let (head, ()) = request.body(()).unwrap().into_parts();
     head
 }
 
-/// Returns a proxy for the upstream at `target`, with a memory store and no `[[route]]`.
 async fn proxy_for(target: Target) -> Arc<Proxy> {
     let upstream_settings = upstream::Settings {
         max_execution: TIMEOUT,

@@ -1,9 +1,5 @@
 //! The entry point for requests. `server` calls [`prepare`] to validate the head, and then
-//! [`respond`], which matches a route and acts on the route's [`Admission`]: the decision to
-//! protect, shadow, pass through or reject the request.
-//!
-//! A request is *enforced* if its route is in enforce mode and does not pass it through. The
-//! response then has the header `Idempotency-Status`, which says how the request was handled.
+//! [`respond`], which matches a route and acts on the [`Admission`].
 
 mod admit;
 
@@ -39,7 +35,6 @@ use super::{
 };
 use crate::{runtime::shutdown::Phase, telemetry::metrics::RequestOutcome};
 
-/// A request after HTTP validation. `U` is its body, the *upload*, which has yet to be read.
 pub(crate) enum Prepared<U> {
     Valid(Box<ValidRequest<U>>),
     Malformed(Box<MalformedRequest<U>>),
@@ -48,7 +43,6 @@ pub(crate) enum Prepared<U> {
 pub(crate) struct ValidRequest<U> {
     context: RequestContext,
     upload: U,
-    /// The protocol upgrade that the client asks for, such as WebSocket.
     upgrade: Option<OnUpgrade>,
 }
 
@@ -132,7 +126,6 @@ pub(crate) async fn respond(
         Prepared::Malformed(request) => return Box::pin(reject_malformed(request, access)).await,
     };
 
-    // `OPTIONS` with `Max-Forwards: 0` must not be forwarded (RFC 9110 §7.6.2).
     if context.inbound.validated.is_final_recipient {
         let reply = final_recipient_reply();
         return finish_unrouted(reply, &context.config, &context.inbound.parts, access);
@@ -163,14 +156,12 @@ pub(crate) async fn respond(
         admission = Admission::Reject(Rejection::Draining);
     }
 
-    // The paths that forward the request unprotected return directly from this `match`.
     let result = match admission {
         Admission::Reject(rejection) => Err(rejection.into()),
         Admission::Protect(key) => {
             let protecting = protect(&context, &route, &key, &mut upload, parsed, access);
             Box::pin(protecting).await
         }
-        // `Resumed` yields the bytes that `admit` has read, and then the rest of the upload.
         Admission::Shadow(key) => {
             let upload = Resumed::new(buffered, upload);
             let forwarding =
@@ -218,7 +209,6 @@ pub(crate) async fn respond(
     reply.response
 }
 
-/// Returns the problem response for a request that failed HTTP validation.
 async fn reject_malformed(
     mut request: Box<MalformedRequest<impl Upload>>,
     access: &mut AccessLog,
@@ -236,7 +226,6 @@ async fn reject_malformed(
     finish_unrouted(reply, config, parts, access)
 }
 
-/// Returns the proxy's own, empty response to an `OPTIONS` request with `Max-Forwards: 0`.
 fn final_recipient_reply() -> Reply {
     let mut response = Response::new(body::full(Bytes::new()));
     *response.status_mut() = StatusCode::NO_CONTENT;
@@ -248,7 +237,6 @@ fn final_recipient_reply() -> Reply {
     }
 }
 
-/// Notes `reply` in the access log and returns its response, for a request that was never routed.
 fn finish_unrouted(
     mut reply: Reply,
     config: &ConfigSnapshot,
@@ -284,7 +272,6 @@ fn seems_enforced(config: &ConfigSnapshot, request: &Parts) -> bool {
     is_enforced(routed.route, &routed.admission)
 }
 
-/// Adds the `Idempotency-Status` of `reply` to its response and to the access log.
 fn add_idempotency_status(reply: &mut Reply, request: &Parts, access: &mut AccessLog) {
     add_idempotency_headers(reply.response.headers_mut(), reply.status, &request.headers);
     access.set_idempotency_status(reply.status);

@@ -7,7 +7,6 @@
 //! counted separately.
 
 mod observer;
-mod pending;
 mod upload;
 
 use std::sync::Arc;
@@ -17,9 +16,9 @@ use http_body_util::BodyExt as _;
 use hyper::upgrade::OnUpgrade;
 use oncegate_core::{
     idempotency::{
-        Disposition, IdempotencyKey, Intent, Outcome, Rejection, effect::Effect,
-        policy::response_conditions::ResponseFields, protocol::decide, record::UnknownReason,
-        shadow,
+        Caller, Disposition, IdempotencyKey, Intent, Outcome, Rejection, effect::Effect,
+        identity::caller::VerifiedIdentity, policy::response_conditions::ResponseFields,
+        protocol::decide, record::UnknownReason, shadow,
     },
     routes::Route,
 };
@@ -27,26 +26,23 @@ use tokio::sync::{Semaphore, oneshot};
 
 use self::{
     observer::Observer,
-    pending::{PendingIdentity, PendingRequest},
-    upload::ObservedUpload,
+    upload::{ObservedBody, ObservedUpload},
 };
 use super::{
     access_log::AccessLog,
     body::{Body, MemoryBudget, Upload},
     limits,
     passthrough::{self, ForwardOutcome, ForwardResult},
+    protect::identify::{self, Identified, from_request, with_forward_auth},
     request::{self, InboundHead, RequestContext, key_forwarding},
 };
 
 /// The maximum number of concurrent observations. Further requests are forwarded without one.
 const MAX_OBSERVED_REQUESTS: usize = 1024;
 
-/// Shadow mode's memory budget is `limits.body_memory` divided by this.
 const MEMORY_DIVISOR: u64 = 4;
 
-/// The state shared by all shadow-mode requests.
 pub(super) struct ShadowState {
-    /// Each running [`Observer`] holds one of these.
     permits: Arc<Semaphore>,
     /// The memory budget for bodies that must be buffered to compute their fingerprint. It is
     /// separate from the main budget so that enforcing routes are unaffected.
@@ -61,7 +57,6 @@ impl ShadowState {
         }
     }
 
-    /// Applies a new value of `limits.body_memory`, in bytes.
     pub(super) fn resize(&self, body_memory: u64) {
         self.memory.resize(body_memory / MEMORY_DIVISOR);
     }
@@ -87,7 +82,6 @@ impl From<Result<IdempotencyKey, Rejection>> for AdmittedKey {
 
 /// The result of forwarding a request, which [`forward`] sends to the [`Observer`].
 struct Forwarded {
-    /// The upstream's status, or `None` if it did not respond.
     status: Option<StatusCode>,
     /// Whether enforcement would have completed the record, released it or marked it unknown.
     disposition: Disposition,
@@ -155,7 +149,7 @@ fn start_observer(
     let observations = context.config.observations(&route);
 
     // Shadow records take space too, and enforcing routes have priority as the store fills up.
-    if limits::refuses_new_keys(
+    if limits::rejects_new_keys(
         &proxy.store,
         &context.config.routes,
         &route,
@@ -216,4 +210,76 @@ fn predict_disposition(
 
     let head = request::request_head(inbound);
     decide::on_outcome(&route.policy, &head, outcome)
+}
+
+/// A request whose body is still being forwarded.
+struct PendingRequest {
+    identity: PendingIdentity,
+    body: oneshot::Receiver<ObservedBody>,
+}
+
+struct PendingIdentity {
+    /// `None` if the key depends on the body.
+    key: Option<IdempotencyKey>,
+    /// This is an error only if `key` is `None`. A request without a key needs no caller, so the
+    /// error matters only if the body turns out to have one.
+    caller: Result<PendingCaller, Rejection>,
+}
+
+impl PendingIdentity {
+    /// Fails if enforcement would reject the request whatever its body is.
+    fn from_head(
+        context: &RequestContext,
+        route: &Route,
+        key: AdmittedKey,
+    ) -> Result<Self, Rejection> {
+        match key {
+            AdmittedKey::Rejected(rejection) => Err(rejection),
+            AdmittedKey::Found(key) => {
+                let caller = PendingCaller::identify(context, route)?;
+                Ok(Self {
+                    key: Some(key),
+                    caller: Ok(caller),
+                })
+            }
+            AdmittedKey::InBody => Ok(Self {
+                key: None,
+                caller: PendingCaller::identify(context, route),
+            }),
+        }
+    }
+}
+
+/// A caller, as far as it can be identified without waiting.
+enum PendingCaller {
+    Known(Caller),
+    /// The observer task asks the upstream, so that the request is not delayed.
+    ForwardAuth(RequestContext, VerifiedIdentity),
+}
+
+impl PendingCaller {
+    fn identify(context: &RequestContext, route: &Route) -> Result<Self, Rejection> {
+        let policy = &route.policy;
+
+        let credentials = identify::verify_with_cached_keys(context, policy)?;
+        if policy.scope.forward_auth.is_some() {
+            return Ok(Self::ForwardAuth(context.clone(), credentials));
+        }
+
+        let caller = from_request(context, policy, &credentials)?;
+        Ok(Self::Known(caller))
+    }
+
+    async fn resolve(self, route: &Route) -> Result<Caller, Rejection> {
+        let (context, credentials) = match self {
+            Self::Known(caller) => return Ok(caller),
+            Self::ForwardAuth(context, credentials) => (context, credentials),
+        };
+
+        // The future is boxed, so that observers on other routes do not reserve memory for it.
+        match Box::pin(with_forward_auth(&context, route, credentials)).await? {
+            Identified::Caller(caller) => Ok(caller),
+            Identified::Denied(_) => Err(Rejection::CallerUnknown),
+        }
+    }
 }

@@ -15,7 +15,6 @@ use crate::{BoxError, upstream::headers::list};
 const MAX_DRAIN_BYTES: usize = 256 << 10;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What to do with the part of a request body that has not been read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::proxy) enum UnreadBody {
     /// Read it, so that the connection can be reused.
@@ -36,11 +35,8 @@ pub(in crate::proxy) async fn discard_upload(
         return;
     }
 
-    if unread == UnreadBody::Drain && !expects_continue(&request.headers) {
-        let has_reached_end = drain(upload).await;
-        if has_reached_end {
-            return;
-        }
+    if unread == UnreadBody::Drain && !expects_continue(&request.headers) && drain(upload).await {
+        return;
     }
 
     // On HTTP/2, an unread body affects only its own stream.

@@ -1,7 +1,4 @@
 //! Reads the start of an unprotected upload, to choose its route, and then forwards all of it.
-//!
-//! A route's `when` condition can test a field of the request body, the *upload*. [`peek`] reads
-//! the upload for that test, and [`Resumed`] puts the bytes back in front of the unread rest.
 
 use std::{
     pin::Pin,
@@ -22,18 +19,14 @@ use crate::BoxError;
 /// means that more than half of its [`MemoryBudget`] is in use.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// The result of [`peek`].
 pub(in crate::proxy) struct Peeked {
-    /// The bytes that were read.
     pub(in crate::proxy) bytes: Bytes,
     pub(in crate::proxy) end: PeekEnd,
 }
 
 /// Why [`peek`] stopped reading.
 pub(in crate::proxy) enum PeekEnd {
-    /// The body has ended.
     Whole,
-    /// The body exceeds the limit.
     TooLarge,
     /// Time or memory ran out, which shows nothing about the body.
     Interrupted,
@@ -80,7 +73,6 @@ pub(in crate::proxy) async fn peek(
 
         let frame = frame.map_err(|_| Rejection::RequestInvalid(InvalidRequest::BodyBroken))?;
 
-        // A frame of trailers counts as empty.
         let data = frame.into_data().unwrap_or_default();
         bytes.extend_from_slice(&data);
 

@@ -1,18 +1,8 @@
 //! Reads the whole body of a protected request, within limits on its size, time and memory.
 //!
-//! [`buffer_request`] is the entry point. It collects the data in a [`RequestBuffer`], and an
-//! [`UploadDeadline`] times out a client that is too slow. An *upload* is a body that is still
-//! arriving.
-//!
-//! Each request holds a [`Reservation`] in the memory budget (`limits.body_memory`). It covers the
-//! body and the *overhead*, an estimate of the other memory that the request and its connection
-//! use. A request whose reservation cannot grow is rejected.
-//!
-//! To make room, the budget can *shed* an upload that waits for its client: it frees the data, and
-//! that request is rejected too. Another thread must be able to do this at once, so an upload hands
-//! its data to the budget for the duration of each wait.
-
-mod overhead;
+//! A request's [`Reservation`] covers its body and its *overhead*, an estimate of the other memory
+//! that it and its connection use. Another thread must be able to shed a waiting upload at once, so
+//! the upload hands its data to the budget during each wait.
 
 use std::{mem, time::Duration};
 
@@ -41,6 +31,25 @@ const TIME_PER_BYTE: Duration = Duration::from_nanos(1_000_000_000 / 1024);
 /// A body is kept in blocks of this size, because a growing buffer wastes up to half of its
 /// capacity.
 const BLOCK_BYTES: usize = 16 << 10;
+
+/// The fixed overhead while the body is arriving: the state of the connection and request (measured
+/// at 21 KiB), the unused part of the body's last 16 KiB block, and a margin for the allocator.
+const UPLOAD_OVERHEAD: usize = 48 << 10;
+
+/// The fixed overhead once the body is complete: the request's tasks, buffers and store commands.
+/// It must be counted although connections are limited, because one HTTP/2 connection can start 200
+/// requests.
+const RUNNING_OVERHEAD: usize = 32 << 10;
+
+/// hyper's read buffer grows with the input, up to twice the default `server.max_header_bytes`.
+const MAX_READ_BUFFER: usize = 128 << 10;
+
+/// A request head keeps alive the buffer that it was read or decompressed into. That buffer is up
+/// to this many times as large as the head.
+const HEAD_BUFFER_FACTOR: usize = 3;
+
+/// The framing of one chunk, which also passes through the read buffer.
+const FRAMING_BYTES: usize = 16;
 
 /// Reads the whole body of a protected request and discards its trailers. The result counts against
 /// `memory` until its last clone is dropped.
@@ -77,7 +86,6 @@ pub(in crate::proxy) async fn buffer_request(
             None => break,
         };
 
-        // A frame without data holds the trailers, which are discarded.
         let Ok(data) = frame.into_data() else {
             continue;
         };
@@ -130,7 +138,6 @@ impl UploadDeadline {
         }
     }
 
-    /// Adds time for each new byte of an upload that now has `length` bytes.
     fn extend(&mut self, length: u64) {
         let new_bytes = u32::try_from(length - self.credited_bytes).unwrap_or(u32::MAX);
         let extended = self.at + TIME_PER_BYTE * new_bytes;
@@ -155,7 +162,6 @@ struct RequestBuffer<'a> {
     blocks: Vec<Vec<u8>>,
     length: usize,
     chunk_count: usize,
-    /// The size of the request's head, on which the overhead depends.
     head_bytes: usize,
     /// When the last block was started. The budget first sheds the upload for which this is oldest.
     /// Only a new block counts, so that a client cannot avoid shedding by sending single bytes.
@@ -242,7 +248,7 @@ impl<'a> RequestBuffer<'a> {
     /// The reservation does not shrink. If the body needed more overhead while it was arriving,
     /// that stays reserved, because the connection keeps its buffers.
     async fn finish(mut self) -> Result<Bytes, Rejection> {
-        self.reserve_with_overhead(overhead::while_running(self.head_bytes))?;
+        self.reserve_with_overhead(RUNNING_OVERHEAD + HEAD_BUFFER_FACTOR * self.head_bytes)?;
 
         if let Some(whole) = self.whole {
             return Ok(self.reservation.attach_to(whole));
@@ -257,19 +263,19 @@ impl<'a> RequestBuffer<'a> {
         joined.map_err(|_| NO_MEMORY)
     }
 
-    /// Reserves memory for the data so far, and for the connection that is still receiving it.
     fn reserve_for_upload(&mut self) -> Result<(), Rejection> {
-        let overhead = overhead::while_uploading(self.head_bytes, self.length, self.chunk_count);
-        self.reserve_with_overhead(overhead)
+        let received_bytes = self.length + self.chunk_count * FRAMING_BYTES;
+        let read_buffer = (2 * received_bytes).min(MAX_READ_BUFFER);
+        self.reserve_with_overhead(
+            UPLOAD_OVERHEAD + HEAD_BUFFER_FACTOR * self.head_bytes + read_buffer,
+        )
     }
 
-    /// Grows the reservation, if necessary, to cover the data so far and `overhead` bytes.
     fn reserve_with_overhead(&mut self, overhead: usize) -> Result<(), Rejection> {
         // `cap_overhead` limits the overhead to 1/32 of the budget, so that a very small budget
         // remains usable.
         let total_bytes = self.length + self.memory.cap_overhead(overhead);
 
-        // The budget needs the body's length too, because it prefers small bodies to large ones.
         let fits = self.reservation.cover(Need::Request {
             body_length: self.length,
             total_bytes,
@@ -290,10 +296,7 @@ mod tests {
     use http::Version;
     use http_body_util::StreamBody;
 
-    use super::{
-        overhead::{HEAD_BUFFER_FACTOR, RUNNING_OVERHEAD},
-        *,
-    };
+    use super::*;
     use crate::proxy::body::{CheckedBody, samples::ScriptedBody};
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -311,7 +314,6 @@ mod tests {
         buffer_request(&mut upload, limit, SECOND, memory).await
     }
 
-    /// Reads an upload that consists of `chunks`.
     async fn read(chunks: &[&str], memory: &MemoryBudget) -> Result<Bytes, Rejection> {
         read_body(ScriptedBody::new(chunks), NO_LIMIT, memory).await
     }
@@ -547,7 +549,7 @@ mod tests {
 
         // The budget holds about 85 uploads with 48 KiB of overhead each, so later ones shed
         // earlier ones. A shed upload *closes*, and frees its overhead, only when it is polled
-        // again, which does not happen here. Once about 256 of them hold 12 MiB, the budget refuses
+        // again, which does not happen here. Once about 256 of them hold 12 MiB, the budget rejects
         // the remaining 160 or so.
         let mut refused = 0;
         for upload in &mut uploads {

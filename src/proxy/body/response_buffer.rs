@@ -15,7 +15,6 @@ use crate::{
     runtime::memory_budget::{MemoryBudget, Need, Reservation, SMALL_RESPONSE_BYTES},
 };
 
-/// Whether more frames of a body may follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BodyState {
     Open,
@@ -28,14 +27,12 @@ pub(crate) struct ResponseBuffer<B> {
     /// upstream connection's whole read buffer allocated.
     bytes: Vec<u8>,
     pub(crate) trailers: HeaderList,
-    /// The part that has not been read.
     pub(crate) body: B,
     pub(crate) reservation: Reservation,
     limit: u64,
 }
 
 impl<B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin> ResponseBuffer<B> {
-    /// Prepares to read up to `limit` bytes.
     pub(crate) fn new(body: B, limit: u64, memory: &MemoryBudget) -> Self {
         Self {
             bytes: Vec::new(),
@@ -136,7 +133,7 @@ impl<B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin> ResponseBuffer<
 
     /// Reserves the size of a small response in advance.
     ///
-    /// The budget never refuses a small response. Thousands of slow ones can be open while they are
+    /// The budget never rejects a small response. Thousands of slow ones can be open while they are
     /// still nearly empty, and together they could later grow far beyond the budget. Counting their
     /// size now makes the budget reject new requests in time.
     pub(crate) fn reserve_for_slow_body(&mut self) {

@@ -22,16 +22,13 @@ pub(super) struct ScriptedBody {
 /// What a [`ScriptedBody`] does after its last frame.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Ending {
-    /// The body ends, and `is_end_stream` confirms that.
     Clean,
     /// The body ends, but `is_end_stream` stays false. hyper reports some HTTP/2 resets this way.
     Reset,
-    /// The body stays pending.
     Stall,
 }
 
 impl ScriptedBody {
-    /// Returns a body of unknown length that yields `chunks` and then ends.
     pub(super) fn new(chunks: &[&str]) -> Self {
         let frames = chunks
             .iter()

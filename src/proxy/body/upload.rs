@@ -1,7 +1,5 @@
-//! Defines an *upload*: a client's request body, which never appears complete if it was truncated.
-//!
-//! hyper can report the reset of an HTTP/2 stream as a normal end of the body. [`CheckedBody`]
-//! turns that into an error, so that half a request is neither claimed nor executed.
+//! A client's request body, which never appears complete if it was truncated, so that half a
+//! request is neither claimed nor executed.
 
 use std::{
     pin::Pin,
@@ -19,7 +17,6 @@ use crate::{BoxError, upstream};
 pub(crate) trait Upload:
     Body<Data = Bytes, Error = BoxError> + Send + Unpin + 'static
 {
-    /// Returns whether the body has been read to its end.
     fn is_fully_read(&self) -> bool;
 
     /// Returns the approximate memory in bytes of the request's head, which counts against the
@@ -53,7 +50,6 @@ impl<B> CheckedBody<B> {
         }
     }
 
-    /// Wraps a request's body, and records the size of its `head`.
     pub(crate) fn for_request(body: B, head: &Parts) -> Self {
         let target = head.uri.path_and_query();
         let target_bytes = target.map_or(0, |target| target.as_str().len());

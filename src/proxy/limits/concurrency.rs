@@ -11,17 +11,14 @@ use parking_lot::Mutex;
 /// The `limit` that disables a [`RouteLimiter`], as in `max_executions = 0`.
 pub(in crate::proxy) const UNLIMITED: usize = 0;
 
-/// A semaphore for each route. For example, one limiter counts the running executions
-/// (`max_executions`), and another the duplicates that wait for an execution to end.
-///
-/// Routes without a limit are counted too, because a reload may add one.
+/// A semaphore for each route. Routes without a limit are counted too, because a reload may add
+/// one.
 #[derive(Debug, Default)]
 pub(in crate::proxy) struct RouteLimiter {
     /// The number of permits in use, for each route that has any.
     permits: Mutex<BTreeMap<Arc<str>, usize>>,
 }
 
-/// Counts as one towards its route's limit until dropped.
 #[derive(Debug)]
 #[must_use]
 pub(in crate::proxy) struct RoutePermit {
@@ -30,7 +27,6 @@ pub(in crate::proxy) struct RoutePermit {
 }
 
 impl RouteLimiter {
-    /// Returns a permit unless `route` already has `limit` of them.
     pub(in crate::proxy) fn try_acquire(
         self: &Arc<Self>,
         route: &RouteName,
@@ -51,7 +47,6 @@ impl RouteLimiter {
         })
     }
 
-    /// Returns whether `try_acquire` would currently fail.
     pub(in crate::proxy) fn is_full(&self, route: &RouteName, limit: usize) -> bool {
         if limit == UNLIMITED {
             return false;

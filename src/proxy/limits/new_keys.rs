@@ -17,7 +17,6 @@ const FULL_AFTER: Duration = Duration::from_secs(1);
 /// successful claims in one second, which exceeds the throughput of the stores.
 const MAX_CALLERS: usize = 1 << 16;
 
-/// The tokens that one caller had left at the time `updated`.
 #[derive(Clone, Copy, Debug)]
 struct Bucket {
     tokens: f64,
@@ -32,7 +31,6 @@ impl Bucket {
         }
     }
 
-    /// Returns the bucket as it is at `now`, if it gains `limit` tokens per second.
     #[must_use]
     fn refilled(self, limit: u32, now: Instant) -> Self {
         let limit = f64::from(limit);
@@ -64,7 +62,6 @@ pub(in crate::proxy) struct NewKeyLimiter {
 }
 
 impl NewKeyLimiter {
-    /// Returns whether `caller` has a token available, without consuming it.
     pub(in crate::proxy) fn has_capacity(
         &self,
         caller: CallerTag,

@@ -21,13 +21,10 @@ use oncegate_core::{
 
 use crate::store::Store;
 
-/// Once this fraction of the store is in use, large error responses are stored as their status
-/// only.
 const OMIT_ERRORS_RATIO: f64 = 0.6;
-/// From this fraction, cancellations and low-priority requests cannot claim new keys.
-const REFUSE_LOW_PRIORITY_RATIO: f64 = 0.7;
+const REJECT_LOW_PRIORITY_RATIO: f64 = 0.7;
 /// From this fraction, large responses to low-priority requests are stored as their status only.
-/// Refusing new keys is not enough, because thousands of such requests may be running already.
+/// Rejecting new keys is not enough, because thousands of such requests may be running already.
 const OMIT_LOW_PRIORITY_RATIO: f64 = 0.75;
 /// A response up to this size is always stored. A typical API error is smaller, and a typical error
 /// page is larger.
@@ -43,14 +40,14 @@ fn has_low_priority(routes: &RouteTable, route: &Route) -> bool {
     routes.routes.iter().any(|other| other.is_enforcing())
 }
 
-/// Returns whether new keys on `route` must be refused to leave room for the enforcing routes.
-pub(in crate::proxy) fn refuses_new_keys(
+/// Returns whether new keys on `route` must be rejected to leave room for the enforcing routes.
+pub(in crate::proxy) fn rejects_new_keys(
     store: &Store,
     routes: &RouteTable,
     route: &Route,
     intent: Intent,
 ) -> bool {
-    // The upstream never sees a cancellation, so it cannot refuse a caller who sends too many.
+    // The upstream never sees a cancellation, so it cannot reject a caller who sends too many.
     if intent == Intent::Execute && !has_low_priority(routes, route) {
         return false;
     }
@@ -58,7 +55,7 @@ pub(in crate::proxy) fn refuses_new_keys(
     // During a suspension, the store refuses the claim itself. The request is then handled like any
     // other during that suspension, and not as an overload.
     let usage = store.usage();
-    usage.ratio >= REFUSE_LOW_PRIORITY_RATIO && !usage.is_suspended
+    usage.ratio >= REJECT_LOW_PRIORITY_RATIO && !usage.is_suspended
 }
 
 /// Reduces the response in `disposition`, the outcome that is about to be stored, to its status if

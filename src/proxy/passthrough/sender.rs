@@ -1,14 +1,5 @@
 //! Sends a request that needs no claim, and retries it once if that cannot duplicate an operation.
 //! It is either an unprotected client request, or one of the proxy's own, such as a probe.
-//!
-//! After a failure, a [`SendState`] says how far the request got:
-//!
-//! | State | Meaning | The upstream may have processed it |
-//! |---|---|---|
-//! | `NeverWritten` | No byte was written. | No |
-//! | `Refused` | The upstream refused the HTTP/2 stream. | No |
-//! | `HeadIncomplete` | Part of the head was written. | Yes: some servers take EOF as its end |
-//! | `ResponseLost` | The whole head may have been written. | Yes |
 
 use std::sync::Arc;
 
@@ -74,12 +65,9 @@ impl From<SendError> for ForwardError {
     }
 }
 
-/// Sends one request.
 pub(super) struct Sender<'a> {
     pub(super) upstream: &'a Upstream,
-    /// The permit, if any, that counts the request towards `upstream.max_connections`.
     pub(super) permit: Option<&'a UpstreamPermit>,
-    /// The state of the request body, which the client may still be sending.
     pub(super) progress: &'a UploadProgress,
 }
 
@@ -144,12 +132,9 @@ impl Sender<'_> {
         let Some(request) = request_to_retry(&mut error, repeatable_head, is_reused) else {
             return Err(error.into());
         };
-        // Boxing keeps this rare path from enlarging the future of every request.
         Box::pin(self.retry(request, purpose, error.state, &endpoint)).await
     }
 
-    /// Sends `request` on a new connection, after an attempt on `first_endpoint` has failed in
-    /// `first_state`.
     async fn retry(
         &self,
         request: Box<Request<RequestBody>>,

@@ -1,6 +1,5 @@
 //! Tracks the upload of an unprotected request, which is its body on the way from the client to the
-//! upstream. The task that waits for the response learns from it whether the upload is still
-//! moving, and whether the client's side of it has failed.
+//! upstream.
 
 use std::{
     pin::Pin,
@@ -27,7 +26,6 @@ use crate::{
 /// `response_timeout`.
 pub(super) struct UploadProgress {
     last_read: AtomicInstant,
-    /// Whether reading the client's body failed.
     failed: AtomicBool,
     /// Writes to the upstream socket, which can continue after the client's body has been read.
     write_progress: Mutex<Option<WriteProgress>>,
@@ -62,7 +60,6 @@ impl UploadProgress {
         }
     }
 
-    /// Returns the time of the last read from the client or write to the upstream.
     fn last_activity(&self) -> Instant {
         let last_read = self.last_read.last();
         match &*self.write_progress.lock() {
@@ -72,7 +69,6 @@ impl UploadProgress {
     }
 }
 
-/// A request body that reports its reads to [`UploadProgress`].
 pub(super) struct TrackedUpload {
     pub(super) body: RequestBody,
     pub(super) progress: Arc<UploadProgress>,

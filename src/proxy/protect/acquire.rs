@@ -1,13 +1,7 @@
-//! Claims a request's record, or finds that the request must be replayed or rejected.
-//!
-//! The pure state machine [`Acquire`] makes the decisions, and an [`Acquirer`] drives it in a loop:
-//!
-//! 1. The state machine chooses a [`Step`], such as writing a claim or waiting.
-//! 2. [`RecordIo`] performs the step, and returns its result as an [`Event`].
-//! 3. The state machine gets that event, and chooses the next step.
+//! Claims a request's record, or finds that the request must be replayed or rejected. The state
+//! machine [`Acquire`] chooses each [`Step`], and [`RecordIo`] performs it.
 
 mod record_io;
-mod waiting;
 
 use oncegate_core::idempotency::{
     Overload, Rejection, StoredResponse,
@@ -22,7 +16,6 @@ use crate::{
     runtime::boot_time::BootTime,
 };
 
-/// The result of [`Acquirer::acquire`].
 #[must_use]
 pub(super) enum Acquired {
     /// The request holds the claim and must now be executed or cancelled.
@@ -42,8 +35,6 @@ pub(super) struct Acquirer<'a> {
     machine: Acquire,
     /// When `machine` last chose a step or, before the first one, was created.
     last_transition: BootTime,
-    /// Whether the request has yet to be counted towards `limits.new_keys_per_caller`. It is `Due`
-    /// at first, and is kept here so that a second call of `acquire` does not count it again.
     key_quota: KeyQuota,
 }
 
@@ -65,8 +56,7 @@ impl<'a> Acquirer<'a> {
 
         let result = self.run(access).await;
 
-        // `run` spends its time on the store, except for waits and probes. Their time is what
-        // `external`, the time spent outside the proxy and its store, has gained meanwhile.
+        // Waits and probes are not time spent on the store.
         let waits_and_probes = access.timings.external() - external_before;
         access.timings.store += started.elapsed().saturating_sub(waits_and_probes);
 
@@ -90,10 +80,8 @@ impl<'a> Acquirer<'a> {
         let mut unknown_for = None;
 
         loop {
-            // `Found` has the record that a read or a conflicting claim has returned, if any.
             if let Event::Found(current) = &event {
                 unknown_for = current.as_ref().and_then(|current| current.unknown_for());
-                // The access log shows the time since the record was last written.
                 access.age = current.as_ref().map(|current| current.idle);
             }
 
@@ -123,7 +111,6 @@ impl<'a> Acquirer<'a> {
         }
     }
 
-    /// Reports `event` and the current situation to the state machine, and returns its next step.
     fn next_step(&mut self, event: Event) -> Step {
         let now = BootTime::now();
         let elapsed = now.since(self.last_transition);
@@ -165,7 +152,7 @@ impl<'a> Acquirer<'a> {
             return Some(Overload::Executions);
         }
 
-        if limits::refuses_new_keys(&proxy.store, &config.routes, route, self.operation.intent) {
+        if limits::rejects_new_keys(&proxy.store, &config.routes, route, self.operation.intent) {
             return Some(Overload::StoreSpace);
         }
 

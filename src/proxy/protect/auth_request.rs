@@ -1,8 +1,4 @@
 //! Sends a bodiless request to the upstream to check a client's credentials.
-//!
-//! Two settings cause such a request. `replay.authorize` asks whether the caller may read a stored
-//! response, and the scope `forward-auth` asks who the caller is. A probe uses only
-//! [`with_credentials`], to build its own request.
 
 use std::time::Duration;
 
@@ -30,10 +26,8 @@ use crate::{
 /// How much of an unused body is read and discarded so that the connection can be reused.
 const MAX_DISCARD_BYTES: u64 = 64 * 1024;
 
-/// How long discarding an unused body may take.
 const DISCARD_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Why a request to check credentials has produced no usable response.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AuthError {
     #[error("all upstream connections are in use (upstream.max_connections)")]
@@ -57,12 +51,10 @@ pub(crate) struct AuthResponse {
     pub(super) head: http::response::Parts,
     /// Empty if the `needs_body` argument of [`send`] returned `false` for the status.
     pub(super) body: Bytes,
-    /// Counts `body` against `limits.body_memory`.
     reservation: Reservation,
 }
 
 impl AuthResponse {
-    /// Converts a response that rejects the client's credentials into the reply for that client.
     pub(super) fn into_denial(self, context: &RequestContext) -> Reply {
         let Self {
             head,
@@ -153,7 +145,6 @@ pub(super) async fn send(
     }
 }
 
-/// Does the work of [`send`], without a time limit.
 async fn call_upstream(
     context: &RequestContext,
     route: &RouteName,
@@ -162,7 +153,6 @@ async fn call_upstream(
     needs_body: impl Fn(StatusCode) -> bool,
 ) -> Result<AuthResponse, AuthError> {
     let upstream = &context.config.upstream;
-    // The request counts towards `upstream.max_connections` like the route's other requests.
     let permit = upstream
         .acquire_permit(context.config.permit_share(route))
         .await
@@ -185,7 +175,6 @@ async fn call_upstream(
     }
 }
 
-/// Buffers a body of up to `limit` bytes.
 async fn read_body(
     context: &RequestContext,
     response: Response<UpstreamBody>,
@@ -209,7 +198,6 @@ async fn read_body(
     }
 }
 
-/// Reads and discards a short body, so that the connection can be reused.
 async fn discard_body(context: &RequestContext, response: Response<UpstreamBody>) -> AuthResponse {
     let (head, body) = response.into_parts();
     let memory = &context.proxy.memory;

@@ -1,7 +1,7 @@
 //! [`ClaimGuard`], the owner of a claim from before it is written until its outcome is stored.
 //!
-//! A claim is the exclusive right to execute one operation. However its request ends, even if its
-//! future is dropped or panics, dropping the guard leaves the record in a safe state.
+//! However its request ends, even if its future is dropped or panics, dropping the guard leaves the
+//! record in a safe state.
 //!
 //! A *delayed write* is a write of the claim, or of a renewal, that got no reply and that the store
 //! applies later. It can undo a release:
@@ -63,13 +63,8 @@ pub(super) struct ClaimGuard {
     route_metrics: Arc<RouteMetrics>,
     store_timeout: Duration,
     claim: Claim,
-    /// When the store last confirmed the claim, and whether a delayed write is possible.
     lease: Lease,
-    /// The claim's entry in the *in-flight table*, which lists the executions of this process. A
-    /// *duplicate*, which is another request with the same key, uses it to wait for the execution.
-    /// This is `None` until `register` has succeeded.
     in_flight: Option<InFlightGuard>,
-    /// Counts the claim towards its route's `max_executions`.
     permit: Option<RoutePermit>,
     /// Whether dropping the guard must end the claim, because it is in the store or a delayed write
     /// could still put it there.
@@ -80,7 +75,6 @@ pub(super) struct ClaimGuard {
 }
 
 impl ClaimGuard {
-    /// Creates the guard for a claim that has not been written yet.
     pub(super) fn new(context: &RequestContext, route: &Route, claim: Claim) -> Self {
         Self {
             proxy: Arc::clone(&context.proxy),
@@ -123,7 +117,7 @@ impl ClaimGuard {
                 event
             }
             Err(error) => {
-                log_failed_claim(&self.claim, &error);
+                self.log_failed_claim(&error);
 
                 let failure = error.failure();
                 self.needs_cleanup = may_have_written_claim(failure);
@@ -138,7 +132,6 @@ impl ClaimGuard {
         }
     }
 
-    /// Acquires a `max_executions` permit, unless the guard has one.
     pub(super) fn ensure_permit(&mut self, route: &Route) -> Result<(), Overload> {
         if self.permit.is_some() {
             return Ok(());
@@ -168,7 +161,6 @@ impl ClaimGuard {
         self.in_flight.is_some()
     }
 
-    /// Renews the lease until `work` completes.
     pub(super) async fn renew_during<T>(&self, work: Pin<&mut impl Future<Output = T>>) -> T {
         // An unregistered claim cannot be dispatched, so it needs no renewal.
         let Some(in_flight) = &self.in_flight else {
@@ -237,8 +229,9 @@ impl ClaimGuard {
             self.route_metrics.unknown.inc(reason);
         }
 
-        // The write below may delete the record. A duplicate that finds no record while the table
-        // says "executing" concludes that the store has lost it, so the table is updated first.
+        // The write below may delete the record. A concurrent retry that finds no record while the
+        // table says "executing" concludes that the store has lost it, so the table is updated
+        // first.
         if let Some(in_flight) = &self.in_flight {
             in_flight.state().mark_persisting();
         }
@@ -296,7 +289,7 @@ impl ClaimGuard {
     }
 
     /// Retries `write` in a background task. The key stays in the in-flight table until that task
-    /// ends, so that `store_down = "bypass"` does not forward a duplicate request.
+    /// ends, so that `store_down = "bypass"` does not forward a concurrent retry.
     fn retry_outcome_in_background(&mut self, write: Write, reservation: Option<Arc<Reservation>>) {
         // The task keeps the response in memory, so all of it must count towards the budget.
         let reserved_bytes = reservation.as_deref().map_or(0, Reservation::bytes);
@@ -315,6 +308,28 @@ impl ClaimGuard {
         let store = &self.proxy.store;
         swap_with_retry(store, &self.claim.id, expect, write, self.store_timeout).await
     }
+
+    fn log_failed_claim(&self, error: &StoreError) {
+        let record_id = &self.claim.id;
+
+        match error.failure() {
+            StoreFailure::Indeterminate => tracing::warn!(
+                %record_id, %error,
+                "store did not confirm a claim; releasing it in the background"
+            ),
+            StoreFailure::Unreadable => tracing::warn!(
+                %record_id, %error,
+                "cannot claim the key because its existing record is unreadable"
+            ),
+            StoreFailure::MemoryLimit => {
+                tracing::debug!(%record_id, "stored response exceeds available `limits.body_memory`");
+            }
+            // The store logs these causes once, so a warning for each request would add nothing.
+            StoreFailure::Unreachable | StoreFailure::Refused | StoreFailure::UnsafeClaim => {
+                tracing::debug!(%record_id, %error, "store did not accept a claim");
+            }
+        }
+    }
 }
 
 impl Drop for ClaimGuard {
@@ -323,8 +338,7 @@ impl Drop for ClaimGuard {
             return;
         }
 
-        let is_dispatched = *self.is_dispatched.get_mut();
-        if !is_dispatched {
+        if !*self.is_dispatched.get_mut() {
             release_in_background(&self.proxy, self.claim.clone());
             return;
         }
@@ -338,12 +352,11 @@ impl Drop for ClaimGuard {
             reason,
             response: None,
         });
-        let response_reservation = None;
-        self.retry_outcome_in_background(write, response_reservation);
+
+        self.retry_outcome_in_background(write, None);
     }
 }
 
-/// Returns whether a claim may be in the store although its write ended with `failure`.
 fn may_have_written_claim(failure: StoreFailure) -> bool {
     match failure {
         // An unsafe claim was written but must not be used, because the store may have lost an
@@ -356,28 +369,6 @@ fn may_have_written_claim(failure: StoreFailure) -> bool {
     }
 }
 
-fn log_failed_claim(claim: &Claim, error: &StoreError) {
-    let record_id = &claim.id;
-
-    match error.failure() {
-        StoreFailure::Indeterminate => tracing::warn!(
-            %record_id, %error,
-            "store did not confirm a claim; releasing it in the background"
-        ),
-        StoreFailure::Unreadable => tracing::warn!(
-            %record_id, %error,
-            "cannot claim the key because its existing record is unreadable"
-        ),
-        StoreFailure::MemoryLimit => {
-            tracing::debug!(%record_id, "stored response exceeds available `limits.body_memory`");
-        }
-        // The store logs these causes once, so a warning for each request would add nothing.
-        StoreFailure::Unreachable | StoreFailure::Refused | StoreFailure::UnsafeClaim => {
-            tracing::debug!(%record_id, %error, "store did not accept a claim");
-        }
-    }
-}
-
 #[cfg(test)]
 pub(super) mod tests {
     use std::pin::pin;
@@ -387,7 +378,6 @@ pub(super) mod tests {
     use super::*;
     use crate::proxy::samples::{Fixture, head};
 
-    /// Returns the guard of a claim that is in the store.
     pub(in crate::proxy::protect) async fn written(fixture: &Fixture) -> ClaimGuard {
         let route = fixture.route();
         let claim = samples::claim(1, &route.policy);
@@ -397,14 +387,12 @@ pub(super) mod tests {
         guard
     }
 
-    /// Returns the guard of a claim that is ready to be dispatched.
     pub(in crate::proxy::protect) async fn registered(fixture: &Fixture) -> ClaimGuard {
         let mut guard = written(fixture).await;
         assert!(guard.register(ClaimKind::New));
         guard
     }
 
-    /// Returns the state of the record that [`written`] claims.
     async fn stored_state(fixture: &Fixture) -> Option<State> {
         let id = samples::claim(1, &fixture.route().policy).id;
 

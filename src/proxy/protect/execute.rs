@@ -3,15 +3,6 @@
 //! Each execution runs in its own task. A client disconnect, response timeout or reload therefore
 //! cannot cancel it between sending the request and storing the outcome.
 //!
-//! The task, [`Execution::run`], takes these steps:
-//!
-//! 1. `upstream_call` sends the request and reads the response, while the lease is renewed.
-//! 2. `outcome` decides the [`Disposition`]: whether the claim is completed, released or marked as
-//!    unknown, and what is stored of the response.
-//! 3. The [`ClaimGuard`] stores the outcome.
-//! 4. `proxy::observe` is told the execution's [`Effect`].
-//! 5. `recipient` sends the client what it has not received yet.
-//!
 //! The response reaches the client in one of three ways:
 //!
 //! - Normally it is buffered, stored, and then sent.
@@ -20,11 +11,9 @@
 //! - If it cannot be buffered, for example because it is too large, the outcome is stored without a
 //!   body. `streaming` then forwards the body.
 
-mod buffered_request;
 mod outcome;
 mod recipient;
 mod recording;
-mod stream_memory;
 mod streaming;
 mod upstream_call;
 mod upstream_result;
@@ -43,16 +32,15 @@ use oncegate_core::{
 use tokio::{sync::oneshot, time::Instant};
 
 use self::{
-    buffered_request::{BufferedRequest, StampText},
     outcome::Classified,
     recipient::{Answer, Recipient},
-    upstream_call::{CallEnd, UpstreamCall},
+    upstream_call::{BufferedRequest, CallEnd, StampText, UpstreamCall},
     upstream_result::UpstreamResult,
 };
 use super::{
     claim::ClaimGuard,
     operation::Operation,
-    probe::{self, release_check::ReleaseCheck},
+    probe::{self, release_verification::ReleaseVerification},
 };
 use crate::{
     failpoint::{self, Point},
@@ -72,7 +60,6 @@ use crate::{
     upstream::{UpstreamPermit, headers::RequestKind},
 };
 
-/// The result of [`execute`].
 #[must_use]
 pub(super) enum Executed {
     /// The upstream's response, whose body may still be streaming.
@@ -89,7 +76,6 @@ struct RunningGuard {
     _gauge: metrics::GaugeGuard,
 }
 
-/// The result of [`Execution::call_upstream`].
 struct FinishedCall {
     result: UpstreamResult,
     /// How long the call took, without the time spent on recording a slow response.
@@ -112,18 +98,17 @@ pub(super) async fn execute(
     let request = match context.outbound_head(RequestKind::Protected) {
         Ok(head) => BufferedRequest::new(head, &context.inbound, &operation.body, stamp),
         Err(error) => {
-            // The future is boxed, so that other requests do not reserve memory for this rare path.
             Box::pin(guard.release()).await;
             return Err(error.into());
         }
     };
 
     let execution = Execution::new(operation, guard.claim(), access);
-    let release_check = ReleaseCheck::prepare(operation, guard.claim());
+    let release_verification = ReleaseVerification::prepare(operation, guard.claim());
     let (sender, receiver) = oneshot::channel();
 
     // The future is boxed because spawning moves it several times.
-    let task = Box::pin(execution.run(guard, request, release_check, sender));
+    let task = Box::pin(execution.run(guard, request, release_verification, sender));
     context.proxy.outcome_tasks.spawn(task);
 
     // The channel closes if the task panics. The guard then cleans up the record.
@@ -182,15 +167,13 @@ struct Execution {
     parent_span: SpanParent,
     trailer_handling: Trailers,
     inbound: Arc<InboundHead>,
-    /// The hash of the request's body, if the fingerprint ignores the body. It is stored with the
-    /// response, so that a retry with another body can be noticed.
     body_hash: Option<HeaderValue>,
-    /// The hash of the request's value of the field in `replay.echo`. Stored with the response.
     echo_hash: Option<HeaderValue>,
     observed: ObservedRequest,
-    /// Set if the route's probe is due for a check, which tests that it finds this operation.
-    /// Sending a [`Sample`] of the response starts the check, and dropping the sender cancels it.
-    probe_check: Option<oneshot::Sender<Sample>>,
+    /// Set if the route's probe is due for a verification, which tests that it finds this
+    /// operation. Sending a [`Sample`] of the response starts the verification, and dropping the
+    /// sender cancels it.
+    verification: Option<oneshot::Sender<Sample>>,
 }
 
 impl Execution {
@@ -213,19 +196,19 @@ impl Execution {
                 &operation.claim_request,
                 operation.is_caller_verified,
             ),
-            probe_check: probe::check::prepare(operation, claim),
+            verification: probe::verification::prepare(operation, claim),
         }
     }
 
     /// Calls the upstream, stores the outcome, and then answers the client through `sender`.
     ///
-    /// If the response releases the claim, `release_check` probes for the operation, to test that
-    /// it really was not executed.
+    /// If the response releases the claim, `release_verification` probes for the operation, to test
+    /// that it really was not executed.
     async fn run(
         mut self,
         mut guard: Box<ClaimGuard>,
         request: BufferedRequest,
-        mut release_check: Option<ReleaseCheck>,
+        mut release_verification: Option<ReleaseVerification>,
         sender: oneshot::Sender<Answer>,
     ) {
         let running = RunningGuard {
@@ -234,27 +217,29 @@ impl Execution {
         };
         let mut recipient = Recipient::Waiting(sender);
 
-        // 1. Call the upstream.
         let FinishedCall {
             result,
             upstream_time,
             upstream_permit,
         } = {
-            let call =
-                pin!(self.call_upstream(&guard, request, &mut recipient, &mut release_check));
+            let call = pin!(self.call_upstream(
+                &guard,
+                request,
+                &mut recipient,
+                &mut release_verification
+            ));
             guard.renew_during(call).await
         };
         failpoint::hit(Point::ResponseRead);
 
-        // 2. Decide how the claim ends.
         let Classified {
             mut disposition,
             effect,
         } = self.classify(&result);
-        self.start_probe_or_release_check(&result, &disposition, effect, release_check);
+        self.start_verification(&result, &disposition, effect, release_verification);
         self.omit_response_if_short_of_space(&mut disposition);
 
-        // 3. Store the outcome. `status` is `Executed` only if the store has acknowledged it.
+        // `status` is `Executed` only if the store has acknowledged it.
         let write_started = Instant::now();
         let response_memory = result.reservation();
         let status = guard.finish(disposition, response_memory).await;
@@ -266,12 +251,10 @@ impl Execution {
         self.parent_span
             .record_step("finish", write_started, status.as_str());
 
-        // 4. Hand the execution over for the report.
         self.proxy
             .observations
             .record_execution(&self.config, &self.route, &self.observed, effect);
 
-        // 5. Answer the client.
         let timings = Timings {
             upstream: upstream_time,
             store: write_started.elapsed(),
@@ -288,13 +271,13 @@ impl Execution {
     ///
     /// If `response_timeout` passes first, this sends the client a 504 and keeps waiting. If the
     /// response is slow and its head completes the claim, this also records it for replay while
-    /// sending it to the client, and sets `release_check` to `None`.
+    /// sending it to the client, and sets `release_verification` to `None`.
     async fn call_upstream(
         &self,
         guard: &ClaimGuard,
         outgoing: BufferedRequest,
         recipient: &mut Recipient,
-        release_check: &mut Option<ReleaseCheck>,
+        release_verification: &mut Option<ReleaseVerification>,
     ) -> FinishedCall {
         let started = Instant::now();
         let method = &self.inbound.parts.method;
@@ -330,11 +313,11 @@ impl Execution {
                 let deadline = call.body_deadline();
 
                 // Recording can take long, so the upstream permit and the request's body are freed
-                // first. Both `call` and `release_check` hold that body. The check is not needed,
-                // because this response does not release the claim.
+                // first. Both `call` and `release_verification` hold that body. The latter is not
+                // needed, because this response does not release the claim.
                 drop(call);
                 drop(permit);
-                *release_check = None;
+                *release_verification = None;
 
                 let recording =
                     recording::record(self, head, buffer, deadline, recipient, upstream_time);
@@ -357,16 +340,16 @@ impl Execution {
         }
     }
 
-    /// Starts `probe_check` after a success, or `release_check` after a release. Each runs the
-    /// route's probe, which must find the operation in the first case and must not in the second.
-    fn start_probe_or_release_check(
+    /// Runs the route's probe, which must find the operation after a success, and must not after
+    /// a release.
+    fn start_verification(
         &mut self,
         result: &UpstreamResult,
         disposition: &Disposition,
         effect: Effect,
-        release_check: Option<ReleaseCheck>,
+        release_verification: Option<ReleaseVerification>,
     ) {
-        let probe_check = self.probe_check.take();
+        let verification = self.verification.take();
         let Some(head) = result.head() else {
             return;
         };
@@ -377,29 +360,28 @@ impl Execution {
                 // it may still be pending.
                 let has_happened =
                     effect == Effect::Succeeded && head.status != StatusCode::ACCEPTED;
-                if has_happened && let Some(check) = probe_check {
+                if has_happened && let Some(verification) = verification {
                     let sample = Sample::new(head.status, &head.headers, result.content());
 
-                    // Sending fails only if the check's task has already ended.
-                    let _ = check.send(sample);
+                    // Sending fails only if the verification's task has already ended.
+                    let _ = verification.send(sample);
                 }
             }
             Disposition::Release => {
-                if let Some(check) = release_check {
+                if let Some(verification) = release_verification {
                     let content = self.content_for_conditions(result);
                     let response = ResponseFields {
                         headers: &head.headers,
                         content: content.as_deref(),
                     };
                     let cause = self.route.policy.release_cause(head.status, response);
-                    check.start(cause);
+                    verification.start(cause);
                 }
             }
             Disposition::Unknown { .. } => {}
         }
     }
 
-    /// Reduces a large response in `disposition` to its status, if the store is short of space.
     fn omit_response_if_short_of_space(&self, disposition: &mut Disposition) {
         let proxy = &self.proxy;
 
@@ -453,12 +435,12 @@ mod tests {
             body_hash: None,
             echo_hash: None,
             observed: ObservedRequest::default(),
-            probe_check: None,
+            verification: None,
         };
 
         let request = BufferedRequest::new(head(), &context.inbound, &Bytes::new(), None);
         let mut recipient = Recipient::Answered;
-        let mut release_check = None;
+        let mut release_verification = None;
 
         // The upstream never responds. Once it has the request, the clock is paused, which makes
         // tokio skip ahead to each timeout.
@@ -468,7 +450,8 @@ mod tests {
             tokio::time::pause();
             peer
         };
-        let call = execution.call_upstream(&guard, request, &mut recipient, &mut release_check);
+        let call =
+            execution.call_upstream(&guard, request, &mut recipient, &mut release_verification);
         let (finished, _peer) = tokio::join!(call, silent_upstream);
 
         assert!(matches!(

@@ -1,7 +1,4 @@
-//! Asks the upstream who the caller is (`scope = ["forward-auth"]`), on behalf of `identify`. The
-//! lookup sends the client's credentials to `forward_auth.request`, reads the caller's ID from the
-//! response, and caches it briefly. The setting `forward_auth.identity` names the header or body
-//! field that holds the ID.
+//! Asks the upstream who the caller is (`scope = ["forward-auth"]`), and caches the answer briefly.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -37,13 +34,11 @@ use crate::{
     },
 };
 
-/// The largest response body that is searched for an ID or passed on as a refusal.
+/// The largest response body that is searched for an ID or passed on as a denial.
 const MAX_BODY_BYTES: u64 = 1024 * 1024;
 
-/// The number of callers that the cache can hold.
 const MAX_ENTRIES: usize = 10_000;
 
-/// The result of a lookup, from the upstream or from the cache.
 #[must_use]
 pub(super) enum Lookup {
     /// A hash of the caller's ID, or `None` for a request without credentials.
@@ -52,7 +47,6 @@ pub(super) enum Lookup {
     Denied(Box<AuthResponse>),
 }
 
-/// Returns the cached ID, or sends `forward_auth.request`. Logs the cause of a failure.
 pub(super) async fn look_up(
     context: &RequestContext,
     route: &Route,
@@ -76,7 +70,6 @@ pub(super) async fn look_up(
         return Ok(Lookup::Accepted(Some(identity)));
     }
 
-    // The lookup is a request to the upstream, so it counts towards the route's `max_executions`.
     let _permit = context.route_permit(route).map_err(Rejection::Overloaded)?;
 
     let is_id_in_body = settings.identity.reads_body();
@@ -200,7 +193,6 @@ fn is_denial(status: StatusCode) -> bool {
     status == StatusCode::UNAUTHORIZED || status == StatusCode::FORBIDDEN
 }
 
-/// Reads the caller's ID from a response that is not a denial.
 fn read_identity(
     head: &response::Parts,
     body: &[u8],
@@ -232,7 +224,6 @@ fn read_identity(
     }
 }
 
-/// A hash of a lookup's request and of the setting `forward_auth.identity`.
 type CacheKey = [u8; 32];
 
 /// Hashes everything that is sent to the upstream, since any part of it may affect the answer.
@@ -259,12 +250,10 @@ pub(crate) struct IdentityCache {
 #[derive(Debug)]
 struct CachedIdentity {
     identity: UpstreamIdentity,
-    /// When the lookup was sent.
     sent_at: BootTime,
 }
 
 impl IdentityCache {
-    /// Returns the ID from a lookup that was sent less than `ttl` ago.
     fn get(&self, key: &CacheKey, ttl: Duration) -> Option<UpstreamIdentity> {
         let entries = self.entries.lock();
         let entry = entries.get(key)?;

@@ -24,10 +24,8 @@ use crate::{
     proxy::{access_log::AccessLog, request::RequestContext},
 };
 
-/// The result of identifying a caller.
 #[must_use]
 pub(crate) enum Identified {
-    /// The request may proceed as this caller.
     Caller(Caller),
     /// The upstream rejected the `forward-auth` request. The client gets this response.
     Denied(Box<AuthResponse>),
@@ -81,8 +79,6 @@ pub(crate) async fn with_forward_auth(
     Ok(Identified::Caller(caller))
 }
 
-/// Identifies the caller from `verified` (the JWT, client certificate and `forward-auth` ID) and
-/// the request head.
 pub(crate) fn from_request(
     context: &RequestContext,
     policy: &Policy,
@@ -91,8 +87,12 @@ pub(crate) fn from_request(
     let parts = &context.inbound.parts;
     let query = parts.uri.query().unwrap_or_default();
 
-    let caller = Caller::identify(&policy.scope, &parts.headers, query, verified)?;
-    Ok(caller)
+    Ok(Caller::identify(
+        &policy.scope,
+        &parts.headers,
+        query,
+        verified,
+    )?)
 }
 
 /// Returns the request's verified credentials. May wait for a JWKS refresh.
@@ -133,7 +133,6 @@ pub(crate) fn verify_with_cached_keys(
     })
 }
 
-/// A request's Bearer token, and the verifier to check it with.
 struct UnverifiedToken<'a> {
     token: &'a [u8],
     verifier: &'a Verifier,
@@ -182,8 +181,7 @@ pub(crate) fn warn_if_ntlm(headers: &http::HeaderMap) {
         return;
     }
 
-    let has_warned = WARNED.swap(true, Relaxed);
-    if !has_warned {
+    if !WARNED.swap(true, Relaxed) {
         tracing::warn!(
             "a client is using NTLM, which cannot work through oncegate because it authenticates a \
              connection and not a request; use Kerberos or another scheme"
@@ -199,8 +197,7 @@ fn warn_if_unverified_jwt(caller: &Caller) {
         return;
     }
 
-    let has_warned = WARNED.swap(true, Relaxed);
-    if !has_warned {
+    if !WARNED.swap(true, Relaxed) {
         tracing::warn!(
             "callers are sending JWTs that oncegate does not verify, so a retry with a refreshed \
              token gets 409 caller-changed instead of a replay, or executes again if the claim \

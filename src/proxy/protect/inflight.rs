@@ -1,14 +1,8 @@
-//! Tracks the executions running in this process and the duplicate requests waiting for them.
+//! Tracks the executions running in this process and the concurrent retries waiting for them.
 //!
-//! A *waiter* is such a duplicate, and a *local* execution is one in this process. A waiter is
-//! woken as soon as a local execution of its record finishes or loses its claim. If another
+//! A *waiter* is such a concurrent retry, and a *local* execution is one in this process. A waiter
+//! is woken as soon as a local execution of its record finishes or loses its claim. If another
 //! instance holds the claim, the waiter polls the store with backoff instead.
-//!
-//! The [`InFlightTable`] has one entry for each record that has a local execution or a waiter:
-//!
-//! - An execution is listed there until its [`InFlightGuard`] is dropped. Other requests follow it
-//!   through its [`InFlightState`].
-//! - A waiter is counted there until its [`Waiter`] is dropped.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -23,13 +17,10 @@ use oncegate_core::idempotency::{RecordId, protocol::decide::LocalExecution};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-/// How long a waiter first waits before it polls the store.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The interval doubles after each wait, up to this limit.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(800);
 
-/// How far an execution has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     /// The upstream call is running and the lease is being renewed.
@@ -61,9 +52,9 @@ struct Progress {
 
 /// The progress of one execution, and a signal to request an immediate lease renewal.
 ///
-/// Both are needed if the store loses the record of a running execution. A duplicate then finds no
-/// record, but sees here that the key is in use. It calls [`Self::renew_now`], and that renewal
-/// recreates the record.
+/// Both are needed if the store loses the record of a running execution. A concurrent retry then
+/// finds no record, but sees here that the key is in use. It calls [`Self::renew_now`], and that
+/// renewal recreates the record.
 #[derive(Debug)]
 pub(crate) struct InFlightState {
     progress: Mutex<Progress>,
@@ -91,17 +82,14 @@ impl InFlightState {
         self.progress.lock().stage.holds_claim()
     }
 
-    /// Returns whether the upstream call has ended and only the outcome write remains.
     fn is_persisting(&self) -> bool {
         self.progress.lock().stage == Stage::Persisting
     }
 
-    /// Waits for a call to [`Self::renew_now`].
     pub(super) async fn renewal_requested(&self) {
         self.renewal_requested.notified().await;
     }
 
-    /// Records that the store acknowledged a renewal.
     pub(super) fn confirm_renewal(&self) {
         self.update(|progress| progress.renewals += 1);
     }
@@ -155,7 +143,6 @@ impl InFlightState {
     }
 }
 
-/// The executions and waiters of one record.
 #[derive(Debug, Default)]
 struct RecordEntry {
     /// Wakes the waiters when an execution ends or loses its claim. Created when the first waiter
@@ -163,12 +150,10 @@ struct RecordEntry {
     wakeup: Option<watch::Sender<()>>,
     /// There is more than one only if an earlier execution's claim was taken over or released.
     executions: Vec<Arc<InFlightState>>,
-    /// The number of waiters.
     waiting: usize,
 }
 
 impl RecordEntry {
-    /// Returns the execution that holds the claim, if any.
     fn holder(&self) -> Option<&Arc<InFlightState>> {
         self.executions
             .iter()
@@ -186,7 +171,6 @@ impl RecordEntry {
     }
 }
 
-/// This process's running executions and waiting duplicates, by record ID.
 #[derive(Debug, Default)]
 pub(crate) struct InFlightTable {
     records: Mutex<HashMap<RecordId, RecordEntry>>,
@@ -194,7 +178,6 @@ pub(crate) struct InFlightTable {
     waiting: AtomicUsize,
 }
 
-/// How a claim was obtained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ClaimKind {
     /// The store had no record. Registration fails if a local execution still holds a claim on the
@@ -236,7 +219,6 @@ impl InFlightTable {
         })
     }
 
-    /// Returns the local execution that holds the claim, if any.
     pub(super) fn holder(&self, record_id: &RecordId) -> Option<Arc<InFlightState>> {
         let records = self.records.lock();
         records.get(record_id)?.holder().cloned()
@@ -295,7 +277,6 @@ impl InFlightTable {
         })
     }
 
-    /// Returns the number of waiters on all records.
     pub(crate) fn waiters(&self) -> usize {
         self.waiting.load(Relaxed)
     }
@@ -350,7 +331,7 @@ impl Drop for InFlightGuard {
     }
 }
 
-/// A waiting duplicate request. Counts towards the waiter limits until dropped.
+/// A waiting concurrent retry. Counts towards the waiter limits until dropped.
 #[derive(Debug)]
 #[must_use]
 pub(super) struct Waiter<'a> {
@@ -399,21 +380,18 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(5);
 
-    /// Adds the only waiter that its limits allow.
     fn only_waiter(table: &InFlightTable) -> Waiter<'_> {
         let max_per_key = 1;
         let max_total = 1;
         table.add_waiter(ID, max_per_key, max_total).unwrap()
     }
 
-    /// Waits once, and returns how long that took.
     async fn time_one_wait(waiter: &mut Waiter<'_>) -> Duration {
         let started = Instant::now();
         waiter.changed(TIMEOUT).await;
         started.elapsed()
     }
 
-    /// Calls `renew_now` in another task.
     fn spawn_renew_now(state: &Arc<InFlightState>) -> tokio::task::JoinHandle<()> {
         let state = Arc::clone(state);
         tokio::spawn(async move { state.renew_now(TIMEOUT).await })

@@ -42,9 +42,7 @@ pub(super) struct Operation<'a> {
     pub(super) context: &'a RequestContext,
     pub(super) route: &'a Arc<Route>,
     pub(super) key: &'a IdempotencyKey,
-    /// Whether the client wants the operation to be executed or cancelled.
     pub(super) intent: Intent,
-    /// What a claim for this request stores.
     pub(super) claim_request: ClaimRequest,
     pub(super) body: Bytes,
     /// `None` if the values are too long to keep. A probe then reads them from the body again.
@@ -79,10 +77,8 @@ impl<'a> Operation<'a> {
         let policy = &route.policy;
         let proxy = &context.proxy;
 
-        // This fails if the request has an `Idempotency-Cancel` header that cannot be honoured.
         let intent = context.cancel.intent(policy, key, caller)?;
 
-        // `keyed` replaces a hash with its HMAC if `store.hash_key` is set.
         let namespace = &context.config.settings.namespace;
         let id = RecordId::derive(namespace, caller, key).keyed(&proxy.hash_key);
         access.record_id = Some(id);
@@ -117,7 +113,6 @@ impl<'a> Operation<'a> {
             details: Some(collect_details(context, route, references, stamp, access)),
             lease: policy.lease,
             retention: policy.retention,
-            // The completed record of a `request-hash` key is kept for `key.window` instead.
             window: key.window(&policy.key),
         };
 
@@ -141,7 +136,6 @@ impl<'a> Operation<'a> {
         })
     }
 
-    /// Returns the metrics of the request's route.
     pub(super) fn metrics(&self) -> &'a RouteMetrics {
         self.context.config.route_metrics(self.route)
     }
@@ -152,7 +146,6 @@ impl<'a> Operation<'a> {
         Some(echo.hash(&self.context.proxy.hash_key))
     }
 
-    /// Returns whether response trailers are sent to the client.
     pub(super) fn trailer_handling(&self) -> Trailers {
         let parts = &self.context.inbound.parts;
         if parts.version > Version::HTTP_10 && reply::wants_trailers(&parts.headers) {
@@ -163,7 +156,6 @@ impl<'a> Operation<'a> {
     }
 }
 
-/// Buffers the request body, of at most `limit` bytes.
 pub(crate) async fn read_body(
     context: &RequestContext,
     limit: u64,
@@ -192,11 +184,7 @@ fn collect_details(
         references.push(reference::kept_path(head.uri.path()));
     }
 
-    let method = if head.method.as_str().len() <= MAX_METHOD_LEN {
-        Some(head.method.clone())
-    } else {
-        None
-    };
+    let method = (head.method.as_str().len() <= MAX_METHOD_LEN).then(|| head.method.clone());
 
     Arc::new(RequestDetails {
         method,

@@ -8,43 +8,47 @@
 //!   1. The outcome has been unknown for `probe.settle`. Until then, the upstream may still be
 //!      processing the first request. The state machine in `protocol::acquire` compares the times.
 //!      Without that setting, this file reports "not executed" to it as inconclusive.
-//!   2. The route's probe has passed its *checks*, unless `probe.verify = false`. A [`check`]
-//!      probes for an operation that has just executed, and must find it.
+//!   2. The route's probe has passed its *verifications*, unless `probe.verify = false`. A
+//!      [`verification`] probes for an operation that has just executed, and must find it.
 //! - If the probe is *inconclusive*, the outcome remains unknown.
 //!
 //! A probe holds no claim, so a crash during it leaves the record unchanged.
 
-pub(crate) mod check;
-mod fetched;
 mod lookup;
-mod proof;
-pub(crate) mod release_check;
+pub(crate) mod release_verification;
 mod requester;
-mod start;
 mod subject;
 mod table;
+pub(crate) mod verification;
 
-use oncegate_core::idempotency::{
-    Overload, ProbePlan,
-    protocol::acquire::{Event, ProbeOutcome},
-    record::FirstAttempt,
+use std::sync::Arc;
+
+use http::request::Parts;
+use oncegate_core::{
+    idempotency::{
+        Overload, ProbePlan, StoredResponse,
+        probe::{control::Control, verdict::InconclusiveReason},
+        protocol::acquire::{Event, ProbeOutcome},
+        record::FirstAttempt,
+    },
+    routes::Route,
 };
 
 pub(super) use self::table::ProbeGuard;
-use self::{
-    proof::Failure,
-    start::{Probed, run_for_client},
-    subject::read_subject,
-    table::Turn,
-};
-pub(crate) use self::{proof::Proof, start::run_for_operator, subject::Subject, table::ProbeTable};
+use self::{lookup::Probe, requester::Requester, subject::read_subject, table::Turn};
+pub(crate) use self::{subject::Subject, table::ProbeTable};
 use super::operation::Operation;
-use crate::runtime::{boot_time::BootTime, shutdown::Phase};
+use crate::{
+    proxy::{ConfigSnapshot, Proxy, random::random_pseudonym, request::InboundHead},
+    runtime::{boot_time::BootTime, memory_budget::MemoryBudget, shutdown::Phase},
+    upstream::{
+        self, Upstream, UpstreamPermit,
+        headers::{self, ClientHop, RequestKind},
+    },
+};
 
-/// The result of [`probe`].
 #[must_use]
 pub(super) struct ProbeResult<'a> {
-    /// What to report to the state machine.
     pub(super) event: Event,
     /// Set if this request sent the probe. Other requests for the record wait until it is dropped,
     /// so hold it until the probe's result is in the store.
@@ -77,9 +81,7 @@ pub(super) async fn probe<'a>(
                 guard: Some(guard),
             };
         }
-        // Another request is probing. If its probe is inconclusive, the record stays as it is.
         Turn::Taken(other_probe) => other_probe.ends_inconclusive().await,
-        // Another request's probe has ended since `read_started`, and may have changed the record.
         Turn::StaleRead => false,
     };
 
@@ -135,8 +137,6 @@ async fn send_probe(
     }
 }
 
-/// Waits for one of the `upstream.max_connections` permits, and runs the probe. Returns `None` if
-/// the runtime is shutting down.
 async fn find_proof(
     operation: &Operation<'_>,
     attempt: FirstAttempt,
@@ -145,7 +145,6 @@ async fn find_proof(
     let proxy = &context.proxy;
     let config = &context.config;
 
-    // The subject has the values that identify the operation, such as `{key}` in `probe.path`.
     let subject = read_subject(operation, attempt).await?;
 
     let Some(permit) = config
@@ -161,7 +160,7 @@ async fn find_proof(
 
     // The control's verdict is kept only for the report and the metrics. If it was "executed",
     // `probed.outcome` is already a failure.
-    check::record_control(proxy, config, route, probed.control);
+    verification::record_control(proxy, config, route, probed.control);
 
     Some(probed.outcome)
 }
@@ -172,11 +171,138 @@ fn reason_not_to_execute(operation: &Operation<'_>, plan: &ProbePlan) -> Option<
     if plan.settle.is_none() {
         return Some("probe.settle is not set");
     }
-    // With `probe.verify = false` there are no checks, and the probe is trusted.
     if !plan.verify {
         return None;
     }
 
-    let checks = &operation.context.proxy.probe_checks;
+    let checks = &operation.context.proxy.verifications;
     checks.reason_to_distrust(operation.route)
+}
+
+#[must_use]
+pub(crate) enum Proof {
+    /// The operation was executed, and this response is to be replayed.
+    Executed(StoredResponse),
+    /// The operation has not been executed so far.
+    NotExecuted,
+}
+
+/// Why a probe has no result. The messages contain no value from a request or response.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Failure {
+    #[error("{0}")]
+    Inconclusive(String),
+    /// The response that would be replayed cannot be tested for an error in its body, so the probe
+    /// is inconclusive too. `replay` is never stored. A verification compares it with the
+    /// operation's real response, which may show the operator what is wrong.
+    #[error("{reason}")]
+    UnreadableReplay {
+        reason: String,
+        replay: Box<StoredResponse>,
+    },
+    #[error("a resource limit was reached")]
+    Overloaded(Overload),
+}
+
+impl Failure {
+    fn inconclusive(reason: &str) -> Self {
+        Self::Inconclusive(reason.to_owned())
+    }
+
+    fn of_request(label: &str, cause: &str) -> Self {
+        Self::Inconclusive(format!("{label}: {cause}"))
+    }
+}
+
+impl From<String> for Failure {
+    fn from(reason: String) -> Self {
+        Self::Inconclusive(reason)
+    }
+}
+
+impl From<InconclusiveReason> for Failure {
+    fn from(reason: InconclusiveReason) -> Self {
+        Self::Inconclusive(reason.to_string())
+    }
+}
+
+struct Probed {
+    outcome: Result<Proof, Failure>,
+    control: Option<Control>,
+}
+
+/// Runs the probe of `route` with the credentials of `inbound`, for a retry or a verification.
+/// `permit` counts its requests towards `upstream.max_connections`. A verification has none, and is
+/// not counted.
+async fn run_for_client(
+    proxy: &Proxy,
+    config: &ConfigSnapshot,
+    inbound: &InboundHead,
+    route: &Arc<Route>,
+    subject: Subject,
+    permit: Option<&UpstreamPermit>,
+) -> Probed {
+    let rewrite = &|head| {
+        inbound
+            .rewrite_for_upstream(proxy, config, head, RequestKind::Protected)
+            .ok()
+    };
+    let requester = Requester {
+        upstream: config.probe_upstream(route),
+        permit,
+        memory: &proxy.memory,
+        route,
+        head: &inbound.parts,
+        rewrite,
+        trace: None,
+    };
+    let mut probe = Probe::new(requester);
+
+    let outcome = probe.run(subject).await;
+    Probed {
+        outcome,
+        control: probe.control(),
+    }
+}
+
+/// Runs the probe of `route` as if a local client had sent `head` to the host `authority`, and adds
+/// lines for the operator to `trace` that describe each step.
+///
+/// The requests go to `destination`, which is the route's lookup service or else the upstream.
+/// Either way, their headers are rewritten with the upstream's settings, `api`.
+pub(crate) async fn run_for_operator(
+    api: &upstream::Settings,
+    destination: &upstream::Settings,
+    route: &Route,
+    head: &Parts,
+    authority: &str,
+    subject: Subject,
+    trace: &mut Vec<String>,
+) -> Result<Proof, Failure> {
+    // `trusted` keeps the forwarding headers in `head`, such as `X-Forwarded-For`.
+    let via_name = random_pseudonym();
+    let hop = ClientHop {
+        peer: None,
+        trusted: true,
+        scheme: "http",
+        authority,
+        pseudonym: &via_name,
+        version: head.version,
+    };
+    let rewrite = &|head| headers::rewrite_request(head, &hop, RequestKind::Protected, api).ok();
+
+    let unlimited_memory = MemoryBudget::new(u64::MAX);
+    let upstream = Upstream::new(destination.clone());
+    let requester = Requester {
+        upstream: &upstream,
+        permit: None,
+        memory: &unlimited_memory,
+        route,
+        head,
+        rewrite,
+        trace: Some(trace),
+    };
+    let mut probe = Probe::new(requester);
+
+    probe.run(subject).await
 }

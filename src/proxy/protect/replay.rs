@@ -3,9 +3,6 @@
 //! A replay skips the upstream's own authentication, so a revoked credential could still read a
 //! stored response. The check sends the caller's credentials to a configured endpoint first. Only a
 //! 2xx response allows the replay.
-//!
-//! A stored header whose name starts with `oncegate.` holds oncegate's own data about the executed
-//! request, such as its trace or a hash of its body.
 
 use http::StatusCode;
 use oncegate_core::{
@@ -34,7 +31,6 @@ use crate::{
     telemetry::metrics::{RequestOutcome, RouteEvent},
 };
 
-/// The answer of the authorization endpoint.
 #[must_use]
 enum Authorization {
     Granted,
@@ -54,7 +50,6 @@ pub(super) async fn replay(
     let Operation { context, route, .. } = *operation;
 
     if let Some(endpoint) = &route.policy.replay.authorize {
-        // The check counts towards the route's `max_executions` while it runs.
         let _permit = context.route_permit(route)?;
 
         let started = Instant::now();
@@ -67,16 +62,12 @@ pub(super) async fn replay(
         }
     }
 
-    // The replay's span links to the trace of the request that was executed.
     if let Some(trace) = reply::original_trace(&stored) {
         access.span.link_to(&trace);
     }
 
     let proxy = &context.proxy;
     if let Some(echo) = &operation.echo {
-        // The client expects the response to repeat a value of its request, such as a JSON-RPC `id`
-        // (`replay.echo`). `apply` writes this retry's value into `stored`. It uses `hash` to find
-        // out whether the executed request had the same value.
         let hash = echo.hash(&proxy.hash_key);
         Box::pin(reply::echo::apply(&mut stored, echo, &hash, &proxy.memory)).await?;
     }
@@ -110,7 +101,6 @@ pub(super) async fn replay(
         operation.metrics().record(RouteEvent::ReplayedServerError);
     }
 
-    // The metrics count a replay separately if it first had to wait for another request.
     let outcome = if access.timings.waited.is_zero() {
         RequestOutcome::Replayed
     } else {
@@ -123,7 +113,6 @@ pub(super) async fn replay(
     })
 }
 
-/// Asks `endpoint` whether the caller may read the stored response.
 async fn authorize(
     context: &RequestContext,
     route: &Route,

@@ -7,24 +7,19 @@
 //! 3. [`DecodedBody::attach_to`] decodes it again, chunk by chunk, as the client reads it.
 
 mod coding;
-mod in_memory;
-mod negotiation;
 
 use std::{io::Read, mem};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use http::{HeaderValue, Response, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Response, header};
 use http_body::Frame;
 use http_body_util::{BodyExt, BodyStream, StreamBody};
-use oncegate_core::idempotency::{HeaderList, Overload, StoredBody, StoredResponse};
-
-use self::coding::{Coding, Decoder};
-pub(super) use self::in_memory::decode_stored;
-pub(crate) use self::{
-    in_memory::decode_small,
-    negotiation::{mark_unrequested, to_remove},
+use oncegate_core::idempotency::{
+    HeaderList, Overload, StoredBody, StoredResponse, record::response::UNREQUESTED_CODING_HEADER,
 };
+
+use self::coding::{Coding, Decoder, applied};
 use crate::{
     BoxError,
     proxy::body::{Body, SEND_BUFFER_BYTES, StreamingMemory},
@@ -33,10 +28,13 @@ use crate::{
         memory_budget::{MemoryBudget, Need, Reservation},
     },
     telemetry::log::with_sources,
+    upstream::headers::{list, list_members},
 };
 
-/// The size of the chunks in which a decoded body is sent.
 const CHUNK_BYTES: u64 = 32 << 10;
+
+/// The limit of [`decode_small`], for both the encoded and the decoded body.
+const MAX_SMALL_BYTES: u64 = 64 << 10;
 
 /// Headers and trailers that describe the encoded bytes, and so are wrong for the decoded content.
 pub(super) const ENCODED_ONLY: [&str; 6] = [
@@ -50,7 +48,6 @@ pub(super) const ENCODED_ONLY: [&str; 6] = [
 
 /// The body of a stored response that is known to be decodable.
 pub(crate) struct DecodedBody {
-    /// Owns the encoded bytes.
     decoder: Decoder,
     /// The length of the decoded content, in bytes.
     length: u64,
@@ -58,7 +55,7 @@ pub(crate) struct DecodedBody {
     _reservation: Reservation,
     /// Tells the server how much memory it would free by shedding this response, if the client
     /// stops reading. These are only numbers, which reserve nothing.
-    memory_report: StreamingMemory,
+    streaming_memory: StreamingMemory,
 }
 
 impl DecodedBody {
@@ -96,7 +93,7 @@ impl DecodedBody {
         let reservation = reserve(budget, length, decoder_bytes)?;
 
         let content_bytes = usize::try_from(length).unwrap_or(usize::MAX);
-        let memory_report = StreamingMemory {
+        let streaming_memory = StreamingMemory {
             // The encoded bytes are not in `reservation`. The budget was charged for them when they
             // were read.
             reserved: bytes.len() + decoder_bytes,
@@ -112,7 +109,7 @@ impl DecodedBody {
             decoder: coding.decoder(encoded),
             length,
             _reservation: reservation,
-            memory_report,
+            streaming_memory,
         }))
     }
 
@@ -123,7 +120,7 @@ impl DecodedBody {
         if !headers.contains_key(header::TRAILER) {
             headers.insert(header::CONTENT_LENGTH, self.length.into());
         }
-        response.extensions_mut().insert(self.memory_report);
+        response.extensions_mut().insert(self.streaming_memory);
 
         // Each chunk is decoded on another thread, which takes the decoder and hands it back.
         let chunks = stream::try_unfold(self, |body| async move {
@@ -149,7 +146,6 @@ impl DecodedBody {
     }
 }
 
-/// Reserves `total_bytes` of `budget` for decoding a replay whose content has `body_length` bytes.
 fn reserve(
     budget: &MemoryBudget,
     body_length: u64,
@@ -166,7 +162,6 @@ fn reserve(
     Ok(reservation)
 }
 
-/// Adapts the headers or trailers of an encoded body to the decoded one.
 fn adapt_to_decoded(headers: &mut HeaderList) {
     headers.retain(|(name, _)| !ENCODED_ONLY.contains(&name.as_str()));
 
@@ -182,4 +177,149 @@ fn adapt_to_decoded(headers: &mut HeaderList) {
             *value = weak_value;
         }
     }
+}
+
+/// Returns the decoded content of a response, for example to test the route's `outcome` conditions,
+/// or `None` if it cannot be decoded. Decoding runs on the calling thread, so it fails beyond
+/// 64 KiB.
+pub(crate) fn decode_small(headers: &HeaderMap, body: &Bytes) -> Option<Bytes> {
+    let mut names = applied(list(headers, header::CONTENT_ENCODING));
+    let Some(name) = names.next() else {
+        return Some(body.clone());
+    };
+
+    let coding = Coding::from_name(name)?;
+    let has_more_codings = names.next().is_some();
+    if has_more_codings || body.len() as u64 > MAX_SMALL_BYTES {
+        return None;
+    }
+
+    // The additional byte shows whether the content exceeds the limit.
+    let mut decoder = coding.decoder(body.clone()).take(MAX_SMALL_BYTES + 1);
+    let mut content = Vec::new();
+    let length = decoder.read_to_end(&mut content).ok()?;
+    if length as u64 > MAX_SMALL_BYTES {
+        return None;
+    }
+
+    Some(content.into())
+}
+
+/// Returns the decoded content of a stored response, or `body` itself if it has no coding. Returns
+/// `None` if `body` is corrupt, decodes to more than 64 MiB, or has several codings or an
+/// unsupported one. Decoded content counts against `budget` until it is dropped.
+///
+/// # Errors
+/// Fails if the content and the decoder's buffers do not fit in `budget`.
+pub(super) async fn decode_stored(
+    headers: &HeaderList,
+    body: &Bytes,
+    budget: &MemoryBudget,
+) -> Result<Option<Bytes>, Overload> {
+    let names: Vec<&[u8]> = applied(stored_list(headers, header::CONTENT_ENCODING)).collect();
+    if names.is_empty() || body.is_empty() {
+        return Ok(Some(body.clone()));
+    }
+
+    let [name] = names[..] else {
+        return Ok(None);
+    };
+    let Some(coding) = Coding::from_name(name) else {
+        return Ok(None);
+    };
+    let Ok(length) = coding.measure(body.clone()).await else {
+        return Ok(None);
+    };
+
+    let capacity = usize::try_from(length).map_err(|_| Overload::BodyMemory)?;
+    let needed_bytes = capacity + coding.memory_for(length);
+    let reservation = reserve(budget, length, needed_bytes)?;
+
+    let encoded = body.clone();
+    let decode = move || {
+        let mut content = vec![0; capacity];
+        coding.decoder(encoded).read_exact(&mut content).ok()?;
+        Some(reservation.attach_to(content.into()))
+    };
+    let content = blocking::run(decode).await.unwrap_or(None);
+    Ok(content)
+}
+
+/// Returns the coding in the `stored` headers if it is supported, may be removed, and the request
+/// does not accept it.
+pub(crate) fn to_remove(stored: &HeaderList, request: &HeaderMap) -> Option<Coding> {
+    let mut names = applied(stored_list(stored, header::CONTENT_ENCODING));
+    let name = names.next()?;
+    let coding = Coding::from_name(name)?;
+    let has_more_codings = names.next().is_some();
+
+    if has_more_codings || !may_transform(stored) || accepts(request, coding) {
+        return None;
+    }
+    Some(coding)
+}
+
+/// Adds an internal marker to the `headers` to be stored, if the upstream has used a coding that
+/// the first `request` did not accept. That client receives the body encoded nevertheless, so an
+/// identical retry must too. The marker therefore forbids decoding.
+pub(crate) fn mark_unrequested(headers: &mut HeaderList, request: &HeaderMap) {
+    if to_remove(headers, request).is_some() {
+        let name = HeaderName::from_static(UNREQUESTED_CODING_HEADER);
+        headers.push((name, HeaderValue::from_static("1")));
+    }
+}
+
+fn may_transform(stored: &HeaderList) -> bool {
+    let is_unrequested = stored
+        .iter()
+        .any(|(name, _)| name == UNREQUESTED_CODING_HEADER);
+    if is_unrequested {
+        return false;
+    }
+
+    // A range refers to the encoded bytes.
+    let is_partial = stored_list(stored, header::CONTENT_RANGE).next().is_some();
+    if is_partial {
+        return false;
+    }
+
+    let mut directives = stored_list(stored, header::CACHE_CONTROL);
+    !directives.any(|directive| directive.eq_ignore_ascii_case(b"no-transform"))
+}
+
+/// Returns whether `Accept-Encoding` allows `coding`. An absent header allows none: RFC 9110
+/// permits any coding in that case, but such clients, including curl, do not decode.
+fn accepts(request: &HeaderMap, coding: Coding) -> bool {
+    let mut is_accepted_by_wildcard = false;
+
+    for member in list(request, header::ACCEPT_ENCODING) {
+        let mut parts = member.split(|&byte| byte == b';').map(<[u8]>::trim_ascii);
+        let name = parts.next().unwrap_or_default();
+        let is_accepted = !parts.any(is_zero_weight);
+
+        if Coding::from_name(name) == Some(coding) {
+            return is_accepted;
+        }
+        if name == b"*" && is_accepted {
+            is_accepted_by_wildcard = true;
+        }
+    }
+
+    is_accepted_by_wildcard
+}
+
+/// Returns whether `parameter` is a weight such as `q=0` or `q=0.000`, which refuses a coding.
+fn is_zero_weight(parameter: &[u8]) -> bool {
+    let [b'q' | b'Q', b'=', weight @ ..] = parameter else {
+        return false;
+    };
+    weight.iter().all(|byte| matches!(byte, b'0' | b'.'))
+}
+
+/// Returns the members of a comma-separated header, like [`list`] but for `stored` headers.
+fn stored_list(stored: &HeaderList, wanted: HeaderName) -> impl Iterator<Item = &[u8]> {
+    stored
+        .iter()
+        .filter(move |(name, _)| *name == wanted)
+        .flat_map(|(_, value)| list_members(value))
 }

@@ -10,7 +10,7 @@
 //!
 //! - It hides the key headers from a preflight, and adds them to the upstream's approval.
 //! - It approves such a preflight itself if it would otherwise answer with its own 5xx.
-//! - It adds CORS headers to its own errors, to replays, and to the upstream's refusals of
+//! - It adds CORS headers to its own errors, to replays, and to the upstream's denials of
 //!   authorization requests.
 
 use bytes::Bytes;
@@ -49,21 +49,31 @@ impl Settings {
             .iter()
             .any(|key_header| name.eq_ignore_ascii_case(key_header.as_str()))
     }
+
+    fn allowed_origin<'a>(&self, headers: &'a HeaderMap) -> Option<&'a HeaderValue> {
+        let mut origins = headers.get_all(ORIGIN).iter();
+        let origin = origins.next()?;
+        let is_repeated = origins.next().is_some();
+        if is_repeated {
+            return None;
+        }
+
+        let mut allowed_origins = self.allow_origins.iter();
+        let is_allowed = allowed_origins.any(|allowed| origin == allowed);
+        is_allowed.then_some(origin)
+    }
 }
 
 /// A preflight from an allowed origin that asks to send a key header.
 struct KeyPreflight {
-    /// The value of `Access-Control-Request-Method`.
     method: HeaderValue,
-    /// The requested header names that are in [`Settings::key_headers`].
     key_headers: Vec<String>,
-    /// The other requested header names.
     other_headers: Vec<String>,
 }
 
 impl KeyPreflight {
     /// Removes the key headers from `Access-Control-Request-Headers`, because many frameworks
-    /// refuse the whole preflight if it lists a header that they do not know. Returns `None` if it
+    /// reject the whole preflight if it lists a header that they do not know. Returns `None` if it
     /// lists no key header.
     fn take(settings: &Settings, headers: &mut HeaderMap) -> Option<Self> {
         let method = headers.get(ACCESS_CONTROL_REQUEST_METHOD)?.clone();
@@ -126,7 +136,7 @@ impl CorsRequest {
             return None;
         }
 
-        let origin = allowed_origin(settings, request.headers()).cloned();
+        let origin = settings.allowed_origin(request.headers()).cloned();
         let is_allowed_preflight =
             origin.is_some() && is_preflight(request.method(), request.headers());
         let key_preflight = if is_allowed_preflight {
@@ -145,7 +155,6 @@ impl CorsRequest {
     /// Adds the CORS headers to the request's response, in three steps. An approval that step 1
     /// creates is completed by steps 2 and 3.
     pub(crate) fn apply(&self, response: &mut Response<Body>) {
-        // The proxy's own error responses have no CORS headers from the upstream.
         let is_own_error = response.extensions().get::<IsProblem>().is_some();
 
         // 1. The proxy approves instead of sending its own 5xx, as when the upstream is down. After
@@ -203,7 +212,6 @@ impl CorsRequest {
         extend_list(headers, ACCESS_CONTROL_EXPOSE_HEADERS, exposed);
     }
 
-    /// Returns whether `response` approves a preflight from this request's origin.
     fn is_approved_by(&self, response: &Response<Body>) -> bool {
         if !response.status().is_success() {
             return false;
@@ -216,22 +224,8 @@ impl CorsRequest {
     }
 }
 
-/// Returns the request's `Origin` if it has exactly one, and that one is in `allow_origins`.
-fn allowed_origin<'a>(settings: &Settings, headers: &'a HeaderMap) -> Option<&'a HeaderValue> {
-    let mut origins = headers.get_all(ORIGIN).iter();
-    let origin = origins.next()?;
-    let is_repeated = origins.next().is_some();
-    if is_repeated {
-        return None;
-    }
-
-    let mut allowed_origins = settings.allow_origins.iter();
-    let is_allowed = allowed_origins.any(|allowed| origin == allowed);
-    if is_allowed { Some(origin) } else { None }
-}
-
-/// Returns whether the response is a replay or a *denial*: the upstream's refusal of an
-/// authorization request (`forward_auth` or `replay.authorize`), which the client gets with
+/// Returns whether the response is a replay or the upstream's denial of an authorization request
+/// (`forward_auth` or `replay.authorize`), which the client gets with
 /// `Idempotency-Status: not-executed`. The upstream produced both without receiving this request's
 /// `Origin`, so it could not add the right CORS headers.
 fn is_replay_or_denial(headers: &HeaderMap) -> bool {

@@ -36,9 +36,7 @@ pub(crate) struct Problem {
     pub(crate) kind: ProblemType,
     title: &'static str,
     detail: Cow<'static, str>,
-    /// The value of the `Idempotency-Status` header, if the response gets that header.
     pub(crate) idempotency_status: IdempotencyStatus,
-    /// Headers that only some problems have, such as `Retry-After`.
     headers: HeaderList,
     /// The extension members of the document (RFC 9457 §3.2), such as `record_id`.
     members: Map<String, Value>,
@@ -48,7 +46,6 @@ pub(crate) struct Problem {
     pub(crate) close: bool,
 }
 
-/// The JSON form of a [`Problem`].
 #[derive(serde::Serialize)]
 struct Document<'a> {
     #[serde(rename = "type")]
@@ -67,10 +64,8 @@ struct Document<'a> {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct IsProblem;
 
-/// The `Allow` value sent when rejecting CONNECT or TRACE.
 const ALLOWED_METHODS: &str = "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS";
 
-/// Returns the status with which a route with this `policy` answers a rejected request.
 pub(crate) fn rejection_status(rejection: &Rejection, policy: &Policy) -> StatusCode {
     // The request's headers affect only the problem's `detail`.
     Problem::rejection(rejection, policy, &HeaderMap::new()).status
@@ -124,7 +119,6 @@ impl Problem {
         self.with_header(header::RETRY_AFTER, seconds)
     }
 
-    /// Adds an extension member, unless `value` is `None`.
     #[must_use]
     pub(crate) fn with_member(mut self, name: &str, value: Option<Value>) -> Self {
         if let Some(value) = value {
@@ -133,7 +127,6 @@ impl Problem {
         self
     }
 
-    /// Adds the `record_id` member if the problem is about an existing record.
     #[must_use]
     pub(crate) fn with_record_id(self, id: Option<RecordId>) -> Self {
         if !self.kind.has_record() {
@@ -152,7 +145,6 @@ impl Problem {
         }
     }
 
-    /// Returns the problem for a request that failed HTTP validation.
     pub(crate) fn protocol_error(protocol_error: ProtocolError) -> Self {
         match protocol_error {
             ProtocolError::Invalid(description) => Self::request_invalid(description),
@@ -172,7 +164,6 @@ impl Problem {
         }
     }
 
-    /// Returns the problem for a rejected request with these `headers`.
     pub(crate) fn rejection(rejection: &Rejection, policy: &Policy, headers: &HeaderMap) -> Self {
         match rejection {
             Rejection::KeyMissing => {
@@ -260,7 +251,6 @@ impl Problem {
         Self::new(ProblemType::RequestInvalid, detail)
     }
 
-    /// Returns a 503 that asks the client to retry after one second.
     fn unavailable(kind: ProblemType, detail: impl Into<Cow<'static, str>>) -> Self {
         Self::new(kind, detail).with_retry_after(1)
     }

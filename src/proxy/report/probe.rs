@@ -1,51 +1,39 @@
 //! The report's findings about a route's probe.
 //!
-//! A probe asks the API whether an operation has executed. This instance tests it in two ways, and
-//! keeps the results in a [`History`]:
-//!
-//! - A *check* probes for an operation that has just executed. It should *find* the operation, and
-//!   otherwise *misses* it or is inconclusive. `probe.verify = false` turns checks off.
-//! - A *control* probes for an operation that does not exist. It *fails* if it says "executed", and
-//!   *shows absence* if it says "not executed". If it is inconclusive, absence is *not shown*: for
-//!   example, a list without a total cannot prove that an operation is missing from it.
-//!
 //! Recovery from a lost response is *automatic* if the probe's "not executed" lets the retry
 //! execute. Otherwise the probe *only confirms* the operations that did execute.
 
 use oncegate_core::idempotency::{ProbePlan, policy::response_conditions::ReleaseCause};
 
 use crate::{
-    proxy::protect::probe::check::{Absence, History},
+    proxy::protect::probe::verification::{Absence, History},
     report::{Finding, RouteReport},
     runtime::boot_time::BootTime,
 };
 
-/// This many inconclusive checks in a row are a problem. Fewer may be due to a restart of the
-/// upstream.
-const INCONCLUSIVE_CHECKS: u32 = 3;
+/// This many inconclusive verifications in a row are a problem. Fewer may be due to a restart of
+/// the upstream.
+const INCONCLUSIVE_VERIFICATIONS: u32 = 3;
 
-/// What the checks and controls say about a probe. If several variants apply, the first one counts.
+/// What the verifications and controls say about a probe. If several variants apply, the first one
+/// counts.
 #[derive(Clone, Copy, Debug)]
 enum Standing {
-    /// A control has failed in the last hour, or the latest checks were all inconclusive.
     Failing,
-    /// A check has missed its operation in the last hour.
     Missed,
-    /// Checks are on, but none has found its operation yet.
     AwaitingFirstFind,
-    /// Nothing speaks against the probe.
     Trusted,
 }
 
 impl Standing {
     fn of(plan: &ProbePlan, history: &History, now: BootTime) -> Self {
-        let are_checks_on = plan.verify;
-
-        if history.has_failed_control(now) || history.inconclusive_in_a_row >= INCONCLUSIVE_CHECKS {
+        if history.has_failed_control(now)
+            || history.inconclusive_in_a_row >= INCONCLUSIVE_VERIFICATIONS
+        {
             Self::Failing
         } else if history.has_missed(now) {
             Self::Missed
-        } else if are_checks_on && !history.has_found {
+        } else if plan.verify && !history.has_found {
             Self::AwaitingFirstFind
         } else {
             Self::Trusted
@@ -54,19 +42,6 @@ impl Standing {
 }
 
 /// Returns what happens after a lost response on a route with this probe.
-///
-/// `probe.settle` is how long an outcome must have been unknown before the verdict "not executed"
-/// lets a retry execute. Without it, that verdict never does. [`Absence`] is the result of the
-/// latest control that did not fail, or `Untested` if there was none.
-///
-/// | [`Standing`]        | `probe.settle` | [`Absence`]           | Finding         |
-/// |---------------------|----------------|-----------------------|-----------------|
-/// | `Failing`           | any            | any                   | `operator`      |
-/// | `Missed`            | any            | any                   | `confirms-only` |
-/// | `AwaitingFirstFind` | any            | any                   | `unchecked`     |
-/// | `Trusted`           | not set        | any                   | `confirms-only` |
-/// | `Trusted`           | set            | `NotShown`            | `confirms-only` |
-/// | `Trusted`           | set            | `Shown` or `Untested` | `automatic`     |
 pub(super) fn lost_response(plan: &ProbePlan, history: &History, now: BootTime) -> Finding {
     match Standing::of(plan, history, now) {
         Standing::Failing => {
@@ -85,7 +60,6 @@ pub(super) fn lost_response(plan: &ProbePlan, history: &History, now: BootTime) 
     }
 }
 
-/// Returns the finding for a trusted probe on a route without `probe.settle`.
 fn trusted_without_settle(absence: Absence) -> Finding {
     match absence {
         Absence::NotShown => {
@@ -95,19 +69,16 @@ fn trusted_without_settle(absence: Absence) -> Finding {
     }
 }
 
-/// Returns the finding for a trusted probe on a route with `probe.settle`.
 fn trusted_with_settle(plan: &ProbePlan, absence: Absence) -> Finding {
-    let are_checks_on = plan.verify;
-
     match absence {
         Absence::NotShown => {
             let remedy = "set probe.total for a list, or probe.not_executed for a probe by status";
             confirms_only("its control cannot show absence").remedy(remedy)
         }
         Absence::Shown => Finding::new("automatic", "recovery is automatic"),
-        // A check has found its operation, or the probe would not be trusted. A control would have
-        // followed that check, so this probe has none.
-        Absence::Untested if are_checks_on => {
+        // A verification has found its operation, or the probe would not be trusted. A control
+        // would have followed that verification, so this probe has none.
+        Absence::Untested if plan.verify => {
             let message = "recovery is automatic if the probe can show absence, which it has no \
                  control to test";
             Finding::new("automatic", message)
@@ -120,13 +91,11 @@ fn trusted_with_settle(plan: &ProbePlan, absence: Absence) -> Finding {
     }
 }
 
-/// Returns the finding that a probe can confirm an execution, but never allows another one.
 fn confirms_only(cause: &str) -> Finding {
     let message = format!("the probe only confirms executions, because {cause}");
     Finding::new("confirms-only", message)
 }
 
-/// Adds a problem for each way in which the probe's checks and controls have gone wrong.
 pub(super) fn add_failed_tests(report: &mut RouteReport, history: &History, now: BootTime) {
     let problems = &mut report.problems;
 
@@ -148,7 +117,7 @@ pub(super) fn add_failed_tests(report: &mut RouteReport, history: &History, now:
     }
 
     let inconclusive = history.inconclusive_in_a_row;
-    if inconclusive >= INCONCLUSIVE_CHECKS {
+    if inconclusive >= INCONCLUSIVE_VERIFICATIONS {
         let message = format!("the last {inconclusive} checks of the probe were inconclusive");
         let remedy = "find the cause in the log, under \"check of the probe was inconclusive\", \
              and correct the probe";
@@ -156,12 +125,10 @@ pub(super) fn add_failed_tests(report: &mut RouteReport, history: &History, now:
     }
 }
 
-/// Adds how a *recovered* response differs from the API's real response. A recovered response is
-/// the one that a probe stores for replay when it finds an operation. A check compares the two.
+/// Adds how the response that a probe would store differs from the API's real one.
 ///
-/// Some difference is normal if the probe asks the API itself, so that is only a note. A *lookup
-/// service* is a separate server that was written to answer probes with the real response. If its
-/// response lacks something, that is a problem.
+/// Some difference is normal if the probe asks the API itself. A lookup service is written to
+/// return the real response, so if it lacks something, that is a problem.
 pub(super) fn add_replay_difference(report: &mut RouteReport, plan: &ProbePlan, history: &History) {
     let Some(difference) = &history.replay_difference else {
         return;

@@ -7,10 +7,8 @@
 //! left, so the proxy has to judge by timing. It waits for a *grace period* after the close, in
 //! which the response may still make progress.
 
-mod address;
-
 use std::{
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
@@ -19,11 +17,13 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use http::{HeaderMap, HeaderName};
 use http_body::{Frame, SizeHint};
 use oncegate_core::idempotency::identity::caller::ClientCertificate;
 
-pub(crate) use self::address::find_address;
 use crate::{BoxError, proxy::body::Body};
+
+const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
 /// How long a streaming response waits for its next frame after the client has half-closed the
 /// connection.
@@ -41,7 +41,6 @@ pub(crate) trait ClientConnection: Send + Sync {
     /// Returns the peer's address, or `None` on a Unix socket.
     fn peer(&self) -> Option<IpAddr>;
 
-    /// Returns whether the connection uses TLS.
     fn is_encrypted(&self) -> bool;
 
     /// Returns the identity in the verified client certificate.
@@ -118,4 +117,49 @@ impl http_body::Body for AbortOnDisconnect {
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
     }
+}
+
+/// Returns the client's address. That is `peer`, the other end of the connection, unless `peer` is
+/// a trusted proxy.
+///
+/// Each proxy appends its own peer to `X-Forwarded-For`, so the client is the rightmost entry that
+/// is not a trusted proxy. Entries further left could be forged. If an entry is missing or invalid,
+/// returns the proxy that should have added it.
+pub(crate) fn find_address(
+    peer: Option<IpAddr>,
+    headers: &HeaderMap,
+    is_trusted: impl Fn(Option<IpAddr>) -> bool,
+) -> Option<IpAddr> {
+    if !is_trusted(peer) {
+        return peer;
+    }
+
+    let lines = headers.get_all(X_FORWARDED_FOR);
+    let entries_from_right = lines
+        .iter()
+        .rev()
+        .flat_map(|line| line.as_bytes().rsplit(|&byte| byte == b','));
+
+    let mut client = peer;
+    for entry in entries_from_right {
+        let Some(address) = parse_entry(entry) else {
+            break;
+        };
+        client = Some(address);
+        if !is_trusted(client) {
+            break;
+        }
+    }
+    client
+}
+
+fn parse_entry(entry: &[u8]) -> Option<IpAddr> {
+    let text = str::from_utf8(entry).ok()?.trim();
+    if let Ok(address) = text.parse::<IpAddr>() {
+        return Some(address.to_canonical());
+    }
+
+    // Some load balancers include the port.
+    let with_port = text.parse::<SocketAddr>().ok()?;
+    Some(with_port.ip().to_canonical())
 }

@@ -65,7 +65,6 @@ pub(crate) fn warn_about_resending_proxy(route: &Route, response: &HeaderMap) {
     });
 }
 
-/// Returns the first of [`GO_PROXIES`] that a response names in `Server` or `Via`.
 fn find_go_proxy(response: &HeaderMap) -> Option<&'static str> {
     let servers = response.get_all(header::SERVER);
     let hops = response.get_all(header::VIA);

@@ -8,7 +8,6 @@ use http::{
 
 use crate::upstream::headers::list;
 
-/// Values derived from a valid request head.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ValidatedHead {
     /// The effective authority. Empty if `Host` is empty, or absent from an HTTP/1.0 request.
@@ -92,10 +91,8 @@ impl RareHeaders {
     }
 }
 
-/// A header that may have only one line has several.
 struct RepeatedHeader;
 
-/// Returns the only line of the header `name`, or `None` if the header is absent.
 fn single_line(
     headers: &HeaderMap,
     name: HeaderName,
@@ -156,7 +153,6 @@ fn effective_authority(parts: &Parts) -> Result<&str, ProtocolError> {
     }
 }
 
-/// Returns the validated value of `Host`, or `None` if the header is absent.
 fn host_header(headers: &HeaderMap) -> Result<Option<&str>, ProtocolError> {
     let line = match single_line(headers, header::HOST) {
         Ok(Some(line)) => line,
@@ -182,7 +178,6 @@ fn host_header(headers: &HeaderMap) -> Result<Option<&str>, ProtocolError> {
     Ok(Some(host))
 }
 
-/// Checks that `authority` has the form `HOST[:PORT]`.
 fn check_authority(authority: &str) -> Result<(), ProtocolError> {
     match strip_host(authority) {
         Some(rest) if is_optional_port(rest) => Ok(()),
@@ -197,8 +192,7 @@ fn check_authority(authority: &str) -> Result<(), ProtocolError> {
 fn strip_host(authority: &str) -> Option<&str> {
     if let Some(bracketed) = authority.strip_prefix('[') {
         let (address, rest) = bracketed.split_once(']')?;
-        let is_valid = address.parse::<Ipv6Addr>().is_ok();
-        return if is_valid { Some(rest) } else { None };
+        return address.parse::<Ipv6Addr>().is_ok().then_some(rest);
     }
 
     let host_length = authority
@@ -221,7 +215,6 @@ fn is_host_byte(byte: u8) -> bool {
         )
 }
 
-/// Returns whether `text` is empty, `:` or `:PORT`.
 fn is_optional_port(text: &str) -> bool {
     match text.strip_prefix(':') {
         None => text.is_empty(),
@@ -265,7 +258,6 @@ fn check_target(parts: &Parts) -> Result<(), ProtocolError> {
     }
 }
 
-/// Returns whether `Via` lists a proxy that is named `pseudonym`.
 fn via_contains(headers: &HeaderMap, pseudonym: &str) -> bool {
     list(headers, header::VIA)
         .filter_map(received_by)
@@ -282,7 +274,6 @@ fn received_by(member: &[u8]) -> Option<&[u8]> {
     words.next()
 }
 
-/// Returns whether the request is `OPTIONS` with `Max-Forwards: 0`.
 fn is_final_recipient(parts: &Parts) -> Result<bool, ProtocolError> {
     if parts.method != Method::OPTIONS {
         return Ok(false);

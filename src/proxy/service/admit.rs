@@ -31,7 +31,6 @@ use crate::{
     runtime::blocking,
 };
 
-/// The result of [`admit`].
 pub(super) struct Admitted {
     pub(super) route: Arc<Route>,
     pub(super) admission: Admission,
@@ -51,8 +50,6 @@ impl Admitted {
     }
 }
 
-/// Returns whether a request is *enforced*: its route is in enforce mode, and does not pass it
-/// through.
 pub(super) fn is_enforced(route: &Route, admission: &Admission) -> bool {
     match admission {
         Admission::Passthrough(_) => false,
@@ -219,7 +216,6 @@ async fn read_for_key(
     }
 }
 
-/// Admits a request whose whole `body` has been read.
 async fn admit_with_body(
     context: &RequestContext,
     by_head: Admitted,

@@ -1,30 +1,33 @@
-//! The task that determines how enforcement would have handled one request on a shadow route. That
-//! is its *prediction*: to execute the request, replay a response, block it while an earlier one
-//! runs, or reject it.
+//! The task that predicts how enforcement would have handled one request on a shadow route.
 //!
-//! The task runs while the request is being forwarded, and has no effect on it. It claims a *shadow
-//! record*, which is separate from the real record and keeps only a status. If the key has no
-//! shadow record yet, the prediction is to execute, and the task stores the request's outcome.
-//! Otherwise the existing record determines the prediction.
-
-mod build_claim;
+//! If the key has no shadow record yet, the prediction is to execute, and the task stores the
+//! request's outcome. Otherwise the existing record determines the prediction.
 
 use std::sync::Arc;
 
+use bytes::BytesMut;
 use oncegate_core::{
     idempotency::{
-        Claim, Disposition, Expect, Rejection, StoredRecord, SwapResult, protocol::decide,
-        shadow::ShadowDecision,
+        Admission, Caller, Claim, ClaimRequest, Disposition, Expect, Fields, Fingerprint,
+        IdempotencyKey, Rejection, RequestHead, StoredRecord, SwapResult,
+        protocol::decide,
+        shadow::{self, ShadowDecision},
     },
     routes::Route,
 };
 use tokio::sync::oneshot;
 
-use self::build_claim::{BuiltClaim, NoClaim};
-use super::{Forwarded, pending::PendingRequest};
+use super::{Forwarded, PendingRequest, upload::ObservedBody};
 use crate::{
-    proxy::{ConfigSnapshot, Proxy, request::InboundHead},
+    proxy::{
+        ConfigSnapshot, Proxy,
+        observe::ObservedRequest,
+        random::random_token,
+        request::{self, InboundHead},
+    },
+    runtime::blocking,
     store::StoreError,
+    telemetry::timestamp,
 };
 
 /// How many times to try each of the two writes: the claim and the outcome.
@@ -33,7 +36,6 @@ const MAX_WRITE_TRIES: u32 = 3;
 /// All tries to write one claim may take this multiple of `store_timeout` together.
 const CLAIM_TIMEOUT_FACTOR: u32 = 4;
 
-/// The result of claiming a shadow record.
 enum ClaimResult {
     /// The claim was written, so this task must store the outcome.
     Won,
@@ -42,7 +44,6 @@ enum ClaimResult {
     Repeated(ShadowDecision),
 }
 
-/// Determines how enforcement would have handled one request.
 pub(super) struct Observer {
     pub(super) proxy: Arc<Proxy>,
     pub(super) route: Arc<Route>,
@@ -58,7 +59,6 @@ impl Observer {
         request: Result<PendingRequest, Rejection>,
         forwarded: oneshot::Receiver<Forwarded>,
     ) {
-        // 1. Wait for the body and the caller, and build the claim.
         let built = match request {
             Ok(pending) => self.build_claim(pending).await,
             Err(rejection) => Err(NoClaim::Rejected(rejection)),
@@ -71,7 +71,6 @@ impl Observer {
             }
         };
 
-        // 2. Claim the shadow record, which determines the prediction.
         let observations = self.config.observations(&self.route);
         let time_limit = self.config.settings.store_timeout * CLAIM_TIMEOUT_FACTOR;
         let claimed = tokio::time::timeout(time_limit, self.claim_record(&claim)).await;
@@ -81,10 +80,8 @@ impl Observer {
             return;
         };
 
-        // 3. Wait for the upstream's response.
         let forwarded = forwarded.await.unwrap_or(Forwarded::DROPPED);
 
-        // 4. Store the outcome.
         let prediction = match claimed {
             ClaimResult::Won => {
                 self.store_outcome(&claim, forwarded.disposition).await;
@@ -93,7 +90,6 @@ impl Observer {
             ClaimResult::Repeated(prediction) => prediction,
         };
 
-        // 5. Hand the request over for the report.
         if prediction == ShadowDecision::Execute {
             self.proxy.observations.record_execution(
                 &self.config,
@@ -105,7 +101,6 @@ impl Observer {
         observations.record_prediction(&self.route, Some(&claim.id), &prediction, forwarded.status);
     }
 
-    /// Counts a request for which no claim was attempted.
     async fn record_unclaimed(&self, cause: NoClaim, forwarded: oneshot::Receiver<Forwarded>) {
         let observations = self.config.observations(&self.route);
         let headers = &self.inbound.parts.headers;
@@ -161,7 +156,6 @@ impl Observer {
         None
     }
 
-    /// Returns the result of a `claim` that has found the record `current` in the store.
     fn predict_from(&self, claim: &Claim, current: &StoredRecord) -> ClaimResult {
         // An earlier try has written this very claim, but the store's reply was lost.
         if current.record.token == claim.token {
@@ -191,5 +185,142 @@ impl Observer {
                 }
             }
         }
+    }
+
+    async fn build_claim(&self, request: PendingRequest) -> Result<BuiltClaim, NoClaim> {
+        // If the upload failed or the upstream stopped reading it, there is no fingerprint.
+        let Ok(body) = request.body.await else {
+            let reason = "the request body was not read to its end";
+            return Err(NoClaim::NotObserved(reason));
+        };
+        let KeyAndFingerprint { key, fingerprint } =
+            self.key_and_fingerprint(request.identity.key, body).await?;
+
+        // An unidentified caller matters only now that the request is known to have a key.
+        let pending_caller = request.identity.caller.map_err(NoClaim::Rejected)?;
+        let resolved = pending_caller.resolve(&self.route).await;
+        let caller = resolved.map_err(NoClaim::Rejected)?;
+
+        Ok(self.new_claim(&caller, &key, fingerprint))
+    }
+
+    /// Computes the request's fingerprint. Without a `known_key`, also looks for the key in `body`.
+    async fn key_and_fingerprint(
+        &self,
+        known_key: Option<IdempotencyKey>,
+        body: ObservedBody,
+    ) -> Result<KeyAndFingerprint, NoClaim> {
+        let policy = &self.route.policy;
+
+        match body {
+            ObservedBody::Hashed(hasher) => {
+                let head = request::request_head(&self.inbound);
+                let fingerprint = hasher.fingerprint(&policy.fingerprint, &head);
+                // The bytes were not kept, so only the head can have supplied the key.
+                let key = known_key.ok_or(NoClaim::NoKey)?;
+                Ok(KeyAndFingerprint { key, fingerprint })
+            }
+            // The reservation keeps the bytes in the memory budget until they have been parsed.
+            ObservedBody::Buffered(bytes, _reservation) => self.parse_body(known_key, bytes).await,
+            ObservedBody::TooLarge => {
+                let limit = policy.max_request_body;
+                Err(NoClaim::Rejected(Rejection::RequestTooLarge { limit }))
+            }
+            ObservedBody::MemoryLimit => {
+                let reason = "the request body exceeds the memory available to shadow mode \
+                     (limits.body_memory)";
+                Err(NoClaim::NotObserved(reason))
+            }
+        }
+    }
+
+    async fn parse_body(
+        &self,
+        known_key: Option<IdempotencyKey>,
+        body: BytesMut,
+    ) -> Result<KeyAndFingerprint, NoClaim> {
+        let route = Arc::clone(&self.route);
+        let inbound = Arc::clone(&self.inbound);
+        let length = body.len();
+
+        let parse = move || {
+            let head = request::request_head(&inbound);
+            let fields = route.read_fields(&head, &body);
+            let key = match known_key {
+                Some(key) => Ok(key),
+                None => key_in_body(&route, &head, &fields),
+            };
+            let fingerprint = Fingerprint::from_fields(&route.policy.fingerprint, &head, &fields);
+            key.map(|key| KeyAndFingerprint { key, fingerprint })
+        };
+
+        let parsed = blocking::run_parser(length, parse).await;
+        parsed.unwrap_or(Err(NoClaim::NotObserved("oncegate is shutting down")))
+    }
+
+    fn new_claim(
+        &self,
+        caller: &Caller,
+        key: &IdempotencyKey,
+        fingerprint: Fingerprint,
+    ) -> BuiltClaim {
+        let policy = &self.route.policy;
+
+        let request = ClaimRequest {
+            id: shadow::record_id(&self.config.settings.namespace, caller, key),
+            fingerprint,
+            caller: caller.tag_for(key, &policy.scope, &self.inbound.parts.headers),
+            route: self.route.name.clone(),
+            started_at: timestamp::now(),
+            details: None,
+            lease: policy.lease,
+            retention: policy.retention,
+            window: key.window(&policy.key),
+        };
+
+        // A shadow claim is never renewed, so `claim_request` extends its lease to `max_execution`.
+        let max_execution = self.config.upstream.settings().max_execution;
+        let shadow_request = shadow::claim_request(request, policy, max_execution);
+
+        let hmac_request = shadow_request.keyed(&self.proxy.hash_key);
+        let taken_over_record = None;
+        let claim = hmac_request.to_claim(random_token(), taken_over_record);
+
+        let observed =
+            self.proxy
+                .observations
+                .prepare(&self.route, key, &claim, caller.is_verified());
+        BuiltClaim { claim, observed }
+    }
+}
+
+struct BuiltClaim {
+    claim: Claim,
+    observed: ObservedRequest,
+}
+
+/// Why no shadow claim is attempted.
+enum NoClaim {
+    /// The body has no key, and the route requires none.
+    NoKey,
+    /// Enforcement would have rejected the request before its claim.
+    Rejected(Rejection),
+    NotObserved(&'static str),
+}
+
+struct KeyAndFingerprint {
+    key: IdempotencyKey,
+    fingerprint: Fingerprint,
+}
+
+fn key_in_body(
+    route: &Route,
+    head: &RequestHead<'_>,
+    body: &Fields<'_>,
+) -> Result<IdempotencyKey, NoClaim> {
+    if let Admission::Shadow(key) = route.admit(head, Some(body)) {
+        key.map_err(NoClaim::Rejected)
+    } else {
+        Err(NoClaim::NoKey)
     }
 }

@@ -1,8 +1,5 @@
 //! Hashes or copies a request body while it streams to the upstream, so that shadow mode can
 //! compute its fingerprint without delaying it.
-//!
-//! When the body ends, the result goes through a channel to the *observer*: the task that works out
-//! what an enforcing route would have done with the request.
 
 use std::{
     pin::Pin,
@@ -25,25 +22,19 @@ use crate::{
     },
 };
 
-/// What has been observed of a request body.
 pub(super) enum ObservedBody {
     /// The hash of the body, which is all that the route needs.
     Hashed(BodyHasher),
     /// A copy of the body, because the key or the fingerprint needs more than its hash. The
     /// reservation charges the copy to shadow mode's memory budget.
     Buffered(BytesMut, Reservation),
-    /// The body exceeds `max_request_body`.
     TooLarge,
-    /// The body had to be buffered but exceeded the shadow memory budget.
     MemoryLimit,
 }
 
-/// A request body that is hashed or copied while it streams to the upstream.
 pub(super) struct ObservedUpload<U> {
     body: U,
-    /// The number of bytes that have been forwarded so far.
     length: u64,
-    /// The route's `max_request_body`.
     limit: u64,
     /// Up to which length the body is copied. A longer body is only hashed.
     buffering: Buffering,
@@ -51,7 +42,6 @@ pub(super) struct ObservedUpload<U> {
     observation: Option<Observation>,
 }
 
-/// The body so far, and where to send it when it ends.
 struct Observation {
     state: ObservedBody,
     sender: oneshot::Sender<ObservedBody>,
@@ -97,7 +87,6 @@ impl<U: Upload> ObservedUpload<U> {
         (upload, receiver)
     }
 
-    /// Adds the next chunk of the body to the observation.
     fn update(&mut self, data: &[u8]) {
         let Some(Observation { state, .. }) = &mut self.observation else {
             return;
@@ -111,7 +100,6 @@ impl<U: Upload> ObservedUpload<U> {
 
         match state {
             ObservedBody::Hashed(hasher) => hasher.update(data),
-            // The body has become too long to copy, so a hash replaces the copy.
             ObservedBody::Buffered(bytes, _) if !self.buffering.applies_to(self.length) => {
                 let mut hasher = BodyHasher::default();
                 hasher.update(bytes);
@@ -119,8 +107,7 @@ impl<U: Upload> ObservedUpload<U> {
                 *state = ObservedBody::Hashed(hasher);
             }
             ObservedBody::Buffered(bytes, reservation) => {
-                let has_memory = reservation.grow_or_shed(data.len());
-                if has_memory {
+                if reservation.grow_or_shed(data.len()) {
                     bytes.extend_from_slice(data);
                 } else {
                     *state = ObservedBody::MemoryLimit;
@@ -130,7 +117,6 @@ impl<U: Upload> ObservedUpload<U> {
         }
     }
 
-    /// Sends the result to the observer, unless the observation has already ended.
     fn finish(&mut self) {
         let Some(Observation { state, sender }) = self.observation.take() else {
             return;

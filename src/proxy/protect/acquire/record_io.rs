@@ -1,13 +1,5 @@
 //! Performs the steps of the state machine in `protocol::acquire`, and turns the result of each
 //! into the [`Event`] that the machine gets next. The machine alone chooses the order of the steps.
-//!
-//! These are typical sequences:
-//!
-//! - The key is new: `claim` writes a claim, and `hand_over` passes it on for execution.
-//! - Another request is executing the key: `claim` returns that request's record. This request
-//!   becomes a *waiter* in `register_or_wait`, and waits for the record to change.
-//! - The outcome is unknown: `probe` asks the upstream. If the operation was executed, `resolve`
-//!   stores the probe's response. If not, `claim` takes the record over.
 
 use std::{mem, time::Duration};
 
@@ -19,14 +11,14 @@ use oncegate_core::idempotency::{
 };
 use tokio::time::Instant;
 
-use super::waiting::Waiting;
 use crate::{
     proxy::{
         access_log::AccessLog,
         error::ProxyError,
+        limits::{RoutePermit, UNLIMITED},
         protect::{
             claim::ClaimGuard,
-            inflight::ClaimKind,
+            inflight::{ClaimKind, Waiter},
             operation::Operation,
             probe::{self, ProbeGuard, ProbeResult},
         },
@@ -41,7 +33,6 @@ use crate::{
 /// What a claim replaces in the store.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Replaces {
-    /// The key is new.
     Nothing,
     /// The claim is a takeover of an unknown outcome, without a probe.
     Unknown,
@@ -50,7 +41,6 @@ enum Replaces {
 }
 
 impl Replaces {
-    /// Classifies a claim by the precondition of its write.
     fn of(expect: Expect) -> Self {
         if expect == Expect::Absent {
             Self::Nothing
@@ -66,7 +56,6 @@ impl Replaces {
 
 /// A claim that is in the store, and has not yet been handed over or released.
 struct HeldClaim {
-    /// Owns the claim and, once `ensure_permit` has succeeded, its `max_executions` permit.
     guard: Box<ClaimGuard>,
     replaces: Replaces,
 }
@@ -83,10 +72,8 @@ pub(super) enum KeyQuota {
     Exempt,
 }
 
-/// The result of [`RecordIo::hand_over`].
 #[must_use]
 pub(super) enum Handover {
-    /// The claim may be executed.
     Ready(Box<ClaimGuard>),
     /// No claim may be executed. The event tells the state machine why.
     Refused(Event),
@@ -99,9 +86,7 @@ pub(super) struct RecordIo<'a> {
     /// When this request last began to read the record. Writing a claim counts as a read, because
     /// the store returns any existing record.
     read_started: BootTime,
-    /// This request's claim, from its write until it is handed over or released.
     held: Option<HeldClaim>,
-    /// This request's registration as a waiter, from the first `register_or_wait` on.
     waiting: Option<Waiting<'a>>,
     /// Set once this request has sent a probe. Other requests in this process that want to probe
     /// the record wait until it is dropped. That happens only after the next `claim` or `read`, so
@@ -195,9 +180,7 @@ impl<'a> RecordIo<'a> {
 
         let refusal = match self.apply_limits(&mut held, key_quota) {
             Ok(kind) => {
-                // This lists the claim among the executions of this process.
-                let is_registered = held.guard.register(kind);
-                if is_registered {
+                if held.guard.register(kind) {
                     return Handover::Ready(held.guard);
                 }
                 // The store had no record of the key, yet another request in this process is still
@@ -222,7 +205,6 @@ impl<'a> RecordIo<'a> {
         held: &mut HeldClaim,
         key_quota: &mut KeyQuota,
     ) -> Result<ClaimKind, Overload> {
-        // A takeover has its permit already, and a claim of a new key gets it here.
         held.guard.ensure_permit(self.operation.route)?;
 
         let quota_before = mem::replace(key_quota, KeyQuota::Exempt);
@@ -242,20 +224,17 @@ impl<'a> RecordIo<'a> {
         Ok(ClaimKind::Takeover)
     }
 
-    /// Counts the key towards `limits.new_keys_per_caller`, or fails if the caller has reached it.
     fn count_new_key(&self) -> Result<(), Overload> {
         let RequestContext { proxy, config, .. } = self.operation.context;
         let caller = self.operation.claim_request.caller;
         let limit = config.settings.new_keys_per_caller;
 
-        let is_within_limit = proxy.new_keys.try_consume(caller, limit, Instant::now());
-        if !is_within_limit {
+        if !proxy.new_keys.try_consume(caller, limit, Instant::now()) {
             return Err(Overload::NewKeys);
         }
         Ok(())
     }
 
-    /// Releases this request's claim, if it holds one.
     pub(super) async fn release(&mut self) -> Event {
         if let Some(HeldClaim { guard, .. }) = self.held.take() {
             guard.release().await;
@@ -263,7 +242,6 @@ impl<'a> RecordIo<'a> {
         Event::Done
     }
 
-    /// Reads the record without writing anything.
     pub(super) async fn read(&mut self) -> Event {
         self.read_started = BootTime::now();
         let result = self.operation.context.proxy.store.read(self.id()).await;
@@ -303,8 +281,7 @@ impl<'a> RecordIo<'a> {
         access: &mut AccessLog,
     ) -> Result<Event, ProxyError> {
         let Some(Waiting { waiter, .. }) = &mut self.waiting else {
-            let event = self.register_waiter();
-            return Ok(event);
+            return Ok(self.register_waiter());
         };
 
         let RequestContext { proxy, client, .. } = self.operation.context;
@@ -339,7 +316,6 @@ impl<'a> RecordIo<'a> {
         Event::Done
     }
 
-    /// Rewrites an expired claim as an unknown outcome.
     pub(super) async fn mark_expired(&self, record: &Record) -> Event {
         let write = Write::MarkUnknown(record.with_lease_expired());
         let event = self
@@ -377,13 +353,10 @@ impl<'a> RecordIo<'a> {
         event
     }
 
-    /// Completes `record` with the `response` of a probe that found the operation.
     pub(super) async fn resolve(&self, record: &Record, response: StoredResponse) -> Event {
         let token = resolution_token(Resolver::Probe);
         let mut resolved = record.resolved(token, response);
 
-        // `window` is `key.window`, which only a `request-hash` key has. Its completed record
-        // expires after that time, so that the client can repeat the request on purpose.
         let window = self.operation.claim_request.window;
         resolved.retention = window.unwrap_or(record.retention);
 
@@ -454,10 +427,6 @@ impl<'a> RecordIo<'a> {
     }
 
     /// Returns how much of `probe.settle` remains, if it had not passed at the latest read.
-    ///
-    /// `probe.settle` is measured from when the outcome became unknown. Until it has passed, the
-    /// upstream may still be processing the first request, so a probe that finds nothing cannot
-    /// allow an execution. The client is told to wait for this long.
     fn time_until_settled(&self, unknown_for: Option<Duration>) -> Option<Duration> {
         let settle = self.operation.route.policy.probe()?.settle?;
         let unknown_at_read = unknown_for?;
@@ -467,6 +436,45 @@ impl<'a> RecordIo<'a> {
 
         let unknown_now = unknown_at_read + self.read_started.elapsed();
         Some(settle.saturating_sub(unknown_now))
+    }
+}
+
+/// The registration of a waiter. Dropping it frees the request's place under all three limits.
+struct Waiting<'a> {
+    /// Counts this request among the waiters of its key and of the process, and wakes it.
+    waiter: Waiter<'a>,
+    /// Counts this request among the waiters of its route.
+    _permit: RoutePermit,
+}
+
+impl<'a> Waiting<'a> {
+    /// Returns `None` if the route, the key or the whole process has too many waiters.
+    fn try_start(operation: &'a Operation<'a>) -> Option<Self> {
+        let RequestContext { proxy, config, .. } = operation.context;
+        let route = operation.route;
+        let max_total = config.settings.waiters;
+        let max_per_key = config.settings.waiters_per_key;
+
+        // Any route may use the first half of `limits.waiters`. After that, a route gets another
+        // waiter only if it has fewer waiters than its `max_executions`. This leaves the second
+        // half to the routes that have few.
+        let max_per_route = if proxy.in_flight.waiters() < max_total / 2 {
+            UNLIMITED
+        } else {
+            route.policy.max_executions
+        };
+
+        let permit = proxy
+            .waiter_limiter
+            .try_acquire(&route.name, max_per_route)?;
+        let waiter =
+            proxy
+                .in_flight
+                .add_waiter(operation.claim_request.id, max_per_key, max_total)?;
+        Some(Self {
+            waiter,
+            _permit: permit,
+        })
     }
 }
 

@@ -1,8 +1,5 @@
-//! Renews a claim's lease during the upstream call, and tracks when the store last confirmed it.
-//!
-//! A renewal also recreates the claim if the store has lost its record. A *duplicate*, which is
-//! another request with the same key, can notice such a loss first. If it runs in this process, it
-//! asks for an immediate renewal and waits for the result.
+//! Renews a claim's lease during the upstream call, and tracks when the store last confirmed it. A
+//! renewal also recreates the claim if the store has lost its record.
 
 use std::{
     pin::Pin,
@@ -19,27 +16,21 @@ use crate::{
     telemetry::metrics::{RouteEvent, RouteMetrics},
 };
 
-/// How many times a lease is renewed within its duration.
 pub(super) const RENEWALS_PER_LEASE: u32 = 3;
 
-/// How many times a failed renewal is retried within the normal interval between renewals.
 const RETRIES_PER_INTERVAL: u32 = 4;
 
-/// The shortest delay before a failed renewal is retried.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A delay that never ends, and so stops the periodic renewals.
 const NEVER: Duration = Duration::MAX;
 
-/// The lease on one claim.
 pub(super) struct Lease {
     duration: Duration,
     /// When the last acknowledged claim or renewal was sent, in milliseconds since boot. The store
     /// starts the lease when it applies the write, which cannot be earlier. An age that is measured
     /// from here is therefore never too low.
     confirmed_at: AtomicU64,
-    /// Whether a write for this claim was never acknowledged. The store could still apply it after
-    /// a release, and so recreate the claim. The release must then be repeated later.
     delayed_write: AtomicBool,
 }
 
@@ -60,12 +51,10 @@ impl Lease {
         confirmed_at.elapsed() < self.duration / 2
     }
 
-    /// Records that the store has acknowledged a renewal that was sent at `sent_at`.
     fn confirm(&self, sent_at: BootTime) {
         self.confirmed_at.store(sent_at.as_millis(), Relaxed);
     }
 
-    /// Returns whether an earlier write could recreate the claim after a release.
     pub(super) fn may_have_delayed_write(&self) -> bool {
         self.delayed_write.load(Relaxed)
     }
@@ -75,7 +64,6 @@ impl Lease {
     }
 }
 
-/// The result of one attempt to renew a lease.
 #[derive(Debug, PartialEq, Eq)]
 enum Renewal {
     Renewed,
@@ -85,20 +73,17 @@ enum Renewal {
     Lost,
 }
 
-/// Renews one lease in the store.
 pub(super) struct Renewer<'a> {
     pub(super) store: &'a Store,
     pub(super) claim: &'a Claim,
     pub(super) lease: &'a Lease,
     pub(super) route_metrics: &'a RouteMetrics,
-    /// The execution's entry in this process's table of running executions. Duplicates use it to
-    /// ask for a renewal, and to learn that the claim was renewed or lost.
     pub(super) in_flight: &'a InFlightGuard,
 }
 
 impl Renewer<'_> {
     /// Runs `work`, the upstream call, and returns its output. Meanwhile it renews the lease three
-    /// times per lease period, and whenever a duplicate asks for it.
+    /// times per lease period, and whenever a concurrent retry asks for it.
     pub(super) async fn renew_during<T>(&self, mut work: Pin<&mut impl Future<Output = T>>) -> T {
         let interval = self.claim.lease / RENEWALS_PER_LEASE;
         let mut delay = interval;
@@ -136,7 +121,7 @@ impl Renewer<'_> {
     }
 
     /// Writes one renewal. A success is recorded twice: in `lease` for [`Lease::is_fresh`], and in
-    /// `in_flight` to wake the duplicates that asked for it.
+    /// `in_flight` to wake the concurrent retries that asked for it.
     async fn renew(&self) -> Renewal {
         let claim = self.claim;
         let expect = Expect::HeldBy(claim.token);
@@ -181,7 +166,8 @@ impl Renewer<'_> {
     }
 
     /// Reports a renewal that the store has refused. `current` is the record that it has now. If
-    /// that is no longer this claim, the waiting duplicates are woken to read the record again.
+    /// that is no longer this claim, the waiting concurrent retries are woken to read the record
+    /// again.
     fn report_lost_lease(&self, current: Option<&StoredRecord>) {
         self.route_metrics.record(RouteEvent::LeaseLost);
 

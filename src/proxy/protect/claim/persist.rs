@@ -1,12 +1,5 @@
 //! The background writes that end a claim, and the logging of their results.
 //!
-//! - [`retry_in_background`] stores the outcome of a request that was or may have been executed.
-//!   This *outcome write* completes the record or marks it unknown.
-//! - [`release_in_background`] releases the claim of a request that was not executed.
-//!
-//! A *delayed write* is a write of a claim that timed out, but that the store still applies later.
-//! It can recreate a claim that has been released, so `release_in_background` releases twice.
-//!
 //! Shutdown waits for the tasks in `proxy.outcome_tasks` until its grace period expires.
 
 use std::{sync::Arc, time::Duration};
@@ -25,13 +18,10 @@ use crate::{
     telemetry::{log::AUDIT_TARGET, metrics::GaugeGuard},
 };
 
-/// The delay before the first retry. It doubles with each further one.
 const MIN_DELAY: Duration = Duration::from_millis(50);
 
-/// The longest delay between two attempts to store an outcome.
 const MAX_OUTCOME_DELAY: Duration = Duration::from_secs(1);
 
-/// The longest delay between two attempts to release a claim.
 const MAX_RELEASE_DELAY: Duration = Duration::from_secs(5);
 
 /// Spawns a task that runs [`retry_write`] until that returns or the shutdown grace period expires.
@@ -139,7 +129,6 @@ async fn retry_write(store: &Store, claim: &Claim, write: Write) {
     }
 }
 
-/// Logs the store's final answer to a retried outcome `write`.
 fn log_retried_write(claim: &Claim, write: &Write, result: SwapResult) {
     match result {
         SwapResult::Applied => {
@@ -171,7 +160,6 @@ fn has_already_ended(claim: &Claim, current: &Record) -> bool {
     is_own_record || is_restored
 }
 
-/// Logs that an outcome write found no claim and recreated the record.
 pub(super) fn log_recreated(claim: &Claim) {
     tracing::error!(
         record_id = %claim.id, route = %claim.route,
@@ -196,7 +184,6 @@ pub(super) fn log_late_outcome(claim: &Claim, write: &Write, current: Option<&St
         return;
     };
 
-    // A `resolver` is the operator or the probe that completed the record in the meantime.
     let stored_outcome = describe(Some(current));
     match classify_late_outcome(write, current) {
         LateOutcome::Consistent => {
@@ -279,7 +266,6 @@ pub(super) fn release_in_background(proxy: &Arc<Proxy>, claim: Claim) {
     runtime.spawn(tracker.track_future(task));
 }
 
-/// The release of a claim whose request has ended.
 struct PendingRelease {
     proxy: Arc<Proxy>,
     claim: Claim,
@@ -313,8 +299,6 @@ impl PendingRelease {
         }
     }
 
-    /// Repeats the release after one lease period. The claim may have been sent to the store
-    /// several times, and a delayed write could recreate it after the first release.
     async fn repeat_after_lease(self) {
         tokio::time::sleep(self.claim.lease).await;
 

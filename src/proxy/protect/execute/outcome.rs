@@ -1,14 +1,4 @@
 //! Decides how an execution ends its claim, and what is stored of its response.
-//!
-//! The decision passes through three types:
-//!
-//! 1. An [`UpstreamResult`] is how the upstream call ended.
-//! 2. This file converts it into an [`Outcome`], which includes the response as it would be stored.
-//! 3. [`decide::on_outcome`] turns that into a [`Disposition`]: complete, release or unknown.
-//!
-//! The last step also tests the route's *conditions*, the settings `outcome.release_if` and
-//! `outcome.unknown_if`, which recognize a failure that is reported inside a 200. They can read the
-//! response's *content*, which is its body without a content coding such as gzip.
 
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Method, header, response};
@@ -28,9 +18,7 @@ use crate::proxy::{
     request::request_head,
 };
 
-/// The result of [`Execution::classify`].
 pub(super) struct Classified {
-    /// How the claim ends: completed, released or unknown.
     pub(super) disposition: Disposition,
     pub(super) effect: Effect,
 }
@@ -49,7 +37,6 @@ impl Execution {
         }
     }
 
-    /// Decides how the claim ends.
     pub(super) fn classify(&self, result: &UpstreamResult) -> Classified {
         let policy = &self.route.policy;
         let content = self.content_for_conditions(result);
@@ -76,7 +63,6 @@ impl Execution {
         }
     }
 
-    /// Converts `result` into an [`Outcome`], in which the conditions can read `content`.
     fn outcome<'r>(&self, result: &'r UpstreamResult, content: Option<&'r [u8]>) -> Outcome<'r> {
         match result {
             UpstreamResult::NotSent(_) => Outcome::NotSent,

@@ -16,8 +16,8 @@ use oncegate_core::idempotency::{Overload, Rejection};
 use tokio::sync::oneshot;
 
 use super::{
-    Executed, Execution, RunningGuard, stream_memory,
-    streaming::StreamingBody,
+    Executed, Execution, RunningGuard,
+    streaming::{StreamingBody, stream_memory},
     upstream_result::{NotSent, UpstreamResult},
 };
 use crate::{
@@ -31,16 +31,13 @@ use crate::{
     telemetry::metrics,
 };
 
-/// What the execution task sends to the request that started it.
 pub(super) struct Answer {
     pub(super) result: Result<Executed, ProxyError>,
-    /// How long the task has waited for the upstream and the store.
     pub(super) timings: Timings,
 }
 
 /// The client of an execution, by what it has been sent so far.
 pub(super) enum Recipient {
-    /// Nothing has been sent.
     Waiting(oneshot::Sender<Answer>),
     /// An early answer has been sent: a 504, or the start of a slow response.
     Answered,
@@ -77,7 +74,6 @@ impl Recipient {
         let _ = sender.send(Answer { result, timings });
     }
 
-    /// Returns the number of body bytes that `recording` has sent.
     fn sent_bytes(&self) -> usize {
         match self {
             Self::Waiting(_) | Self::Answered => 0,
@@ -160,19 +156,16 @@ impl Execution {
                     bytes = bytes.slice(sent_bytes..);
                 }
 
-                // The bytes count against the memory budget until they are dropped.
                 let body = with_guard(bytes, reservation);
                 reply::buffered(head, body, &trailers, &self.inbound.parts.method)
             }
-            // The body was too large or too slow to buffer, and is still being read.
             UpstreamResult::Streaming {
                 mut head,
                 buffer,
                 reason,
             } => {
-                // This extension tells `server` how much memory the stream holds if its client
-                // stops reading.
-                head.extensions.insert(stream_memory::of_forwarded_body());
+                // The bytes that were buffered carry their own reservation.
+                head.extensions.insert(stream_memory(0));
 
                 let body = StreamingBody::boxed(self, buffer, sent_bytes, reason, running);
                 Response::from_parts(head, body)

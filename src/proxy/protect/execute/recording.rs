@@ -24,7 +24,7 @@ use tokio::{
 use super::{
     Executed, Execution,
     recipient::Recipient,
-    stream_memory,
+    streaming::stream_memory,
     upstream_result::{ReadEnd, UpstreamResult},
 };
 use crate::{
@@ -81,7 +81,6 @@ pub(super) async fn record(
         () = execution.proxy.shutdown.reached(Phase::GraceExpired) => ReadEnd::Broken,
     };
 
-    // The client has its reply, so the tail is all that `execute` can still send to it.
     *recipient = Recipient::AwaitingTail {
         tail_sender,
         sent_bytes,
@@ -111,24 +110,19 @@ async fn relay(
     chunks: mpsc::Sender<Bytes>,
     sent_bytes: &mut usize,
 ) -> Result<(), NotStored> {
-    // An abandoned response holds this permit until its recording stops.
     let mut abandoned_permit = None;
 
     loop {
-        // `before_end` is the recording without the last byte of a `Content-Length` body. That byte
-        // belongs to the tail, because the client would see a complete response once it has it.
         let has_unsent_bytes = *sent_bytes < buffer.before_end().len();
 
         tokio::select! {
             biased;
 
-            // The client is gone, and the recording continues without it.
             () = chunks.closed(), if abandoned_permit.is_none() => {
                 let permit = acquire_abandoned_permit(execution)?;
                 abandoned_permit = Some(permit);
             }
 
-            // The client is ready for another chunk.
             Ok(slot) = chunks.reserve(), if has_unsent_bytes => {
                 let unsent = &buffer.before_end()[*sent_bytes..];
                 let length = unsent.len().min(MAX_CHUNK_BYTES);
@@ -182,9 +176,7 @@ fn streaming_reply(
         .try_flatten_stream();
     let body = StreamBody::new(chunk_frames.chain(tail_frames)).boxed_unsync();
 
-    // This extension tells `server` how much memory the response holds if its client stops reading.
-    let memory = stream_memory::of_recorded_body(max_bytes);
-    head.extensions.insert(memory);
+    head.extensions.insert(stream_memory(max_bytes));
 
     Reply {
         response: Response::from_parts(head, body),

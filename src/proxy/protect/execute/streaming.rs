@@ -25,7 +25,7 @@ use crate::{
     BoxError,
     proxy::{
         ConfigSnapshot, Proxy,
-        body::{Body, ResponseBuffer},
+        body::{Body, ResponseBuffer, SEND_BUFFER_BYTES, StreamingMemory},
         limits::RoutePermit,
         reply,
     },
@@ -34,15 +34,20 @@ use crate::{
     upstream::UpstreamBody,
 };
 
+/// An estimate of how much is read from the upstream after the client has stopped reading: three of
+/// hyper's read buffers, which `upstream` keeps from growing beyond 64 KiB.
+const READ_AHEAD_BYTES: usize = 3 * 64 * 1024;
+
+/// The buffers towards the client and from the upstream, which the memory budget does not count.
+const BUFFER_BYTES: usize = SEND_BUFFER_BYTES + READ_AHEAD_BYTES;
+
 type PolledFrame = Poll<Option<Result<Frame<Bytes>, BoxError>>>;
 
-/// A response body that yields `buffered` and then `unread`.
 pub(super) struct StreamingBody {
     /// The start of the body, which was read but not sent. The first poll takes it.
     buffered: Bytes,
     /// The rest of the body, until the upstream has ended it or it has failed.
     unread: Option<UpstreamBody>,
-    /// Counts the execution towards `max_executions` while `unread` is being forwarded.
     running: Option<RunningGuard>,
     /// `TooLarge`, or `Streamed` for a body that was too slow. It selects the limit on draining.
     why_not_stored: NotStored,
@@ -50,7 +55,6 @@ pub(super) struct StreamingBody {
     route: RouteName,
     proxy: Arc<Proxy>,
     config: Arc<ConfigSnapshot>,
-    /// Completes when the shutdown grace period expires.
     grace_expired: Pin<Box<dyn Future<Output = ()> + Send>>,
 }
 
@@ -68,7 +72,6 @@ impl StreamingBody {
     ) -> Body {
         let shutdown = execution.proxy.shutdown.clone();
 
-        // The buffer counts against the memory budget until `buffered` is dropped.
         let unsent = buffer.take_bytes().slice(sent_bytes..);
         let buffered = buffer.reservation.attach_to(unsent);
 
@@ -85,28 +88,7 @@ impl StreamingBody {
         };
         body.boxed_unsync()
     }
-}
 
-impl http_body::Body for StreamingBody {
-    type Data = Bytes;
-    type Error = BoxError;
-
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> PolledFrame {
-        let polled = self.poll_buffered_or_unread(cx);
-
-        // hyper does not poll a body of known length again after its last byte, so the end must be
-        // noticed together with that byte.
-        let is_all_read = self.unread.as_ref().is_none_or(UpstreamBody::is_end_stream);
-        let is_end_or_error = matches!(polled, Poll::Ready(None | Some(Err(_))));
-        if is_all_read || is_end_or_error {
-            self.end_execution();
-        }
-
-        polled
-    }
-}
-
-impl StreamingBody {
     fn poll_buffered_or_unread(&mut self, cx: &mut Context<'_>) -> PolledFrame {
         // The bytes are taken even if they are empty, so that their reservation is dropped.
         let buffered = std::mem::take(&mut self.buffered);
@@ -161,6 +143,25 @@ impl StreamingBody {
     }
 }
 
+impl http_body::Body for StreamingBody {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> PolledFrame {
+        let polled = self.poll_buffered_or_unread(cx);
+
+        // hyper does not poll a body of known length again after its last byte, so the end must be
+        // noticed together with that byte.
+        let is_all_read = self.unread.as_ref().is_none_or(UpstreamBody::is_end_stream);
+        let is_end_or_error = matches!(polled, Poll::Ready(None | Some(Err(_))));
+        if is_all_read || is_end_or_error {
+            self.end_execution();
+        }
+
+        polled
+    }
+}
+
 impl Drop for StreamingBody {
     /// Starts draining if the client has disconnected before the end of the body.
     fn drop(&mut self) {
@@ -208,6 +209,15 @@ async fn drain(mut body: UpstreamBody, max_time: Duration, proxy: Arc<Proxy>, pe
         () = proxy.shutdown.reached(Phase::GraceExpired) => {}
     }
     drop(permit);
+}
+
+/// Estimates the memory that a streamed response holds while its client is not reading.
+/// `reserved` is the size to which its recording can grow.
+pub(super) fn stream_memory(reserved: usize) -> StreamingMemory {
+    StreamingMemory {
+        reserved,
+        buffers: BUFFER_BYTES,
+    }
 }
 
 #[cfg(test)]

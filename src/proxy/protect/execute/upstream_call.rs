@@ -1,44 +1,45 @@
 //! Makes the upstream call for a claimed request, so that it is executed at most once.
 //!
-//! [`UpstreamCall::run`] takes these steps:
-//!
-//! 1. It waits for one of the `upstream.max_connections` permits.
-//! 2. It makes a *try*: it checks out a connection, checks the lease, sends the request, and waits
-//!    for the response head.
-//! 3. If the connection failed and the upstream provably did not process the request, it makes a
-//!    second and last try.
-//! 4. It buffers the response body, unless that is too slow or too large.
-//!
-//! Without a response, the request is either *not sent*, which means that it provably was not
-//! executed and its claim can be released, or *lost*, which means that its outcome is unknown.
-//! `NotSent::Draining` means that the shutdown grace period expired before the request was sent.
+//! The request is sent a second time only if the connection failed and the upstream provably did
+//! not process it.
 
-mod response_body;
-mod response_head;
+use std::{
+    mem,
+    pin::{Pin, pin},
+    sync::Arc,
+    time::Duration,
+};
 
-use std::{pin::pin, sync::Arc};
-
-use http::{Request, Response};
-use oncegate_core::idempotency::{Policy, RouteName, UnknownReason};
+use bytes::Bytes;
+use http::{
+    Method, Request, Response, StatusCode, Version, header::CONTENT_LENGTH, request, response,
+};
+use http_body::Body as _;
+use oncegate_core::idempotency::{NotStored, Policy, RouteName, UnknownReason};
 use tokio::time::Instant;
 
-use self::response_head::{TimeoutNotice, WaitEnd};
-use super::{
-    buffered_request::BufferedRequest,
-    upstream_result::{NotSent, UpstreamResult},
-};
+use super::upstream_result::{NotSent, ReadEnd, UpstreamResult};
 use crate::{
     failpoint::{self, Point},
-    proxy::{ConfigSnapshot, Proxy, passthrough::failure_phase, protect::claim::ClaimGuard},
-    runtime::shutdown::Phase,
+    proxy::{
+        ConfigSnapshot, Proxy,
+        body::{self, ResponseBuffer},
+        passthrough::failure_phase,
+        protect::claim::ClaimGuard,
+        request::InboundHead,
+    },
+    runtime::shutdown::{Phase, Shutdown},
     telemetry::{metrics::UpstreamPhase, otlp::UpstreamSpan},
     upstream::{
         Connection, Freshness, Purpose, RequestBody, SendError, SendState, UpstreamBody,
-        UpstreamPermit, WriteProgress, headers,
+        UpstreamPermit, WriteProgress,
+        headers::{self, RequestKind},
     },
 };
 
-/// One upstream call made under a claim.
+/// A response that is not complete this long after its head is *slow*.
+const SLOW_AFTER: Duration = Duration::from_millis(100);
+
 pub(super) struct UpstreamCall<'a> {
     pub(super) proxy: &'a Proxy,
     pub(super) config: &'a Arc<ConfigSnapshot>,
@@ -52,7 +53,6 @@ pub(super) struct UpstreamCall<'a> {
     pub(super) execution_deadline: Option<Instant>,
 }
 
-/// The result of [`UpstreamCall::run`].
 #[must_use]
 pub(super) struct CallEnd {
     pub(super) result: UpstreamResult,
@@ -61,7 +61,6 @@ pub(super) struct CallEnd {
     pub(super) permit: Option<UpstreamPermit>,
 }
 
-/// Why a try has produced no response head.
 enum TryError {
     /// The connection failed, but the upstream provably did not process the request. Only this
     /// error leads to a second try.
@@ -87,7 +86,6 @@ impl UpstreamCall<'_> {
         };
 
         let mut notice = TimeoutNotice::Unsent(on_response_timeout);
-        // `Recent` avoids a long-idle HTTP/2 connection, which the upstream may be about to close.
         let mut tried = self.try_once(&permit, Freshness::Recent, &mut notice).await;
         if let Err(TryError::Retryable(error)) = tried {
             // This is routine if an HTTP/2 server limits the number of requests per connection.
@@ -111,9 +109,7 @@ impl UpstreamCall<'_> {
         }
     }
 
-    /// Waits for one of the `upstream.max_connections` permits.
     async fn acquire_permit(&self) -> Result<UpstreamPermit, NotSent> {
-        // If routes are configured, each of them can take only a share of the permits.
         let share = self.config.permit_share(self.route);
 
         // The bias means that the shutdown future is polled only if the permit is not ready.
@@ -126,7 +122,6 @@ impl UpstreamCall<'_> {
         }
     }
 
-    /// Makes one try: checks out a connection, checks the lease, and sends the request.
     async fn try_once(
         &mut self,
         permit: &UpstreamPermit,
@@ -174,8 +169,6 @@ impl UpstreamCall<'_> {
         self.send_and_wait(connection, request, notice).await
     }
 
-    /// Returns the request for the next try, with the record ID and trace headers added. Returns
-    /// `None` if the head cannot be built.
     fn build_request(&mut self) -> Option<Box<Request<RequestBody>>> {
         let request = self.outgoing.build(self.proxy, self.config)?;
         let mut request = Box::new(request);
@@ -185,7 +178,6 @@ impl UpstreamCall<'_> {
         Some(request)
     }
 
-    /// Sends `request` on `connection`, and waits for the response head.
     async fn send_and_wait(
         &mut self,
         connection: Connection,
@@ -200,14 +192,13 @@ impl UpstreamCall<'_> {
         let execution_deadline = self.execution_deadline.unwrap_or(started + max_execution);
         self.execution_deadline = Some(execution_deadline);
 
-        // `send` consumes the connection, and these two are needed afterwards.
         let write_progress = connection.progress();
         let endpoint = Arc::clone(connection.endpoint());
 
         // The end of this block drops the send future, which aborts a request that is unanswered.
         let wait_end = {
             let sending = pin!(connection.send(request));
-            response_head::wait(
+            wait_for_head(
                 sending,
                 notice,
                 response_deadline,
@@ -217,7 +208,6 @@ impl UpstreamCall<'_> {
             .await
         };
 
-        // `record_result` tracks the health of the address, so that a failing one is skipped.
         let upstream = &self.config.upstream;
         match wait_end {
             WaitEnd::Response(response) => {
@@ -232,7 +222,6 @@ impl UpstreamCall<'_> {
         }
     }
 
-    /// Decides whether a request whose connection has failed may have been executed.
     fn classify_send_error(&self, error: Box<SendError>) -> TryError {
         match error.state {
             // No byte was written, or the upstream refused the HTTP/2 stream without processing it.
@@ -254,8 +243,6 @@ impl UpstreamCall<'_> {
         write_progress: Option<WriteProgress>,
     ) -> TryError {
         let is_unwritten = match write_progress {
-            // This waits briefly for the socket to close. The future is boxed, so that other calls
-            // do not reserve memory for this rare path.
             Some(progress) => Box::pin(progress.is_unwritten()).await,
             // HTTP/2 requests share a socket, so it is not known whether this one was written.
             None => false,
@@ -272,13 +259,11 @@ impl UpstreamCall<'_> {
         }
     }
 
-    /// Returns until when the body of the response may be read.
     pub(super) fn body_deadline(&self) -> Instant {
         // A response follows a send, which has set the deadline, so the fallback is not used.
         self.execution_deadline.unwrap_or_else(Instant::now)
     }
 
-    /// Counts and logs the error of the last try.
     fn report_send_error(&self, error: &SendError) {
         self.count_failure(failure_phase(error.state));
 
@@ -291,12 +276,227 @@ impl UpstreamCall<'_> {
     fn count_failure(&self, phase: UpstreamPhase) {
         self.proxy.metrics.upstream_failures.inc(phase);
     }
+
+    /// Buffers the body of `response`. Returns the call's `upstream.max_connections` permit with
+    /// the result, unless a slow body had to be buffered.
+    async fn read_body(&self, response: Response<UpstreamBody>, permit: UpstreamPermit) -> CallEnd {
+        failpoint::hit(Point::ResponseHead);
+
+        let (head, body) = response.into_parts();
+        let may_stream = self.may_stream(&head, &body);
+
+        let mut buffer =
+            ResponseBuffer::new(body, self.policy.max_response_body, &self.proxy.memory);
+        let slow_at = Instant::now() + SLOW_AFTER;
+        let early_end = self.read_until(&mut buffer, slow_at).await;
+
+        let (end, permit) = match early_end {
+            Some(end) => (end, Some(permit)),
+            // The response is slow. It will be streamed, and `execute` may also record it.
+            None if may_stream => (ReadEnd::Unfinished(NotStored::Streamed), Some(permit)),
+            None => {
+                // The response is slow but must not be streamed, so it is buffered until
+                // `max_execution`. That may take long, so it stops counting against
+                // `upstream.max_connections`. The body's connection has a clone of the permit, and
+                // the place is free only when both are dropped.
+                buffer.body = buffer.body.release_permit();
+                drop(permit);
+
+                // Many slow bodies can therefore be open at once. Reserving their memory before
+                // they grow lets the memory budget reject new requests in time.
+                buffer.reserve_for_slow_body();
+
+                let deadline = self.body_deadline();
+                let late_end = self.read_until(&mut buffer, deadline).await;
+                (late_end.unwrap_or(ReadEnd::Broken), None)
+            }
+        };
+
+        let result = UpstreamResult::new(head, buffer, end);
+        CallEnd { result, permit }
+    }
+
+    /// Returns whether the client may receive the start of a slow response before it is stored.
+    fn may_stream(&self, head: &response::Parts, body: &UpstreamBody) -> bool {
+        let request = &self.outgoing.inbound.parts;
+
+        // The head of a response without content is also its end, which must not be sent before it
+        // is stored.
+        let has_content = body.size_hint().exact() != Some(0)
+            && head.status != StatusCode::NO_CONTENT
+            && head.status != StatusCode::NOT_MODIFIED
+            && request.method != Method::HEAD;
+
+        // If a streamed response has to be aborted, the client must notice. On HTTP/1.0, a body of
+        // unknown length ends with the connection (RFC 9112 §6.3), so an aborted one looks
+        // complete. A TCP reset would not help: Unix sockets have none, and TLS libraries and port
+        // forwarders hide it.
+        let is_abort_detectable =
+            request.version > Version::HTTP_10 || head.headers.contains_key(CONTENT_LENGTH);
+
+        // If the route's `outcome` settings test the body, the outcome is known only at its end.
+        // The client must not get the head before that.
+        has_content && is_abort_detectable && !self.policy.outcome_reads_body()
+    }
+
+    /// Fills `buffer` until the body ends or cannot be stored. Returns `None` if `deadline` comes
+    /// first.
+    async fn read_until(
+        &self,
+        buffer: &mut ResponseBuffer<UpstreamBody>,
+        deadline: Instant,
+    ) -> Option<ReadEnd> {
+        let stall_timeout = self.policy.response_timeout;
+
+        tokio::select! {
+            biased;
+            read = buffer.read_to_end(stall_timeout) => Some(ReadEnd::of(read)),
+            () = tokio::time::sleep_until(deadline) => None,
+            () = self.proxy.shutdown.reached(Phase::GraceExpired) => Some(ReadEnd::Broken),
+        }
+    }
+}
+
+/// The 504 that tells the client that `response_timeout` has passed. A request can be tried twice,
+/// and both waits share one notice, so that the client gets it at most once.
+enum TimeoutNotice<F> {
+    /// Calling the function sends the 504.
+    Unsent(F),
+    Sent,
+}
+
+impl<F: FnOnce()> TimeoutNotice<F> {
+    fn is_sent(&self) -> bool {
+        match self {
+            Self::Unsent(_) => false,
+            Self::Sent => true,
+        }
+    }
+
+    fn send(&mut self) {
+        match mem::replace(self, Self::Sent) {
+            Self::Unsent(send) => send(),
+            Self::Sent => {}
+        }
+    }
+}
+
+#[must_use]
+enum WaitEnd {
+    Response(Box<Response<UpstreamBody>>),
+    ConnectionError(Box<SendError>),
+    /// `max_execution` or the shutdown grace period expired.
+    GaveUp(UnknownReason),
+}
+
+/// Waits for the response head. At `response_deadline` the client gets `notice`, but the wait
+/// continues until `execution_deadline`, so that a retry can get the response.
+async fn wait_for_head(
+    mut sending: Pin<&mut impl Future<Output = Result<Response<UpstreamBody>, SendError>>>,
+    notice: &mut TimeoutNotice<impl FnOnce()>,
+    response_deadline: Instant,
+    execution_deadline: Instant,
+    shutdown: &Shutdown,
+) -> WaitEnd {
+    // One timer serves both deadlines, since nearly all responses arrive before either.
+    let first_deadline = if notice.is_sent() {
+        execution_deadline
+    } else {
+        response_deadline.min(execution_deadline)
+    };
+    let mut timer = pin!(tokio::time::sleep_until(first_deadline));
+    let mut grace_expired = pin!(shutdown.reached(Phase::GraceExpired));
+
+    loop {
+        // A response that has arrived takes priority over timeouts and shutdown.
+        tokio::select! {
+            biased;
+            result = &mut sending => {
+                return match result {
+                    Ok(response) => WaitEnd::Response(Box::new(response)),
+                    Err(error) => WaitEnd::ConnectionError(Box::new(error)),
+                };
+            }
+            () = &mut grace_expired => return WaitEnd::GaveUp(UnknownReason::Shutdown),
+            () = &mut timer => {}
+        }
+
+        // The timer has fired. If the notice is already sent, it fired for `execution_deadline`.
+        let is_execution_over = notice.is_sent() || Instant::now() >= execution_deadline;
+        if is_execution_over {
+            return WaitEnd::GaveUp(UnknownReason::UpstreamTimeout);
+        }
+
+        notice.send();
+        timer.as_mut().reset(execution_deadline);
+    }
+}
+
+/// The text that adds a stamp to a request body.
+pub(super) struct StampText {
+    pub(super) text: String,
+    /// Where to insert the text, in bytes before the end of the body.
+    pub(super) from_end: usize,
+}
+
+/// A complete request that can be rebuilt if the upstream provably did not process the first try.
+pub(super) struct BufferedRequest {
+    /// The head as rewritten for the upstream. The first try takes it, which saves a copy.
+    prepared_head: Option<Box<request::Parts>>,
+    /// The head as the client sent it. A second try rewrites it again.
+    inbound: Arc<InboundHead>,
+    body: Bytes,
+    stamp: Option<StampText>,
+}
+
+impl BufferedRequest {
+    /// `head` must be the outbound form of `inbound`.
+    pub(super) fn new(
+        head: request::Parts,
+        inbound: &Arc<InboundHead>,
+        body: &Bytes,
+        stamp: Option<StampText>,
+    ) -> Self {
+        Self {
+            prepared_head: Some(Box::new(head)),
+            inbound: Arc::clone(inbound),
+            body: body.clone(),
+            stamp,
+        }
+    }
+
+    /// Returns the request for the next try, or `None` if its head cannot be rewritten.
+    fn build(
+        &mut self,
+        proxy: &Proxy,
+        config: &Arc<ConfigSnapshot>,
+    ) -> Option<Request<RequestBody>> {
+        let head = match self.prepared_head.take() {
+            Some(head) => *head,
+            None => self
+                .inbound
+                .outbound_head(proxy, config, RequestKind::Protected)
+                .ok()?,
+        };
+
+        let body = match &self.stamp {
+            None => body::full(self.body.clone()),
+            Some(stamp) => {
+                let position = self.body.len().saturating_sub(stamp.from_end);
+                let mut after = self.body.clone();
+                let before = after.split_to(position);
+                body::concatenated([before, stamp.text.clone().into(), after])
+            }
+        };
+
+        Some(Request::from_parts(head, body))
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
-    use http::{HeaderName, HeaderValue, Method, request};
+    use http::{HeaderName, HeaderValue};
     use tokio::{io::AsyncReadExt, net::UnixStream};
 
     use super::*;

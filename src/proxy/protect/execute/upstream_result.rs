@@ -15,27 +15,22 @@ use crate::{
     upstream::UpstreamBody,
 };
 
-/// How an upstream call ended.
 #[must_use]
 pub(super) enum UpstreamResult {
     /// The upstream provably did not process the request.
     NotSent(NotSent),
     /// Some or all of the request was sent, but no final response head arrived.
     Lost(UnknownReason),
-    /// A fully buffered response.
     Complete {
         head: Parts,
         bytes: Bytes,
         trailers: HeaderList,
-        /// Charges `bytes` to the memory budget.
         reservation: Arc<Reservation>,
     },
     /// A response too slow or too large to buffer.
     Streaming {
         head: Parts,
-        /// What has been read so far, and the body from which the rest can be read.
         buffer: ResponseBuffer<UpstreamBody>,
-        /// Whether the response is too slow or too large.
         reason: NotStored,
     },
     /// The response head arrived, but the body failed or stalled.
@@ -45,7 +40,6 @@ pub(super) enum UpstreamResult {
 /// Why the reading of a response body into its buffer has stopped.
 #[derive(Clone, Copy)]
 pub(super) enum ReadEnd {
-    /// The body was read to its end.
     Complete,
     /// The body has failed or stalled, or the proxy has given up on it.
     Broken,
@@ -54,7 +48,6 @@ pub(super) enum ReadEnd {
 }
 
 impl ReadEnd {
-    /// Converts the result of filling a [`ResponseBuffer`].
     pub(super) fn of(read: Result<(), NotStored>) -> Self {
         match read {
             Ok(()) => Self::Complete,
@@ -65,7 +58,6 @@ impl ReadEnd {
 }
 
 impl UpstreamResult {
-    /// Classifies a response by why reading into `buffer` stopped.
     pub(super) fn new(head: Parts, mut buffer: ResponseBuffer<UpstreamBody>, end: ReadEnd) -> Self {
         match end {
             ReadEnd::Broken => Self::Truncated { head },
@@ -95,7 +87,6 @@ impl UpstreamResult {
         }
     }
 
-    /// Returns the head of the response, if one arrived.
     pub(super) fn head(&self) -> Option<&Parts> {
         match self {
             Self::Complete { head, .. }
@@ -118,7 +109,6 @@ impl UpstreamResult {
         }
     }
 
-    /// Ends the call's span with the response's status, or with the reason for the failure.
     pub(super) fn record_on_span(&self, span: &mut UpstreamSpan) {
         match self {
             Self::NotSent(reason) => span.end_with_error(reason.into()),
@@ -130,7 +120,6 @@ impl UpstreamResult {
         }
     }
 
-    /// Returns the memory reservation of a fully buffered response.
     pub(super) fn reservation(&self) -> Option<Arc<Reservation>> {
         match self {
             Self::Complete { reservation, .. } => Some(Arc::clone(reservation)),

@@ -7,33 +7,27 @@
 //!   the operation was executed, and the response is the one to replay.
 //! - **A search**, if `probe.match` is set. For example, `GET /orders` lists JSON *elements*, and
 //!   the one that satisfies `probe.match` is the operation.
-//!
-//! Before either kind says "executed", it sends the control, if the probe has one. That is the same
-//! request with a *decoy*, a random value, in place of the key or stamp. It must not say "executed"
-//! too.
-//!
-//! An *API error* is an error in the body of a 2xx, such as a 200 with `{"error": "busy"}`. A
-//! lookup fails if its response has one, or cannot be tested for one.
-
-mod control;
-mod replay;
 
 use http::{HeaderValue, StatusCode, header};
 use oncegate_core::idempotency::{
-    ProbePlan, StoredBody,
-    policy::probe_plan::{Placeholder, ProbePath, Search, Values},
-    probe::{control::Control, verdict::Verdict},
+    ProbePlan, StoredBody, StoredResponse,
+    policy::{
+        Policy,
+        probe_plan::{Placeholder, ProbePath, Search, Values},
+        response_conditions::PossibleFailure,
+    },
+    probe::{control::Control, decoy::decoy, verdict::Verdict},
+    record::response::{is_replayable, replayable_headers},
 };
 use serde_json::value::RawValue;
 
 use super::{
-    fetched::Fetched,
-    proof::{Failure, Proof},
-    requester::Requester,
+    Failure, Proof,
+    requester::{Fetched, Requester},
     subject::Subject,
 };
+use crate::proxy::random::random_token;
 
-/// One run of a route's probe.
 pub(super) struct Probe<'a> {
     requester: Requester<'a>,
     /// The verdict of the control, once there is one. The route's report needs it even if the probe
@@ -49,7 +43,6 @@ impl<'a> Probe<'a> {
         }
     }
 
-    /// Returns the verdict of the control, if [`Self::run`] has got one.
     pub(super) fn control(&self) -> Option<Control> {
         self.control
     }
@@ -92,9 +85,8 @@ impl<'a> Probe<'a> {
 
         let target = plan.path.target(values)?;
         let fetched = self.requester.get(plan, "probe.path", &target).await?;
-        let fetched = replay::without_api_error(policy, plan, "probe.path", fetched)?;
+        let fetched = without_api_error(policy, plan, "probe.path", fetched)?;
 
-        // A probe can depend on time, so the verdict needs the start of the first attempt.
         let response = fetched.response();
         match plan.verdict(subject.started_at, values, &response)? {
             Verdict::Executed(_) => {}
@@ -104,7 +96,7 @@ impl<'a> Probe<'a> {
         self.pass_control(plan, subject).await?;
         rule_out_empty_result(&fetched)?;
 
-        Ok(Proof::Executed(replay::to_stored(policy, plan, fetched)))
+        Ok(Proof::Executed(to_stored(policy, plan, fetched)))
     }
 
     async fn look_up_by_search(
@@ -119,7 +111,7 @@ impl<'a> Probe<'a> {
         let target = plan.path.target(values)?;
         let results = self.requester.get(plan, "probe.path", &target).await?;
 
-        // `replay::without_api_error` is only for the response to replay, which is chosen below.
+        // `without_api_error` is only for the response to replay, which is chosen below.
         if let Err(api_error) = results.rule_out_api_error(policy) {
             return Err(Failure::Inconclusive(format!("probe.path: {api_error}")));
         }
@@ -144,29 +136,27 @@ impl<'a> Probe<'a> {
             // is replayed instead of the element.
             (Some(element), Some(fetch_path)) => {
                 let fetched = self.fetch(plan, fetch_path, element, values).await?;
-                replay::without_api_error(policy, plan, "probe.fetch", fetched)?
+                without_api_error(policy, plan, "probe.fetch", fetched)?
             }
             // `probe.results` points to a list in the body. Only the matching element is replayed.
             (Some(element), None) if search.results.is_some() => {
                 let only_element = results.with_element(element);
-                replay::without_api_error(policy, plan, "probe.results", only_element)?
+                without_api_error(policy, plan, "probe.results", only_element)?
             }
             // Without `probe.results`, the whole body is the element, and an API error in it is
             // already ruled out. `element` is `None` only in a lookup by status.
             (Some(_), None) | (None, _) => results,
         };
 
-        Ok(Proof::Executed(replay::to_stored(policy, plan, to_replay)))
+        Ok(Proof::Executed(to_stored(policy, plan, to_replay)))
     }
 
-    /// Runs the control, if the probe has one, and keeps its verdict. Fails if the control says
-    /// "executed" too, or did not test the probe, for example because it timed out.
     async fn pass_control(&mut self, plan: &ProbePlan, subject: &Subject) -> Result<(), Failure> {
-        if !control::is_required(&self.requester.route.policy, plan) {
+        if !has_control(&self.requester.route.policy, plan) {
             return Ok(());
         }
 
-        let verdict = control::run(&mut self.requester, plan, subject).await?;
+        let verdict = self.run_control(plan, subject).await?;
         self.control = Some(verdict);
 
         match verdict {
@@ -215,13 +205,42 @@ impl<'a> Probe<'a> {
 
         Ok(fetched)
     }
+
+    /// Sends the control: the probe again, with a decoy for each value that identifies the operation.
+    /// Fails if there is no response, or if it shows nothing about the probe.
+    async fn run_control(
+        &mut self,
+        plan: &ProbePlan,
+        subject: &Subject,
+    ) -> Result<Control, Failure> {
+        let policy = &self.requester.route.policy;
+
+        let random = random_token().0;
+        let values = &|placeholder: &Placeholder| {
+            let value = subject.values.get(placeholder)?;
+            if placeholder.identifies_operation(&policy.key) {
+                Some(decoy(value, random))
+            } else {
+                Some(value.clone())
+            }
+        };
+
+        if let Some(trace) = &mut self.requester.trace {
+            trace.push("control: the same probe for an operation that does not exist".to_owned());
+        }
+        let target = plan.path.target(values)?;
+        let fetched = self.requester.get(plan, "control", &target).await?;
+
+        let verdict = plan.control(subject.started_at, values, &fetched.response())?;
+        correct_for_api_error(verdict, &fetched, policy)
+    }
 }
 
 /// Fails if the body is `null` or `[]`. This is for a lookup by status.
 ///
 /// An endpoint that finds nothing may answer 200 with such a body, and that status means
 /// "executed". Normally the control gets the same 200, and fails the probe. But the decoy for a
-/// short key is longer than the key, so the API's router may refuse it with a 404. The control then
+/// short key is longer than the key, so the API's router may reject it with a 404. The control then
 /// passes, and only this test prevents a wrong "executed".
 fn rule_out_empty_result(fetched: &Fetched) -> Result<(), Failure> {
     let content = fetched.content().unwrap_or_default();
@@ -245,5 +264,82 @@ fn location_to_store<'t>(path: &ProbePath, target: &'t str) -> &'t str {
     match target.split_once('?') {
         Some((without_query, _query)) if has_request_field => without_query,
         Some(_) | None => target,
+    }
+}
+
+fn has_control(policy: &Policy, plan: &ProbePlan) -> bool {
+    let has_identifying_value = plan
+        .placeholders()
+        .any(|placeholder| placeholder.identifies_operation(&policy.key));
+
+    plan.verify && has_identifying_value
+}
+
+/// Corrects `verdict` if an API error in `fetched`, such as a 200 with `{"error": "busy"}`, may be
+/// its only cause:
+///
+/// - `NotExecuted` becomes `Control::Inconclusive`, because the error may be why nothing was found.
+/// - `Executed` becomes a [`Failure`], because the same request might say "not executed" once the
+///   API works again. The probe has been shown neither right nor wrong.
+fn correct_for_api_error(
+    verdict: Control,
+    fetched: &Fetched,
+    policy: &Policy,
+) -> Result<Control, Failure> {
+    if let Err(api_error) = fetched.rule_out_api_error(policy) {
+        let corrected = verdict.despite_failure();
+        return corrected.ok_or_else(|| Failure::Inconclusive(format!("control: {api_error}")));
+    }
+
+    Ok(verdict)
+}
+
+/// Returns `fetched` unless it has an API error, or cannot be tested for one. `label` names it in
+/// the error, such as `probe.path`.
+fn without_api_error(
+    policy: &Policy,
+    plan: &ProbePlan,
+    label: &str,
+    fetched: Fetched,
+) -> Result<Fetched, Failure> {
+    let Err(api_error) = fetched.rule_out_api_error(policy) else {
+        return Ok(fetched);
+    };
+
+    let reason = format!("{label}: {api_error}");
+    match api_error {
+        PossibleFailure::Matches(_) => Err(Failure::Inconclusive(reason)),
+        PossibleFailure::Unreadable(_) | PossibleFailure::NoDocument => {
+            let replay = Box::new(to_stored(policy, plan, fetched));
+            Err(Failure::UnreadableReplay { reason, replay })
+        }
+    }
+}
+
+/// Returns the response to store and replay for `found`. `probe.status`, if it is set, replaces
+/// the status, for example to replay the 200 of a GET as a 201.
+fn to_stored(policy: &Policy, plan: &ProbePlan, found: Fetched) -> StoredResponse {
+    let StoredBody::Full {
+        bytes,
+        mut trailers,
+    } = found.body
+    else {
+        // The operation was executed, but the body is too large to store. Retries get the error
+        // `response-not-stored`, which reports the stored status as that of the original
+        // response. The status of the GET is therefore not stored.
+        return StoredResponse {
+            status: plan.status,
+            headers: Vec::new(),
+            body: found.body,
+        };
+    };
+
+    let rules = &policy.replay;
+    trailers.retain(|(name, _)| is_replayable(name, rules));
+
+    StoredResponse {
+        status: Some(plan.status.unwrap_or(found.status)),
+        headers: replayable_headers(&found.headers, rules),
+        body: StoredBody::Full { bytes, trailers },
     }
 }

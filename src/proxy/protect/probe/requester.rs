@@ -1,29 +1,33 @@
 //! Sends one GET request of a probe, with the caller's credentials, and reads its response.
-//!
-//! A [`ProbePlan`] holds a route's `probe` settings. `probe.executed` lists the statuses with which
-//! a response can show that the operation was executed. With `probe.match`, the probe is a
-//! *search*: the response is JSON, which is searched for the operation.
 
 use bytes::Bytes;
-use http::{HeaderName, HeaderValue, Method, Request, header, request::Parts};
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, header, request::Parts,
+};
 use oncegate_core::{
     idempotency::{
-        NotStored, Overload, ProbePlan, StoredBody,
+        NotStored, Overload, ProbePlan, StoredBody, WallMillis,
         identity::{caller::is_csrf_header, fingerprint::selects_operation},
         message::request::filter_headers,
-        policy::{AuthorizeRequest, Policy},
+        policy::{
+            AuthorizeRequest, Policy,
+            response_conditions::{PossibleFailure, ResponseFields},
+        },
+        probe::verdict::ProbeResponse,
     },
     routes::Route,
 };
+use serde_json::value::RawValue;
 use tokio::time::timeout;
 
-use super::{fetched::Fetched, proof::Failure};
+use super::Failure;
 use crate::{
     failpoint::{self, Point},
     proxy::{
         body::{self, ResponseBuffer},
         passthrough,
         protect::auth_request,
+        reply::content_coding,
     },
     runtime::memory_budget::MemoryBudget,
     telemetry::timestamp,
@@ -49,11 +53,8 @@ fn selects_data(policy: &Policy, name: &HeaderName) -> bool {
     policy.fingerprint.headers.contains(name) && !describes_body && !changes_get && !is_withheld_key
 }
 
-/// Sends the requests of one probe.
 pub(super) struct Requester<'a> {
-    /// Where the requests go: the route's lookup service (`probe.upstream`), or else the upstream.
     pub(super) upstream: &'a Upstream,
-    /// Counts the requests towards `upstream.max_connections`. With `None`, they are not counted.
     pub(super) permit: Option<&'a UpstreamPermit>,
     pub(super) memory: &'a MemoryBudget,
     pub(super) route: &'a Route,
@@ -92,7 +93,6 @@ impl Requester<'_> {
         })
     }
 
-    /// Builds the head of a GET for `target`, with the caller's credentials.
     fn build_head(&self, plan: &ProbePlan, label: &str, target: &str) -> Result<Parts, Failure> {
         let policy = &self.route.policy;
         let cannot_forward =
@@ -213,6 +213,75 @@ impl Requester<'_> {
             }
             Err(_) if stopped_within_limit => Err(Failure::Overloaded(Overload::BodyMemory)),
             Err(reason) => Ok(StoredBody::NotStored(reason)),
+        }
+    }
+}
+
+pub(super) struct Fetched {
+    pub(super) status: StatusCode,
+    pub(super) headers: HeaderMap,
+    /// [`StoredBody::NotLoaded`] unless the status is in `probe.executed`, which lists the statuses
+    /// with which a response can show that the operation was executed.
+    pub(super) body: StoredBody,
+    pub(super) received_at: WallMillis,
+}
+
+impl Fetched {
+    /// Returns a response whose body is only `element`, one member of a JSON list in this body.
+    pub(super) fn with_element(&self, element: &RawValue) -> Self {
+        let mut headers = HeaderMap::new();
+        headers.insert(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("application/json"),
+        );
+
+        Self {
+            status: StatusCode::OK,
+            headers,
+            body: StoredBody::Full {
+                bytes: element.get().to_owned().into(),
+                trailers: Vec::new(),
+            },
+            received_at: self.received_at,
+        }
+    }
+
+    /// Returns the body without its content coding, if it is complete and can be decoded.
+    pub(super) fn content(&self) -> Option<Bytes> {
+        match &self.body {
+            StoredBody::Full { bytes, .. } if bytes.is_empty() => Some(Bytes::new()),
+            StoredBody::Full { bytes, .. } => content_coding::decode_small(&self.headers, bytes),
+            StoredBody::NotStored(_) | StoredBody::NotLoaded => None,
+        }
+    }
+
+    /// Fails if the body has an *API error*, as in a 200 with `{"error": "busy"}`, or cannot be
+    /// tested for one. `outcome.unknown_if` and `outcome.release_if` recognize such errors.
+    pub(super) fn rule_out_api_error(&self, policy: &Policy) -> Result<(), PossibleFailure> {
+        // A 404 can mean "not executed" although its body describes an error.
+        if self.body == StoredBody::NotLoaded {
+            return Ok(());
+        }
+
+        let content = self.content();
+        let fields = ResponseFields {
+            headers: &self.headers,
+            content: content.as_deref(),
+        };
+        policy.check_probe_body(self.status, fields)
+    }
+
+    pub(super) fn response(&self) -> ProbeResponse<'_> {
+        let body = match &self.body {
+            StoredBody::Full { bytes, .. } => Some(&bytes[..]),
+            StoredBody::NotStored(_) | StoredBody::NotLoaded => None,
+        };
+
+        ProbeResponse {
+            status: self.status,
+            headers: &self.headers,
+            body,
+            received_at: self.received_at,
         }
     }
 }

@@ -1,10 +1,6 @@
 //! The [`Subject`] of a probe: the values that identify the operation to look for. They replace the
 //! placeholders in the probe's settings, such as `{key}` in `probe.path`.
 //!
-//! A probe requests `probe.path`. If the response is a list, the probe searches it for an element
-//! that satisfies `probe.match`. These two settings decide the *verdict*: whether the operation was
-//! executed. `probe.fetch` can then request the element that was found.
-//!
 //! The probe looks for the *first attempt*, the request that created the record. The record has
 //! that attempt's time and stamp. The other values are read from the retry that causes the probe.
 
@@ -27,21 +23,15 @@ use crate::{
     telemetry::timestamp,
 };
 
-/// The operation that a probe looks for.
 pub(crate) struct Subject {
     /// The value of each placeholder in the probe's settings. A placeholder has no entry if its
     /// value is missing, is unreadable or cannot identify the operation.
     pub(crate) values: HashMap<Placeholder, String>,
-    /// When the operation's first attempt started.
     pub(super) started_at: WallMillis,
-    /// A second value to try for `{key}`. If the client sent the header value `"abc"`, then `{key}`
-    /// is `abc`, but the upstream may have stored the quotes too. A probe that finds nothing is
-    /// therefore repeated with `"abc"`.
     pub(super) quoted_key: Option<String>,
 }
 
 impl Subject {
-    /// Reads the values that the probe of `route` needs from a request and its record.
     pub(crate) fn new(
         route: &Route,
         head: &Parts,
@@ -135,15 +125,13 @@ pub(super) fn read_subject(
     }
 }
 
-/// Returns the value of `{stamp}`, given the `stamp` of the first attempt.
 fn stamp_value(policy: &Policy, stamp: Option<Stamp>) -> Option<String> {
     let stamp = stamp?;
     let field = policy.stamp.as_ref()?;
 
     // The route may have been changed to put stamps in another field. A probe would then look in
     // the wrong place, and could report an executed operation as not executed.
-    let was_sent_in_field = stamp.is_in(field);
-    if !was_sent_in_field {
+    if !stamp.is_in(field) {
         return None;
     }
     Some(stamp.to_string())

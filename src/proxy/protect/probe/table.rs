@@ -17,7 +17,6 @@ use crate::runtime::boot_time::BootTime;
 /// starting its probe.
 const KEEP_FINISHED_FOR: Duration = Duration::from_secs(10);
 
-/// Ensures that this process runs at most one probe per record at a time.
 #[derive(Debug, Default)]
 pub(crate) struct ProbeTable {
     entries: Mutex<Entries>,
@@ -35,12 +34,9 @@ struct FinishedProbe {
     ended_at: BootTime,
 }
 
-/// The answer to a request that wants to probe a record.
 #[must_use]
 pub(super) enum Turn<'a> {
-    /// The request may probe.
     Granted(ProbeGuard<'a>),
-    /// Another request is probing the record.
     Taken(OtherProbe),
     /// Another probe has ended since the request began to read the record, and may have changed it.
     StaleRead,
@@ -83,7 +79,6 @@ impl ProbeTable {
 pub(in crate::proxy::protect) struct ProbeGuard<'a> {
     table: &'a ProbeTable,
     record_id: RecordId,
-    /// Set to `true` if the probe leaves the outcome unknown.
     is_inconclusive: watch::Sender<bool>,
 }
 

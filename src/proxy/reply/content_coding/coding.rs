@@ -35,7 +35,6 @@ const BASE_MEMORY: usize = 64 << 10;
 
 const BROTLI_INPUT_BUFFER_BYTES: usize = 4096;
 
-/// Yields the decoded content of a body.
 pub(super) type Decoder = Box<dyn Read + Send>;
 
 /// A content coding that the proxy can decode.
@@ -145,7 +144,6 @@ struct ZstdDecoder {
 
 impl Read for ZstdDecoder {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        // The loop runs until there is output, or the input has ended.
         while self.frame.can_collect() == 0 {
             if !self.frame.is_finished() {
                 let one_block = BlockDecodingStrategy::UptoBlocks(1);

@@ -64,7 +64,6 @@ impl ProblemType {
         }
     }
 
-    /// Returns whether the problem is about an existing record.
     pub(super) fn has_record(self) -> bool {
         match self {
             Self::InProgress

@@ -1,14 +1,12 @@
-//! Checks that a response which released its key really had no effect.
+//! Verifies that a response which released its key really had no effect.
 //!
-//! Suppose that a route releases the key on a 409, but the upstream creates an order before it
-//! responds with that status. Every retry then creates another order. A *release check* detects
-//! this: after a release, it runs the route's probe with the stamp of the released request. If the
-//! probe says "executed", the operator is warned. No request depends on the result.
+//! If a route releases the key on a 409, but the upstream creates an order first, every retry
+//! creates another. After a release, the route's probe therefore looks for the request's stamp, and
+//! the operator is warned if it is found. No request depends on the result.
 //!
-//! [`check`](super::check) runs the probe after a success, to decide whether it can be trusted.
-//! Release checks share no rate limit and no result with that module, because anyone can trigger
-//! one, for example with invalid credentials that get a 401. The probe then carries those
-//! credentials, and fails even if it is configured correctly.
+//! This shares no rate limit and no result with [`verification`](super::verification), because
+//! anyone can cause a release, for example with invalid credentials that get a 401. The probe then
+//! carries those credentials, and fails even if it is configured correctly.
 
 use std::sync::Arc;
 
@@ -23,30 +21,28 @@ use oncegate_core::{
 use parking_lot::Mutex;
 
 use super::{
-    Proof, Subject,
-    check::{CheckContext, INTERVAL, has_same_probe},
-    read_subject,
+    Proof, Subject, read_subject,
+    verification::{INTERVAL, VerificationContext, has_same_probe},
 };
 use crate::{
     proxy::protect::operation::Operation, runtime::boot_time::BootTime,
     telemetry::metrics::RouteEvent,
 };
 
-/// The rate limits and results of this instance's release checks.
+/// The rate limits and results of this instance's release verifications.
 ///
 /// The *cause* of a release is the response's status, or the `release_if` condition that it met.
-/// Each cause is checked at most once per [`INTERVAL`] on each route, so frequent 401s cannot hide
+/// Each cause is verified at most once per [`INTERVAL`] on each route, so frequent 401s cannot hide
 /// a rare cause. The route's settings limit the number of causes, and so the number of entries.
 #[derive(Debug, Default)]
-pub(crate) struct ReleaseChecks(Mutex<Vec<Entry>>);
+pub(crate) struct ReleaseVerifications(Mutex<Vec<Entry>>);
 
-/// The checks for one cause, on one version of a route's settings.
 #[derive(Debug)]
 struct Entry {
     route: Arc<Route>,
     cause: ReleaseCause,
     last_started: BootTime,
-    /// Whether a check has found a request executed although `cause` had released its key.
+    /// Whether a verification has found a request executed although `cause` had released its key.
     is_wrong: bool,
 }
 
@@ -68,7 +64,7 @@ impl Entry {
     }
 }
 
-impl ReleaseChecks {
+impl ReleaseVerifications {
     /// Returns each cause for which `route` has released the key of an executed request.
     pub(crate) fn wrong_causes(&self, route: &Route) -> Vec<ReleaseCause> {
         let entries = self.0.lock();
@@ -80,8 +76,8 @@ impl ReleaseChecks {
             .collect()
     }
 
-    /// Returns whether a check for `cause` is due. If so, the next one is due an interval from
-    /// `now`.
+    /// Returns whether a verification for `cause` is due. If so, the next one is due an interval
+    /// from `now`.
     fn try_start(&self, route: &Arc<Route>, cause: &ReleaseCause, now: BootTime) -> bool {
         let mut entries = self.0.lock();
 
@@ -111,16 +107,16 @@ impl ReleaseChecks {
     }
 }
 
-/// The check to run if an execution's response releases its key.
-pub(in crate::proxy::protect) struct ReleaseCheck {
-    context: CheckContext,
+/// The verification to run if an execution's response releases its key.
+pub(in crate::proxy::protect) struct ReleaseVerification {
+    context: VerificationContext,
     /// Yields the values that the probe looks for, such as the stamp. Extracting them may parse the
-    /// request's body, so this future is polled only if the check runs.
+    /// request's body, so this future is polled only if the verification runs.
     subject: BoxFuture<'static, Option<Subject>>,
 }
 
-impl ReleaseCheck {
-    /// Prepares the check while the request is still available.
+impl ReleaseVerification {
+    /// Prepares the verification while the request is still available.
     ///
     /// Returns `None` if `probe.verify` is off, or if the probe could find a different attempt with
     /// the same key. To rule that out, the request must have a stamp, the probe must look for that
@@ -140,20 +136,18 @@ impl ReleaseCheck {
             return None;
         }
 
-        // The claim's record holds the stamp and the start time of this attempt.
         let attempt = claim.record(State::Claimed).first_attempt();
         Some(Self {
-            context: CheckContext::new(operation, claim),
+            context: VerificationContext::new(operation, claim),
             subject: read_subject(operation, attempt).boxed(),
         })
     }
 
-    /// Runs the check in the background, if one is due for `cause`.
     pub(in crate::proxy::protect) fn start(self, cause: ReleaseCause) {
-        let CheckContext { proxy, route, .. } = &self.context;
+        let VerificationContext { proxy, route, .. } = &self.context;
 
         let is_due = proxy
-            .release_checks
+            .release_verifications
             .try_start(route, &cause, BootTime::now());
         if is_due {
             tokio::spawn(self.run(cause));
@@ -167,13 +161,16 @@ impl ReleaseCheck {
         };
 
         // Only "executed" is reported. "Not executed" is the expected result, and a failed probe is
-        // ignored because the upstream may simply have refused the credentials again.
+        // ignored because the upstream may simply have rejected the credentials again.
         let Ok(Proof::Executed(_)) = context.probe(subject).await.outcome else {
             return;
         };
 
         let route = &context.route;
-        context.proxy.release_checks.mark_as_wrong(route, &cause);
+        context
+            .proxy
+            .release_verifications
+            .mark_as_wrong(route, &cause);
 
         let metrics = context.config.route_metrics(route);
         metrics.record(RouteEvent::ReleasedButExecuted);
@@ -196,9 +193,8 @@ mod tests {
     async fn each_cause_is_checked_once_in_ten_seconds() {
         let fixture = Fixture::new(head()).await;
         let route = Arc::new(Route::clone(fixture.route()));
-        let checks = ReleaseChecks::default();
+        let checks = ReleaseVerifications::default();
 
-        // Each row has the time in seconds, the releasing status, and whether a check is due.
         for (second, status, expected) in [
             (1, 401, true),
             (2, 409, true),

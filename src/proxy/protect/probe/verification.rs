@@ -1,26 +1,9 @@
-//! Checks a route's probe against real traffic (`probe.verify`).
+//! Verifies a route's probe against real traffic (`probe.verify`).
 //!
 //! Directly after an execution has succeeded, its probe must find it. A probe that does not, for
 //! example because it reads a search index, could also miss an operation whose outcome is unknown,
-//! and the retry would be a duplicate.
-//!
-//! A *check* is such a probe after a success. It has one of three results:
-//!
-//! | Result | Meaning |
-//! |---|---|
-//! | *Find* | The probe says "executed". Its control, if it has one, does not. |
-//! | *Miss* | The probe says "not executed". |
-//! | *Inconclusive* | Anything else, such as an error, or a control that says "executed" too. |
-//!
-//! The probe is *trusted* if there has been a find, and no miss in the last hour. Only then does
-//! its "not executed" let a retry execute again.
-//!
-//! An execution calls [`prepare`], which spawns the check. The result goes into the route's
-//! [`History`]. For `proxy::report`, the history also has two things that do not affect trust:
-//!
-//! - What the probe's controls have said. A control *fails* if it says "executed".
-//! - How the probe's *replay*, the response that it would store for an unknown outcome, differs
-//!   from the real response of the execution.
+//! and the retry would be a duplicate. Its "not executed" is therefore trusted only if it has found
+//! an operation, and missed none in the last hour.
 
 use std::{sync::Arc, time::Duration};
 
@@ -48,7 +31,7 @@ use crate::{
     telemetry::metrics::{ProbeVerdict, RouteEvent},
 };
 
-/// The shortest time between two checks of a route.
+/// The shortest time between two verifications of a route.
 pub(super) const INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a probe is distrusted after a miss, and how long the report shows a failed control.
@@ -70,15 +53,11 @@ pub(crate) enum Absence {
 /// What this instance has learnt about one route's probe, under its current settings.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History {
-    /// When the latest check started.
     last_started: Option<BootTime>,
-    /// Whether any check has found its operation.
     pub(crate) has_found: bool,
-    /// When a check last missed its operation.
     last_missed: Option<BootTime>,
-    /// When a control last said "executed".
     last_failed_control: Option<BootTime>,
-    /// The number of checks since the last find or miss.
+    /// The number of verifications since the last find or miss.
     pub(crate) inconclusive_in_a_row: u32,
     /// The latest verdict of a control, other than "executed".
     pub(crate) absence: Absence,
@@ -88,14 +67,13 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Returns whether a check has missed its operation in the hour before `now`.
     pub(crate) fn has_missed(&self, now: BootTime) -> bool {
         self.last_missed
             .is_some_and(|time| now.since(time) < FAILURE_MEMORY)
     }
 
-    /// Returns whether the control of a check or of a retry's probe has said "executed" in the hour
-    /// before `now`.
+    /// Returns whether the control of a verification or of a retry's probe has said "executed" in
+    /// the hour before `now`.
     pub(crate) fn has_failed_control(&self, now: BootTime) -> bool {
         self.last_failed_control
             .is_some_and(|time| now.since(time) < FAILURE_MEMORY)
@@ -106,7 +84,7 @@ impl History {
             .is_none_or(|started| now.since(started) >= INTERVAL)
     }
 
-    /// Returns whether a check is due. If so, the next one is due an interval from `now`.
+    /// Returns whether a verification is due. If so, the next one is due an interval from `now`.
     fn try_start(&mut self, now: BootTime) -> bool {
         let is_due = self.is_due(now);
         if is_due {
@@ -126,9 +104,10 @@ impl History {
     }
 }
 
-/// This instance's checks, with one entry for each route and each version of its probe settings.
+/// This instance's verifications, with one entry for each route and each version of its probe
+/// settings.
 #[derive(Debug, Default)]
-pub(crate) struct ProbeChecks {
+pub(crate) struct Verifications {
     entries: Mutex<Vec<Entry>>,
 }
 
@@ -138,19 +117,17 @@ struct Entry {
     history: History,
 }
 
-impl ProbeChecks {
+impl Verifications {
     /// Returns why a "not executed" from the probe of `route` must not be acted on, or `None` if
     /// the probe can be trusted.
     pub(super) fn reason_to_distrust(&self, route: &Arc<Route>) -> Option<&'static str> {
         self.history(route).reason_to_distrust(BootTime::now())
     }
 
-    /// Returns the results for the probe of `route`.
     pub(crate) fn history(&self, route: &Arc<Route>) -> History {
         self.with_history(route, |history| history.clone())
     }
 
-    /// Calls `action` with the history of the probe of `route`, which starts empty.
     fn with_history<T>(&self, route: &Arc<Route>, action: impl FnOnce(&mut History) -> T) -> T {
         let mut entries = self.entries.lock();
 
@@ -170,16 +147,15 @@ impl ProbeChecks {
     }
 }
 
-/// Returns whether a check of one route also holds for the other. They are then the same route, or
-/// two versions of it from before and after a reload that did not affect its probe.
+/// Returns whether a verification of one route also holds for the other. They are then the same
+/// route, or two versions of it from before and after a reload that did not affect its probe.
 pub(super) fn has_same_probe(one: &Route, other: &Route) -> bool {
     if std::ptr::eq(one, other) {
         return true;
     }
 
-    // `probe.settle` is how long an outcome must have been unknown before "not executed" lets a
-    // retry execute. A check does not use it. An operator first watches the checks and then adds
-    // `settle`, so that change must not discard their results.
+    // An operator first watches the verifications and then adds `probe.settle`, which they do not
+    // use. That change must not discard their results.
     let without_settle = |plan: &ProbePlan| ProbePlan {
         settle: None,
         ..plan.clone()
@@ -189,7 +165,7 @@ pub(super) fn has_same_probe(one: &Route, other: &Route) -> bool {
         && one.policy.probe().map(without_settle) == other.policy.probe().map(without_settle)
 }
 
-/// Records the control of a check or of a retry's probe, if it had one.
+/// Records the control of a verification or of a retry's probe, if it had one.
 pub(super) fn record_control(
     proxy: &Proxy,
     config: &ConfigSnapshot,
@@ -201,7 +177,7 @@ pub(super) fn record_control(
     };
 
     proxy
-        .probe_checks
+        .verifications
         .with_history(route, |history| match control {
             Control::Executed => history.last_failed_control = Some(BootTime::now()),
             Control::NotExecuted => history.absence = Absence::Shown,
@@ -216,9 +192,9 @@ pub(super) fn record_control(
     }
 }
 
-/// What a check needs from the client's request, which may end before the check does.
-/// `release_check` uses it too.
-pub(super) struct CheckContext {
+/// What a verification needs from the client's request, which may end before the verification does.
+/// `release_verification` uses it too.
+pub(super) struct VerificationContext {
     pub(super) proxy: Arc<Proxy>,
     pub(super) config: Arc<ConfigSnapshot>,
     pub(super) route: Arc<Route>,
@@ -226,7 +202,7 @@ pub(super) struct CheckContext {
     inbound: Arc<InboundHead>,
 }
 
-impl CheckContext {
+impl VerificationContext {
     pub(super) fn new(operation: &Operation<'_>, claim: &Claim) -> Self {
         let context = operation.context;
 
@@ -240,73 +216,23 @@ impl CheckContext {
     }
 
     /// Runs the route's probe. It does not count towards `upstream.max_connections`, because a
-    /// check must not cause a client's request to be refused or delayed.
+    /// verification must not cause a client's request to be rejected or delayed.
     pub(super) async fn probe(&self, subject: Subject) -> Probed {
-        let no_connection_permit = None;
-
         run_for_client(
             &self.proxy,
             &self.config,
             &self.inbound,
             &self.route,
             subject,
-            no_connection_permit,
+            None,
         )
         .await
     }
-}
 
-/// Prepares a check of the execution under `claim`, if one is due.
-///
-/// If the execution succeeds, send its response to the returned channel, as a [`Sample`]: the form
-/// in which it is compared with the replay. That starts the check. Dropping the sender cancels it.
-pub(in crate::proxy::protect) fn prepare(
-    operation: &Operation<'_>,
-    claim: &Claim,
-) -> Option<oneshot::Sender<Sample>> {
-    let plan = operation.route.policy.probe()?;
-
-    // Only a first attempt is checked. A takeover has the same key and stamp as an earlier attempt,
-    // which may have executed too. The probe could find that one instead.
-    let is_takeover = claim.previous.is_some();
-    if !plan.verify || is_takeover {
-        return None;
-    }
-
-    // The next interval begins only in `check_success`, because this execution may still fail.
-    let checks = &operation.context.proxy.probe_checks;
-    let is_due = checks.with_history(operation.route, |history| history.is_due(BootTime::now()));
-    if !is_due {
-        return None;
-    }
-
-    let context = CheckContext::new(operation, claim);
-    let attempt = claim.record(State::Claimed).first_attempt();
-    let reading_subject = read_subject(operation, attempt);
-    let (sender, real_response) = oneshot::channel();
-
-    tokio::spawn(async move {
-        // The `Subject` has the values that the probe looks for, such as the key or the stamp.
-        // Extracting them needs the request's body. That is done first, so that the body is not
-        // kept in memory until the response has ended.
-        let Some(subject) = reading_subject.await else {
-            return;
-        };
-        let Ok(real) = real_response.await else {
-            return;
-        };
-
-        context.check_success(subject, real).await;
-    });
-
-    Some(sender)
-}
-
-// The steps of the check that `prepare` has spawned.
-impl CheckContext {
     /// Probes for an operation that has succeeded with the response `real`, and records the result
-    /// in the history and the metrics. Does nothing if another check has started since [`prepare`].
-    async fn check_success(&self, subject: Subject, real: Sample) {
+    /// in the history and the metrics. Does nothing if another verification has started since
+    /// [`prepare`].
+    async fn verify_success(&self, subject: Subject, real: Sample) {
         let has_started = self.with_history(|history| history.try_start(BootTime::now()));
         if !has_started {
             return;
@@ -336,7 +262,6 @@ impl CheckContext {
         metrics.probe_checks.inc(verdict);
     }
 
-    /// Records how `replay` differs from the `real` response.
     async fn record_difference(&self, replay: StoredResponse, real: Sample) {
         let Some(replay) = to_sample(replay) else {
             return;
@@ -386,8 +311,54 @@ impl CheckContext {
     }
 
     fn with_history<T>(&self, action: impl FnOnce(&mut History) -> T) -> T {
-        self.proxy.probe_checks.with_history(&self.route, action)
+        self.proxy.verifications.with_history(&self.route, action)
     }
+}
+
+/// Prepares a verification of the execution under `claim`, if one is due.
+///
+/// If the execution succeeds, send its response to the returned channel, as a [`Sample`]: the form
+/// in which it is compared with the replay. That starts the verification. Dropping the sender
+/// cancels it.
+pub(in crate::proxy::protect) fn prepare(
+    operation: &Operation<'_>,
+    claim: &Claim,
+) -> Option<oneshot::Sender<Sample>> {
+    let plan = operation.route.policy.probe()?;
+
+    // Only a first attempt is verified. A takeover has the same key and stamp as an earlier
+    // attempt, which may have executed too. The probe could find that one instead.
+    let is_takeover = claim.previous.is_some();
+    if !plan.verify || is_takeover {
+        return None;
+    }
+
+    // The next interval begins only in `verify_success`, because this execution may still fail.
+    let checks = &operation.context.proxy.verifications;
+    let is_due = checks.with_history(operation.route, |history| history.is_due(BootTime::now()));
+    if !is_due {
+        return None;
+    }
+
+    let context = VerificationContext::new(operation, claim);
+    let attempt = claim.record(State::Claimed).first_attempt();
+    let reading_subject = read_subject(operation, attempt);
+    let (sender, real_response) = oneshot::channel();
+
+    tokio::spawn(async move {
+        // The subject is read first, so that the request's body is not kept until the response
+        // ends.
+        let Some(subject) = reading_subject.await else {
+            return;
+        };
+        let Ok(real) = real_response.await else {
+            return;
+        };
+
+        context.verify_success(subject, real).await;
+    });
+
+    Some(sender)
 }
 
 /// Prepares `replay` for comparison. Returns `None` if its body was too large to store.
