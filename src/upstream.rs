@@ -8,13 +8,6 @@
 //! Each URL in `upstream.url` is a [`Target`]. Each address that it resolves to is an [`Endpoint`]
 //! with its own pools. [`headers`] rewrites messages for forwarding. The calling code is
 //! responsible for resending a request, and for all timeouts except `connect_timeout`.
-//!
-//! An address is *down* while it is unreachable or its requests keep failing. It is then skipped,
-//! except for an occasional checkout, the *recovery test*.
-//!
-//! A *head* is the request line or status line with the headers. A *permit* ([`UpstreamPermit`]) is
-//! one of the `upstream.max_connections` places. Protected requests take one, and so do the proxy's
-//! own, such as probes. A client's unprotected request needs none.
 
 mod body;
 mod connect;
@@ -104,11 +97,9 @@ enum Reuse {
     Forbidden,
 }
 
-/// What one checkout requires of its connection.
 #[derive(Clone, Copy, Debug)]
 struct Requirements {
     purpose: Purpose,
-    /// When the checkout began.
     started: Instant,
     reuse: Reuse,
 }
@@ -208,7 +199,6 @@ impl Connection {
 pub struct Upstream {
     settings: Settings,
     endpoints: Endpoints,
-    /// The request bodies that are still being sent after their response has arrived.
     uploads: Arc<Uploads>,
     permits: Permits,
     is_unreachable: AtomicBool,
@@ -462,7 +452,7 @@ fn record_reachability(
 }
 
 /// Returns whether `response` probably comes from a gateway whose application has failed. A
-/// deliberate refusal does not count, because skipping a busy instance would overload the others.
+/// deliberate rejection does not count, because skipping a busy instance would overload the others.
 fn is_gateway_error(response: &Response<UpstreamBody>) -> bool {
     let status = response.status();
     matches!(status.as_u16(), 502..=504) && !declares_not_executed(status, response.headers())

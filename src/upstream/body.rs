@@ -1,6 +1,4 @@
 //! Wrappers for the request body sent to the upstream and the response body received from it.
-//!
-//! Both remove the trailers that are unsafe to forward, with their message's [`TrailerFilter`].
 
 use std::{
     pin::Pin,
@@ -84,7 +82,6 @@ impl Body for TrackedBody {
                 self.mark_ended();
                 Frame::trailers(self.trailer_filter.filter_request(trailers))
             }
-            // This is no failure: `into_trailers` returns a data frame unchanged as `Err`.
             Err(data) => data,
         };
         Poll::Ready(Some(Ok(filtered)))
@@ -167,7 +164,6 @@ impl UpstreamBody {
         self
     }
 
-    /// Gives up the connection after the body has been read to its end.
     fn finish(&mut self) {
         // An HTTP/1.1 connection returns to its pool if it can be reused. An HTTP/2 connection
         // never left its pool, so dropping the stream is enough.
@@ -194,7 +190,6 @@ impl Body for UpstreamBody {
 
                 let filtered = match frame.into_trailers() {
                     Ok(trailers) => Frame::trailers(self.trailer_filter.filter_response(trailers)),
-                    // This is no failure: `into_trailers` returns a data frame unchanged as `Err`.
                     Err(data) => data,
                 };
                 Poll::Ready(Some(Ok(filtered)))

@@ -29,7 +29,6 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// A socket on which no HTTP has been spoken yet.
 pub(super) struct Dialed {
     pub(super) socket: Box<dyn Socket>,
-    /// Whether the TLS handshake selected HTTP/2.
     pub(super) negotiated_http2: bool,
 }
 
@@ -42,8 +41,6 @@ impl Dialed {
     }
 }
 
-/// Connects to `endpoint`. For a TLS target, also performs the handshake, offering the `alpn`
-/// protocols.
 pub(super) async fn dial(
     endpoint: &Endpoint,
     settings: &Settings,

@@ -47,7 +47,6 @@ pub struct Endpoint {
     /// too many stream resets, so on a shared connection a client could break protected requests by
     /// cancelling unprotected ones.
     http2_protected: Http2Pool,
-    /// HTTP/2 connections for all other requests.
     http2_unprotected: Http2Pool,
     /// Whether the upstream chose HTTP/1.1 when it was last offered both versions. It predicts the
     /// version of the next connection, but does not change what is offered.
@@ -115,7 +114,6 @@ impl Endpoint {
         }
     }
 
-    /// Returns a pooled connection, if there is one that `requirements` allow.
     pub(super) fn take_idle(
         &self,
         requirements: Requirements,
@@ -172,7 +170,6 @@ impl Endpoint {
         self.open(settings, uploads, purpose).await
     }
 
-    /// Opens a connection with an HTTP version that both sides allow.
     async fn open(
         &self,
         settings: &Settings,

@@ -4,21 +4,9 @@
 //! connections, so an address that disappears from DNS gets no further request, however busy its
 //! connections are.
 //!
-//! Requests take turns among the addresses whose [`Health`] is `Up`. Any other address is *down*,
-//! for one of two reasons:
-//!
-//! - `Unreachable`: an attempt to connect has failed. It is up again once an attempt succeeds.
-//! - `Failing`: it accepts connections, but keeps losing responses or returning gateway errors. It
-//!   is up again once the application responds.
-//!
-//! An address that is down is skipped. From time to time it is due for a *recovery test*, in which
-//! one request is allowed to try it.
-//!
 //! A request first gets one address from [`Endpoints::take_turn`]. If it cannot reuse a connection
 //! to that address, it tries the [`Endpoints::candidates`] in order, until one provides a
 //! connection.
-//!
-//! A [`Target`] is one URL in `upstream.url`. With a host name, it can have several addresses.
 
 use std::{
     io,
@@ -40,7 +28,6 @@ use super::{ConnectError, Endpoint, Settings, Target, health::Health};
 /// The time between DNS lookups. The system resolver does not report the TTL of its answers.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The time before a failed lookup is repeated.
 const LOOKUP_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// How long addresses stay in use while lookups fail. The time is limited because a DNS outage
@@ -55,9 +42,7 @@ const MAX_FAILURES: u32 = 3;
 #[derive(Debug)]
 pub(super) struct Endpoints {
     table: Arc<Table>,
-    /// The round-robin counter. Modulo the number of addresses, it is the index of the next one.
     turn: AtomicUsize,
-    /// One task for each host name.
     lookup_tasks: Vec<AbortOnDropHandle<()>>,
 }
 
@@ -72,11 +57,9 @@ struct Table {
     failing_limit_lock: Mutex<()>,
 }
 
-/// The result of the most recent DNS lookup for a target.
 #[derive(Debug)]
 struct LastLookup {
     target: Target,
-    /// `None` if the lookup succeeded.
     error: Option<String>,
 }
 
@@ -130,7 +113,6 @@ impl Endpoints {
         for _ in 0..endpoints.len() {
             let turn = self.turn.fetch_add(1, Relaxed);
             let endpoint = &endpoints[turn % endpoints.len()];
-            // Each time a recovery test is due, only one request can claim it.
             let may_try = !endpoint.health.is_down() || endpoint.health.claim_recovery_test(now);
             if may_try {
                 return Some(Arc::clone(endpoint));
@@ -170,7 +152,6 @@ impl Endpoints {
         Ok(candidates)
     }
 
-    /// Waits until there is an address, or every name has been looked up.
     async fn wait_for_first_lookups(&self) {
         let name_count = self.lookup_tasks.len();
         let has_address = || !self.table.endpoints.load().is_empty();
@@ -219,7 +200,6 @@ impl Endpoints {
 }
 
 impl Table {
-    /// Keeps the addresses of `target` up to date, by calling `lookup` periodically.
     async fn keep_resolved<Lookup, Addresses>(
         self: Arc<Self>,
         target: Target,
@@ -240,7 +220,6 @@ impl Table {
                     None
                 }
                 Err(error) => {
-                    // Of consecutive failures, only the first is logged.
                     if !has_lookup_failed {
                         tracing::warn!(
                             url = %target,
@@ -275,8 +254,6 @@ impl Table {
             endpoint.target == *target && !is_listed
         };
 
-        // `rcu` replaces the list with the closure's result. It runs the closure again if another
-        // lookup task has replaced the list meanwhile.
         self.endpoints.rcu(|current| {
             let mut endpoints = Vec::clone(current);
             endpoints.retain(|endpoint| !is_obsolete(endpoint));
@@ -304,7 +281,6 @@ impl Table {
         });
     }
 
-    /// Returns the error that explains why there is no address.
     fn resolve_error(&self) -> ConnectError {
         let lookups = self.last_lookups.borrow();
         let reason = lookups.iter().find_map(|lookup| lookup.error.clone());

@@ -1,8 +1,4 @@
 //! The failures of an upstream request, and what each proves about its execution.
-//!
-//! After a [`ConnectError`], nothing was sent. After a [`SendError`], the [`SendState`] says
-//! whether the upstream may have executed the request. A *head* is the request line with the
-//! headers.
 
 use std::io;
 

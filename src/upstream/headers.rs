@@ -5,23 +5,20 @@
 //! repeated headers are grouped at the first occurrence. Values are handled as bytes and need not
 //! be UTF-8.
 //!
-//! A repeated header has several *lines*, and a comma-separated line has several *members*. The
-//! *forwarding headers*, such as `Forwarded` and `X-Forwarded-For`, describe the client.
-//!
 //! Each lookup in a `HeaderMap` hashes the name, even if the header is absent. Most messages lack
 //! headers such as `TE` and `Upgrade`, so the functions here find them in one loop over the names
 //! that are present, instead of looking each one up.
 
 pub(super) mod forwarded;
 pub(super) mod framing;
-mod lines;
 pub(super) mod trailers;
 
 use std::{borrow::Cow, mem, net::IpAddr, num::IntErrorKind};
 
+use bytes::Bytes;
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version,
-    header::{self, Entry},
+    header::{self, Entry, OccupiedEntry},
     request, response,
 };
 use oncegate_core::idempotency::{
@@ -29,14 +26,10 @@ use oncegate_core::idempotency::{
     message::request::{is_same_name, remove_headers, trim_ows},
 };
 
+use self::trailers::TrailerFilter;
 pub(crate) use self::{
     forwarded::{Pseudonym, is_forwarding},
-    lines::{list, list_members},
     trailers::exclude_from_trailers,
-};
-use self::{
-    lines::{entry, header_value, join_lines, only_line},
-    trailers::TrailerFilter,
 };
 use super::{HostPolicy, Settings};
 
@@ -48,14 +41,11 @@ pub(crate) struct ClientHop<'a> {
     /// Whether the peer is in `server.trusted_proxies`, so that its forwarding headers are
     /// preserved.
     pub trusted: bool,
-    /// `http` or `https`.
     pub scheme: &'static str,
     /// The authority from the request target, `:authority` or `Host`. Empty if the request has none
     /// (HTTP/1.0).
     pub authority: &'a str,
-    /// The name of this proxy in `Via`.
     pub pseudonym: &'a Pseudonym,
-    /// The HTTP version the client used.
     pub version: Version,
 }
 
@@ -72,13 +62,10 @@ pub(crate) enum RequestKind {
     },
 }
 
-/// An error from [`rewrite_request`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum RewriteError {
-    /// The headers exceed the capacity of a `HeaderMap`.
     #[error("too many headers")]
     TooManyHeaders,
-    /// The authority is not a valid header value.
     #[error("the request authority is not a valid Host header")]
     InvalidAuthority,
 }
@@ -131,7 +118,6 @@ struct NominatedHeaders {
 }
 
 impl NominatedHeaders {
-    /// Returns the names that the `Connection` header in `headers` nominates.
     fn listed_in(headers: &HeaderMap) -> Self {
         let names = list(headers, header::CONNECTION)
             .filter(|member| !cannot_be_nominated(member))
@@ -159,7 +145,6 @@ fn cannot_be_nominated(member: &[u8]) -> bool {
 /// The hop-by-hop headers that the proxy itself sends to the upstream, on the client's behalf.
 #[derive(Default)]
 struct OwnHopByHop {
-    /// Whether to send `TE: trailers`.
     accepts_trailers: bool,
     upgrade: Option<HeaderValue>,
 }
@@ -304,7 +289,6 @@ fn must_remove_from_request(
             is_hop_by_hop(name)
                 || nominated.contains(name)
                 || is_record_id(name)
-                // This is a forwarding header that the peer may not set.
                 || forwarded::is_spoofed(name, hop)
         }
     }
@@ -461,3 +445,61 @@ fn keep_first_content_length(headers: &mut HeaderMap) {
 
 #[cfg(test)]
 mod tests;
+
+/// Returns the trimmed, non-empty members of a comma-separated header value (RFC 9110 §5.6.1).
+pub(crate) fn list_members(value: &HeaderValue) -> impl Iterator<Item = &[u8]> {
+    value
+        .as_bytes()
+        .split(|byte| *byte == b',')
+        .map(trim_ows)
+        .filter(|member| !member.is_empty())
+}
+
+pub(crate) fn list(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &[u8]> {
+    headers.get_all(name).into_iter().flat_map(list_members)
+}
+
+fn only_line(headers: &HeaderMap, name: HeaderName) -> Option<&[u8]> {
+    let mut lines = headers.get_all(name).into_iter();
+    let first = lines.next()?;
+    match lines.next() {
+        None => Some(first.as_bytes()),
+        Some(_) => None,
+    }
+}
+
+/// Returns the entry of the header `name`, to read and change it with one lookup.
+fn entry(
+    headers: &mut HeaderMap,
+    name: HeaderName,
+) -> Result<Entry<'_, HeaderValue>, RewriteError> {
+    // The name is valid, so this fails only if the map is full.
+    headers
+        .try_entry(name)
+        .map_err(|_full| RewriteError::TooManyHeaders)
+}
+
+/// Joins the lines of `header`, followed by `last` unless that is empty, into one line.
+fn join_lines(
+    mut header: OccupiedEntry<'_, HeaderValue>,
+    separator: &str,
+    last: &[u8],
+) -> Result<(), RewriteError> {
+    let mut lines: Vec<&[u8]> = header
+        .iter()
+        .map(|line| trim_ows(line.as_bytes()))
+        .collect();
+    lines.push(last);
+    lines.retain(|line| !line.is_empty());
+
+    let joined = header_value(lines.join(separator.as_bytes()))?;
+    header.insert(joined);
+    Ok(())
+}
+
+/// Converts `bytes` to a header value. Any failure is reported as an invalid authority, because the
+/// request's authority is the only input that may not be a valid header value.
+fn header_value(bytes: Vec<u8>) -> Result<HeaderValue, RewriteError> {
+    HeaderValue::from_maybe_shared(Bytes::from(bytes))
+        .map_err(|_invalid| RewriteError::InvalidAuthority)
+}

@@ -38,7 +38,6 @@ pub(super) enum Health {
     Unreachable,
 }
 
-/// A period in which an address is down.
 #[derive(Debug)]
 struct Outage {
     health: Health,
@@ -47,10 +46,8 @@ struct Outage {
     next_test: Instant,
 }
 
-/// The health of one address.
 #[derive(Debug)]
 pub(super) struct HealthTracker {
-    /// The address, for log messages.
     address: String,
     /// Whether `outage` is set, readable without the lock.
     is_down: AtomicBool,
@@ -60,7 +57,6 @@ pub(super) struct HealthTracker {
 }
 
 impl HealthTracker {
-    /// Returns the tracker of an address that is up.
     pub(super) fn new(address: String) -> Self {
         Self {
             address,
@@ -98,12 +94,10 @@ impl HealthTracker {
         true
     }
 
-    /// Records that an attempt to connect succeeded.
     pub(super) fn record_reachable(&self) {
         self.end_outage(Health::Unreachable);
     }
 
-    /// Records that an attempt to connect failed.
     pub(super) fn record_unreachable(&self, error: &ConnectError, now: Instant) {
         let was_up = self.begin_outage(Health::Unreachable, now);
         if was_up {

@@ -8,28 +8,8 @@
 //!
 //! The connection is closed instead if sending fails, the body is dropped early, or the response
 //! forbids reuse. Dropping an [`Http1Connection`] closes its socket, even with a request in flight.
-//!
-//! A *head* is the request line or status line with the headers. An *upload* is the sending of a
-//! request body. The [`WriteTracker`] of a connection records how much of the request has been
-//! written.
-//!
-//! If the upstream closes an idle connection just as a request is sent on it, the outcome of that
-//! request is unknown. A close that the upstream has not announced, with `Connection: close` or a
-//! `Keep-Alive` timeout, is an *early close*. After one, the [`Pool`] *pauses* reuse: for a while,
-//! every request to that address gets a new connection.
-//!
-//! A failed send reports a [`SendState`], which says whether the upstream may have received the
-//! request. `NeverWritten` is safe to retry. With `HeadIncomplete` or `ResponseLost`, the outcome
-//! is unknown.
-//!
-//! | Failure | State |
-//! |---|---|
-//! | hyper never got the request, or has given it back unsent | `NeverWritten` |
-//! | The response cannot be forwarded | `ResponseLost` |
-//! | Any other | One of the three, by how much was written before the connection closed |
 
 mod connection;
-mod head_end;
 mod head_info;
 pub(super) mod pool;
 pub(super) mod tracked_io;
@@ -86,7 +66,6 @@ pub(super) struct Http1Checkout {
 }
 
 impl Http1Checkout {
-    /// Checks out a connection that was just opened. It is offered to `pool` after its response.
     pub(super) fn new(connection: Http1Connection, pool: &Arc<Pool>, purpose: Purpose) -> Self {
         Self {
             connection,
@@ -97,7 +76,6 @@ impl Http1Checkout {
         }
     }
 
-    /// Checks out a connection that was taken from `pool`.
     pub(super) fn reused(connection: Http1Connection, pool: &Arc<Pool>, purpose: Purpose) -> Self {
         Self {
             is_reused: true,
@@ -125,7 +103,6 @@ impl Http1Checkout {
             return Err(unsent_error(request, reason));
         }
 
-        // This sets `Content-Length` or `Transfer-Encoding`, which fails if the header map is full.
         let Ok(()) = framing::set_framing(&mut request) else {
             return Err(unsent_error(request, "too many headers"));
         };
@@ -143,7 +120,6 @@ impl Http1Checkout {
         }
     }
 
-    /// Resets the [`WriteTracker`] for `request`, and makes its body report to it.
     fn start_tracking(&self, request: Request<RequestBody>) -> Request<TrackedBody> {
         let tracker = self.tracker();
         tracker.start_request();
@@ -155,7 +131,6 @@ impl Http1Checkout {
         request.map(|body| TrackedBody::new(body, Some(Arc::clone(tracker)), trailer_filter))
     }
 
-    /// Determines the [`SendState`] of a failed send.
     async fn handle_send_error(
         self: Box<Self>,
         mut failure: TrySendError<Request<TrackedBody>>,
@@ -217,7 +192,6 @@ impl Http1Checkout {
         }
     }
 
-    /// Checks that `response` answers the request, and rewrites it for the client.
     async fn handle_response(
         mut self: Box<Self>,
         response: Response<Incoming>,
@@ -257,7 +231,6 @@ impl Http1Checkout {
         Ok(Response::from_parts(head, body))
     }
 
-    /// Decides what happens to the connection once the response body has been read.
     fn choose_after_response(
         &self,
         request_info: &RequestInfo,
@@ -303,7 +276,6 @@ impl Http1Checkout {
         }
     }
 
-    /// Gives up the connection after the response body has been read to its end.
     pub(super) fn finish(self) {
         self.connection
             .reuse_or_close(self.after_response, self.pool);

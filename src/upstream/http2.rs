@@ -1,9 +1,7 @@
 //! HTTP/2 upstream connections and their pool.
 //!
 //! A connection gets new requests only if it has received data recently, so that a hung connection
-//! does not accumulate requests with unknown outcomes. [`ReadObserver`] records the time of each
-//! read, and parses the server's *preface*, its first SETTINGS frame, which proves that it speaks
-//! HTTP/2 and holds its stream limit.
+//! does not accumulate requests with unknown outcomes.
 
 mod preface;
 
@@ -53,7 +51,6 @@ const MAX_HEADER_BYTES: u32 = 512 * 1024;
 const PING_INTERVAL: Duration = Duration::from_secs(310);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// An open HTTP/2 connection and the task that drives it.
 #[derive(Debug)]
 pub(super) struct Http2Connection {
     sender: SendRequest<TrackedBody>,
@@ -63,7 +60,6 @@ pub(super) struct Http2Connection {
     /// The concurrent stream limit, from the upstream's first SETTINGS frame. If the upstream
     /// lowers it later, it refuses the excess streams.
     max_streams: usize,
-    /// Either `http` or `https`.
     scheme: &'static str,
     _task: AbortOnDropHandle<()>,
 }
@@ -73,7 +69,6 @@ pub(super) struct Http2Connection {
 #[must_use]
 pub(super) struct Http2Stream {
     connection: Arc<Http2Connection>,
-    /// The request's permit under `upstream.max_connections`, which is released with the stream.
     pub(super) permit: Option<UpstreamPermit>,
 }
 
@@ -92,7 +87,6 @@ impl Http2Connection {
     ) -> Result<Self, ConnectError> {
         let read_times = Arc::new(AtomicInstant::default());
         let (mut observer, preface_receiver) = ReadObserver::new(Arc::clone(&read_times));
-        // `InspectReader` shows the bytes of each read to the closure, and passes writes through.
         let observed_socket =
             InspectReader::new(socket, move |bytes: &[u8]| observer.record_read(bytes));
 
@@ -131,7 +125,6 @@ impl Http2Connection {
         })
     }
 
-    /// Returns whether a request with `requirements` may use this connection.
     fn meets(&self, requirements: Requirements, now: Instant) -> bool {
         let idle_for = self.time_since_read(now);
         match requirements.reuse {
@@ -174,7 +167,6 @@ impl Http2Connection {
     }
 }
 
-/// A set of shared HTTP/2 connections.
 #[derive(Debug, Default)]
 pub(super) struct Http2Pool {
     connections: Mutex<Vec<Arc<Http2Connection>>>,
@@ -296,7 +288,6 @@ fn translate_request(
     Ok(head)
 }
 
-/// Determines the [`SendState`] of a failed send.
 fn send_error(
     mut failure: TrySendError<Request<TrackedBody>>,
     original_head: request::Parts,

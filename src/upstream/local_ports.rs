@@ -126,7 +126,6 @@ impl RecentPorts {
         Some(port)
     }
 
-    /// Appends `port`, unless the list is full.
     fn record(&mut self, port: u16, now: Instant) {
         if self.0.len() < MAX_RECENT_PORTS {
             self.0.push_back(RecentPort { port, used_at: now });

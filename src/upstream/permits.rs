@@ -14,7 +14,6 @@ use oncegate_core::idempotency::RouteName;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The permits for protected requests, which all routes share.
 #[derive(Debug)]
 pub(super) struct Permits {
     /// The hard limit. Every request needs one of these, because the reserves of many routes can
@@ -83,7 +82,6 @@ impl Permits {
         })
     }
 
-    /// Returns the reserve of `route`, which is created on first use.
     fn reserve_of(&self, route: &RouteName) -> Arc<Semaphore> {
         let mut reserves = self.reserves.lock();
         let reserve = reserves

@@ -7,7 +7,7 @@ use crate::tls;
 /// The validated `[upstream]` configuration section.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// The entries of `upstream.url`: at least one, without duplicates.
+    /// The entries of `upstream.url`: at least one, and none repeated.
     pub targets: Vec<Target>,
     /// The HTTP version to use.
     pub http: HttpVersion,
@@ -63,10 +63,10 @@ impl Settings {
     /// Returns the authority of the first URL. It is sent as the `Host` if a request has none, or
     /// if the policy is [`HostPolicy::Upstream`].
     pub fn authority(&self) -> String {
-        match self.targets.first() {
-            Some(target) => target.authority(),
-            None => String::new(),
-        }
+        self.targets
+            .first()
+            .map(Target::authority)
+            .unwrap_or_default()
     }
 
     /// Returns the host (or socket path) and port for trace attributes. If there are several URLs,

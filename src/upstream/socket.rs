@@ -66,7 +66,6 @@ impl Socket for TlsStream<TcpStream> {
                 return false;
             }
 
-            // The second value that `recv` returns is the number of bytes received.
             let length = match recv(&*tcp, &mut buffer, RecvFlags::DONTWAIT) {
                 Err(Errno::AGAIN) => return true,
                 // The socket has failed, or the peer has closed it.
@@ -82,7 +81,6 @@ impl Socket for TlsStream<TcpStream> {
     }
 }
 
-/// Passes bytes that were read from the socket to the TLS `session`.
 fn process_records(session: &mut ClientConnection, mut received: &[u8]) -> Result<(), BoxError> {
     while !received.is_empty() {
         session.read_tls(&mut received)?;

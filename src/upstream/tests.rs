@@ -21,13 +21,10 @@ use crate::BoxError;
 /// Fails a hung test. Generous, so that slow machines do not reach it.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A complete response whose body is `ok`.
 const OK_RESPONSE: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
 
-/// The end of a message head.
 const HEAD_END: &str = "\r\n\r\n";
 
-/// Returns settings for `target` that add no forwarding headers.
 pub(crate) fn settings(target: Target) -> Settings {
     Settings {
         targets: vec![target],
@@ -80,7 +77,6 @@ impl TcpFixture {
         Peer::new(stream)
     }
 
-    /// Opens a connection and returns both ends.
     async fn connect(&self) -> (Connection, Peer<TcpStream>) {
         let (connection, peer) = tokio::join!(
             self.upstream.checkout(Freshness::New, Purpose::Unprotected),
@@ -100,7 +96,6 @@ impl TcpFixture {
     }
 }
 
-/// Checks out a pooled connection if there is one, and otherwise a new one.
 async fn checkout_any(upstream: &Upstream) -> Result<Connection, ConnectError> {
     upstream
         .checkout(Freshness::Any, Purpose::Unprotected)
@@ -179,7 +174,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Peer<S> {
         }
     }
 
-    /// Reads and returns a message head, buffering any bytes after it.
     async fn read_head(&mut self) -> String {
         loop {
             if let Some(position) = memchr::memmem::find(&self.received, HEAD_END.as_bytes()) {
@@ -196,7 +190,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Peer<S> {
         }
     }
 
-    /// Reads up to and including `end`.
     async fn read_until(&mut self, end: &str) -> String {
         while !self.received.ends_with(end.as_bytes()) {
             let length = self.read_more().await;
@@ -223,7 +216,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Peer<S> {
         self.stream.flush().await.unwrap();
     }
 
-    /// Waits until the other end closes or resets the connection.
     async fn wait_closed(&mut self) {
         loop {
             match with_timeout(self.stream.read_buf(&mut self.received)).await {
@@ -261,7 +253,6 @@ pub(super) fn header_map(lines: &[&str]) -> HeaderMap {
     headers
 }
 
-/// Formats `headers` in the form that [`header_map`] parses.
 pub(super) fn header_lines(headers: &HeaderMap) -> Vec<String> {
     headers
         .iter()
@@ -297,7 +288,6 @@ fn get(path: &str) -> Request<RequestBody> {
         .unwrap()
 }
 
-/// Returns a GET request with one more header.
 fn get_with_header(path: &str, name: &'static str, value: &str) -> Request<RequestBody> {
     let mut request = get(path);
     request.headers_mut().insert(name, value.parse().unwrap());
@@ -316,15 +306,12 @@ async fn body_text(response: Response<UpstreamBody>) -> String {
     latin1(&collected.to_bytes())
 }
 
-/// Reads the next frame of `body`, which must be data.
 async fn next_data(body: &mut UpstreamBody) -> Bytes {
     let frame = body.frame().await.unwrap().unwrap();
     frame.into_data().unwrap()
 }
 
-/// Returns the HTTP/1.1 pool of an upstream that has one address.
 fn pool(upstream: &Upstream) -> Arc<http1::pool::Pool> {
-    // `take_turn` chooses the address for the next request, which here is always the same.
     Arc::clone(&upstream.endpoints.take_turn(Instant::now()).unwrap().pool)
 }
 
@@ -332,7 +319,6 @@ fn idle_count(upstream: &Upstream) -> usize {
     pool(upstream).len()
 }
 
-/// Waits until the pool holds at least `count` connections.
 async fn wait_for_idle(upstream: &Upstream, count: usize) {
     with_timeout(async {
         while idle_count(upstream) < count {

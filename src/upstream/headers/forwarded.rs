@@ -49,7 +49,6 @@ impl Pseudonym {
         &self.name
     }
 
-    /// Returns the `Via` member for a request that was received with `version`.
     fn via_member(&self, version: Version) -> HeaderValue {
         match version {
             Version::HTTP_10 => self.via_http_10.clone(),

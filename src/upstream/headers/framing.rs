@@ -1,5 +1,5 @@
 //! Sets `Content-Length` or `Transfer-Encoding` on an upstream request (RFC 9112 §6), based on the
-//! actual body instead of the client's headers. These two are the *framing* headers.
+//! actual body instead of the client's headers.
 
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request,
@@ -61,7 +61,6 @@ pub(crate) fn set_framing(request: &mut Request<RequestBody>) -> Result<(), MaxS
     Ok(())
 }
 
-/// Returns whether there is exactly one `Content-Length`, whose value is `length` and is not zero.
 fn has_nonzero_content_length(headers: &HeaderMap, length: u64) -> bool {
     // Requiring a first digit from 1 to 9 rejects `+5` and `05`, which `parse` would accept.
     let Some(line @ [b'1'..=b'9', ..]) = only_line(headers, CONTENT_LENGTH) else {
@@ -103,7 +102,6 @@ mod tests {
         body
     }
 
-    /// Returns the header lines of a request after `set_framing`.
     fn framed(method: &str, lines: &[&str], body: RequestBody) -> Vec<String> {
         let mut request = Request::builder().method(method).body(body).unwrap();
         *request.headers_mut() = header_map(lines);

@@ -1,7 +1,4 @@
 //! Tests for the rewriting of request and response heads.
-//!
-//! Headers are written as `name: value` lines. A header is *nominated* if `Connection` lists its
-//! name, which makes it hop-by-hop.
 
 use std::path::PathBuf;
 
@@ -113,7 +110,6 @@ impl Case {
     }
 }
 
-/// Returns the header lines of a response after `rewrite_response`.
 fn rewritten_response(status: u16, lines: &[&str]) -> Vec<String> {
     let response = Response::builder().status(status).body(());
     let (mut head, ()) = response.unwrap().into_parts();
@@ -498,7 +494,6 @@ fn nominated_forwarding_header_is_replaced() {
 
 #[test]
 fn forwarded_addresses_are_quoted_per_rfc_7239() {
-    // Each row has the peer, its `X-Forwarded-For`, and the start of its `Forwarded`.
     for (peer, x_forwarded, forwarded) in [
         (
             Some("2001:db8::1"),

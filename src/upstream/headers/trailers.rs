@@ -46,10 +46,8 @@ const FORBIDDEN_RESPONSE_TRAILERS: [&str; 4] = [
     "content-range",
 ];
 
-/// Filters the trailers of one message.
 #[derive(Clone, Debug, Default)]
 pub(in crate::upstream) struct TrailerFilter {
-    /// The names that are hop-by-hop because the message's `Connection` header listed them.
     nominated: NominatedHeaders,
     /// The request headers that the configuration uses for keys and in `scope`.
     configured: Option<Arc<[HeaderName]>>,
@@ -73,17 +71,14 @@ impl TrailerFilter {
         }
     }
 
-    /// Returns the filter in the `extensions` of a rewritten request.
     pub(in crate::upstream) fn of_request(extensions: &Extensions) -> Self {
         extensions.get::<Self>().cloned().unwrap_or_default()
     }
 
-    /// Removes framing, credential, identity, forwarding and hop-by-hop names.
     pub(in crate::upstream) fn filter_request(&self, trailers: HeaderMap) -> HeaderMap {
         filter_headers(&trailers, |name| self.allows_in_request(name))
     }
 
-    /// Removes framing, content metadata and hop-by-hop names.
     pub(in crate::upstream) fn filter_response(&self, trailers: HeaderMap) -> HeaderMap {
         filter_headers(&trailers, |name| self.allows_in_response(name))
     }
@@ -93,7 +88,6 @@ impl TrailerFilter {
             || is_one_of(name, &FORBIDDEN_REQUEST_TRAILERS)
             || self.is_configured(name)
             || forwarded::is_forwarding(name)
-            // Only the proxy may set `Idempotency-Record-Id`.
             || is_record_id(name)
             // Method overrides and names such as `SOAPAction` choose the operation. As headers they
             // are part of the fingerprint, which a trailer would bypass.

@@ -35,27 +35,21 @@ pub(in crate::upstream) struct Http1Connection {
     /// `None` once the connection has been upgraded or closed.
     task: Option<AbortOnDropHandle<()>>,
     pub(super) sender: SendRequest<TrackedBody>,
-    /// Shows how much of the current request has been written, and holds its
-    /// `upstream.max_connections` permit.
     pub(super) tracker: Arc<WriteTracker>,
     /// Maximum idle time: the upstream's `Keep-Alive: timeout=` minus a safety margin, or
     /// `IDLE_TIMEOUT` if that is less or the header is missing.
     pub(super) keep_alive: Duration,
     /// Index of the worker thread that runs `task`.
     pub(super) worker: usize,
-    /// The upstream's count of request bodies that are still being sent after their response.
     pub(super) uploads: Arc<Uploads>,
 }
 
-/// The action to take on a connection when the response ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AfterResponse {
-    /// Offer it to the pool.
     Reuse,
     /// The upstream responded before the whole request body was sent. Send the rest, and close the
     /// connection later.
     FinishUpload,
-    /// Close it at once.
     Close,
 }
 
@@ -71,7 +65,7 @@ impl Http1Connection {
             // Use Title-Case for header names whose original case is unknown, such as those from
             // HTTP/2 clients. Some old APIs match `Content-Type` case-sensitively.
             .title_case_headers(true)
-            // A gateway may replace a line fold with a space (RFC 9112 §5.2). Refusing it would
+            // A gateway may replace a line fold with a space (RFC 9112 §5.2). Rejecting it would
             // lose the response.
             .allow_obsolete_multiline_headers_in_responses(true)
             .max_headers(MAX_HEADERS)
@@ -96,7 +90,6 @@ impl Http1Connection {
         })
     }
 
-    /// Returns whether the connection task has exited.
     pub(super) fn is_closed(&self) -> bool {
         self.sender.is_closed()
     }

@@ -1,8 +1,4 @@
 //! What the heads of a request and its response mean for an HTTP/1.1 connection.
-//!
-//! A *head* is the request line or status line with the headers. Both heads are passed on before
-//! the fate of the connection is decided, so [`RequestInfo`] and [`ResponseInfo`] keep the facts
-//! that the decision needs.
 
 use std::time::Duration;
 
@@ -15,23 +11,18 @@ use crate::upstream::{RequestBody, headers};
 
 static KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 
-/// The parts of a request needed to process its response.
 pub(super) struct RequestInfo {
     method: Method,
     /// The protocols offered in `Upgrade`, in lower case.
     upgrade: Vec<Vec<u8>>,
-    /// Whether the credentials authenticate the whole connection (NTLM or Negotiate).
     pub(super) uses_connection_auth: bool,
 }
 
-/// What a response head says about its connection and its framing.
 pub(super) struct ResponseInfo {
     /// Whether the upstream keeps the connection open after the response.
     pub(super) is_persistent: bool,
     pub(super) has_transfer_encoding: bool,
-    /// Whether a challenge offers to authenticate the whole connection (NTLM or Negotiate).
     pub(super) uses_connection_auth: bool,
-    /// The maximum idle time that `Keep-Alive` implies.
     pub(super) keep_alive: Option<Duration>,
 }
 
@@ -46,7 +37,6 @@ impl RequestInfo {
         }
     }
 
-    /// Checks that the response can be forwarded, and otherwise returns the reason.
     pub(super) fn validate_response(
         &self,
         head: &response::Parts,
@@ -116,7 +106,6 @@ fn has_unsupported_coding(headers: &HeaderMap) -> bool {
     !first.eq_ignore_ascii_case(b"chunked") || second.is_some()
 }
 
-/// Returns whether `Connection` says that the connection closes after this message.
 fn announces_close(headers: &HeaderMap) -> bool {
     headers::list(headers, header::CONNECTION).any(|option| option.eq_ignore_ascii_case(b"close"))
 }
@@ -144,7 +133,6 @@ fn parse_keep_alive(headers: &HeaderMap) -> Option<Duration> {
     Some((announced - margin).min(IDLE_TIMEOUT))
 }
 
-/// Parses `timeout=N`, where N is in seconds. Returns `None` for any other parameter.
 fn parse_timeout_parameter(parameter: &str) -> Option<Duration> {
     let (name, value) = parameter.split_once('=')?;
     if !name.trim().eq_ignore_ascii_case("timeout") {

@@ -107,9 +107,7 @@ struct State {
     idle: VecDeque<IdleConnection>,
     /// When the latest pause ends or ended.
     resume_at: Option<Instant>,
-    /// The length of the latest pause.
     pause_length: Duration,
-    /// The number of connections that were closed during the latest pause.
     closed_in_pause: usize,
 }
 
@@ -139,11 +137,8 @@ impl State {
 /// each read and write. A background task closes expired connections.
 #[derive(Debug)]
 pub(in crate::upstream) struct Pool {
-    /// The address, for log messages.
     pub(in crate::upstream) address: String,
-    /// Whether the address is neither a loopback address nor a Unix socket.
     is_remote: bool,
-    /// `upstream.idle_reuse`.
     idle_reuse: Duration,
     state: Mutex<State>,
 }

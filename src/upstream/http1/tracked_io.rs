@@ -4,17 +4,6 @@
 //! out, hyper is given an [`Http1Io`], which records each write in a shared [`WriteTracker`].
 //! [`WriteProgress`] is a read-only view of that tracker for other modules.
 //!
-//! The *head* of a request is its request line and headers, and ends with a blank line. The
-//! [`SendState`] of a failed request follows from two facts: whether any byte was written, and
-//! whether that blank line was. Both are final only after the *connection task*, in which hyper
-//! drives the socket, has exited.
-//!
-//! | Written | State | Safe to retry |
-//! |---|---|---|
-//! | Nothing | `NeverWritten` | Yes |
-//! | Part of the head | `HeadIncomplete` | No: some servers take a close for the end of the head |
-//! | The whole head, and perhaps more | `ResponseLost` | No |
-//!
 //! The wrapper also hides some write errors. An upstream may respond early, for example with 413,
 //! and close without reading the rest of the request. The next write then fails, and hyper would
 //! give up without reading that response. After such a failure, all data is therefore reported to
@@ -38,7 +27,6 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::head_end::{HEAD_END, match_head_end};
 use crate::{
     failpoint::{self, Point},
     runtime::atomic_instant::AtomicInstant,
@@ -56,9 +44,7 @@ pub(in crate::upstream) struct WriteTracker {
     /// How many bytes of [`HEAD_END`] the written data ends with. Stays at the full length once the
     /// head is complete.
     head_end_matched: AtomicU8,
-    /// Whether hyper has taken the whole request body.
     body_ended: AtomicBool,
-    /// Whether all bytes written so far have been flushed.
     flushed: AtomicBool,
     /// Whether a write or a flush has failed. Later writes are then discarded.
     write_failed: AtomicBool,
@@ -71,7 +57,6 @@ pub(in crate::upstream) struct WriteTracker {
 }
 
 impl WriteTracker {
-    /// Returns a tracker for `socket`, and the I/O object that reports to it.
     pub(in crate::upstream) fn new(socket: Box<dyn Socket>) -> (Arc<Self>, Http1Io) {
         let tracker = Arc::new(Self {
             socket: Mutex::new(Some(socket)),
@@ -128,8 +113,6 @@ impl WriteTracker {
         drop(permit);
     }
 
-    /// Returns whether the socket is open and has nothing to read. See
-    /// [`Socket::is_open_and_idle`].
     pub(super) fn is_open_and_idle(&self) -> bool {
         self.socket
             .lock()
@@ -137,7 +120,6 @@ impl WriteTracker {
             .is_some_and(|socket| socket.is_open_and_idle())
     }
 
-    /// Runs `operation` on the socket, or fails if that has been closed.
     fn with_socket<T>(
         &self,
         operation: impl FnOnce(Pin<&mut dyn Socket>) -> Poll<io::Result<T>>,
@@ -148,21 +130,18 @@ impl WriteTracker {
         }
     }
 
-    /// Records that the socket has accepted the first `written` bytes of `slices`.
     fn record_write(&self, slices: &[IoSlice<'_>], written: usize) {
         self.flushed.store(false, Ordering::Release);
         self.scan_for_head_end(slices, written);
         let written_before = self.written.fetch_add(written as u64, Ordering::AcqRel);
 
         if written_before == 0 {
-            // Crash tests can kill the process here. In normal builds, this does nothing.
             failpoint::hit(Point::Dispatched);
         } else {
             self.last_write.touch();
         }
     }
 
-    /// Continues the search for [`HEAD_END`] in the first `written` bytes of `slices`.
     fn scan_for_head_end(&self, slices: &[IoSlice<'_>], written: usize) {
         let mut matched = usize::from(self.head_end_matched.load(Ordering::Acquire));
         if matched == HEAD_END.len() {
@@ -338,6 +317,49 @@ impl AsyncWrite for Http1Io {
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.0.with_socket(|socket| socket.poll_shutdown(cx))
+    }
+}
+
+/// The end of the last header line, and the blank line that ends a message head.
+const HEAD_END: &[u8; 4] = b"\r\n\r\n";
+
+/// Continues a search for [`HEAD_END`] of which `matched` bytes have matched so far. Returns the
+/// full length if it is found, and otherwise the length of the partial match at the end of `bytes`.
+fn match_head_end(mut bytes: &[u8], mut matched: usize) -> usize {
+    // The first bytes complete or rule out a partial match from the previous write.
+    while matched > 0 {
+        let Some((byte, rest)) = bytes.split_first() else {
+            return matched;
+        };
+        bytes = rest;
+        matched = advance_match(matched, *byte);
+        if matched == HEAD_END.len() {
+            return matched;
+        }
+    }
+
+    // The head is usually written as one slice of its own, so `ends_with` saves the search.
+    if bytes.ends_with(HEAD_END) || memchr::memmem::find(bytes, HEAD_END).is_some() {
+        return HEAD_END.len();
+    }
+
+    // The last bytes may begin a match that the next write completes.
+    let tail_start = bytes.len().saturating_sub(HEAD_END.len() - 1);
+    for byte in &bytes[tail_start..] {
+        matched = advance_match(matched, *byte);
+    }
+    matched
+}
+
+/// Returns the match length after `byte`. `matched` must be less than the full length.
+fn advance_match(matched: usize, byte: u8) -> usize {
+    if byte == HEAD_END[matched] {
+        matched + 1
+    } else if byte == HEAD_END[0] {
+        // The byte ends this match, but begins another.
+        1
+    } else {
+        0
     }
 }
 
@@ -564,5 +586,14 @@ mod tests {
         let error = socket.flush().await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::NotConnected);
         assert!(!tracker.is_fully_sent());
+    }
+
+    #[test]
+    fn head_end_is_found_one_byte_at_a_time() {
+        let mut matched = 0;
+        for byte in HEAD_END {
+            matched = match_head_end(&[*byte], matched);
+        }
+        assert_eq!(matched, HEAD_END.len());
     }
 }

@@ -23,8 +23,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often to check an upload. hyper does not report that a request is fully written.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Counts the uploads in each stage, over all addresses of the upstream. A `TaskTracker` counts the
-/// tokens that it has issued and that have not been dropped.
+/// Counts the uploads in each stage, over all addresses of the upstream.
 #[derive(Debug, Default)]
 pub(in crate::upstream) struct Uploads {
     pending: TaskTracker,
@@ -33,7 +32,6 @@ pub(in crate::upstream) struct Uploads {
 }
 
 impl Uploads {
-    /// Waits until no upload is pending.
     pub(in crate::upstream) fn wait_for_pending(&self) -> impl Future<Output = ()> {
         // `TaskTracker::wait` returns only once the tracker is closed. Closing stops no upload.
         self.pending.close();
@@ -42,7 +40,6 @@ impl Uploads {
 }
 
 impl Http1Connection {
-    /// Spawns a task that takes the upload through both stages. The response must have ended.
     pub(super) fn finish_upload_in_background(self) {
         // The rest of the upload does not count against `upstream.max_connections`.
         self.tracker.release_permit();
@@ -62,7 +59,6 @@ impl Http1Connection {
             self.is_closed() || last_activity.elapsed() >= STALL_TIMEOUT
         };
 
-        // Stage 1: the upload is pending.
         loop {
             if is_closed_or_stalled() {
                 return;
@@ -74,7 +70,6 @@ impl Http1Connection {
         }
         drop(pending_token);
 
-        // Stage 2: the connection lingers, unless too many others already do.
         if self.uploads.lingering.len() >= MAX_IDLE_CONNECTIONS {
             return;
         }

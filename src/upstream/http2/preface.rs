@@ -24,30 +24,23 @@ const MAX_CONCURRENT_STREAMS: u16 = 3;
 /// Maximum bytes buffered for the preface, far more than a real SETTINGS frame needs.
 const MAX_PREFACE_LEN: usize = 4096;
 
-/// Inspects the data from a socket before it reaches hyper.
 pub(super) struct ReadObserver {
-    /// The time of the last read that returned data.
     last_read: Arc<AtomicInstant>,
-    /// `None` once parsing has finished.
     pending_preface: Option<PendingPreface>,
 }
 
-/// A preface that has not been received completely.
 struct PendingPreface {
     received: Vec<u8>,
     /// Gets the complete preface, or is dropped if the server does not speak HTTP/2.
     sender: oneshot::Sender<ServerPreface>,
 }
 
-/// The server's initial SETTINGS frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ServerPreface {
-    /// `SETTINGS_MAX_CONCURRENT_STREAMS`, if present.
     pub(super) max_streams: Option<u32>,
 }
 
 impl ReadObserver {
-    /// Returns an observer that updates `last_read`, and the channel that receives the preface.
     pub(super) fn new(last_read: Arc<AtomicInstant>) -> (Self, oneshot::Receiver<ServerPreface>) {
         let (sender, receiver) = oneshot::channel();
         let pending = PendingPreface {

@@ -1,8 +1,4 @@
 //! Byte-level tests of requests and responses forwarded through a minimal proxy.
-//!
-//! `start_proxy` returns the client's end of a connection to the proxy, and a fixture whose
-//! `accept` returns the upstream's end. Each end is a `Peer`, which the test reads and writes
-//! itself.
 
 use std::{convert::Infallible, sync::Arc};
 
@@ -24,7 +20,6 @@ const HEAD_REQUEST: &str = "HEAD / HTTP/1.1\r\nHost: a\r\n\r\n";
 /// The end of a chunked body without trailers.
 const LAST_CHUNK: &str = "0\r\n\r\n";
 
-/// Rewrites `request` and sends it to `upstream`, as the proxy does.
 async fn forward(
     request: Request<Incoming>,
     upstream: &Upstream,

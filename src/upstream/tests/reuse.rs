@@ -1,11 +1,4 @@
 //! Tests for HTTP/1.1 connection reuse.
-//!
-//! A fixture holds an upstream client and the listener that it connects to. Its `connect` returns
-//! the client's `Connection` and the server's end, a `Peer`, which the test reads and writes
-//! itself. `exchange` sends a request and makes the `Peer` write the given reply.
-//!
-//! A connection is *idle* while it waits in the pool. In the *connection task*, hyper reads and
-//! writes its socket. A *permit* is one of the `max_connections` places for concurrent requests.
 
 use std::{
     pin::Pin,

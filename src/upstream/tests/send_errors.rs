@@ -1,13 +1,5 @@
 //! Tests for the [`SendState`] reported when a request fails.
 //!
-//! The state says how much of the request the server may have received: nothing (`NeverWritten`),
-//! part of the *head*, which is the request line with the headers (`HeadIncomplete`), or the whole
-//! head or more (`ResponseLost`). `Refused` occurs only on HTTP/2, which these tests do not use.
-//!
-//! A fixture holds an upstream client and the listener that it connects to. Its `connect` returns
-//! the client's `Connection` and the server's end, a `Peer`, which the test reads and writes
-//! itself. Dropping the `Peer` closes the connection.
-//!
 //! `Connection::send` does not write to the socket. Its first poll checks that the socket is open,
 //! and queues the request for the *connection task*, a background task in which hyper does all I/O.
 
@@ -17,10 +9,8 @@ use parking_lot::Mutex;
 use super::*;
 use crate::BoxError;
 
-/// A size in bytes that exceeds the buffers of a Unix socket.
 const OVER_UNIX_BUFFERS: usize = 4 * 1024 * 1024;
 
-/// A size in bytes that exceeds the buffers of a TCP socket.
 const OVER_TCP_BUFFERS: usize = 16 * 1024 * 1024;
 
 /// Sends a payment to a server that does nothing, and returns the error.
@@ -132,7 +122,6 @@ async fn unsupported_transfer_coding_is_response_lost() {
 
 #[tokio::test]
 async fn unrequested_upgrade_is_response_lost_and_closes() {
-    // Each row has the protocol that the request offers, and the one that the 101 response names.
     for (offered, switched) in [
         (None, "websocket"),
         (Some("websocket"), "h2c"),
@@ -329,7 +318,6 @@ async fn cancelled_send_closes_connection() {
     peer.wait_closed().await;
 }
 
-/// The paths of the requests that a server has received.
 type ReceivedPaths = Arc<Mutex<Vec<String>>>;
 
 /// Records and echoes each request's path, then closes without warning after `max_responses`.
@@ -384,8 +372,6 @@ async fn attempt(upstream: &Upstream, path: String) -> Attempt {
 /// Sends requests from several clients on one new pool.
 async fn send_concurrently(settings: &Settings, round: usize) -> Vec<Attempt> {
     let upstream = Arc::new(Upstream::new(settings.clone()));
-    // A new pool reuses no connection until it has seen an idle one stay open for `idle_reuse`.
-    // This call skips that wait, so that the requests below reuse connections at once.
     pool(&upstream).assume_evidence();
 
     let mut clients = Vec::new();
@@ -532,10 +518,7 @@ async fn response_that_arrives_while_first_write_is_blocked_is_rejected() {
         filled += written;
     }
 
-    // A fixture opens its socket itself, and offers no way to fill it. The connection is therefore
-    // built here, by the two steps that a checkout takes: start the connection task, and wrap it in
-    // an `Http1Checkout`, which has `send`. The wrapper needs a pool to return the connection to,
-    // but a failed request never gets that far.
+    // A fixture offers no way to fill its socket, so the connection is built here.
     let connection = http1::Http1Connection::handshake(Box::new(socket), &Arc::default())
         .await
         .unwrap();
