@@ -93,7 +93,6 @@ impl Settings {
 /// the previous configuration stays in use.
 pub(crate) type ReloadRequest = oneshot::Sender<Result<Reloaded, String>>;
 
-/// The admin API and the state that its handlers share.
 pub(crate) struct Admin {
     auth: Arc<Auth>,
     readiness_check: ReadinessCheck,
@@ -210,7 +209,6 @@ impl Admin {
     }
 }
 
-/// Describes `route` for `/overview`.
 fn describe_route(route: &Route) -> Value {
     let methods: Vec<_> = route
         .policy
@@ -242,7 +240,6 @@ async fn startupz(State(admin): State<Arc<Admin>>) -> impl IntoResponse {
     health_response(Vec::from_iter(reason))
 }
 
-/// Responds with 200 if there are no `reasons`, and otherwise with 503.
 fn health_response(reasons: Vec<NotReady>) -> impl IntoResponse {
     let is_ready = reasons.is_empty();
     let status = if is_ready {

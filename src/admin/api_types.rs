@@ -1,10 +1,6 @@
 //! The request and response types that the admin API shares with the CLI.
 //!
 //! `docs/reference/admin-api.md` describes each member. Timestamps are RFC 3339 in UTC.
-//!
-//! To *resolve* a record is to state whether its operation was executed. To *release* a record is
-//! to delete it, and to *purge* is to delete all completed records that match a filter. A *cursor*
-//! is an opaque text from one page, with which the next request continues.
 
 use std::collections::BTreeMap;
 
@@ -206,5 +202,4 @@ pub(crate) struct PurgePage {
     pub(crate) cursor: Option<String>,
 }
 
-/// The maximum number of records that one dry run of a purge lists.
 pub(crate) const MAX_PURGE_SAMPLE: usize = 100;

@@ -22,13 +22,10 @@ pub(super) struct AuditEntry<'a> {
     /// `resolve` or `release`.
     pub(super) action: &'static str,
     pub(super) record_id: RecordId,
-    /// The record's route, if the record could be read.
     pub(super) route: Option<&'a str>,
     /// The record's state before the action, or `unavailable` if the store could not be read.
     pub(super) before: &'static str,
-    /// Whether the operator set `force`.
     pub(super) force: bool,
-    /// The justification supplied by the operator.
     pub(super) reason: &'a str,
 }
 
@@ -68,7 +65,6 @@ impl AuditEntry<'_> {
     }
 }
 
-/// Logs an action that has no parameters.
 pub(super) fn requested(peer: SocketAddr, action: &str, message: &str) {
     tracing::info!(target: AUDIT_TARGET, audit = true, %peer, action, "{message}");
 }
@@ -80,11 +76,7 @@ pub(super) fn purge_ended(
     purged: usize,
     error: Option<&str>,
 ) {
-    let statuses = if request.status.is_empty() {
-        None
-    } else {
-        Some(request.status.join(","))
-    };
+    let statuses = (!request.status.is_empty()).then(|| request.status.join(","));
 
     tracing::info!(
         target: AUDIT_TARGET,
@@ -102,11 +94,9 @@ pub(super) fn purge_ended(
     );
 }
 
-/// Logs requests that failed authorization.
 #[derive(Debug, Default)]
 pub(super) struct RejectionLog {
-    /// This allows 10 lines in each window of 1 second, so that an attacker cannot flood the log.
-    /// The `()` means that all rejections share one limit.
+    /// Ten lines per second, so that an attacker cannot flood the log.
     limiter: LogLimiter<1, (), 10>,
     /// Rejections that were not logged. The next line reports and resets this count.
     suppressed: AtomicU64,
@@ -120,8 +110,7 @@ impl RejectionLog {
         path: &str,
         status: StatusCode,
     ) {
-        let is_allowed = self.limiter.allow();
-        if !is_allowed {
+        if !self.limiter.allow() {
             self.suppressed.fetch_add(1, Relaxed);
             return;
         }

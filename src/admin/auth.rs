@@ -63,7 +63,6 @@ impl Auth {
     }
 }
 
-/// Returns whether `headers` have exactly one bearer token, whose SHA-256 hash is `expected_hash`.
 fn has_token(headers: &HeaderMap, expected_hash: &[u8; 32]) -> bool {
     let Ok(Some(token)) = bearer_token(headers) else {
         return false;
@@ -95,7 +94,6 @@ fn is_cross_origin(headers: &HeaderMap) -> bool {
         .is_none_or(|host| host != authority)
 }
 
-/// Middleware that rejects and logs requests that fail [`Auth::check`].
 pub(super) async fn require_token(
     State(auth): State<Arc<Auth>>,
     Extension(peer): Extension<SocketAddr>,

@@ -14,7 +14,6 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
 
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// A file that is compiled into the binary.
 struct StaticFile {
     path: &'static str,
     media_type: &'static str,

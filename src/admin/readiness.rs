@@ -43,7 +43,6 @@ const SHARED_SUSPENSIONS: [SuspendReason; 3] = [
     SuspendReason::DataLoss,
 ];
 
-/// Why an instance is not ready.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum NotReady {
     Draining,
@@ -69,7 +68,6 @@ impl NotReady {
     }
 }
 
-/// Whether the state of the store counts towards readiness.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum StoreCheck {
     Include,
@@ -94,7 +92,6 @@ impl StoreCheck {
     }
 }
 
-/// A finished ping of the store.
 #[derive(Clone, Copy)]
 struct Ping {
     finished_at: Instant,
@@ -107,7 +104,6 @@ pub(super) struct ReadinessCheck {
     shutdown: Shutdown,
     /// This lock is held during a ping, so that only one runs at a time.
     last_ping: Mutex<Option<Ping>>,
-    /// The JWT verifier, if one is configured.
     verifier: ArcSwapOption<Verifier>,
     /// Whether any route enforces idempotency. If none does (for example, all routes are in shadow
     /// mode), a store outage does not affect clients and must not take the instance out of the load
@@ -132,7 +128,6 @@ impl ReadinessCheck {
         self.verifier.store(verifier);
     }
 
-    /// Returns the reasons why the instance is not ready, or none if it is.
     pub(super) async fn reasons(&self, store_check: StoreCheck) -> Vec<NotReady> {
         let mut reasons = Vec::new();
         // Every later phase is part of the shutdown.

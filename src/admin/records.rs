@@ -58,8 +58,7 @@ async fn list(
     query: Result<Query<ListQuery>, QueryRejection>,
 ) -> Result<Json<RecordPage>, ApiError> {
     let Query(query) = query?;
-    let page = list::page(&admin.store, &query).await?;
-    Ok(Json(page))
+    list::page(&admin.store, &query).await.map(Json)
 }
 
 async fn reindex(
@@ -102,8 +101,7 @@ async fn purge(
         ));
     }
 
-    let page = purge::page(&admin.store, peer, &request).await?;
-    Ok(Json(page))
+    purge::page(&admin.store, peer, &request).await.map(Json)
 }
 
 async fn resolve_or_release<R: TryInto<Change, Error = String>>(
@@ -139,7 +137,6 @@ mod tests {
         Ok(())
     }
 
-    /// Extracts and validates `body` as a request of type `R`.
     fn parse<R>(body: &str) -> Result<Change, String>
     where
         R: DeserializeOwned + TryInto<Change, Error = String>,
@@ -153,7 +150,6 @@ mod tests {
         parsed.try_into()
     }
 
-    /// Asserts that `body` is not a valid `R`, and that the error contains `cause`.
     #[track_caller]
     fn assert_rejected<R>(body: &str, cause: &str)
     where
@@ -169,7 +165,6 @@ mod tests {
         parse::<ResolveRequest>(body).unwrap().action
     }
 
-    /// Returns the response that `action` stores for replay.
     #[track_caller]
     fn response_of(action: OperatorAction) -> StoredResponse {
         let OperatorAction::Resolve(Resolution::Executed(Some(response))) = action else {
@@ -196,7 +191,6 @@ mod tests {
             parse_query(query).unwrap_or_else(|error| panic!("{query}: {error:?}"));
         }
 
-        // Each row has a query and a part of its error message.
         let invalid = [
             ("stat=unknown", "`stat`"),
             ("=x", "``"),
@@ -219,7 +213,6 @@ mod tests {
 
     #[test]
     fn invalid_body_error_names_cause() {
-        // Each row has a body and a part of its error message.
         let cases = [
             ("", "JSON"),
             ("[]", "JSON"),
@@ -246,7 +239,6 @@ mod tests {
 
     #[test]
     fn invalid_optional_member_error_names_cause() {
-        // Each row has the members that are added to a valid body, and a part of the error message.
         let cases = [
             (r#""executed": false"#, "executed"),
             (r#""force": true"#, "`force`"),
@@ -274,7 +266,6 @@ mod tests {
 
     #[test]
     fn invalid_release_body_error_names_cause() {
-        // Each row has a body and a part of its error message.
         let cases = [
             ("{}", "reason"),
             (r#"{"reason": ""}"#, "reason"),

@@ -42,19 +42,14 @@ use crate::{BoxError, telemetry::log::with_sources};
 
 const MAX_CONNECTIONS: usize = 64;
 
-/// How long the listener pauses after it has failed to accept a connection.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// How long a client may take to send the request line and headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The maximum lifetime of a connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long pending responses may take after the listener stops.
 const SHUTDOWN_GRACE: Duration = Duration::from_millis(150);
 
-/// The maximum size of the request line and headers.
 const MAX_HEAD_BYTES: usize = 16 * 1024;
 
 /// The body limit for requests with a valid token. A resolve request can include a response body.
@@ -87,9 +82,7 @@ pub(super) async fn serve(
     let _ = timeout(SHUTDOWN_GRACE, tracker.wait()).await;
 }
 
-/// Accepts connections and serves each in a task of `tracker`.
 async fn accept(listener: TcpListener, router: Router, auth: Arc<Auth>, tracker: &TaskTracker) {
-    // Each open connection holds one permit of this semaphore.
     let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     // This lists the open connections, oldest first.
     let mut open: Vec<Weak<Connection>> = Vec::new();
@@ -159,7 +152,6 @@ fn evict_oldest_incomplete(open: &[Weak<Connection>]) {
     }
 }
 
-/// The state of one client connection.
 struct Connection {
     peer: SocketAddr,
     router: Router,
@@ -235,7 +227,6 @@ async fn read_body(body: Incoming, limit: usize) -> Result<Vec<u8>, BoxError> {
     let mut length = 0;
 
     while let Some(frame) = body.frame().await {
-        // A frame of trailers has no data, and counts as empty.
         let data = frame?.into_data().unwrap_or_default();
         length += data.len();
         if length <= limit {

@@ -34,14 +34,13 @@ struct TestResponse {
     body: String,
 }
 
-/// Creates the error with which the stub store answers a ping.
 type PingError = fn() -> StoreError;
 
 impl Fixture {
     fn new(token: Option<&str>) -> Self {
         let (store, faults) = stub();
         let shutdown = Shutdown::default();
-        // Without a receiver, the admin API refuses every reload.
+        // Without a receiver, the admin API rejects every reload.
         let (reloads, _) = mpsc::channel(1);
 
         let admin = Admin::new(
@@ -116,7 +115,6 @@ async fn connect_and_send(address: SocketAddr, text: &str) -> TcpStream {
     client
 }
 
-/// Returns the response to `GET /readyz` if the store's ping fails with `error`.
 async fn readiness_with(error: PingError) -> TestResponse {
     let fixture = Fixture::new(None);
     fixture.faults.lock().ping_error = Some(error);
@@ -169,7 +167,6 @@ async fn draining_fails_readiness_but_not_liveness() {
 
 #[tokio::test]
 async fn readiness_hides_store_error_details() {
-    // Each row has the store's error and the reason that `/readyz` shows.
     let cases: [(PingError, &str); _] = [
         (
             || StoreError::Unreachable("redis://:hunter2@db:6379".into()),
@@ -229,7 +226,6 @@ async fn protected_endpoints_return_403_without_configured_token() {
 async fn authorization_requires_single_exact_bearer_token() {
     let fixture = Fixture::new(Some("s3cret"));
 
-    // Each row has the `Authorization` headers of one request.
     let rejected: [&[&str]; _] = [
         &[],
         &["Bearer wrong"],
@@ -284,7 +280,6 @@ async fn reload_replaces_token() {
 #[tokio::test]
 async fn wrong_method_returns_allow_header() {
     let fixture = Fixture::new(Some("t"));
-    // Each row has an unsupported method, a path and the expected `Allow` header.
     let cases = [
         (Method::POST, "/livez", "GET,HEAD"),
         (Method::PUT, "/readyz", "GET,HEAD"),

@@ -19,7 +19,6 @@ use tempfile::NamedTempFile;
 
 use super::auth::generate_token;
 
-/// The user ID of root.
 const ROOT: u32 = 0;
 
 /// The write bits for a file's group and for all other users.
@@ -36,7 +35,6 @@ pub struct TokenFile {
     pub is_default: bool,
 }
 
-/// Why a token file supplies no token.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TokenFileError {
     #[error(transparent)]
@@ -139,7 +137,6 @@ impl TokenFile {
     }
 }
 
-/// The owner and the permission bits of a file or directory.
 #[derive(Clone, Copy)]
 struct Access {
     owner: u32,

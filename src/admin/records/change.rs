@@ -1,8 +1,4 @@
-//! Validates the body of a resolve or release request, and converts it to a [`Change`].
-//!
-//! To *resolve* an unknown outcome is to state whether the operation was executed. To *release* a
-//! record is to delete it. An *attempt* identifies one claim of a key. Each error is the message
-//! that the operator gets with a 400.
+//! Validates a resolve or release request. Each error is the message of a 400.
 
 use std::ops::Range;
 
@@ -22,7 +18,6 @@ const MAX_REASON_CHARS: usize = 500;
 /// The statuses that an operator can store for replay. A 1xx status is not a final response.
 const FINAL_STATUSES: Range<u16> = 200..600;
 
-/// A validated resolve or release request.
 pub(super) struct Change {
     pub(super) action: OperatorAction,
     pub(super) reason: String,
@@ -74,7 +69,6 @@ impl TryFrom<ResolveRequest> for Change {
     }
 }
 
-/// Returns the outcome that `request` states. Fails if its members contradict each other.
 fn resolution(request: ResolveRequest) -> Result<Resolution, String> {
     let Some(status) = request.status else {
         if request.body.is_some() || request.content_type.is_some() {
@@ -97,7 +91,6 @@ fn resolution(request: ResolveRequest) -> Result<Resolution, String> {
     Ok(Resolution::Executed(Some(response)))
 }
 
-/// Builds the response that retries will get. Fails if it would not be a valid HTTP response.
 fn stored_response(
     code: u16,
     body: String,
@@ -145,8 +138,6 @@ fn parse_media_type(text: &str) -> Option<HeaderValue> {
     Some(value)
 }
 
-/// Returns the operator's justification without surrounding whitespace. Fails if it is missing or
-/// too long.
 pub(super) fn check_reason(reason: Option<&str>) -> Result<String, String> {
     let reason = reason.unwrap_or_default().trim();
     if reason.is_empty() {

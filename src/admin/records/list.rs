@@ -118,7 +118,6 @@ pub(super) fn parse_cursor(text: Option<&str>) -> Result<Cursor, ApiError> {
         .map_err(|_| invalid_cursor())
 }
 
-/// Returns the `limit` of a request, or its default. Fails if it is out of range.
 pub(super) fn check_limit(limit: Option<usize>) -> Result<usize, ApiError> {
     let limit = limit.unwrap_or(DEFAULT_LIMIT);
     if !(1..=MAX_PAGE_SIZE).contains(&limit) {

@@ -1,12 +1,5 @@
 //! `POST /records/purge`: deletes the completed records that match a filter, in one part of the
-//! store per request.
-//!
-//! A request continues at the cursor that the previous one returned. Each record takes three steps:
-//!
-//! 1. A listing yields its *summary*, which is its metadata without the response. Most filters are
-//!    checked against that.
-//! 2. If it matches, the whole record is read, and all filters are checked.
-//! 3. The record is deleted, on the condition that it still has the token that was read.
+//! store per request. A record is deleted only if it still has the token that was read.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -31,7 +24,6 @@ use crate::{
     telemetry::timestamp,
 };
 
-/// How many records are listed at once.
 const PAGE_SIZE: usize = 128;
 
 /// How many records are read at once. A read loads the stored response, which competes with replays
@@ -108,7 +100,6 @@ async fn scan(
 ) -> Result<Option<Cursor>, ApiError> {
     let started = Instant::now();
     while started.elapsed() < TIME_BUDGET {
-        // The store returns `None` for a cursor that is not valid for it.
         let Some(page) = store.list(Selection::All, &cursor, PAGE_SIZE).await? else {
             return Err(invalid_cursor());
         };
@@ -150,10 +141,7 @@ async fn purge_concurrently(
         }
     }
 
-    match first_error {
-        Some(error) => Err(error),
-        None => Ok(()),
-    }
+    first_error.map_or(Ok(()), Err)
 }
 
 fn count_purged(request: &PurgeRequest, record: RecordInfo, progress: &mut PurgePage) {
@@ -196,11 +184,8 @@ async fn purge_if_selected(
         return Ok(None);
     }
 
-    if !request.dry_run {
-        let is_deleted = store.purge(&entry.id, stored.record.token).await?;
-        if !is_deleted {
-            return Ok(None);
-        }
+    if !request.dry_run && !store.purge(&entry.id, stored.record.token).await? {
+        return Ok(None);
     }
 
     let mut info = view::info(&entry.id, &summary, timestamp::now());

@@ -1,9 +1,5 @@
 //! `POST /records/{id}/resolve` and `POST /records/{id}/release`.
 //!
-//! To *resolve* an unknown outcome is to state whether the operation was executed. To *release* a
-//! record is to delete it. An *attempt* identifies one claim of a key. An operator can name the
-//! attempt that they checked, so that their decision is not applied to a later one.
-//!
 //! Both endpoints take these steps:
 //!
 //! 1. Read the record.
@@ -11,14 +7,6 @@
 //! 3. Write with compare-and-swap. If the record has changed since step 1, the operator gets 409
 //!    and the newer record is preserved.
 //! 4. Log the change or the failure in the audit log.
-//!
-//! A [`Change`] is the operator's validated request. It has one of these effects:
-//!
-//! | Request | Effect on the record |
-//! |---|---|
-//! | Resolve as executed | It is completed. |
-//! | Resolve as not executed, or release | It is deleted. |
-//! | Release a running request's claim, with `force` | It is marked unknown, and then deleted. |
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -74,15 +62,10 @@ impl NewState {
     }
 }
 
-/// Why step 2 or 3 failed.
 enum Failure {
-    /// The record's state does not allow the action.
     NotAllowed(ActionError),
-    /// The operator named an attempt that is not the record's.
     OtherAttempt,
-    /// The store refused the write, or did not confirm it.
     Store(StoreError),
-    /// The record changed between the read and the write.
     ChangedConcurrently { current_state: &'static str },
 }
 
@@ -139,7 +122,6 @@ impl Change {
         })
     }
 
-    /// Returns the audit entry for a record that has not been read yet.
     fn audit_entry(&self, peer: SocketAddr, record_id: RecordId) -> AuditEntry<'_> {
         let (action, force) = match self.action {
             OperatorAction::Resolve(_) => ("resolve", false),
@@ -230,7 +212,6 @@ async fn mark_unknown_and_delete(
     swap(store, record_id, still_unknown, &Write::Delete).await
 }
 
-/// Sends a compare-and-swap, and repeats it if the store does not reply.
 async fn swap(
     store: &Store,
     record_id: &RecordId,
@@ -272,10 +253,7 @@ fn check_applied(
 }
 
 fn to_lookup(stored: Option<&StoredRecord>) -> Lookup<'_> {
-    match stored {
-        Some(stored) => Lookup::Record(stored),
-        None => Lookup::NotFound,
-    }
+    stored.map_or(Lookup::NotFound, Lookup::Record)
 }
 
 fn random_operator_token() -> Result<ClaimToken, ApiError> {

@@ -1,7 +1,5 @@
 //! Converts records to admin API responses. Includes only metadata, never the stored response's
 //! headers or body.
-//!
-//! A [`RecordSummary`] is what a listing reads of a record: its metadata, without the response.
 
 use std::time::Duration;
 
@@ -21,13 +19,10 @@ use crate::{
     telemetry::timestamp::rfc3339,
 };
 
-/// How many bytes of the caller tag are shown.
 const SHOWN_CALLER_BYTES: usize = 16;
 
-/// Returns the response to `GET /records/{id}` for a readable record.
 pub(super) fn details(id: &RecordId, stored: &StoredRecord, now: WallMillis) -> RecordDetails {
     let record = &stored.record;
-    // An operator or a probe that completes a record writes a token with a recognizable prefix.
     let resolver = record.token.resolver();
 
     RecordDetails {
@@ -87,7 +82,6 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Sets the members that describe the request.
 fn add_request_details(info: &mut RecordInfo, details: &RequestDetails) {
     info.method = details.method.as_ref().map(ToString::to_string);
     info.request_id = details.request_id.as_deref().map(printable);
@@ -126,7 +120,6 @@ fn is_invisible(character: char) -> bool {
     )
 }
 
-/// Describes a record that cannot be decoded.
 pub(super) fn unreadable(id: &RecordId, error: DecodeError) -> RecordInfo {
     RecordInfo {
         id: id.to_string(),
@@ -136,7 +129,6 @@ pub(super) fn unreadable(id: &RecordId, error: DecodeError) -> RecordInfo {
     }
 }
 
-/// Returns the state that the admin API shows for a readable record.
 pub(super) fn state(summary: &RecordSummary) -> RecordState {
     match summary.effective_state() {
         StateKind::Claimed => RecordState::Claimed,
