@@ -132,7 +132,6 @@ pub(crate) fn with_sources(error: &dyn Error) -> String {
     text
 }
 
-/// Returns the filter for `log.level`.
 fn targets(level: Level) -> Targets {
     let own_level = LevelFilter::from_level(level);
     // A greater filter is a more verbose one. `min` thus lets dependencies log nothing more verbose

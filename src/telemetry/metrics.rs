@@ -3,9 +3,6 @@
 //! Label values are route names or fixed strings, never client input, so cardinality is bounded.
 //! The request path uses [`RouteMetrics`] and [`StoreMetrics`], which hold their series directly
 //! and need no label lookups.
-//!
-//! A *family* is a metric name, and a *series* is its counter, gauge or histogram for one set of
-//! label values.
 
 mod label_values;
 mod process;
@@ -47,7 +44,6 @@ const METHODS: [&str; 6] = ["GET", "POST", "PUT", "PATCH", "DELETE", "other"];
 /// The `route` label for requests that were rejected before routing.
 pub(crate) const NO_ROUTE: &str = "_none";
 
-/// The content type of the OpenMetrics format.
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// Identifies a [`RouteMetrics`]. A route has one for each mode, because its request counters have
@@ -69,16 +65,13 @@ pub struct Metrics {
     /// Entries outlive a reload that removes the route, because its requests may still be running
     /// and the route may be added again.
     routes: Mutex<HashMap<RouteKey, Arc<RouteMetrics>>>,
-    /// Failed upstream requests.
     pub(crate) upstream_failures: PerLabel<UpstreamPhase, Counter>,
-    /// Requests that were rejected because of a limit.
     pub(crate) limits_reached: PerLabel<Limit, Counter>,
     /// Requests with a key that were forwarded unprotected, for each of [`METHODS`].
     ignored_keys: [Counter; METHODS.len()],
     /// Requests that hyper rejected before they reached the proxy.
     pub(crate) unparsable_requests: Counter,
     certificate_expiry: Family<Labels, Gauge>,
-    /// Outcomes that are still waiting to be written to the store.
     pub(crate) pending_writes: Gauge,
     reload_successful: Gauge,
     reloaded_at: Gauge<f64, AtomicU64>,
@@ -225,11 +218,7 @@ impl Metrics {
             .unwrap_or(other);
 
         let previous_count = self.ignored_keys[index].inc();
-        if previous_count == 0 {
-            Some(METHODS[index])
-        } else {
-            None
-        }
+        (previous_count == 0).then_some(METHODS[index])
     }
 
     /// Records the result of a configuration reload.

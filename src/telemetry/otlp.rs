@@ -40,14 +40,12 @@ pub struct Settings {
     pub endpoint: Option<String>,
 }
 
-/// Sets the full URL to which traces are sent.
 const TRACES_ENDPOINT_VAR: &str = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT";
 
 /// The environment variables that set the collector's URL, in order of precedence. The second holds
 /// a base URL.
 pub(crate) const ENDPOINT_VARS: [&str; 2] = [TRACES_ENDPOINT_VAR, "OTEL_EXPORTER_OTLP_ENDPOINT"];
 
-/// Returns the first of [`ENDPOINT_VARS`] that is set, unless export is disabled.
 fn endpoint_variable() -> Option<&'static str> {
     if is_disabled() {
         return None;
@@ -58,7 +56,6 @@ fn endpoint_variable() -> Option<&'static str> {
         .find(|name| env_var(name).is_some())
 }
 
-/// Returns whether the environment turns export off.
 fn is_disabled() -> bool {
     let is_set_to = |name: &str, expected: &str| {
         env_var(name).is_some_and(|value| value.eq_ignore_ascii_case(expected))

@@ -68,7 +68,6 @@ fn write_current_time(out: &mut Writer<'_>) -> fmt::Result {
 /// lines can be queued.
 const MAX_FIELD_BYTES: usize = 2048;
 
-/// Writes one field of a text line.
 pub(super) fn write_text_field(
     out: &mut Writer<'_>,
     field: &Field,

@@ -1,8 +1,5 @@
 //! The queue of formatted log lines, and the thread that writes them.
 //!
-//! Logging never waits. If the queue is full, the line is dropped, and the number of dropped lines
-//! is logged later.
-//!
 //! `tracing-appender` provides the queue and the thread, which passes each line to [`Output`]. At
 //! exit, [`FlushGuard`] queues an empty line as a *flush request*. Once that reaches `Output`, all
 //! earlier lines have too, so it flushes and acknowledges the request.
@@ -117,7 +114,6 @@ impl<W: Write> Write for Output<W> {
     }
 
     fn write_all(&mut self, line: &[u8]) -> io::Result<()> {
-        // This is the request of a `FlushGuard`.
         if line.is_empty() {
             let flushed = self.out.flush();
             let _ = self.acknowledge.send(());

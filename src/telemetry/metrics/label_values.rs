@@ -35,7 +35,7 @@ pub enum RequestOutcome {
     Invalid,
     /// Forwarded unprotected, because the store was down.
     Bypassed,
-    /// A replay that `replay.authorize` did not allow, or a `forward-auth` refusal.
+    /// A replay that `replay.authorize` did not allow, or a `forward-auth` denial.
     Denied,
     /// Forwarded without idempotency protection, for example because the request had no key.
     Passthrough,
@@ -110,7 +110,7 @@ impl RequestOutcome {
         }
     }
 
-    /// Returns whether the request was a duplicate that would have reached the upstream without
+    /// Returns whether the request was a retry that would have reached the upstream without
     /// oncegate.
     pub fn is_prevented_duplicate(self) -> bool {
         use RequestOutcome::{
@@ -135,8 +135,7 @@ pub enum ResolvedBy {
     Operator,
 }
 
-/// The result of a *check* (label `verdict`). A check tests a route's probe by running it for an
-/// operation that has just succeeded, which the probe should therefore find.
+/// The result of a probe's verification on an operation that has just succeeded (label `verdict`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum ProbeVerdict {
@@ -224,7 +223,7 @@ pub enum StoreOp {
     Get,
     /// Lists records.
     List,
-    /// Checks for data loss and low capacity, once per second.
+    /// Polls for data loss and low capacity, once per second.
     Health,
     /// Checks that the store is reachable.
     Ping,

@@ -6,7 +6,6 @@ use rustix::process::{Resource, getrlimit};
 
 use super::series::Sample;
 
-/// Returns the process metrics, omitting any that cannot be read.
 pub(super) fn samples() -> Vec<Sample> {
     let mut samples = stat_samples().unwrap_or_default();
 
@@ -45,7 +44,6 @@ mod field {
     pub(super) const RESIDENT_PAGES: usize = 24;
 }
 
-/// Returns the metrics that come from `/proc/self/stat`.
 fn stat_samples() -> Option<Vec<Sample>> {
     let text = std::fs::read_to_string("/proc/self/stat").ok()?;
 
@@ -53,7 +51,6 @@ fn stat_samples() -> Option<Vec<Sample>> {
     // parentheses.
     let (_, after_name) = text.rsplit_once(')')?;
     let values: Vec<&str> = after_name.split_whitespace().collect();
-    // `values` starts at the state, so a field's index is its distance from that field.
     let read = |number: usize| values.get(number - field::STATE)?.parse::<u64>().ok();
 
     let cpu_ticks = read(field::USER_TICKS)? + read(field::SYSTEM_TICKS)?;
@@ -101,9 +98,5 @@ fn boot_time() -> Option<f64> {
     let boot_time: f64 = value.trim().parse().ok()?;
 
     let now = SystemTime::now().duration_since(UNIX_EPOCH).ok()?;
-    if boot_time <= now.as_secs_f64() {
-        Some(boot_time)
-    } else {
-        None
-    }
+    (boot_time <= now.as_secs_f64()).then_some(boot_time)
 }

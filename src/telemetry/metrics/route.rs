@@ -1,12 +1,5 @@
 //! Per-route metrics. They are created when the configuration is loaded, so requests need no label
 //! lookups.
-//!
-//! A *family* is a metric name, and a *series* is its counter, gauge or histogram for one set of
-//! label values. [`RouteFamilies`] is registered once, and each [`RouteMetrics`] holds one route's
-//! series of those families. A [`PerLabel`] holds one item for each variant of an enum.
-//!
-//! The `outcome` label, a [`RequestOutcome`], says how oncegate handled a request. It is not the
-//! outcome of an operation, which a record stores and which may be unknown.
 
 use std::{sync::OnceLock, time::Duration};
 
@@ -65,8 +58,6 @@ pub enum RouteEvent {
     Recreation,
 }
 
-/// The metric families that have a `route` label. The help texts in [`Self::register`] describe
-/// them.
 #[derive(Debug)]
 pub(super) struct RouteFamilies {
     requests: Family<Labels, Counter>,
@@ -174,7 +165,7 @@ impl LazyHistogram {
 pub struct RouteTotals {
     /// Requests that claimed their key and were sent to the upstream, whatever the result.
     pub(crate) executed: u64,
-    /// Duplicates that were replayed or blocked.
+    /// Retries that were replayed or blocked.
     pub(crate) prevented: u64,
     /// Other requests that got an error instead of being forwarded.
     rejected: u64,
@@ -191,21 +182,13 @@ pub struct RouteTotals {
 pub struct RouteMetrics {
     requests: PerLabel<RequestOutcome, Counter>,
     events: PerLabel<RouteEvent, Counter>,
-    /// The time until the last response byte was sent.
     pub(crate) durations: PerLabel<RequestOutcome, LazyHistogram>,
-    /// The latency that oncegate and its store added.
     overheads: PerLabel<RequestOutcome, LazyHistogram>,
-    /// The durations of upstream requests, by the class of their status.
     pub(crate) upstream: PerLabel<CodeClass, LazyHistogram>,
-    /// Executions in flight.
     pub(crate) executing: Gauge,
-    /// Duplicate requests that wait for the original.
     pub(crate) waiting: Gauge,
-    /// Executions with an unknown outcome.
     pub(crate) unknown: PerLabel<UnknownReasonKind, Counter>,
-    /// Resolutions of unknown outcomes.
     pub(crate) resolved: PerLabel<ResolvedBy, Counter>,
-    /// The verdicts of probes for operations that have just executed, which test the probe itself.
     pub(crate) probe_checks: PerLabel<ProbeVerdict, Counter>,
 }
 

@@ -1,8 +1,5 @@
 //! Helpers for registering metric families, holding their series, and collecting values at scrape
 //! time.
-//!
-//! A *family* is a metric name, and a *series* is its counter, gauge or histogram for one set of
-//! label values.
 
 use std::{fmt, marker::PhantomData};
 
@@ -20,7 +17,6 @@ use prometheus_client::{
 };
 use strum::VariantArray;
 
-/// Label names and values.
 pub(super) type Labels = Vec<(&'static str, String)>;
 
 pub(super) fn labels(pairs: &[(&'static str, &str)]) -> Labels {
@@ -35,7 +31,6 @@ pub(super) fn series<M: Clone>(family: &Family<Labels, M>, pairs: &[(&'static st
     family.get_or_create_owned(&labels(pairs))
 }
 
-/// Registers a new counter, gauge or family of them, and returns a handle to it.
 pub(super) fn register<M: Metric + Clone + Default>(
     registry: &mut Registry,
     name: &str,
@@ -46,7 +41,6 @@ pub(super) fn register<M: Metric + Clone + Default>(
     metric
 }
 
-/// Registers a new family of histograms, and returns a handle to it.
 pub(super) fn register_histogram(
     registry: &mut Registry,
     name: &str,
@@ -99,7 +93,6 @@ impl<L: VariantArray + Copy + PartialEq + Into<&'static str>, M> PerLabel<L, M> 
 }
 
 impl<L: VariantArray + Copy + PartialEq + Into<&'static str>> PerLabel<L, Counter> {
-    /// Increments the counter for `label`.
     pub(crate) fn inc(&self, label: impl Into<L>) {
         self.get(label.into()).inc();
     }

@@ -60,7 +60,7 @@ impl StoreMetrics {
         }
     }
 
-    /// Records whether the store responded to the once-per-second check.
+    /// Records whether the store responded to the latest poll.
     pub fn set_up(&self, up: bool) {
         self.up.set(i64::from(up));
     }

@@ -28,7 +28,6 @@ use crate::{
 
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
-/// The numbers of spans in successful and failed exports.
 #[derive(Debug, Default)]
 pub(super) struct Counts {
     pub(super) exported: AtomicU64,
@@ -137,7 +136,6 @@ impl SpanExporter for Exporter {
     }
 }
 
-/// Adapts [`HttpClient`] to the OTLP exporter.
 #[derive(Debug)]
 struct Transport {
     client: HttpClient,

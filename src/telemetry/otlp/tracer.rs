@@ -3,28 +3,27 @@
 //! A mistake in these settings never prevents the proxy from starting. An invalid endpoint or CA
 //! file turns export off, and other invalid values are ignored.
 
-mod endpoint;
-mod options;
-
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
-use opentelemetry::{Context, InstrumentationScope, trace::TracerProvider as _};
+use http::Uri;
+use opentelemetry::{Context, InstrumentationScope, Key, KeyValue, trace::TracerProvider as _};
 use opentelemetry_sdk::{
+    Resource,
     error::OTelSdkResult,
-    trace::{BatchSpanProcessor, SdkTracer, SdkTracerProvider, Span, SpanData, SpanProcessor},
+    trace::{
+        BatchConfig, BatchConfigBuilder, BatchSpanProcessor, SdkTracer, SdkTracerProvider, Span,
+        SpanData, SpanProcessor,
+    },
 };
 use tokio::{task::spawn_blocking, time::timeout};
 
-use self::{
-    endpoint::{Endpoint, check_url},
-    options::{batch_config, export_timeout, read_ca, resource, warn_about_unsupported_variables},
-};
 use super::{
-    RequestInfo, RequestSpan, Settings,
+    RequestInfo, RequestSpan, Settings, TRACES_ENDPOINT_VAR, endpoint_variable, env_var,
     exporter::{Counts, Exporter},
+    is_disabled,
 };
 use crate::{telemetry::metrics::Sample, tls};
 
@@ -60,12 +59,9 @@ impl SpanProcessor for NonBlockingShutdown {
 #[debug("Tracer({})", if _0.is_some() { "on" } else { "off" })]
 pub struct Tracer(Option<Arc<Inner>>);
 
-/// The state of a tracer whose export is on.
 struct Inner {
     tracer: SdkTracer,
-    /// Owns the queue of spans that `tracer` fills.
     provider: SdkTracerProvider,
-    /// How many spans have been exported or dropped.
     counts: Arc<Counts>,
 }
 
@@ -177,6 +173,172 @@ impl Tracer {
         let finished = timeout(within, flushing).await;
         if finished.is_err() {
             tracing::warn!("final trace export timed out; remaining spans were dropped");
+        }
+    }
+}
+
+struct Endpoint {
+    url: String,
+    /// The name of the variable or setting that gave it.
+    source: &'static str,
+}
+
+impl Endpoint {
+    /// Returns the endpoint from the environment or else from `settings`, unless export is off.
+    /// It is off if neither names an endpoint, or a variable such as `OTEL_SDK_DISABLED` says so.
+    fn find(settings: &Settings) -> Option<Self> {
+        if is_disabled() {
+            return None;
+        }
+
+        let Some(variable) = endpoint_variable() else {
+            let base = settings.endpoint.as_ref()?;
+            return Some(Self {
+                url: traces_url(base),
+                source: "telemetry.otlp_endpoint",
+            });
+        };
+
+        let value = env_var(variable).unwrap_or_default();
+        let url = if variable == TRACES_ENDPOINT_VAR {
+            value
+        } else {
+            traces_url(&value)
+        };
+        Some(Self {
+            url,
+            source: variable,
+        })
+    }
+
+    fn host(&self) -> Option<String> {
+        let uri: Uri = self.url.parse().ok()?;
+        uri.authority().map(ToString::to_string)
+    }
+}
+
+fn traces_url(base: &str) -> String {
+    format!("{}/v1/traces", base.trim_end_matches('/'))
+}
+
+/// Checks the collector's URL, and returns whether it needs TLS.
+fn check_url(url: &str) -> Result<bool, String> {
+    // An invalid URL becomes the default `Uri`, which has no scheme and is therefore rejected.
+    let uri: Uri = url.parse().unwrap_or_default();
+    let uses_tls = match uri.scheme_str() {
+        Some("http") => false,
+        Some("https") => true,
+        Some(_) | None => return Err("the endpoint must be an http or https URL".to_owned()),
+    };
+
+    let has_credentials = uri
+        .authority()
+        .is_some_and(|authority| authority.as_str().contains('@'));
+    if has_credentials {
+        let message = "the endpoint must not contain credentials: use OTEL_EXPORTER_OTLP_HEADERS";
+        return Err(message.to_owned());
+    }
+
+    Ok(uses_tls)
+}
+
+/// Reads an option of the exporter. The variable for traces takes precedence over the general one.
+fn exporter_var(option: &str) -> Option<String> {
+    env_var(&format!("OTEL_EXPORTER_OTLP_TRACES_{option}"))
+        .or_else(|| env_var(&format!("OTEL_EXPORTER_OTLP_{option}")))
+}
+
+fn warn_about_unsupported_variables() {
+    if let Some(protocol) = exporter_var("PROTOCOL")
+        && protocol != "http/protobuf"
+    {
+        tracing::warn!(
+            protocol,
+            "ignoring OTEL_EXPORTER_OTLP_PROTOCOL: only http/protobuf is supported"
+        );
+    }
+
+    if let Some(compression) = exporter_var("COMPRESSION")
+        && compression != "none"
+    {
+        tracing::warn!(
+            compression,
+            "ignoring OTEL_EXPORTER_OTLP_COMPRESSION: compression is not supported"
+        );
+    }
+}
+
+fn read_ca() -> Result<Option<Vec<u8>>, String> {
+    let Some(file) = exporter_var("CERTIFICATE") else {
+        return Ok(None);
+    };
+
+    let pem = std::fs::read(&file).map_err(|error| format!("cannot read {file}: {error}"))?;
+    Ok(Some(pem))
+}
+
+fn export_timeout() -> Duration {
+    const DEFAULT_MILLIS: u64 = 10_000;
+
+    let millis = exporter_var("TIMEOUT").and_then(|value| value.parse().ok());
+    Duration::from_millis(millis.unwrap_or(DEFAULT_MILLIS))
+}
+
+/// Builds the OpenTelemetry resource (the attributes that describe this service) from the
+/// environment. The service name and version default to oncegate's own.
+fn resource() -> Resource {
+    // Each builder reads the environment. A builder cannot be inspected, so one is built to see
+    // what it finds.
+    let detected = Resource::builder().build();
+    let mut builder = Resource::builder();
+
+    // Without a configured name, the SDK reports one that starts with `unknown_service`.
+    let detected_name = detected.get(&Key::from_static_str("service.name"));
+    let is_unnamed = detected_name.is_none_or(|name| name.as_str().starts_with("unknown_service"));
+
+    // The specification gives OTEL_SERVICE_NAME precedence over OTEL_RESOURCE_ATTRIBUTES, but the
+    // SDK does the reverse, so the variable is applied again here.
+    if let Some(name) = env_var("OTEL_SERVICE_NAME") {
+        builder = builder.with_service_name(name);
+    } else if is_unnamed {
+        builder = builder.with_service_name("oncegate");
+    }
+
+    let detected_version = detected.get(&Key::from_static_str("service.version"));
+    if detected_version.is_none() {
+        let version = KeyValue::new("service.version", env!("CARGO_PKG_VERSION"));
+        builder = builder.with_attribute(version);
+    }
+
+    builder.build()
+}
+
+/// Reads the batch span processor's `OTEL_BSP_*` variables, within bounds. The SDK accepts any
+/// number, but a delay of zero causes a busy loop, and the whole queue is allocated at startup.
+fn batch_config() -> BatchConfig {
+    let queue_size = bounded_number("OTEL_BSP_MAX_QUEUE_SIZE", 2048);
+    let batch_size = bounded_number("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", 512);
+    let delay_millis = bounded_number("OTEL_BSP_SCHEDULE_DELAY", 5000);
+
+    BatchConfigBuilder::default()
+        .with_max_queue_size(queue_size)
+        .with_max_export_batch_size(batch_size)
+        .with_scheduled_delay(Duration::from_millis(delay_millis as u64))
+        .build()
+}
+
+fn bounded_number(variable: &str, default: usize) -> usize {
+    const MAX: usize = 1 << 20;
+
+    let Some(value) = env_var(variable) else {
+        return default;
+    };
+
+    match value.parse() {
+        Ok(number @ 1..=MAX) => number,
+        Ok(_) | Err(_) => {
+            tracing::warn!("ignoring {variable}: expected a number from 1 to {MAX}");
+            default
         }
     }
 }
