@@ -23,19 +23,16 @@ use crate::tls;
 
 const USER_AGENT: &str = concat!("oncegate/", env!("CARGO_PKG_VERSION"));
 
-/// The limits for one request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
     /// Maximum time from the DNS lookup to the last byte of the response.
     pub timeout: Duration,
-    /// Maximum size of the response body.
     pub max_body_bytes: usize,
 }
 
 /// The reason a request failed. Messages omit the URL, which may contain a secret.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RequestError {
-    /// The URL or a header is invalid.
     #[error("invalid URL or header")]
     Invalid(#[from] http::Error),
     /// The connection could not be established, so nothing was sent.
@@ -47,14 +44,8 @@ pub(crate) enum RequestError {
     /// The connection was established, but the response did not arrive in time.
     #[error("no complete response within {} s", .0.as_secs_f64())]
     Timeout(Duration),
-    /// The response body exceeds the limit.
     #[error("the response ({status}) is larger than {} KiB", .limit / 1024)]
-    TooLarge {
-        /// The response status.
-        status: StatusCode,
-        /// The limit in bytes.
-        limit: usize,
-    },
+    TooLarge { status: StatusCode, limit: usize },
     /// The response is missing, incomplete or malformed.
     #[error("{0}")]
     Response(String),
@@ -118,7 +109,6 @@ impl HttpClient {
         }
     }
 
-    /// Sends `request` and reads the whole response, without a timeout.
     async fn exchange(&self, request: Request<Bytes>) -> Result<Response<Bytes>, RequestError> {
         let result = self.client.request(request.map(Full::new)).await;
         let response = result.map_err(RequestError::from_client_error)?;
@@ -167,7 +157,6 @@ fn root_cause(mut error: &(dyn Error + 'static)) -> String {
 
 #[cfg(test)]
 mod tests {
-    //! Tests of `http_client` against scripted TCP servers.
 
     use tokio::{
         io::{AsyncReadExt, AsyncWriteExt},
@@ -184,7 +173,6 @@ mod tests {
     /// A response that lacks the last byte of its body.
     const TRUNCATED_RESPONSE: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nx";
 
-    /// Returns a listener on a free port, and its URL.
     async fn listen() -> (TcpListener, String) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/", listener.local_addr().unwrap());
@@ -242,7 +230,6 @@ mod tests {
     async fn invalid_response_error_names_the_cause() {
         let with_body = |length| format!("HTTP/1.1 404 Not Found\r\n\r\n{}", "x".repeat(length));
 
-        // Each row has a response, and the expected body length or error.
         for (response, expected) in [
             (with_body(1024).as_str(), Ok(1024)),
             (
