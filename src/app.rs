@@ -203,7 +203,7 @@ impl App {
 
         // The store keeps its current ID settings and the ones before them, so that a deploy can be
         // reverted. This instance may start with either.
-        let permission = ChangePermission::RollbackOnly;
+        let permission = ChangePermission::RevertOnly;
         let (app, _id_check) =
             Self::start_on(settings, revision, permission, reloads, &workers).await?;
         Ok(app)

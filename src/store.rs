@@ -2,10 +2,6 @@
 //!
 //! A store provides compare-and-swap on records with expiry. It contains no policy:
 //! [`oncegate_core::idempotency`] decides what to write and how to respond when the store fails.
-//!
-//! This file has the reads and the health checks of a `Store`. Its writes are in `swap`.
-//!
-//! A *suspension* rejects new claims, for example while the store is full or has lost data.
 
 pub(crate) mod backend;
 pub(crate) mod checks;
@@ -79,15 +75,12 @@ pub struct Store {
     backend: OnceLock<Box<dyn Backend>>,
     rows: RowCodec,
     suspensions: Arc<Suspensions>,
-    /// The store's random ID, and whether it has been marked as moved.
     identity: IdentityWatch,
     usage: UsageEstimate,
     /// Set by [`start_health_checks`](Self::start_health_checks).
     metrics: OnceLock<StoreMetrics>,
-    /// Triggers an immediate health check. A write notifies it if the usage must be measured again,
-    /// or the backend may have lost data.
+    /// Triggers an immediate health poll.
     recheck: Arc<Notify>,
-    /// The count of data losses, from the latest [`Health::data_losses`].
     data_losses: AtomicU64,
     last_data_loss: Mutex<Option<WallMillis>>,
 }
@@ -115,7 +108,6 @@ impl Store {
         }
     }
 
-    /// Returns the backend, or fails if it has not been opened yet.
     fn backend(&self) -> Result<&dyn Backend, StoreError> {
         match self.backend.get() {
             Some(backend) => Ok(backend.as_ref()),
@@ -125,7 +117,6 @@ impl Store {
         }
     }
 
-    /// Adds an operation that began at `started` to the metrics.
     fn record_metrics<T>(&self, op: StoreOp, started: Instant, result: &Result<T, StoreError>) {
         if let Some(metrics) = self.metrics.get() {
             let error_kind = result.as_ref().err().map(StoreError::kind);
@@ -141,8 +132,6 @@ impl Store {
         result
     }
 
-    /// Reads the head of the row, and then the rest if there is more. Starts again if the row
-    /// changes between those two reads.
     async fn read_unmetered(&self, id: &RecordId) -> Result<Option<StoredRecord>, StoreError> {
         let backend = self.backend()?;
         let mut head = backend.read(id, Part::Head).await?;
@@ -155,9 +144,7 @@ impl Store {
                 return Ok(Some(stored));
             }
 
-            // The row changed or expired before its rest was read. An error must no longer be
-            // `Unreachable`: with `store_down = "bypass"`, that would forward a request whose
-            // record was just seen. `for_existing_record` makes it `Indeterminate`.
+            // The row changed or expired before its rest was read.
             head = backend
                 .read(id, Part::Head)
                 .await
@@ -183,8 +170,7 @@ impl Store {
         result
     }
 
-    /// Does the work of [`list`](Self::list). Background tasks call this directly, because they
-    /// must not appear in the latency and error metrics.
+    /// Background tasks call this directly, to stay out of the latency and error metrics.
     async fn list_unmetered(
         &self,
         which: Selection,
@@ -262,39 +248,35 @@ impl Store {
             .is_ok_and(|backend| backend.is_suspended_for(reason))
     }
 
-    /// Starts recording `metrics`, and checking the backend's health. A check can suspend claims,
-    /// for example because the store is full.
+    /// Starts recording `metrics`, and polling the backend's health, which can suspend claims.
     ///
-    /// Runs one check before returning, then checks in the background until the store is dropped.
+    /// Polls once before returning, and then in the background until the store is dropped.
     pub async fn start_health_checks(self: &Arc<Self>, metrics: StoreMetrics) {
-        // The store may have lost data, so new claims are refused until a health check has ruled
-        // that out. `HealthTracker::apply` then lifts the suspension.
+        // The store may have lost data, so new claims are refused until a poll has ruled that out.
         self.suspensions
             .suspend_silently(SuspendReason::DataUnverified);
         self.metrics.get_or_init(|| metrics);
 
         let mut tracker = HealthTracker::default();
-        self.check_health(&mut tracker).await;
+        self.poll_health(&mut tracker).await;
 
         let weak_store = Arc::downgrade(self);
         let recheck = Arc::clone(&self.recheck);
         tokio::spawn(async move {
             loop {
-                // The wait ends when the next check is due, or when a write asks for one.
-                let _ = timeout(tracker.time_to_next_check(), recheck.notified()).await;
+                let _ = timeout(tracker.time_to_next_poll(), recheck.notified()).await;
 
                 let Some(store) = weak_store.upgrade() else {
                     return;
                 };
-                store.check_health(&mut tracker).await;
+                store.poll_health(&mut tracker).await;
             }
         });
     }
 
-    /// Asks the backend for its health, and updates the metrics, the usage and the suspensions.
-    async fn check_health(&self, tracker: &mut HealthTracker) {
+    async fn poll_health(&self, tracker: &mut HealthTracker) {
         let started = Instant::now();
-        self.usage.begin_check();
+        self.usage.begin_poll();
         let result = match self.backend() {
             Ok(backend) => backend.health().await,
             Err(error) => Err(error),
@@ -305,12 +287,12 @@ impl Store {
             metrics.set_up(result.is_ok());
         }
 
-        // A failed check leaves the suspensions as they are. That is safe, because a backend that
+        // A failed poll leaves the suspensions as they are. That is safe, because a backend that
         // can lose data also checks for a loss in each claim.
         let Ok(health) = result else {
             return;
         };
-        self.usage.finish_check(health.space);
+        self.usage.finish_poll(health.space);
         if health.data_losses > self.data_loss_count() {
             *self.last_data_loss.lock() = Some(timestamp::now());
         }
@@ -323,7 +305,7 @@ impl Store {
         &self.suspensions
     }
 
-    /// Estimates how full the store is now, between two health checks. Performs no I/O.
+    /// Estimates how full the store is now, between two health polls. Performs no I/O.
     pub fn usage(&self) -> Usage {
         Usage {
             ratio: self.usage.ratio(),
@@ -331,13 +313,13 @@ impl Store {
         }
     }
 
-    /// Returns the fraction of the size limit that was in use at the last check, or `None` if there
+    /// Returns the fraction of the size limit that was in use at the last poll, or `None` if there
     /// is no known limit.
     pub fn measured_usage(&self) -> Option<f64> {
         self.usage.measured_ratio()
     }
 
-    /// Returns [`Health::data_losses`] as of the last check.
+    /// Returns [`Health::data_losses`] as of the last poll.
     pub fn data_loss_count(&self) -> u64 {
         self.data_losses.load(Relaxed)
     }

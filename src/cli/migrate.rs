@@ -87,7 +87,7 @@ fn wait_for<T>(work: impl Future<Output = Result<T, MigrateError>>) -> Result<T,
         | MigrateError::Full(_)
         | MigrateError::AlreadyMoved(_)
         | MigrateError::MarkLost(_)
-        | MigrateError::Refused(_) => CliError::failed(error),
+        | MigrateError::Rejected(_) => CliError::failed(error),
     })
 }
 

@@ -74,12 +74,12 @@ pub(super) fn execute(args: Args) -> Result<Exit, CliError> {
     let workers = Workers::start(workers::default_count()).map_err(thread_error)?;
     let workers = Arc::new(workers);
 
-    // With `RollbackOnly`, the ID settings must be those that the store accepted last, or those
+    // With `RevertOnly`, the ID settings must be those that the store accepted last, or those
     // that it accepted before them.
     let change = if args.accept_config_change {
         ChangePermission::Allowed
     } else {
-        ChangePermission::RollbackOnly
+        ChangePermission::RevertOnly
     };
     let result = runtime.block_on(app::run(source, loaded, change, &workers, log_handle));
     close(runtime, workers);

@@ -3,8 +3,6 @@
 //! A backend moves opaque bytes and evaluates one predicate. [`Store`](super::Store) does the rest:
 //! it chooses the predicate, encodes, encrypts, charges the memory budget, retries, records metrics
 //! and suspends claims. `tests/shared/conformance` checks the contract.
-//!
-//! The types of its arguments and results come first, and the trait follows them.
 
 pub(crate) mod embedded;
 #[cfg(any(test, feature = "failpoints"))]
@@ -36,7 +34,7 @@ use super::{
 };
 
 /// The maximum length of a row's *head*: its first bytes, which a backend returns unless it is
-/// asked for more. A longer row is *large*.
+/// asked for more.
 pub(crate) const HEAD_LEN: usize = 16 << 10;
 
 /// An encoded record as a backend holds it, or its head. The response is at the end of a row, and a

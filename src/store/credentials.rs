@@ -85,8 +85,8 @@ impl CredentialSource {
         state.reader = reader;
     }
 
-    /// Returns the credentials to try, in order: at least one, without duplicates. `initial` is the
-    /// value at startup.
+    /// Returns the distinct credentials to try, in order: at least one. `initial` is the value at
+    /// startup.
     pub(super) async fn candidates(
         &self,
         initial: &Credentials,
@@ -157,7 +157,6 @@ impl CredentialSource {
         result.ok()
     }
 
-    /// Calls `reader` on a thread that may block, once the previous read has ended.
     async fn run_reader(&self, reader: CredentialReader) -> Result<Credentials, String> {
         let guard = Arc::clone(&self.reading).lock_owned().await;
         let task = tokio::task::spawn_blocking(move || {

@@ -1,17 +1,13 @@
 //! Moves the records and ID settings of a namespace to another store.
 //!
-//! 1. [`check`] both stores, and refuse the move if either is unfit for it.
+//! 1. Check both stores, and reject the move if either is unfit for it.
 //! 2. [`mark`] the source as moved, and wait until all of its instances obey the mark.
 //! 3. [`copy`] the records. A claim is copied only once its lease is no longer running.
 //! 4. List the source again, to [`verify`] that nothing was lost or changed meanwhile.
 //! 5. Write the destination's ID settings, and make the mark final.
 //!
-//! A store keeps its ID settings in one value with its [`Identity`]: a random store ID, and any
-//! [`Mark`]. Every mark stops the store's instances from using it. Step 2 sets `Copying`, which
-//! becomes `Final` in step 5, or `RecordsLost` if the source loses records before that. A *run* is
-//! one execution of `oncegate migrate`, and one that has failed can be repeated.
-//!
-//! A *conflict* is an ID under which the two stores have different records.
+//! Step 2 sets [`Mark::Copying`], which becomes `Final` in step 5, or `RecordsLost` if the source
+//! loses records before that. A run that has failed can be repeated.
 
 mod check;
 mod copy;
@@ -56,7 +52,6 @@ pub(crate) struct Messages<'a> {
     pub(crate) warning: &'a dyn Fn(&str),
 }
 
-/// A move from one store to another.
 pub(crate) struct Migration<'a> {
     from: Settings,
     to: Settings,
@@ -142,8 +137,6 @@ impl<'a> Migration<'a> {
             }
         };
 
-        // The mark is stored within the ID settings, so a source that has none gets the
-        // configuration's.
         let fallback_settings = encode_first(self.id_settings);
         mark::set(&mut source, &fallback_settings).await?;
 
@@ -212,8 +205,6 @@ impl<'a> Migration<'a> {
             (None, None) => encode_first(self.id_settings),
         };
 
-        // `apply_to` replaces the store ID and the mark in `settings`, so the source's are not
-        // copied.
         let is_stored = destination
             .replace_settings(identity.apply_to(&settings))
             .await?;
@@ -263,7 +254,7 @@ impl<'a> Migration<'a> {
     fn missing_source(&self, symptom: &str) -> MigrateError {
         let address = self.from.location.address();
         let namespace = &self.from.namespace;
-        MigrateError::Refused(format!(
+        MigrateError::Rejected(format!(
             "the source {address} does not exist, or {symptom} in `{namespace}`; check --from and \
              store.namespace"
         ))

@@ -31,9 +31,6 @@ const MAX_BACKOFF: Duration = Duration::from_secs(5);
 ///
 /// If a server is unreachable, the backend still opens, and its operations fail until it connects.
 /// Only an instance has an `address_check`.
-///
-/// # Errors
-/// Returns an [`OpenError`] if the store is locked, damaged or misconfigured.
 pub(super) async fn open_backend(
     settings: &Settings,
     workers: &Arc<[Handle]>,
@@ -57,7 +54,6 @@ pub(super) async fn open_backend(
     Ok(backend)
 }
 
-/// Opens the embedded store on a thread that may block.
 async fn open_file(path: &Path, settings: &Settings) -> Result<Box<dyn Backend>, OpenError> {
     let file = path.to_owned();
     let timeout = settings.timeout;
@@ -151,8 +147,6 @@ pub async fn open_or_retry(
     store
 }
 
-/// Tries to open the store's backend until that succeeds or the store is dropped. An error is
-/// logged only if it differs from the last one.
 async fn retry_until_open(
     weak_store: Weak<Store>,
     settings: Settings,
@@ -216,8 +210,6 @@ pub async fn inspect_address(settings: &Settings) -> Option<Finding> {
 /// # Errors
 /// Returns a message without secrets if a server rejects the credentials or cannot be reached.
 pub async fn check_credentials(settings: Settings) -> Result<(), String> {
-    // `rotation` supplies credentials that have changed since startup. It is emptied, so that only
-    // the credentials in `settings` are tried.
     let settings = Settings {
         rotation: Rotation::default(),
         ..settings
@@ -242,7 +234,6 @@ pub async fn read_settings(settings: &Settings) -> Result<Option<Bytes>, BoxErro
         return embedded::read_settings(path);
     }
 
-    // A swap without a new value only reads.
     let backend = open_read_only(settings).await?;
     let expected = None;
     let new = None;

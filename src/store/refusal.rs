@@ -4,7 +4,6 @@
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Refusal {
-    /// The cause, for code that reacts to it.
     pub(super) kind: RefusalKind,
     /// The cause and its remedy, for an operator.
     pub message: String,
@@ -18,7 +17,6 @@ pub(super) enum RefusalKind {
     /// The server does not allow the command for another reason. For example, it requires a
     /// password, or does not support the command.
     NotAllowed,
-    /// The server has reached its memory limit.
     OutOfMemory,
     /// The server temporarily accepts only reads, because it lacks replicas or cannot write to
     /// disk.
@@ -27,7 +25,6 @@ pub(super) enum RefusalKind {
     Demoted,
     /// The script is not in the server's cache.
     UnknownScript,
-    /// Any other cause.
     Other,
 }
 
@@ -46,7 +43,6 @@ impl Refusal {
 }
 
 impl From<String> for Refusal {
-    /// Creates a refusal to whose cause no code reacts.
     fn from(message: String) -> Self {
         Self {
             kind: RefusalKind::Other,

@@ -13,7 +13,6 @@ const TIMEOUT_FACTOR: u32 = 4;
 /// The pause between two attempts, which avoids a busy loop when they fail immediately.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// The result of [`swap_with_retry`].
 #[derive(Debug)]
 pub(crate) struct RetriedSwap {
     /// The result of the last attempt.

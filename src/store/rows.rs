@@ -3,10 +3,9 @@
 //! A backend first returns only a row's head: at most [`HEAD_LEN`] bytes from its start. A longer
 //! row needs a *second read*, which returns all of it.
 //!
-//! A response is *large* if it has more than `HEAD_LEN` bytes before compression, even if its
-//! compressed row fits into the head. Nothing else in a record can exhaust memory or a slow link.
-//! This file therefore limits how many bytes of large responses are written at once, and loads such
-//! a response only if it is needed.
+//! Only a response of more than `HEAD_LEN` bytes before compression can exhaust memory or a slow
+//! link. This file therefore limits how many bytes of such responses are written at once, and loads
+//! one only if it is needed.
 //!
 //! The futures that only large responses need are boxed, to keep that of every request small.
 
@@ -66,17 +65,14 @@ impl Contents {
     }
 }
 
-/// Encodes and decodes rows, and limits the reads and writes of large responses.
 pub(super) struct RowCodec {
     encoder: Arc<RecordEncoder>,
     budget: MemoryBudget,
     /// `store.timeout`, which limits the wait for `write_permits`.
     timeout: Duration,
-    /// Each running second read holds one permit.
     read_permits: Semaphore,
     /// One permit per byte of a large response that is being written.
     write_permits: Arc<Semaphore>,
-    /// Lets concurrent readers of one completed record share a single second read.
     shared_reads: SharedReads,
 }
 
@@ -110,7 +106,6 @@ impl RowCodec {
             });
         }
 
-        // `with_guard` keeps the permit until the last reference to the bytes is dropped.
         let permit = Box::pin(self.acquire_write_permit(response_size)).await?;
         let bytes = self.encoder.encode(id, record).into();
         Ok(NewRow {
@@ -135,7 +130,6 @@ impl RowCodec {
         }
     }
 
-    /// Decodes what a listing shows of a record, from the first bytes of its row.
     pub(super) fn summary(&self, id: &RecordId, row: &Row) -> Result<RecordSummary, DecodeError> {
         self.encoder.decode_summary(id, &row.bytes, row.idle?)
     }
@@ -145,9 +139,6 @@ impl RowCodec {
     ///
     /// A large response is loaded only if `needs_response` returns true. That function must not
     /// depend on the response, which may be missing from the record that it receives.
-    ///
-    /// `attach_reservation` counts a needed response against the memory budget, until its body is
-    /// dropped.
     ///
     /// # Errors
     /// Returns `NotLoaded`, `Corrupt` or `Indeterminate`. Never returns `Unreachable`, which could
@@ -159,7 +150,6 @@ impl RowCodec {
         row: Row,
         needs_response: impl FnOnce(&Record) -> bool,
     ) -> Result<Option<StoredRecord>, StoreError> {
-        // `idle` is the time since the last write. A row without it counts as corrupt.
         let idle = row.idle.map_err(StoreError::Corrupt)?;
 
         match Contents::of(&row) {
@@ -196,7 +186,6 @@ impl RowCodec {
         decoded.map_err(StoreError::Corrupt)
     }
 
-    /// Like [`decode`](Self::decode), and always includes the response.
     pub(super) async fn decode_whole(
         &self,
         backend: &dyn Backend,

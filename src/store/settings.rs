@@ -170,7 +170,6 @@ impl Location {
     }
 }
 
-/// Formats hosts and ports as `host:port,host:port`.
 fn format_addresses(addresses: &[(String, u16)]) -> String {
     addresses
         .iter()

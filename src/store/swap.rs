@@ -37,7 +37,6 @@ impl Store {
             return self.send(id, expect, write).await;
         };
 
-        // During a suspension, the claim is refused without being sent.
         let written = match self.suspensions.reason() {
             Some(reason) => Err(StoreError::Suspended(reason)),
             None => self.send(id, expect, write).await,
@@ -46,8 +45,8 @@ impl Store {
         match written {
             Ok(swapped) => {
                 // A claim must not be used if `oncegate migrate` has marked the store. Unless the
-                // periodic read has recently found no mark, `confirm_unmarked` reads now, and fails
-                // with `UnsafeClaim` if it cannot rule one out.
+                // poll has recently found no mark, `confirm_unmarked` reads now, and fails with
+                // `UnsafeClaim` if it cannot rule one out.
                 if !self.identity.is_recently_unmarked() && is_claim_stored(*token, &swapped) {
                     Box::pin(self.confirm_unmarked()).await?;
                 }
@@ -135,7 +134,6 @@ impl Store {
     }
 }
 
-/// Returns whether the store holds the claim with `token`, given its reply to that claim.
 fn is_claim_stored(token: ClaimToken, swapped: &SwapResult) -> bool {
     match swapped {
         SwapResult::Applied | SwapResult::Recreated => true,

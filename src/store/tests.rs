@@ -443,7 +443,7 @@ async fn health_check_works_without_metrics() {
         ..Health::default()
     });
 
-    store.check_health(&mut HealthTracker::default()).await;
+    store.poll_health(&mut HealthTracker::default()).await;
 
     assert_eq!(store.data_loss_count(), 2);
 }

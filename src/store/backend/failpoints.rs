@@ -1,7 +1,6 @@
 //! A backend wrapper that adds failpoints around each write and injects deliberate defects.
 //!
-//! A failpoint is a place where a test can crash the process. A defect is a bug that a test enables
-//! to show that it is detected. Compiled only for unit tests and with the `failpoints` feature.
+//! A defect is a bug that a test enables to show that it is detected.
 
 use std::{sync::Arc, time::Duration};
 
@@ -35,7 +34,6 @@ struct Failpoints {
     inner: Arc<dyn Backend>,
 }
 
-/// Wraps `backend` with failpoints.
 pub(in crate::store) fn wrap(backend: Box<dyn Backend>) -> Box<dyn Backend> {
     Box::new(Failpoints {
         inner: backend.into(),
@@ -133,7 +131,6 @@ impl Backend for Failpoints {
 }
 
 impl Failpoints {
-    /// Forwards the write, altered by any enabled defect.
     async fn write_with_defects(
         &self,
         id: &RecordId,
@@ -141,7 +138,6 @@ impl Failpoints {
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
         let kind = change.kind;
-        // A change without a row is a deletion, which no defect alters.
         let Some(row) = &change.row else {
             return self.forward(id, predicate, kind, None).await;
         };
@@ -197,7 +193,6 @@ impl Failpoints {
             .await
     }
 
-    /// Stores the completed `row` in the background, after [`COMPLETION_DELAY`].
     fn complete_later(&self, id: RecordId, predicate: Predicate, row: &NewRow<'_>) {
         let inner = Arc::clone(&self.inner);
         let record = row.record.clone();
@@ -213,7 +208,6 @@ impl Failpoints {
                     bytes,
                 }),
             };
-            // The caller was already told that the write succeeded, so the result is discarded.
             let _ = inner.write(&id, When::Matches(&predicate), &change).await;
         });
     }

@@ -7,7 +7,6 @@ use std::{fmt, str::FromStr};
 
 use oncegate_core::idempotency::{RecordId, RecordSummary, record::codec::DecodeError};
 
-/// Upper bound on the requested number of records per page.
 pub(crate) const MAX_PAGE_SIZE: usize = 500;
 
 /// Maximum number of record IDs in a cursor, which has to fit in a URL.
@@ -147,7 +146,6 @@ impl FromStr for Cursor {
     }
 }
 
-/// Takes the node and its cursor from the start of `fields`.
 fn parse_position<'a>(fields: &mut impl Iterator<Item = &'a str>) -> Option<ScanPosition> {
     let node = fields.next()?;
     let cursor = fields.next()?;

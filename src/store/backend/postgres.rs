@@ -11,7 +11,7 @@
 //! operator or cast of its own. A simple query can instead set the path for its transaction.
 //!
 //! The SQL functions return the requested number of a record's first bytes in the column `head`,
-//! even if that is the whole record. A record's *idle time* is the time since its last write.
+//! even if that is the whole record.
 
 mod batch;
 mod capacity;
@@ -60,7 +60,6 @@ const SCAN: &str = "SELECT * FROM oncegate.scan($1, $2, $3, $4, $5, $6)";
 const SWAP_SETTINGS: &str = "SELECT oncegate.swap_settings($1, $2, $3) AS value";
 const DELETE_EXPIRED: &str = "SELECT oncegate.delete_expired($1) AS count";
 
-/// The number of expired rows that one statement deletes.
 const DELETE_BATCH: i32 = 500;
 
 /// The time limit of [`DELETE_EXPIRED`]. It is long enough for a batch of large records, and no
@@ -73,7 +72,6 @@ pub(in crate::store) struct PostgresBackend {
     namespace: String,
     batcher: Batcher,
     capacity: Capacity,
-    /// This lock is held while expired rows are being deleted.
     deleting: Arc<Mutex<()>>,
     _address_watch: Option<AbortOnDropHandle<()>>,
 }
@@ -121,7 +119,6 @@ impl PostgresBackend {
         })
     }
 
-    /// Starts to delete the expired rows in the background, unless that is still in progress.
     fn start_deleting_expired(&self) {
         let Ok(guard) = Arc::clone(&self.deleting).try_lock_owned() else {
             return;
@@ -130,7 +127,7 @@ impl PostgresBackend {
         let pool = self.pool.clone();
         tokio::spawn(async move {
             let _guard = guard;
-            // The pool logs a failure, and the next health check starts over.
+            // The pool logs a failure, and the next health poll starts over.
             let _ = delete_expired(&pool).await;
         });
     }
@@ -148,8 +145,6 @@ impl PostgresBackend {
         }
         drop(session);
 
-        // A *refusal* is a reason not to use the server at all, such as `fsync = off`. An
-        // *obstacle*, such as a missing standby, only prevents writes for now.
         let assume_durable = self.pool.connector().assume_durable;
         let refusal = server
             .refusal(assume_durable)
@@ -188,7 +183,6 @@ impl Backend for PostgresBackend {
 
         if let Err(StoreError::Suspended(SuspendReason::Full)) = written {
             let size = change.row.as_ref().map_or(0, |row| row.bytes.len());
-            // The test write that ends the suspension will be at least this large.
             self.capacity.record_disk_full(size);
 
             // `Suspended` means that new claims are refused, so another write needs another error.
@@ -203,7 +197,6 @@ impl Backend for PostgresBackend {
     async fn read(&self, id: &RecordId, part: Part<'_>) -> Result<Option<Row>, StoreError> {
         let max_bytes = match part {
             Part::Head => HEAD_LEN,
-            // An earlier read of the head has found the length of the whole row.
             Part::Full(head) => head.length,
         };
         let params: &Params<'_> = &[
@@ -213,9 +206,8 @@ impl Backend for PostgresBackend {
         ];
 
         let rows = match part {
-            // This uses at most half of the connections, so that reads cannot hold up writes.
             Part::Head => self.pool.limited_read(READ, params).await?,
-            // These reads need no such limit, because `Store` already limits their number.
+            // `Store` already limits the number of these reads.
             Part::Full(_) => {
                 let session = self.pool.get().await?;
                 session.query_sized(READ, params, max_bytes).await?
@@ -233,7 +225,6 @@ impl Backend for PostgresBackend {
         from: &Cursor,
         limit: usize,
     ) -> Result<Option<RowPage>, StoreError> {
-        // A cursor from another kind of backend is invalid, which the result `None` reports.
         let Ok(after) = from.last_id() else {
             return Ok(None);
         };
@@ -249,7 +240,6 @@ impl Backend for PostgresBackend {
         // After this time, the function returns the rows that it has found so far.
         let max_time = self.pool.timeout() / 4;
 
-        // A listing needs no responses, and the first `SUMMARY_LEN` bytes have everything else.
         let params: &Params<'_> = &[
             (&self.namespace, Type::TEXT),
             (&after_id, Type::BYTEA),
@@ -318,7 +308,6 @@ impl Backend for PostgresBackend {
     }
 }
 
-/// Deletes batches of expired rows, until a batch is not full.
 async fn delete_expired(pool: &Pool) -> Result<(), StoreError> {
     let params: &Params<'_> = &[(&DELETE_BATCH, Type::INT4)];
     loop {
@@ -393,7 +382,6 @@ fn decode_row(row: &tokio_postgres::Row) -> Result<Option<Row>, StoreError> {
     }))
 }
 
-/// Returns the row of a statement that always returns one.
 fn first_row(rows: &[tokio_postgres::Row]) -> Result<&tokio_postgres::Row, StoreError> {
     rows.first().ok_or_else(unexpected_reply)
 }
@@ -413,7 +401,6 @@ fn bytea(bytes: &[u8]) -> String {
     format!("decode('{}', 'hex')", hex::encode(bytes))
 }
 
-/// Returns the value in the column `name`. Fails if the column is missing or has another type.
 fn column<'r, T: FromSql<'r>>(row: &'r tokio_postgres::Row, name: &str) -> Result<T, StoreError> {
     row.try_get(name)
         .map_err(|error| StoreError::Indeterminate(error.into()))
@@ -433,7 +420,6 @@ fn millis(time: Duration) -> i64 {
     i64::try_from(capped.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// Converts to the SQL type `integer`, capped at its maximum.
 fn int4(number: usize) -> i32 {
     i32::try_from(number).unwrap_or(i32::MAX)
 }

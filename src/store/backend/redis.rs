@@ -1,26 +1,12 @@
 //! The Redis backend, which several instances can share. Supports standalone Redis, Sentinel and
 //! Cluster.
 //!
-//! A record is one Redis key, with its retention as the TTL. `PTTL` returns the remaining TTL, so
-//! the time since the last write is `retention - PTTL`, and leases depend only on the Redis clock.
-//! A new claim is a pipelined `SET NX PX`; other writes run a Lua script. A write is
-//! *indeterminate* if it may or may not have been applied. It is never retried here; the caller
-//! decides whether to retry.
+//! A record is one Redis key, with its retention as the TTL. The time since the last write is
+//! `retention - PTTL`, so leases depend only on the Redis clock. A new claim is a pipelined `SET NX
+//! PX`; other writes run a Lua script. An indeterminate write is never retried here.
 //!
-//! A *route* here is a way to a Redis node, with a deadline, and not a rule of the configuration.
-//! Futures on rare paths are boxed with `Box::pin`, so that they do not enlarge the future of every
-//! request.
-//!
-//! - `write`: the steps of a claim, and of every other write.
-//! - `partition`: the names of all keys. Records are spread over 64 partitions, each with its own
-//!   epoch and index.
-//! - `record`, `scan`, `scripts`: the commands for one record and for listings.
-//! - `index`: the advisory index of unresolved records.
-//! - `monitor`: detection of data loss and low memory.
-//! - `router`: finds the node that serves a partition, and keeps it connected.
-//! - `conn`: connections to one node, and replica acknowledgement.
-//! - `preflight`, `inspect`: checks of server settings and permissions, when connecting and for
-//!   `oncegate doctor`.
+//! Throughout this backend, a key is a Redis key and a route is a [`router::Route`]. Futures on
+//! rare paths are boxed, so that they do not enlarge the future of every request.
 
 mod conn;
 mod id_settings;
@@ -58,7 +44,6 @@ use crate::store::{
     checks::{address::AddressCheck, suspension::SuspendReason},
 };
 
-/// A backend on standalone Redis, Sentinel or Cluster.
 pub(in crate::store) struct RedisBackend {
     router: Arc<Router>,
     monitor: Monitor,
@@ -116,8 +101,6 @@ impl Backend for RedisBackend {
                     .await
             }
             When::Matches(predicate) => self.update(&key, key.route(), predicate, change).await,
-            // An unreadable record is identified by its *head*, its first `HEAD_LEN` bytes. The
-            // only write with this condition is its deletion.
             When::HasHead(head) => Box::pin(key.delete_unreadable(head)).await,
         }
     }
@@ -139,8 +122,6 @@ impl Backend for RedisBackend {
         match which {
             Selection::All => scan::page(&self.router, from, limit).await,
             Selection::Unresolved => {
-                // The index is listed in ID order, so it cannot continue from a `SCAN` cursor. The
-                // result `None` tells the caller that the cursor is invalid.
                 let Ok(after) = from.last_id() else {
                     return Ok(None);
                 };

@@ -1,8 +1,6 @@
 //! The tombstones of a backend that only one process uses.
 //!
-//! A *tombstone* records that a claim was ended by someone other than its holder, who can then
-//! recreate the record only to store a response. These tombstones need not be durable, because a
-//! claim's holder cannot outlive the process.
+//! They need not be durable, because a claim's holder cannot outlive the process.
 
 use std::collections::VecDeque;
 
@@ -33,7 +31,6 @@ impl Tombstones {
         self.0.contains(&(*id, token))
     }
 
-    /// Adds a tombstone, and forgets the oldest one if there are too many.
     pub(super) fn add(&mut self, id: &RecordId, token: ClaimToken) {
         if self.0.len() == MAX_TOMBSTONES {
             self.0.pop_front();

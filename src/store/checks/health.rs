@@ -1,4 +1,4 @@
-//! The reports of the periodic store check, and the suspensions that follow from them.
+//! The results of the health poll, and the suspensions that follow from them.
 //!
 //! A store that is found empty is either new or has lost its records. Claims then wait for a *grace
 //! period*, in which the instances that used the store earlier can report a loss.
@@ -12,7 +12,7 @@ use super::{
     usage::Space,
 };
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The result of [`Backend::health`](crate::store::Backend::health).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub struct Health {
     pub data_losses: u64,
 }
 
-/// A report that the store is nearly out of space.
+/// A shortage of space in the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LowCapacity {
     /// [`SuspendReason::Full`] or [`SuspendReason::LowDisk`].
@@ -37,25 +37,23 @@ pub struct LowCapacity {
     pub message: String,
 }
 
-/// Suspends and resumes claims according to a series of [`Health`] reports.
+/// Suspends and resumes claims according to each [`Health`].
 #[derive(Debug, Default)]
 pub(in crate::store) struct HealthTracker {
-    /// When claims may start on a store that was found empty.
     grace_until: Option<Instant>,
 }
 
 impl HealthTracker {
-    /// Returns the time until the next check, which is early if the grace period ends before the
+    /// Returns the time until the next poll, which is early if the grace period ends before the
     /// regular one.
-    pub(in crate::store) fn time_to_next_check(&self) -> Duration {
+    pub(in crate::store) fn time_to_next_poll(&self) -> Duration {
         let now = Instant::now();
         match self.grace_until {
-            Some(grace_until) if grace_until > now => CHECK_INTERVAL.min(grace_until - now),
-            Some(_) | None => CHECK_INTERVAL,
+            Some(grace_until) if grace_until > now => POLL_INTERVAL.min(grace_until - now),
+            Some(_) | None => POLL_INTERVAL,
         }
     }
 
-    /// Updates `suspensions` after a successful check.
     pub(in crate::store) fn apply(&mut self, health: &Health, suspensions: &Suspensions) {
         let now = Instant::now();
 
@@ -66,7 +64,7 @@ impl HealthTracker {
             }
         }
 
-        // A later report can extend the grace period, but cannot shorten it.
+        // A later poll can extend the grace period, but cannot shorten it.
         let reported_end = now + health.grace_period;
         let grace_until = self.grace_until.unwrap_or(now).max(reported_end);
         self.grace_until = Some(grace_until);

@@ -1,22 +1,16 @@
 //! The check that this instance derives record IDs like the instances that used the store before
 //! it.
 //!
-//! The store holds one *value* with two sets of [`IdSettings`]: the *accepted* ones, with which any
-//! instance may start, and the *previous* ones, which were accepted before those. A start with the
-//! previous settings is a *rollback*. Any other change of record IDs needs
+//! The store holds one value with two sets of [`IdSettings`]: the *accepted* ones, and the
+//! *previous* ones, to which any start may revert. Any other change of record IDs needs
 //! `--accept-config-change`.
 //!
 //! No key is claimed or replayed until the check at startup has passed. Afterwards an instance
 //! compares again only when it reloads its configuration file, so a deploy of other instances
 //! cannot disturb it.
 //!
-//! The stored value holds the store's [`Identity`] too: its random ID, and the mark of a moved
-//! store, if any. No route starts to enforce on a store that has a mark. An instance keeps a copy
-//! of the last readable value, in case the stored one is lost or damaged.
-//!
-//! [`IdCheck`] reads the stored value, and [`compare`] says how the instance's settings differ from
-//! it. [`decide`] then applies the check's *permission*, which says what may differ: nothing, only
-//! what a rollback changes, or anything.
+//! The value holds the store's [`Identity`] too. No route starts to enforce on a store that has a
+//! mark.
 
 mod findings;
 mod stored;
@@ -51,14 +45,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How many times a check tries to save its settings, if other instances keep writing first.
 const MAX_SAVE_TRIES: usize = 8;
 
-/// Why a check did not pass.
 #[derive(derive_more::From)]
 enum CheckError {
     Mismatch(Mismatch),
     Store(StoreError),
 }
 
-/// The state of the check at startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StartupCheck {
     /// The store has not answered yet, so the check must be repeated with this permission.
@@ -66,7 +58,6 @@ enum StartupCheck {
     Passed,
 }
 
-/// The result of [`IdCheck::approve`], for settings that the instance may use.
 struct Approval {
     /// The value that the store must hold, in which the approved settings are the accepted ones.
     value: Bytes,
@@ -83,7 +74,7 @@ pub(crate) struct IdCheck {
 }
 
 impl IdCheck {
-    /// Runs the check, and starts the periodic read of the store's [`Identity`]. If the store is
+    /// Runs the check, and starts the poll of the store's [`Identity`]. If the store is
     /// unavailable, claims stay suspended until [`watch`](Self::watch) completes the check.
     ///
     /// # Errors
@@ -177,8 +168,6 @@ impl IdCheck {
         Ok(())
     }
 
-    /// Runs [`check_and_save`](Self::check_and_save) on the settings of a reloaded file, with the
-    /// permission that a reload has.
     async fn check_and_save_reloaded(&self, after_reload: &IdSettings) -> Result<(), String> {
         // This is true if a route that did not enforce starts to, or is removed. The requests of a
         // removed route go to another one, which may enforce.
@@ -187,12 +176,12 @@ impl IdCheck {
             // Suppose that a route enforces with scope B, and the store's previous settings have
             // scope A. One reload puts it into shadow mode, and the next enforces it with scope A.
             // `self.own` has no scope for a shadow route, so only the store shows that the record
-            // IDs change. To the store this looks like a rollback, so that must be refused too.
-            ChangePermission::Refused
+            // IDs change. To the store this looks like a revert, so that must be rejected too.
+            ChangePermission::Denied
         } else {
             // Other instances may have been deployed with new settings since this one started. Its
-            // own settings are then the store's previous ones, so keeping them is a rollback.
-            ChangePermission::RollbackOnly
+            // own settings are then the store's previous ones, so keeping them is a revert.
+            ChangePermission::RevertOnly
         };
 
         match self.check_and_save(after_reload, permission).await {
@@ -227,7 +216,6 @@ impl IdCheck {
             let Approval { value, warning } =
                 self.approve(settings, stored.as_deref(), permission)?;
 
-            // This is a compare-and-swap, which returns the value that the store holds afterwards.
             if stored.as_ref() != Some(&value) {
                 stored = store
                     .swap_and_observe_settings(stored.as_deref(), Some(&value))

@@ -1,6 +1,4 @@
-//! The store's random ID and the mark of a moved store, and the periodic read that keeps a running
-//! instance up to date with both. `oncegate migrate` sets the *mark* to stop all instances from
-//! using the store, before it copies the records to another one.
+//! The store's random ID and its mark, and the poll that keeps an instance up to date with both.
 //!
 //! Together they are the store's *identity*. They are top-level members of the JSON object that
 //! holds the [ID settings](super::id_settings), here just called the *settings*. They describe one
@@ -76,7 +74,6 @@ pub(in crate::store) enum Mark {
 }
 
 impl Mark {
-    /// Returns whether the mark can no longer be removed.
     pub(in crate::store) fn is_final(&self) -> bool {
         match self {
             Self::Final { .. } => true,
@@ -128,12 +125,10 @@ pub(in crate::store) fn random_id() -> String {
 struct Validity(AtomicU64);
 
 impl Validity {
-    /// Returns a validity that lasts until it is revoked.
     fn unlimited() -> Self {
         Self(AtomicU64::new(u64::MAX))
     }
 
-    /// Ends the validity, until a read extends it again.
     fn revoke(&self) {
         self.0.store(0, SeqCst);
     }
@@ -149,7 +144,6 @@ impl Validity {
     }
 }
 
-/// The latest readable settings, and the identity that they hold.
 #[derive(Clone, Default)]
 struct Observation {
     identity: Identity,
@@ -190,18 +184,15 @@ impl Observation {
     }
 }
 
-/// What an instance has learned from its reads of the stored settings. A [`Store`] holds this in
-/// its field `identity`.
+/// What an instance has learned from its reads of the stored settings.
 pub(in crate::store) struct IdentityWatch {
     /// This holds the mark that the instance obeys, and the copy from which lost settings are
     /// restored. [`Store::observe`] updates it.
     latest: Mutex<Observation>,
     /// Until when a claim may be used without a new read. There is no limit before
-    /// [`Store::watch_identity`] starts the periodic read.
+    /// [`Store::watch_identity`] starts the poll.
     unmarked_until: Validity,
-    /// Whether the latest [`Store::look_for_mark`] has failed.
     has_read_failed: AtomicBool,
-    /// Allows one warning about a failed read every 90 seconds.
     failure_log: LogLimiter<90>,
 }
 

@@ -1,11 +1,7 @@
 //! The reasons for which new claims are suspended.
 //!
-//! During a suspension, new keys are rejected, as are takeovers (new claims on keys whose outcome
-//! is unknown). Running executions still renew and complete, and existing records are still
-//! returned if the reason [allows it](SuspendReason::allows_replay).
-//!
-//! The other checks decide when to call [`Suspensions::suspend`] and [`Suspensions::resume`]. The
-//! Redis backend suspends its partitions itself.
+//! Running executions still renew and complete, and existing records are still returned if the
+//! reason [allows it](SuspendReason::allows_replay).
 
 use std::{
     collections::BTreeMap,
@@ -175,8 +171,7 @@ impl Suspensions {
     /// Clears the suspension for `reason`. Claims resume if no other reason is active.
     pub fn resume(&self, reason: SuspendReason) {
         let mut reasons = self.reasons.lock();
-        // `reset` returns `Some` if the limiter has allowed a line. The end of a suspension is
-        // logged only if its start was.
+        // The end of a suspension is logged only if its start was.
         let was_logged = match reasons.remove(&reason) {
             Some(log_limiter) => log_limiter.reset().is_some(),
             None => false,

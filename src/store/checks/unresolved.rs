@@ -1,10 +1,8 @@
-//! Counts the records whose outcome is unknown, using the store's index of *unresolved* (claimed or
-//! unknown) records.
+//! Counts the records whose outcome is unknown, using the store's index of unresolved records.
 //!
 //! Nothing is written when a lease expires, so the claims of a dead instance can only be found by
 //! polling. A background task does that, reports unknown records as metrics and log events, and
-//! rebuilds the index if it is incomplete. One pass over the index is a *count*. A *rebuild*
-//! restores missing entries of the index, in small steps.
+//! rebuilds the index if it is incomplete.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -35,7 +33,6 @@ const PAGE_SIZE: usize = 100;
 const MAX_PAGES: usize = 200;
 const MAX_RECORDS: usize = PAGE_SIZE * MAX_PAGES;
 
-/// The shortest pause between two counts.
 const MIN_PAUSE: Duration = Duration::from_secs(5);
 /// The pause is this many times as long as the last count took, within [`MIN_PAUSE`] and
 /// [`MAX_PAUSE`].
@@ -58,7 +55,6 @@ const EXPIRED_CLAIM: &str =
 const EXPIRING: &str =
     "an unresolved record expires soon; resolve it, or a later retry will execute again";
 
-/// A record whose outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct UnknownRecord {
     route: RouteName,
@@ -128,7 +124,6 @@ impl UnknownTotals {
     }
 }
 
-/// The result of reading the index once.
 #[derive(Debug, Default)]
 struct Snapshot {
     records: BTreeMap<RecordId, UnknownRecord>,
@@ -137,14 +132,12 @@ struct Snapshot {
 }
 
 impl Snapshot {
-    /// Reads the unknown records from the index.
     async fn read(store: &Store) -> Self {
         let mut records = BTreeMap::new();
         let mut is_index_complete = true;
         let mut cursor = Cursor::Start;
 
         for _ in 0..MAX_PAGES {
-            // These background reads are kept out of the store's latency and error metrics.
             let listing = store.list_unmetered(Selection::Unresolved, &cursor, PAGE_SIZE);
             // An error or a rejected cursor (`None`) leaves the snapshot incomplete. The store logs
             // its own outages.
@@ -191,7 +184,6 @@ impl Snapshot {
         }
     }
 
-    /// Returns whether this snapshot has an expired claim whose ID is not in `previous`.
     fn has_new_expired_claim(&self, previous: &Self) -> bool {
         self.records
             .iter()
@@ -237,14 +229,12 @@ impl LatestCount {
     }
 }
 
-/// The state of the background task.
 struct Watcher {
     store: Arc<Store>,
     metrics: Arc<Metrics>,
     gauges: Arc<ArcSwap<Gauges>>,
     /// The result of the last count, so that only changes are logged.
     previous: Snapshot,
-    /// Allows one warning about a failed rebuild every 600 seconds.
     error_log: LogLimiter<600>,
 }
 
@@ -287,8 +277,6 @@ pub(crate) fn spawn_watcher(
 }
 
 impl Watcher {
-    /// Repeats three steps forever: works on any rebuild for a limited time, counts the unknown
-    /// records, and pauses.
     async fn run(mut self) {
         let mut rebuild_time = MIN_PAUSE;
         loop {
@@ -310,7 +298,6 @@ impl Watcher {
         }
     }
 
-    /// Runs rebuild steps, with a pause after each, until none remains or `deadline` passes.
     async fn rebuild_until(&mut self, deadline: Instant) -> IndexProgress {
         while Instant::now() < deadline {
             let started = Instant::now();
@@ -339,7 +326,6 @@ impl Watcher {
         IndexProgress::Rebuilding
     }
 
-    /// Reads the index, logs what has changed since the previous count, and updates the gauges.
     async fn count(&mut self) {
         let previous = std::mem::take(&mut self.previous);
         let mut snapshot = Snapshot::read(&self.store).await;
@@ -362,8 +348,6 @@ impl Watcher {
     }
 }
 
-/// Logs the claims that have expired since the `previous` count, and the records that have come
-/// close to the end of their retention.
 fn log_changes(previous: &Snapshot, current: &Snapshot) {
     let mut events = 0;
     let mut report = |id, record, message| {
@@ -407,7 +391,6 @@ fn log_record(id: &RecordId, record: &UnknownRecord, message: &str) {
     tracing::warn!(record_id = %id, route = %record.route, since, expires_at, "{message}");
 }
 
-/// A gauge that has one series for each route.
 struct RouteGauge {
     name: &'static str,
     help: &'static str,

@@ -1,18 +1,17 @@
-//! Estimates how full the store is between two *checks*, the periodic health checks that measure
-//! its size.
+//! Estimates how full the store is between two health polls.
 //!
-//! A flood of large responses can fill a store within one check interval. The estimate therefore
-//! adds this instance's writes to the last measurement, and asks for an early check when they reach
-//! 1% of the limit. That check also reveals what other instances wrote.
+//! A flood of large responses can fill a store within one poll interval. The estimate therefore
+//! adds this instance's writes to the last measurement, and asks for an early poll when they reach
+//! 1% of the limit. That poll also reveals what other instances wrote.
 
 use parking_lot::Mutex;
 
 /// The smallest response whose write is passed to [`UsageEstimate::begin_write`]. Smaller ones
-/// cannot fill a store between two checks.
+/// cannot fill a store between two polls.
 pub(in crate::store) const MIN_ESTIMATED_BYTES: usize = 1 << 10;
 
-/// A check is due when the writes since the last one exceed the limit divided by this.
-const EARLY_CHECK_DIVISOR: u64 = 100;
+/// A poll is due when the writes since the last one exceed the limit divided by this.
+const EARLY_POLL_DIVISOR: u64 = 100;
 
 /// A measurement of a store that has a size limit. In a cluster, it describes the fullest primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,16 +49,16 @@ pub(crate) struct UsageEstimate(Mutex<Counts>);
 
 #[derive(Debug, Default)]
 struct Counts {
-    /// The result of the last successful check. It is `None` if there has been none, or if the
-    /// store has no known limit.
+    /// The result of the last successful poll. It is `None` if there has been none, or if the store
+    /// has no known limit.
     measured: Option<Space>,
     /// Bytes of the writes that have not finished.
     writing: u64,
-    /// Bytes of the finished writes that `measured` may not include: those since its check began.
+    /// Bytes of the finished writes that `measured` may not include: those since its poll began.
     written: u64,
-    /// The value of `written` when a newer check began, or 0 if none has. That check measures these
+    /// The value of `written` when a newer poll began, or 0 if none has. That poll measures these
     /// bytes, so they are subtracted from `written` if it succeeds.
-    written_before_check: u64,
+    written_before_poll: u64,
 }
 
 /// Counts a write as unfinished until it is dropped.
@@ -85,12 +84,10 @@ impl UsageEstimate {
         estimated.ratio()
     }
 
-    /// Returns the ratio at the last check, or `None` if the store has no known limit.
     pub(crate) fn measured_ratio(&self) -> Option<f64> {
         self.0.lock().measured.map(Space::ratio)
     }
 
-    /// Adds a write of `bytes` to the estimate.
     pub(in crate::store) fn begin_write(&self, bytes: u64) -> PendingWrite<'_> {
         self.0.lock().writing += bytes;
         PendingWrite {
@@ -99,29 +96,29 @@ impl UsageEstimate {
         }
     }
 
-    /// Returns whether so much has been written that the next check should start at once.
-    pub(in crate::store) fn is_check_due(&self) -> bool {
+    /// Returns whether so much has been written that the next poll should start at once.
+    pub(in crate::store) fn is_poll_due(&self) -> bool {
         let counts = self.0.lock();
         let Some(measured) = counts.measured else {
             return false;
         };
 
-        let written_since_check = counts.written - counts.written_before_check;
-        written_since_check > measured.limit / EARLY_CHECK_DIVISOR
+        let written_since_poll = counts.written - counts.written_before_poll;
+        written_since_poll > measured.limit / EARLY_POLL_DIVISOR
     }
 
     /// Notes which writes the measurement that starts now will include.
-    pub(in crate::store) fn begin_check(&self) {
+    pub(in crate::store) fn begin_poll(&self) {
         let mut counts = self.0.lock();
-        counts.written_before_check = counts.written;
+        counts.written_before_poll = counts.written;
     }
 
-    /// Stores the measurement of a successful check. Writes that finished during the check may be
+    /// Stores the measurement of a successful poll. Writes that finished during the poll may be
     /// missing from it, so they still count.
-    pub(in crate::store) fn finish_check(&self, measured: Option<Space>) {
+    pub(in crate::store) fn finish_poll(&self, measured: Option<Space>) {
         let mut counts = self.0.lock();
-        counts.written -= counts.written_before_check;
-        counts.written_before_check = 0;
+        counts.written -= counts.written_before_poll;
+        counts.written_before_poll = 0;
         counts.measured = measured;
     }
 }
@@ -142,26 +139,26 @@ mod tests {
     fn write_counts_until_a_check_starts_after_it() {
         let estimate = UsageEstimate::default();
         let space = |used| Some(Space { used, limit: 1000 });
-        estimate.finish_check(space(100));
+        estimate.finish_poll(space(100));
 
         // The estimate is (100 measured + 400 being written) / 1000.
         let write = estimate.begin_write(400);
         assert_eq!(estimate.ratio(), 0.5);
-        assert!(!estimate.is_check_due());
+        assert!(!estimate.is_poll_due());
 
         // The write finishes during a check, whose measurement does not include it.
-        estimate.begin_check();
+        estimate.begin_poll();
         drop(write);
-        estimate.finish_check(space(100));
+        estimate.finish_poll(space(100));
         assert_eq!(estimate.ratio(), 0.5);
         assert_eq!(estimate.measured_ratio(), Some(0.1));
-        assert!(estimate.is_check_due());
+        assert!(estimate.is_poll_due());
 
         // This check starts after the write, so its measurement replaces the estimate.
-        estimate.begin_check();
-        estimate.finish_check(space(250));
+        estimate.begin_poll();
+        estimate.finish_poll(space(250));
         assert_eq!(estimate.ratio(), 0.25);
-        assert!(!estimate.is_check_due());
+        assert!(!estimate.is_poll_due());
     }
 
     #[test]
@@ -172,6 +169,6 @@ mod tests {
 
         assert_eq!(estimate.ratio(), 0.0);
         assert_eq!(estimate.measured_ratio(), None);
-        assert!(!estimate.is_check_due());
+        assert!(!estimate.is_poll_due());
     }
 }

@@ -19,13 +19,11 @@ use crate::store::{
 /// The two stores, once they have passed the checks.
 pub(super) struct Checked {
     pub(super) source: Side,
-    /// What a first listing of the source has found.
     pub(super) survey: Survey,
     pub(super) destination: Side,
 }
 
 impl Migration<'_> {
-    /// Opens both stores, and makes the checks that only read.
     pub(super) async fn open_and_check(
         &self,
         destination_access: Access,
@@ -33,21 +31,18 @@ impl Migration<'_> {
         if self.from.location.has_same_address(&self.to.location)
             || self.to.location == Location::Memory
         {
-            return Err(MigrateError::Refused(
+            return Err(MigrateError::Rejected(
                 "store.url must name a durable store that differs from --from".to_owned(),
             ));
         }
 
         let source = Side::open(Role::Source, &self.from, Access::Read).await?;
         let source_settings = source.settings.as_deref();
-        // `check_migration` requires that the configuration and the stores derive the same record
-        // IDs. The source is checked first, because opening the destination can create it.
+        // The source is checked first, because opening the destination can create it.
         let no_destination = None;
         check_migration(self.id_settings, source_settings, no_destination)
-            .map_err(MigrateError::Refused)?;
+            .map_err(MigrateError::Rejected)?;
 
-        // The survey is a first listing of the source. It fails if there are encrypted records, and
-        // the configured keys decrypt none of them.
         let encoder = RecordEncoder::new(&self.to.keys);
         let survey = Survey::take(&source, &encoder, self.messages.progress).await?;
         if survey.count == 0 && source_settings.is_none() {
@@ -58,7 +53,7 @@ impl Migration<'_> {
         check_identities(&source.identity(), &destination.identity())?;
         let destination_settings = destination.settings.as_deref();
         check_migration(self.id_settings, source_settings, destination_settings)
-            .map_err(MigrateError::Refused)?;
+            .map_err(MigrateError::Rejected)?;
 
         // A claim with a running lease would show that an instance is using the destination.
         destination.check_no_lease(self.messages.progress).await?;
@@ -71,18 +66,17 @@ impl Migration<'_> {
     }
 }
 
-/// Checks that the source and the destination are two stores, whose marks allow the move.
 fn check_identities(source: &Identity, destination: &Identity) -> Result<(), MigrateError> {
     if let Some(id) = &source.store_id
         && source.store_id == destination.store_id
     {
-        return Err(MigrateError::Refused(format!(
+        return Err(MigrateError::Rejected(format!(
             "--from and store.url name the same store, or a copy of it: both have the ID {id}"
         )));
     }
 
     if destination.moved.is_some() {
-        return Err(MigrateError::Refused(
+        return Err(MigrateError::Rejected(
             "the destination is marked as moved, so its records are out of date; stop its \
              instances and empty it, or choose another store"
                 .to_owned(),

@@ -1,17 +1,10 @@
 //! Copies the rows of the source store to the destination store, for `oncegate migrate`.
 //!
-//! A *row* is an encoded record. Rows are copied as bytes, so encrypted and unreadable ones stay as
-//! they are. Only a claim is treated differently: the copy waits while its lease is running, and
-//! stores an unknown outcome if it is still a claim afterwards.
+//! Rows are copied as bytes, so encrypted and unreadable ones stay as they are. Only a claim is
+//! treated differently: the copy waits while its lease is running, and stores an unknown outcome if
+//! it is still a claim afterwards.
 //!
-//! A long row is read in up to three steps, each of which returns more of it:
-//!
-//! 1. A listing returns its *summary*: the first [`SUMMARY_LEN`] bytes.
-//! 2. `read_head` returns its head and its length.
-//! 3. If the head is not the whole row, the row is *large*, and one more read returns all of it.
-//!
-//! Tombstones, which restrict the former holder of a claim, concern only running executions. They
-//! are left behind.
+//! Tombstones concern only running executions, so they are left behind.
 
 mod write;
 
@@ -33,13 +26,12 @@ use super::{
 };
 use crate::store::backend::{Part, Row};
 
-/// The most bytes of large rows that are copied at once. A row above this limit waits until no
-/// other large row is being copied.
+/// The most bytes that are copied at once of rows that are longer than their head. A row above this
+/// limit is copied without any other such row.
 const MAX_LARGE_BYTES: usize = 8 << 20;
 
 const MAX_LISTED_CONFLICTS: usize = 100;
 
-/// How often a running claim is read again.
 const CLAIM_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// What became of the source's records, or would in a dry run.
@@ -51,12 +43,10 @@ pub(crate) struct Tally {
     pub(crate) present: usize,
     /// The destination has a different record with the same ID.
     pub(crate) conflicts: usize,
-    /// The IDs of up to [`MAX_LISTED_CONFLICTS`] of the conflicts.
     pub(crate) first_conflicts: Vec<RecordId>,
 }
 
 impl Tally {
-    /// Counts a record by what was `found` under its ID in the destination.
     fn add(&mut self, id: &RecordId, found: Found) {
         match found {
             Found::Nothing | Found::Outdated => self.copied += 1,
@@ -195,7 +185,7 @@ impl<'a> Copier<'a> {
             return self.check_and_write(id, listed, head).await.map(Some);
         }
 
-        // The row is large. The permits are held until it has been written.
+        // The permits are held until the row has been written.
         let length = head.length.min(MAX_LARGE_BYTES) as u32;
         let _permits = self.large_bytes.acquire_many(length).await;
         let read = self.source.backend.read(id, Part::Full(&head)).await;

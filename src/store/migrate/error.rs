@@ -3,9 +3,6 @@
 use super::side::Role;
 
 /// Why a migration stopped.
-///
-/// A [`Role`] says which store is meant: the source or the destination. It is displayed as that
-/// word.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MigrateError {
     /// The file of an embedded store is locked, or cannot be opened. The text is the cause.
@@ -50,5 +47,5 @@ pub(crate) enum MigrateError {
     /// A check before the copy does not allow the move. The text is the whole message, with the
     /// cause and the remedy.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
 }

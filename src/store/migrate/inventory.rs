@@ -18,7 +18,6 @@ const EXPIRY_TOLERANCE_MS: u64 = 2000;
 /// The expiry time of a record whose absence is never explained by expiry.
 const NEVER: u64 = u64::MAX;
 
-/// One listed record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Entry {
     id: RecordId,
@@ -53,7 +52,6 @@ impl Entry {
     }
 }
 
-/// A record that is new or has changed since an earlier listing.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Difference {
     #[error("the record {0} is new")]
@@ -90,7 +88,6 @@ impl Inventory {
             .collect()
     }
 
-    /// Returns the first record that is new or has changed in `later`.
     pub(super) fn first_difference_in(&self, later: &Self) -> Option<Difference> {
         let entry = later.entries.iter().find(|entry| !self.has_same(entry))?;
         if self.has_id(&entry.id) {

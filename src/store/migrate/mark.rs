@@ -1,19 +1,7 @@
-//! Sets, checks and removes the [`Mark`] of the *source*, the store whose records are being moved.
+//! Sets, checks and removes the source's [`Mark`].
 //!
-//! The mark stops all instances from using the source. A *run* is one execution of
-//! `oncegate migrate`. It sets the mark, waits for the instances to notice, copies the records, and
-//! makes the mark final. A read-only file is copied without a mark.
-//!
-//! The source stores its ID settings as one encoded value. Two of its members form the
-//! [`Identity`]: `store_id`, and `moved`, which is the mark. `Identity::apply_to` returns a copy of
-//! the value with these two replaced.
-//!
-//! A run remembers that value in `source.settings`, as it first read or last wrote it. Every change
-//! is a compare-and-swap:
-//!
-//! - `source.replace_settings(new)` expects the remembered value, and updates it on success.
-//! - `source.swap_settings(expected, new)` leaves the remembered value alone, and returns the value
-//!   that is stored afterwards.
+//! Every change is a compare-and-swap against the ID settings as this run first read or last wrote
+//! them.
 //!
 //! Each run puts its own random ID into the mark. If anyone removes or replaces the mark during the
 //! copy, the stored value therefore differs from the remembered one, and [`make_final`] fails.
@@ -111,7 +99,6 @@ pub(super) async fn report_lost_record(source: &Side, id: &RecordId) -> MigrateE
     records_lost(&format!("the record {id} is gone before its expiry"))
 }
 
-/// Returns the error for a source that has lost records. `evidence` says how that is known.
 pub(super) fn records_lost(evidence: &str) -> MigrateError {
     MigrateError::MarkLost(format!(
         "the source has lost records: {evidence}. Their retries would execute again on either \
@@ -130,7 +117,6 @@ async fn try_mark_records_lost(source: &Side, expected: Option<&[u8]>) {
     }
 }
 
-/// Returns a copy of the remembered ID settings in which `mark` replaces the mark.
 fn settings_with_mark(source: &Side, mark: Option<Mark>) -> Bytes {
     let identity = Identity {
         moved: mark,

@@ -1,10 +1,4 @@
 //! The source or the destination of a migration: a backend whose errors name its role.
-//!
-//! A *row* is a record in its encoded form, and its *head* is its first bytes, which include the
-//! record's state. A *run* is one invocation of `oncegate migrate`.
-//!
-//! A store also holds one value with its ID settings, its random ID and any mark. A run sets the
-//! mark in the source by replacing that value, which this file calls the *ID settings* as a whole.
 
 use std::sync::Arc;
 
@@ -26,7 +20,6 @@ use crate::{
     telemetry::log::with_sources,
 };
 
-/// Which of the two stores is meant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
 #[strum(serialize_all = "lowercase")]
 pub(crate) enum Role {
@@ -34,7 +27,6 @@ pub(crate) enum Role {
     Destination,
 }
 
-/// How to open a store.
 #[derive(Clone, Copy)]
 pub(super) enum Access {
     /// A missing store is not created, and appears empty.
@@ -43,7 +35,6 @@ pub(super) enum Access {
     Write,
 }
 
-/// An open store.
 pub(super) struct Side {
     role: Role,
     pub(super) backend: Box<dyn Backend>,
@@ -58,7 +49,6 @@ pub(super) struct Side {
 }
 
 impl Side {
-    /// Opens a store, and reads its ID settings.
     pub(super) async fn open(
         role: Role,
         store: &Settings,
@@ -116,7 +106,6 @@ impl Side {
 
     /// Returns the ID settings that are stored now. It does not update [`Self::settings`].
     pub(super) async fn read_settings(&self) -> Result<Option<Bytes>, MigrateError> {
-        // A swap without a new value only reads.
         let stored = self.backend.swap_settings(None, None).await;
         stored.map_err(|error| self.failed(error))
     }
@@ -148,7 +137,6 @@ impl Side {
         head.map_err(|error| self.failed(error))
     }
 
-    /// Starts a listing of all rows.
     pub(super) fn list(&self) -> Listing<'_> {
         Listing {
             side: self,
@@ -178,7 +166,6 @@ impl Side {
             return false;
         };
 
-        // `idle` is the time since the last write, which for a claim is its creation or renewal.
         row.idle.is_ok_and(|idle| idle <= claim.lease)
     }
 
@@ -219,7 +206,7 @@ impl Side {
     pub(super) async fn check_no_quarantine(&self) -> Result<(), MigrateError> {
         match self.backend.health().await {
             Ok(health) => self.check_no_data_loss(&health),
-            // The health check needs to write, so it fails on a read-only source. Such a source can
+            // The health poll needs to write, so it fails on a read-only source. Such a source can
             // still be copied, so the error is ignored.
             Err(_) => Ok(()),
         }
@@ -234,7 +221,6 @@ impl Side {
         Ok(())
     }
 
-    /// Converts the error of an operation on this store.
     pub(super) fn failed(&self, error: StoreError) -> MigrateError {
         let text = with_sources(&error);
         if let StoreError::Suspended(SuspendReason::Full | SuspendReason::LowDisk) = error {
@@ -244,12 +230,10 @@ impl Side {
         }
     }
 
-    /// Returns the error for a store that something else has written to.
     pub(super) fn changed(&self, evidence: &str) -> MigrateError {
         MigrateError::Changed(self.role, evidence.to_owned())
     }
 
-    /// Returns the error for a store in which the claim `id` may still be executing.
     pub(super) fn running_lease(&self, id: &RecordId) -> MigrateError {
         MigrateError::InUse(self.role, format!("the lease of the claim {id} is running"))
     }
@@ -258,7 +242,6 @@ impl Side {
 /// A listing in progress. Redis may return a row more than once.
 pub(super) struct Listing<'a> {
     side: &'a Side,
-    /// The position of the next page, or `None` after the last.
     cursor: Option<Cursor>,
 }
 
@@ -270,7 +253,6 @@ pub(super) struct ListedPage {
 }
 
 impl Listing<'_> {
-    /// Returns the next page, or `None` after the last.
     pub(super) async fn next_page(&mut self) -> Result<Option<ListedPage>, MigrateError> {
         let Some(cursor) = &self.cursor else {
             return Ok(None);

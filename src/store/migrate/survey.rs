@@ -13,9 +13,7 @@ use super::{
 };
 use crate::store::rows::encoder::RecordEncoder;
 
-/// What the first listing of the source found.
 pub(super) struct Survey {
-    /// The number of records in any state.
     pub(super) count: usize,
     /// The completed records, for checking later that none has vanished from the source. Other
     /// records are left out, because running requests may release them.
@@ -58,7 +56,7 @@ impl Survey {
         }
 
         if !has_decryptable_row && let Some(key) = missing_key {
-            return Err(MigrateError::Refused(format!(
+            return Err(MigrateError::Rejected(format!(
                 "store.encryption_key decrypts none of the source's encrypted records, so they \
                  could not be replayed; add the key {key} from the source's configuration"
             )));

@@ -29,13 +29,11 @@ use super::compress::{compress, decompress, may_compress};
 /// The domain separator in the associated data. Changing it makes stored responses undecryptable.
 const RESPONSE_DOMAIN: &[u8] = b"oncegate/response/v1";
 
-/// Converts records to and from stored bytes, adding encryption or compression to [`codec`].
 pub(in crate::store) struct RecordEncoder {
     /// The cipher that encrypts new records, or `None` if they are stored unencrypted.
     primary: Option<Cipher>,
     /// Decrypts with any configured key, including those that no longer encrypt.
     decryptor: Decryptor,
-    /// Whether unencrypted responses are accepted when reading.
     accepts_plaintext: bool,
 }
 
@@ -87,7 +85,6 @@ impl RecordEncoder {
         Ok(record)
     }
 
-    /// Converts an encrypted record back to the plain encoding.
     fn decrypt_response(&self, id: &RecordId, bytes: &Bytes) -> Result<Bytes, DecodeError> {
         let Some(offset) = codec::response_offset(id, bytes)? else {
             return Err(DecodeError::Corrupt(
@@ -158,7 +155,6 @@ impl RecordEncoder {
     }
 }
 
-/// Encodes `record`, and encrypts its references and its response.
 fn encode_encrypted(cipher: &Cipher, id: &RecordId, record: &Record) -> Vec<u8> {
     let with_encrypted_references = encrypt_references(cipher, id, record);
     let record = with_encrypted_references.as_ref().unwrap_or(record);
@@ -179,7 +175,6 @@ fn encode_encrypted(cipher: &Cipher, id: &RecordId, record: &Record) -> Vec<u8> 
     out
 }
 
-/// Encodes `record`, and compresses its response if that is worthwhile.
 fn encode_unencrypted(id: &RecordId, record: &Record) -> Vec<u8> {
     let plain = codec::encode(id, record);
     if !may_compress(plain.len()) {
@@ -195,8 +190,6 @@ fn encode_unencrypted(id: &RecordId, record: &Record) -> Vec<u8> {
     plain.into()
 }
 
-/// Returns the data that is authenticated with a response: the record ID and all bytes before the
-/// response, including the encoding.
 fn response_associated_data(id: &RecordId, before_response: &[u8]) -> Vec<u8> {
     [RESPONSE_DOMAIN, &id.0, before_response].concat()
 }

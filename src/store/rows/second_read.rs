@@ -22,15 +22,11 @@ use crate::{
     },
 };
 
-/// How long a read of a large row waits for its turn.
 const READ_QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Why the second read failed.
 #[derive(derive_more::From)]
 enum ReadError {
-    /// The record has been replaced since the first read.
     Changed,
-    /// The record has been deleted or has expired since the first read.
     Gone,
     #[from]
     Store(StoreError),

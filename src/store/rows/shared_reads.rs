@@ -12,7 +12,6 @@ use oncegate_core::idempotency::{ClaimToken, Record, RecordId};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
-/// The reads of large rows in progress.
 #[derive(Debug, Default)]
 pub(super) struct SharedReads(Mutex<HashMap<ReadKey, Weak<OnceCell<Record>>>>);
 
@@ -34,7 +33,6 @@ pub(super) struct SharedRead<'a> {
 }
 
 impl SharedReads {
-    /// Returns a handle to the read of `key` that is in progress, or to a new one.
     pub(super) fn join(&self, key: ReadKey) -> SharedRead<'_> {
         let mut reads = self.0.lock();
         let record = match reads.get(&key).and_then(Weak::upgrade) {
@@ -55,7 +53,6 @@ impl SharedReads {
 }
 
 impl SharedRead<'_> {
-    /// Returns the cell that the first successful reader fills.
     pub(super) fn record(&self) -> &Arc<OnceCell<Record>> {
         self.record
             .as_ref()

@@ -19,7 +19,6 @@ use crate::{
 };
 
 impl Store {
-    /// Applies `write` if the record meets `expect`, and adds the operation to the metrics.
     pub(super) async fn send(
         &self,
         id: &RecordId,
@@ -34,7 +33,6 @@ impl Store {
         result
     }
 
-    /// Encodes and sends one write, and decodes the record that it conflicts with, if any.
     async fn send_unmetered(
         &self,
         id: &RecordId,
@@ -75,25 +73,19 @@ impl Store {
 
         // A large row counts against a limit on concurrent writes until it is dropped.
         drop(change);
-        // This tells `self.usage` that the write has finished.
         drop(pending_usage);
 
-        // The health check measures the store's size and reports data loss. `recheck` starts it at
-        // once, instead of at its next interval.
-        let is_measurement_due = counts_toward_usage && self.usage.is_check_due();
+        // The health poll measures the store's size and reports data loss.
+        let is_measurement_due = counts_toward_usage && self.usage.is_poll_due();
         let may_have_lost_data = matches!(written, Err(StoreError::UnsafeClaim(_)));
         if is_measurement_due || may_have_lost_data {
             self.recheck.notify_one();
         }
 
         let current = match written? {
-            // This gives `Applied` if no record was expected. Otherwise the expected record was
-            // missing and has been written again, which gives `Recreated`.
             Written::Created => return Ok(SwapResult::created(expect)),
             Written::Changed => return Ok(SwapResult::Applied),
             Written::Conflict(None) => None,
-            // `decode` may need a second read for a large response. It returns `None` if the record
-            // has changed or expired by then.
             Written::Conflict(Some(row)) => {
                 self.rows
                     .decode(backend, id, row, |current| write.needs_response(current))
@@ -107,8 +99,7 @@ impl Store {
 
     /// Fails if the store is moved, because a write might then not be copied to the new store.
     pub(super) fn check_not_moved(&self) -> Result<(), StoreError> {
-        // `reason` returns only the most restrictive of the active reasons. `Moved` is the most
-        // restrictive of all, so it is returned whenever it is active.
+        // `Moved` is the most restrictive reason, so `reason` returns it whenever it is active.
         if self.suspensions.reason() == Some(SuspendReason::Moved) {
             return Err(StoreError::Suspended(SuspendReason::Moved));
         }

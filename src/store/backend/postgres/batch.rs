@@ -1,9 +1,8 @@
 //! Queues writes, and commits those that are waiting in one statement. Most of a small write's cost
 //! is that of its statement and its commit.
 //!
-//! [`Batcher::write`] adds a write to the [`Queue`]. A background task starts the batches, each in
-//! a task of its own. A batch starts if a write is waiting, the limit on running batches allows it,
-//! and one of these holds:
+//! A batch starts if a write is waiting, the limit on running batches allows it, and one of these
+//! holds:
 //!
 //! - No batch is running, so a single write is sent at once.
 //! - Enough writes are waiting to fill a batch.
@@ -44,23 +43,19 @@ const MAX_DELAY: Duration = Duration::from_millis(5);
 /// The pause before a write is queued again because another transaction has locked its row.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// The state that the callers share with the tasks that send batches.
 struct Shared {
     pool: Pool,
     namespace: String,
     queue: Mutex<Queue>,
-    /// Wakes the task that starts batches.
     write_queued: Notify,
 }
 
-/// Sends the writes of one namespace.
 pub(super) struct Batcher {
     shared: Arc<Shared>,
     _task: AbortOnDropHandle<()>,
 }
 
 impl Batcher {
-    /// Spawns the task that starts batches. It runs until the `Batcher` is dropped.
     pub(super) fn start(pool: Pool, namespace: String) -> Self {
         let shared = Arc::new(Shared {
             pool,
@@ -129,7 +124,6 @@ impl Shared {
         ticket
     }
 
-    /// Starts a batch whenever one is due. Never returns.
     async fn start_batches(self: Arc<Self>) {
         // One connection is left for reads and checks.
         let max_connections = self.pool.connector().address.max_connections;
@@ -156,7 +150,6 @@ impl Shared {
         }
     }
 
-    /// Takes a batch from the queue, sends it, and passes each result to its caller.
     async fn run_batch(self: Arc<Self>) {
         // The writes are taken only after this wait, so that another batch can send them in the
         // meantime. If there is no connection, the writes that are taken fail with that error.
@@ -180,13 +173,11 @@ impl Shared {
         // before the replies are sent, so that the next large write can start.
         drop(writes);
 
-        // The statement returns one row for each write, in the same order.
         for (index, caller) in callers.into_iter().enumerate() {
             let written = match &rows {
                 Ok(rows) => statement::handle_result(&self.pool, rows.get(index)),
                 Err(error) => Err(copy_error(error)),
             };
-            // This fails only if the caller has been cancelled.
             let _ = caller.send(written);
         }
     }

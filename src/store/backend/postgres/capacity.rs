@@ -26,7 +26,6 @@ const ESTIMATE_SIZE: &str = "SELECT oncegate.estimate_size($1) AS used";
 /// The least size of a test write, in bytes.
 const MIN_TEST_SIZE: usize = 1 << 20;
 
-/// The least time between two test writes.
 const TEST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// `oncegate.estimate_size` reads a sample of the rows, each of which stands for at least
@@ -38,9 +37,7 @@ const SAMPLE_RESOLUTION: u64 = 16_384;
 /// them.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The limit on the size of the records, and what is known about the server's disk.
 pub(super) struct Capacity {
-    /// `store.max_size` in bytes.
     max_size: u64,
     /// This is set from a write that fails for lack of space until a test write succeeds.
     disk_full: Mutex<Option<DiskFull>>,
@@ -60,7 +57,6 @@ impl Capacity {
         }
     }
 
-    /// Records that a write of `size` bytes failed for lack of space.
     pub(super) fn record_disk_full(&self, size: usize) {
         let first_failure = DiskFull {
             test_size: MIN_TEST_SIZE,
@@ -72,7 +68,6 @@ impl Capacity {
         disk_full.test_size = disk_full.test_size.max(size);
     }
 
-    /// Fails with [`SuspendReason::Full`] while the disk is considered full.
     pub(super) fn check_disk(&self) -> Result<(), StoreError> {
         if self.is_disk_full() {
             return Err(StoreError::Suspended(SuspendReason::Full));
@@ -80,7 +75,6 @@ impl Capacity {
         Ok(())
     }
 
-    /// Makes a test write if one is due, and estimates the size of the records.
     pub(super) async fn measure(&self, pool: &Pool) -> Result<Health, StoreError> {
         let time_limit = CHECK_TIMEOUT.max(pool.timeout());
         self.test_disk_if_due(pool, time_limit).await?;
@@ -97,7 +91,6 @@ impl Capacity {
         })
     }
 
-    /// Makes a test write if one is due. If it commits, the disk is no longer considered full.
     async fn test_disk_if_due(&self, pool: &Pool, time_limit: Duration) -> Result<(), StoreError> {
         let Some(size) = self.start_test() else {
             return Ok(());
@@ -106,7 +99,7 @@ impl Capacity {
         let session = pool.get().await?;
         let params: &Params<'_> = &[(&int4(size), Type::INT4)];
         let written = session.query_within(TEST_WRITE, params, time_limit).await;
-        // A failed test is not an error of the health check. The disk just stays marked as full.
+        // A failed test is not an error of the health poll. The disk just stays marked as full.
         if written.is_ok() {
             *self.disk_full.lock() = None;
         }
@@ -126,7 +119,6 @@ impl Capacity {
         Some(disk_full.test_size)
     }
 
-    /// Returns the approximate size of all records in bytes.
     async fn estimate_size(&self, pool: &Pool, time_limit: Duration) -> Result<u64, StoreError> {
         let min_bytes_per_sample = (self.max_size / SAMPLE_RESOLUTION) as f64;
         let params: &Params<'_> = &[(&min_bytes_per_sample, Type::FLOAT8)];
@@ -141,7 +133,6 @@ impl Capacity {
         Ok(used.unsigned_abs())
     }
 
-    /// Returns the reason to reject new claims, if there is one. `used` is in bytes.
     fn low_capacity(&self, used: u64) -> Option<LowCapacity> {
         let message = if self.is_disk_full() {
             "PostgreSQL has run out of disk space; free some, and lower store.max_size".to_owned()

@@ -42,7 +42,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How a new connection treats the schema `oncegate`, which holds the store's tables.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Schema {
-    /// Creates it if it is missing, and checks it.
     Create,
     /// Neither creates nor checks it. Diagnostics use this, because they must change nothing.
     Ignore,
@@ -68,9 +67,7 @@ impl Connection {
 pub(super) struct Connector {
     pub(super) address: PostgresAddress,
     pub(super) tls: Tls,
-    /// `store.timeout`.
     pub(super) timeout: Duration,
-    /// `store.assume_durable`.
     pub(super) assume_durable: bool,
     credentials: CredentialSource,
     namespace: String,
@@ -105,10 +102,7 @@ impl Connector {
         })
     }
 
-    /// Connects to the first host that passes the checks.
     pub(super) async fn connect(&self, schema: Schema) -> Result<Connection, ConnectError> {
-        // During a password rotation, there can be several credentials. The preferred ones are
-        // first.
         let candidates = self
             .credentials
             .candidates(&self.address.credentials, self.timeout)
@@ -145,7 +139,6 @@ impl Connector {
         Err(ConnectError::new(cause, messages.join(". ")))
     }
 
-    /// Logs in to one host, and checks it.
     async fn connect_to(
         &self,
         host: &str,
@@ -165,7 +158,6 @@ impl Connector {
         Ok(Connection { login, server })
     }
 
-    /// Logs in with the first of the `candidates` that the server does not reject.
     async fn log_in_with_any(
         &self,
         host: &str,
@@ -176,8 +168,6 @@ impl Connector {
         for credentials in candidates {
             match self.log_in(host, port, credentials).await {
                 Ok(login) => {
-                    // This remembers the credentials for later logins, and warns if the preferred
-                    // ones were rejected.
                     let preferred = &candidates[0];
                     self.credentials.record_accepted(credentials, preferred);
                     return Ok(login);
@@ -191,7 +181,6 @@ impl Connector {
 
     /// Fails if the server cannot be used, whatever its schema contains.
     fn check_server(&self, server: &Server) -> Result<(), ConnectError> {
-        // This rejects a server that is too old, is a standby, or does not sync its commits.
         if let Some(refusal) = server.refusal(self.assume_durable) {
             return Err(ConnectError::new(Cause::Unusable, refusal));
         }

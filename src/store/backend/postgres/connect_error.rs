@@ -6,7 +6,6 @@ use tokio_postgres::{Error, error::DbError};
 
 use crate::{telemetry::log::with_sources, tls};
 
-/// A failure to open a connection.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
 pub(super) struct ConnectError {
@@ -46,7 +45,6 @@ impl ConnectError {
     }
 }
 
-/// Decides what an error during the login or the checks says about the server.
 pub(super) fn classify(error: &Error) -> ConnectError {
     if let Some(advice) = tls::explain_error(error, "store.tls") {
         return ConnectError::new(Cause::Rejected, advice);
@@ -62,7 +60,6 @@ pub(super) fn classify(error: &Error) -> ConnectError {
     }
 }
 
-/// Returns whether the server's `reply` rejects the role or the database.
 fn is_rejection(reply: &DbError) -> bool {
     const INVALID_AUTHORIZATION: &str = "28";
     const UNKNOWN_DATABASE: &str = "3D";

@@ -21,7 +21,6 @@ use crate::{
     tls::Verification,
 };
 
-/// Checks the server, the schema, replication and TLS.
 pub(in crate::store) async fn inspect(
     settings: &Settings,
     address: &PostgresAddress,
@@ -58,7 +57,6 @@ pub(in crate::store) fn comparison(
     Some(Comparison::new(Arc::new(connector), settings.timeout))
 }
 
-/// Logs in to the primary with the credentials in `settings`.
 pub(in crate::store) async fn check_credentials(
     settings: &Settings,
     address: &PostgresAddress,
@@ -69,7 +67,6 @@ pub(in crate::store) async fn check_credentials(
     }
 }
 
-/// Returns whether the schema has been created.
 pub(in crate::store) async fn has_tables(
     settings: &Settings,
     address: &PostgresAddress,

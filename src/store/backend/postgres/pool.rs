@@ -1,8 +1,4 @@
 //! The pool of connections to the primary.
-//!
-//! The `deadpool` crate holds the connections, and calls [`Manager`] to open one or to check it
-//! before it is used again. [`Pool`] hands out each connection as a [`Session`], which returns it
-//! when it is dropped.
 
 mod error_code;
 mod session;
@@ -47,7 +43,6 @@ struct Problems {
     connect_error: Option<ConnectError>,
     /// Whether the server of the latest connection could lose records in a failover.
     has_failover_risk: bool,
-    /// Limits the warnings about failed statements to one in 10 seconds.
     failure_log: LogLimiter<10>,
 }
 
@@ -67,8 +62,7 @@ impl Problems {
     }
 }
 
-/// Opens connections for the pool, and decides whether one can be used again. It also holds
-/// the state that all clones of a [`Pool`] share.
+/// Also holds the state that all clones of a [`Pool`] share.
 struct Manager {
     connector: Arc<Connector>,
     /// Limits the number of connections that [`Pool::limited_read`] uses.
@@ -81,7 +75,6 @@ struct Manager {
 
 struct PooledConnection {
     connection: Connection,
-    /// The value of [`Manager::generation`] when the connection was opened.
     generation: u64,
 }
 
@@ -132,7 +125,6 @@ pub(super) struct Pool {
 }
 
 impl Pool {
-    /// Returns an empty pool, which opens connections when they are needed.
     pub(super) fn new(connector: Arc<Connector>) -> Self {
         let max_connections = connector.address.max_connections;
         let wait_timeout = connector.timeout;
@@ -153,7 +145,6 @@ impl Pool {
         Self { connections }
     }
 
-    /// Opens the first connection.
     pub(super) async fn connect(&self) -> Result<(), ConnectError> {
         // Only an error from connecting matters. On success, the connection stays in the pool.
         let connection = self.connections.get().await;
@@ -178,7 +169,6 @@ impl Pool {
                 let task = tokio::spawn(checkout);
                 match timeout(self.timeout(), task).await {
                     Ok(Ok(checked_out)) => checked_out,
-                    // The task failed, or the time is up.
                     Ok(Err(_)) | Err(_) => None,
                 }
             }
@@ -190,7 +180,6 @@ impl Pool {
         Ok(Session::new(self.clone(), connection))
     }
 
-    /// Returns the error for a statement that got no connection.
     pub(super) fn no_connection_error(&self) -> StoreError {
         let problems = self.manager().problems.lock();
         let Some(connect_error) = &problems.connect_error else {
@@ -221,8 +210,8 @@ impl Pool {
         session.query_within(sql, params, self.timeout()).await
     }
 
-    /// Runs a read like [`query`](Self::query), but on at most half of the connections. Any number
-    /// of duplicate requests can read at once, and writes must not queue behind them.
+    /// Runs a read on at most half of the connections. Any number of concurrent retries can read at
+    /// once, and writes must not queue behind them.
     pub(super) async fn limited_read(
         &self,
         sql: &str,
@@ -270,7 +259,6 @@ impl Pool {
         &self.manager().connector
     }
 
-    /// Returns `store.timeout`.
     pub(super) fn timeout(&self) -> Duration {
         self.connector().timeout
     }

@@ -1,9 +1,6 @@
 //! Checks that a PostgreSQL server and its schema can hold records, on each new connection and once
 //! per second.
 //!
-//! A check can find two kinds of problem. A *refusal* means that the server must not be used at
-//! all. A *write obstacle* only prevents writes for now.
-//!
 //! The *schema* is oncegate's tables and functions. They are in the SQL schema `oncegate`, which
 //! PostgreSQL's catalogs, and the names here, call a *namespace*. It is unrelated to
 //! `store.namespace`.
@@ -17,13 +14,11 @@ use self::standbys::SynchronousStandbys;
 use super::{first_value, unexpected_reply};
 use crate::store::StoreError;
 
-/// The oldest supported major version of PostgreSQL.
 const MIN_VERSION: i32 = 14;
 
 /// The version in `schema.sql`.
 const SCHEMA_VERSION: u32 = 1;
 
-/// The guide that explains how to create the schema for a role that may not create it itself.
 pub(super) const GUIDE: &str = "docs/guides/postgresql.md";
 
 pub(super) const FAILOVER_RISK: &str = "PostgreSQL has no synchronous standby: a failover can lose \
@@ -130,7 +125,6 @@ pub(super) const QUERY: &str = "
 /// The versions in the comment on `oncegate.records`.
 #[derive(Clone, Copy, Default)]
 pub(super) struct SchemaVersions {
-    /// The version of the schema itself.
     pub(super) version: u32,
     /// The lowest `SCHEMA_VERSION` that a release of oncegate may have to use this schema. For
     /// example, with version 3 and minimum reader 2, releases for versions 2 and 3 can use it.
@@ -138,7 +132,6 @@ pub(super) struct SchemaVersions {
 }
 
 impl Server {
-    /// Decodes the reply to [`QUERY`].
     pub(super) fn decode(reply: &[SimpleQueryMessage]) -> Result<Self, StoreError> {
         let json = first_value(reply).ok_or_else(unexpected_reply)?;
         serde_json::from_str(json).map_err(|error| StoreError::Indeterminate(error.into()))
@@ -166,7 +159,6 @@ impl Server {
         None
     }
 
-    /// Returns whether the table `oncegate.records` exists.
     pub(super) fn has_tables(&self) -> bool {
         self.comment.is_some()
     }
@@ -175,7 +167,6 @@ impl Server {
     pub(super) fn schema_versions(&self) -> Option<SchemaVersions> {
         let comment = self.comment.as_deref()?;
         let versions = comment.strip_prefix("oncegate schema version ")?;
-        // The minimum reader defaults to the schema's own version.
         let (version, minimum_reader) = versions
             .split_once(", minimum reader ")
             .unwrap_or((versions, versions));
@@ -262,7 +253,6 @@ impl Server {
         ))
     }
 
-    /// Returns whether commits wait for a standby.
     pub(super) fn is_synchronous(&self) -> bool {
         !self.standby_names.trim().is_empty()
     }

@@ -11,10 +11,7 @@
 //! then go to the old server and its `WAIT` to the new one, whose replicas may not have that write.
 //! All connections must therefore report the same `run_id`, which identifies the server process.
 //!
-//! [`Drivers`] is the set of background tasks behind the connections. They perform the I/O, wait
-//! for replicas, and send the workers' *heartbeats*: periodic `PING`s that detect a connection that
-//! is open but no longer gets replies. When any of these tasks exits, all of the node's connections
-//! are replaced.
+//! When any of a node's [`Drivers`] exits, all of its connections are replaced.
 
 pub(super) mod address;
 mod batching;
@@ -50,16 +47,13 @@ use crate::{
     store::{RedisEndpoint, StoreError, refusal::Refusal},
 };
 
-/// The time between two heartbeats on a connection that is in use.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A node's connections are replaced after this many consecutive timeouts on one of them.
 pub(super) const MAX_MISSED_HEARTBEATS: u32 = 3;
 
-/// The next [`NodeConnections::id`].
 static NEXT_ID: AtomicU64 = AtomicU64::new(0);
 
-/// Selects the connection for a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Size {
     Small,
@@ -182,7 +176,6 @@ impl NodeConnections {
             Size::Large => &self.large,
         };
         batched.is_used.store(true, Ordering::Relaxed);
-        // While several calls hold such a guard, their socket writes are combined.
         let _in_flight = batched.batcher.enter();
 
         let skipped_replies = 0;
@@ -192,14 +185,12 @@ impl NodeConnections {
             .await
     }
 
-    /// Returns the connection of the current thread, if it is a worker that has one.
     fn current_worker_connection(&self) -> Option<&BatchedConnection> {
         // Workers are numbered from 1, and all other threads have the number 0.
         let index = workers::current_index().checked_sub(1)?;
         self.per_worker.get(index)?.as_ref()
     }
 
-    /// Returns how many workers have a connection of their own.
     pub(super) fn worker_connections(&self) -> u64 {
         self.per_worker.iter().flatten().count() as u64
     }
@@ -231,7 +222,6 @@ impl NodeConnections {
         replicas.confirm().await
     }
 
-    /// Returns whether `store.wait_replicas` is set.
     pub(super) fn waits_for_replicas(&self) -> bool {
         self.replicas.is_some()
     }
@@ -241,7 +231,6 @@ impl NodeConnections {
         self.replicas.as_ref()?.last_error()
     }
 
-    /// Returns the error with which Redis rejected the latest test of its write commands, if any.
     pub(crate) fn write_error(&self) -> Option<String> {
         self.write_error.lock().clone()
     }

@@ -15,8 +15,8 @@
 //! A removal can thus arrive after the record has been claimed again. That is harmless, because the
 //! new claim has another token, and so another member.
 //!
-//! This file adds members and queues removals. Listings are in [`listing`], and rebuilds in
-//! [`rebuild`].
+//! A set is *complete* if it lists all unresolved records of its partition. One special member, the
+//! *marker*, says whether it is.
 
 mod listing;
 mod member;
@@ -51,7 +51,6 @@ const REMOVALS_PER_COMMAND: usize = 8;
 /// members for a listing to remove.
 const MAX_QUEUED_REMOVALS: usize = 128;
 
-/// Updates, lists and rebuilds the index.
 pub(super) struct Index {
     router: Arc<Router>,
     /// By partition, the stale members that are queued for removal.
@@ -74,12 +73,8 @@ impl Index {
         }
     }
 
-    /// Returns a handle that sends commands to the Redis node that has `partition`. This kind of
-    /// [`Route`] is unrelated to the routes of the configuration.
     fn route<'a>(&'a self, partition: &'a Partition) -> Route<'a> {
-        // When Redis denies a command, the router normally makes claims wait while it checks the
-        // user's permissions again. The index is only advisory and must not delay claims, so all
-        // commands on this route have the purpose `Listing`, which is exempt.
+        // The index is only advisory, so a denied command must not delay claims.
         Route {
             purpose: Purpose::Listing,
             ..self.router.route(&partition.prefix)
@@ -152,7 +147,6 @@ impl Index {
         }
     }
 
-    /// Makes a later claim or listing remove `member`.
     pub(super) fn queue_removal(&self, partition: &Partition, member: Member) {
         let mut removals = self.removals[partition.number].lock();
         if removals.len() < MAX_QUEUED_REMOVALS {
@@ -161,7 +155,6 @@ impl Index {
     }
 }
 
-/// Adds a member with a random token for the record `id`, even if Redis is full.
 async fn add_member(
     route: Route<'_>,
     partition: &Partition,

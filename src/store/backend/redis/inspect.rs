@@ -23,7 +23,6 @@ use super::{
 };
 use crate::store::{Location, RedisEndpoint, SentinelAddress, Settings, backend::finding::Finding};
 
-/// The result of looking for the primaries.
 #[derive(Default)]
 struct Discovered {
     /// Empty if discovery failed.
@@ -41,7 +40,6 @@ impl Discovered {
     }
 }
 
-/// Returns the finding for a node that could not be inspected.
 fn unreachable_finding(check: &str, error: NodeError) -> Finding {
     let remedy = match error {
         NodeError::Unreachable(_) | NodeError::NotReady(_) => {
@@ -72,7 +70,6 @@ pub(in crate::store) async fn inspect(settings: &Settings) -> Vec<Finding> {
     }
     for (host, port) in replicas {
         let endpoint = RedisEndpoint::Tcp(host, port);
-        // The result, which lists the replicas of this replica, is ignored.
         let inspector = NodeInspector::new(endpoint, Role::Replica, &options);
         inspector.inspect(&mut findings).await;
     }
@@ -102,7 +99,6 @@ async fn connect_and_ping(
     endpoint: &RedisEndpoint,
     options: &ConnectOptions,
 ) -> Result<(), RedisError> {
-    // The connection stays open for as long as `drivers` holds the task that drives it.
     let mut drivers = Drivers::new();
     let connection = open(endpoint, options, &mut drivers).await?;
     query(&connection, &cmd("PING"), options).await
@@ -124,7 +120,6 @@ async fn discover(settings: &Settings) -> Discovered {
     }
 }
 
-/// Returns the primary reported by the Sentinels, if any, and a finding on their health.
 async fn inspect_sentinels(address: &SentinelAddress, options: ConnectOptions) -> Discovered {
     let check = "store sentinels";
     let name = &address.master;

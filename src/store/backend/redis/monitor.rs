@@ -7,14 +7,6 @@
 //! first claim on a new connection, which may lead to a restarted or promoted server. When a poll
 //! completes, the primary's partitions are *verified* on that connection, which may then carry
 //! their claims.
-//!
-//! - [`poll`] runs a poll. Among its steps, [`epoch`] compares the epochs, [`counter`] raises a
-//!   number in Redis that reveals a return to older data, and [`capacity`] checks the free memory.
-//! - [`replies`] parses what a poll reads, and [`primary_log`] logs what it has found.
-//! - [`claims`] handles a loss that a request's own write reveals.
-//! - [`tracked_claims`] checks that this instance's latest claims have survived a reconnect.
-//! - [`migration`] looks for interrupted slot migrations in a cluster.
-//! - [`new_store`] sets up an empty store, before the first poll.
 
 pub(super) mod capacity;
 mod claims;
@@ -77,17 +69,12 @@ pub(super) struct Monitor {
     primary_states: Mutex<HashMap<String, Arc<PrimaryState>>>,
     /// This instance's latest claims. After a reconnect, a missing one reveals a loss.
     recent_claims: Mutex<RecentClaims>,
-    /// Counts the losses since startup, for [`Health`].
     losses: Mutex<LossCounter>,
     /// What is known of a cluster's slot migrations. The lock is held while the nodes are asked.
     migrations: tokio::sync::Mutex<Migrations>,
 }
 
 impl Monitor {
-    /// Creates a monitor that has not started.
-    ///
-    /// # Errors
-    /// Fails if the OS random number generator fails.
     pub(super) fn new(router: Arc<Router>, opened_at: Instant) -> Result<Self, getrandom::Error> {
         let migrations = Migrations::new(&router, opened_at);
         Ok(Self {
@@ -142,7 +129,6 @@ impl Monitor {
         Ok(*grace_until)
     }
 
-    /// Drops the state of each primary that is not among `primaries`.
     fn forget_primaries_except(&self, primaries: &[Primary<'_>]) {
         self.primary_states.lock().retain(|description, _| {
             primaries
@@ -213,7 +199,6 @@ impl Monitor {
         }
     }
 
-    /// Returns the reason for which `partition` accepts no claim, if there is one.
     pub(super) fn suspension(&self, partition: &Partition) -> Option<SuspendReason> {
         self.preconditions(partition).err()
     }

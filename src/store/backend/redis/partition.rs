@@ -37,9 +37,7 @@ const TAGS: [&str; PARTITIONS] = [
 /// One range of record IDs.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Partition {
-    /// The position of the range, which is below [`PARTITIONS`].
     pub(super) number: usize,
-    /// The start of every key name.
     pub(super) prefix: String,
     /// The name of the `epoch` key. It is built in advance, because every claim uses it.
     pub(super) epoch_key: String,
@@ -64,7 +62,6 @@ impl Partition {
         usize::from(id.0[0] >> 2)
     }
 
-    /// Returns the full name of the key `name` in this partition.
     pub(super) fn key(&self, name: &str) -> String {
         [&self.prefix, name].concat()
     }

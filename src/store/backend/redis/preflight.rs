@@ -18,7 +18,6 @@ pub(super) use self::{
 use super::conn::{NodeConnections, connect::ConnectOptions};
 use crate::store::StoreError;
 
-/// Fetches `INFO` and checks it with [`check_primary_info`].
 pub(super) async fn check_server(
     conns: &NodeConnections,
     options: &ConnectOptions,

@@ -1,17 +1,4 @@
-//! The Redis key of one record, and the conversion of its value into a [`Row`].
-//!
-//! In this module, "key" means a Redis key. A [`Route`] is not a route of the configuration: it
-//! says where to send commands, on which connection, and by what deadline.
-//!
-//! The key's value is the encoded record, and its TTL starts at the record's retention with each
-//! write. The TTL therefore gives the record's *idle time*, which is the time since its last write.
-//!
-//! The child modules have the commands:
-//!
-//! - [`read`] reads a record.
-//! - [`claim`] writes a new claim.
-//! - [`change`] makes every other write, with a Lua script.
-//! - [`deletion`] leaves evidence that a deletion was not data loss.
+//! The commands that read and claim one record.
 
 mod change;
 mod claim;
@@ -36,7 +23,6 @@ use crate::store::backend::{HEAD_LEN, Row, Written};
 /// The `PTTL` of a key that does not exist.
 pub(super) const PTTL_MISSING: i64 = -2;
 
-/// The Redis key of one record.
 pub(super) struct RecordKey<'a> {
     router: &'a Router,
     pub(super) id: RecordId,

@@ -1,13 +1,4 @@
 //! Knows which Redis node serves each partition, for standalone Redis, Sentinel and Cluster.
-//!
-//! To send commands, get a [`Route`] from the [`Router`], and call its `send`, `query` or
-//! `command`. A `Route` says which node gets the commands, on which connection, and by when. It is
-//! unrelated to the routes of the configuration. Likewise, "key" means a Redis key in this file.
-//!
-//! - [`route`] sends the commands, and follows redirects.
-//! - [`supervisor`] keeps one primary connected, as a [`SupervisedNode`] that reconnects by itself.
-//! - [`sentinel`] and [`cluster`] find the primaries. Both use [`discovery`] to ask the servers.
-//! - [`slots`] hashes keys to cluster slots, and parses slot maps and redirects.
 
 pub(super) mod cluster;
 pub(super) mod discovery;
@@ -40,7 +31,6 @@ use crate::store::{
     checks::address::AddressCheck,
 };
 
-/// How many bytes of its hash [`Router::layout`] returns.
 const LAYOUT_HASH_LEN: usize = 8;
 
 /// The partitions, and the nodes that serve them.
@@ -50,7 +40,6 @@ pub(super) struct Router {
     pub(super) settings: Settings,
 }
 
-/// The primaries of each type of deployment.
 enum Nodes {
     Standalone(Arc<SupervisedNode>),
     /// After a failover, this node reconnects to the primary that the Sentinels have elected.
@@ -105,9 +94,7 @@ pub(super) struct Primary<'a> {
     pub(super) partitions: Vec<&'a Partition>,
 }
 
-/// The result of one `SCAN` command.
 pub(super) struct ScanStep {
-    /// The keys that this step has found in `store.namespace`.
     pub(super) keys: Vec<Vec<u8>>,
     /// The position of the next step, or `None` after the last primary.
     pub(super) next: Option<ScanPosition>,
@@ -139,7 +126,6 @@ impl Router {
         })
     }
 
-    /// Returns the partition that holds the record `id`.
     pub(super) fn partition_of(&self, id: &RecordId) -> &Partition {
         &self.partitions[Partition::number_of(id)]
     }
@@ -189,7 +175,6 @@ impl Router {
         }
     }
 
-    /// Returns the primary that was last known to serve `partition`.
     pub(super) fn primary_of(&self, partition: &Partition) -> Option<Primary<'_>> {
         self.primaries()
             .into_iter()
@@ -255,8 +240,6 @@ impl Router {
         scan.arg("MATCH").arg(pattern);
         scan.arg("COUNT").arg(count);
 
-        // The Redis user may lack permission for `SCAN`. With this purpose, that error does not
-        // delay claims.
         let route = Route {
             purpose: Purpose::Listing,
             ..self.route_to_node(&primary.node)

@@ -2,9 +2,6 @@
 //!
 //! `SCAN` also visits unrelated keys, and the number of calls per page is bounded, so a page may be
 //! short or empty. Only listing and rebuilding the index need the `+scan` permission.
-//!
-//! A listing reads only each record's *summary*: its first [`codec::SUMMARY_LEN`] bytes, which are
-//! enough to describe the record without its response.
 
 use futures_util::future::try_join_all;
 use oncegate_core::idempotency::{RecordId, record::codec};
@@ -85,7 +82,6 @@ pub(super) async fn page(
     }))
 }
 
-/// Returns the ID of the record at `key`, or `None` for any other key.
 fn record_id(router: &Router, key: &[u8]) -> Option<RecordId> {
     let key = str::from_utf8(key).ok()?;
     let id = key.rsplit(':').next()?.parse().ok()?;
@@ -128,7 +124,6 @@ pub(super) async fn read_summaries(
 
 async fn read_summary(router: &Router, id: &RecordId) -> Result<Option<Row>, StoreError> {
     let key = RecordKey::new(router, id);
-    // With this purpose, a read that Redis rejects for a missing permission does not delay claims.
     let route = Route {
         purpose: Purpose::Listing,
         ..key.route()

@@ -26,7 +26,6 @@ static SWAP: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scrip
 const RESERVED_ARGUMENTS: usize = 12;
 const RESERVED_BYTES: usize = 1 << 10;
 
-/// A Lua script and its SHA-1 hash.
 pub(super) struct Script {
     text: &'static str,
     hash: String,
@@ -40,8 +39,7 @@ impl Script {
         }
     }
 
-    /// Runs the script on `key`. `route` says where and how to send Redis commands, and is
-    /// unrelated to HTTP routes. The result has one value.
+    /// Runs the script on `key`. The result has one value.
     pub(super) async fn run(
         &self,
         route: Route<'_>,
@@ -56,7 +54,6 @@ impl Script {
             replies => return replies,
         }
 
-        // This path is rare, so its future is boxed to keep that of the caller small.
         Box::pin(
             route
                 .renewed()
@@ -66,7 +63,6 @@ impl Script {
     }
 }
 
-/// Returns a pipeline with one `EVAL` or `EVALSHA`. `script` is the script's text or hash.
 fn call(name: &str, script: &str, key: &str, arguments: &impl ToRedisArgs) -> Pipeline {
     let key_count = 1;
     let mut command = Cmd::with_capacity(RESERVED_ARGUMENTS, RESERVED_BYTES);
@@ -94,7 +90,6 @@ pub(super) async fn allow_oom(
     Ok(())
 }
 
-/// When the value that a [`swap`] writes expires.
 #[derive(Clone, Copy)]
 pub(super) enum Expiry {
     Never,
@@ -105,7 +100,6 @@ pub(super) enum Expiry {
 pub(super) struct Swapped<T> {
     /// The value that the key has afterwards, or `None` if it is missing.
     pub(super) stored: Option<T>,
-    /// The connections to the node that ran the swap.
     pub(super) conns: Arc<NodeConnections>,
 }
 

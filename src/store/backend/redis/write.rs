@@ -1,9 +1,7 @@
-//! Writes the claims that start an execution. The module [`update`] makes the other writes.
+//! The steps of each write, which also involve the monitor, the index and the replicas.
 //!
-//! A *new claim* is written where no record exists, and a takeover replaces an unknown outcome.
-//! Neither may be used if Redis may have lost an earlier record of the operation. The *monitor*
-//! detects such a loss by polling the server, and a connection on which it has done so is
-//! *verified*. [`RedisBackend::start_execution`] therefore takes these steps:
+//! A claim or takeover must not be used if Redis may have lost an earlier record of the operation.
+//! [`RedisBackend::start_execution`] therefore takes these steps:
 //!
 //! 1. It asks the monitor for the partition's [`Preconditions`]: the verified connection, and the
 //!    epoch that the poll found. If the current connection is not verified, it is polled first.
@@ -15,9 +13,6 @@
 //!
 //! A command-line tool may not have started the monitor. The preconditions are then `None`, and
 //! only the write and the wait remain.
-//!
-//! A [`Route`] here says where commands are sent in Redis, and by which deadline. Futures on rare
-//! paths are boxed, so that they do not enlarge the future of every request.
 
 mod stored;
 mod update;
@@ -46,8 +41,6 @@ use crate::store::{
 const MAX_CLAIM_ATTEMPTS: usize = 4;
 
 impl RedisBackend {
-    /// Writes a claim or a takeover, but only on a verified connection. If the connection is not
-    /// verified yet, this function asks the monitor to poll it, and then tries again.
     pub(super) async fn start_execution(
         &self,
         key: &RecordKey<'_>,
@@ -85,8 +78,6 @@ impl RedisBackend {
             .preconditions(key.partition)
             .map_err(StoreError::Suspended)?;
 
-        // If the primary has reconnected since the poll, this route sends nothing, and fails with
-        // `Suspended(DataUnverified)`.
         let verified_connection = preconditions.map(|preconditions| preconditions.connection);
         let route = Route {
             purpose: Purpose::Claim,

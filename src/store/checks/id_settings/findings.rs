@@ -13,9 +13,6 @@ use crate::{
 };
 
 /// Reports whether an instance with the ID settings `own` could start, and the store's ID.
-///
-/// `stored` is the result of reading the store's ID settings. The same value also holds the store's
-/// [`Identity`]: its random ID, and the mark that `oncegate migrate` sets.
 pub(crate) fn diagnose(own: &IdSettings, stored: Result<Option<Bytes>, BoxError>) -> Vec<Finding> {
     // If the read failed, or the value is missing or damaged, the identity is empty: it has no ID
     // and no mark. The verdict reports each of those cases.
@@ -44,8 +41,7 @@ fn describe_verdict(own: &IdSettings, verdict: Result<Verdict, BoxError>) -> Fin
     match verdict {
         Ok(Verdict::New) => Finding::warning(check, NEW_STORE, NEW_STORE_REMEDY),
         Ok(Verdict::Same) => Finding::ok(check, "this file derives the same record IDs"),
-        // `own` matches the settings that the store had before their last change.
-        Ok(Verdict::Rollback(mismatch)) => {
+        Ok(Verdict::Revert(mismatch)) => {
             let remedy =
                 "none is needed for a rollback: the previous settings start without a flag";
             Finding::warning(check, mismatch.to_string(), remedy)

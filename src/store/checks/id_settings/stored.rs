@@ -1,15 +1,8 @@
 //! The ID settings as the store holds them, and their comparison with those of an instance.
 //!
-//! The store remembers two sets of [`IdSettings`]: the *accepted* ones, with which any instance may
-//! start, and the *previous* ones, which were accepted before those. A start with the previous
-//! settings is a *rollback*.
-//!
 //! A route is *custom* if it enforces and derives record IDs differently from `[defaults]`, for
 //! example with its own `scope`. The ID settings have an entry for every route, but only the entry
 //! of a custom route says how it derives IDs.
-//!
-//! The stored value holds the store's [`Identity`] too: its random ID, and the mark of a moved
-//! store, if any.
 
 use bytes::Bytes;
 use oncegate_core::routes::id_settings::IdSettings;
@@ -33,9 +26,7 @@ pub(super) struct Stored {
     /// A release with a lower [`FORMAT_VERSION`] must not use the store. It might misread this
     /// value, or derive other record IDs from the same settings.
     minimum_reader: u32,
-    /// The settings with which any instance may start.
     accepted: IdSettings,
-    /// The settings that were accepted before those, to which a rollback may return.
     previous: Option<IdSettings>,
     #[serde(flatten)]
     pub(super) identity: Identity,
@@ -80,7 +71,6 @@ impl Stored {
         }
     }
 
-    /// Classifies `own` as the accepted settings, a rollback, or neither.
     fn verdict(&self, own: &IdSettings) -> Verdict {
         // `changes_from` describes each difference that can change a record ID, and ignores others.
         let changes = own.changes_from(&self.accepted);
@@ -95,9 +85,9 @@ impl Stored {
             .is_some_and(|previous| own.changes_from(previous).is_empty());
         // Suppose that `store.hash_key` was added months ago, and is now missing by accident. Then
         // `own` equals the previous settings, but starting with it would change every record ID.
-        // Dropping that key therefore never counts as a rollback.
+        // Dropping that key therefore never counts as a revert.
         if is_previous && !own.drops_hash_key(&self.accepted) {
-            Verdict::Rollback(mismatch)
+            Verdict::Revert(mismatch)
         } else {
             Verdict::Incompatible(mismatch)
         }
@@ -105,7 +95,7 @@ impl Stored {
 
     /// Returns the value in which `own` are the accepted settings.
     ///
-    /// A rollback exchanges the accepted and previous settings. Old and new instances can therefore
+    /// A revert exchanges the accepted and previous settings. Old and new instances can therefore
     /// both restart during a deploy, and every start that switches between the two logs a warning.
     fn accept(self, own: &IdSettings) -> Self {
         // `replacing` copies `own`, but keeps the old entry of a route that has stopped enforcing.
@@ -113,7 +103,7 @@ impl Stored {
         let accepted = own.replacing(&self.accepted);
 
         // Suppose that one deploy changes `scope`, and the next only adds a shadow route. A return
-        // to the first `scope` must still be a rollback. `previous` is therefore replaced only if
+        // to the first `scope` must still be a revert. `previous` is therefore replaced only if
         // `[store]`, `[defaults]` or a custom route has changed, which is what these copies hold.
         let old = self.accepted.with_custom_routes_only();
         let new = accepted.with_custom_routes_only();
@@ -127,14 +117,12 @@ impl Stored {
     }
 }
 
-/// The result of [`compare`].
 pub(super) struct Comparison {
     pub(super) verdict: Verdict,
     /// The value to store if the instance goes on to use its settings.
     pub(super) next: Stored,
 }
 
-/// Compares an instance's `own` settings with the `stored` value.
 pub(super) fn compare(own: &IdSettings, stored: Option<&[u8]>) -> Comparison {
     let Some(value) = stored else {
         return Comparison {
@@ -186,7 +174,7 @@ pub(in crate::store) fn check_migration(
 fn check_same_ids(settings: &IdSettings, stored: Option<&[u8]>, sides: &str) -> Result<(), String> {
     match compare(settings, stored).verdict {
         Verdict::New | Verdict::Same => Ok(()),
-        Verdict::Rollback(mismatch) | Verdict::Incompatible(mismatch) => Err(format!(
+        Verdict::Revert(mismatch) | Verdict::Incompatible(mismatch) => Err(format!(
             "the ID settings of {sides} differ: {mismatch}. Move with the source's settings into \
              an unused namespace or one that has them, and change them afterwards"
         )),

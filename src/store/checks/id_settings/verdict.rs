@@ -1,24 +1,15 @@
 //! Decides whether an instance may use its ID settings, given how they relate to the stored ones.
-//!
-//! The store remembers the *accepted* settings, and the *previous* ones that were accepted before
-//! those. A start with the previous settings is a *rollback*.
-//!
-//! A [`Verdict`] says how the instance's settings differ from the stored ones, and a
-//! [`ChangePermission`] says which differences are permitted. [`decide`] combines the two.
 
 use crate::store::checks::identity::Mark;
 
-/// The last sentence of the message of [`Mismatch::Changed`].
 const CONSEQUENCE: &str = "A retry of an earlier request whose record ID changes can execute again";
 
-/// The warning about an `--accept-config-change` that had no effect.
 const NEEDLESS_FLAG: &str =
     "the store already has these settings; omit --accept-config-change on the next deploy";
 
 /// The warning about a store that has no settings yet. [`decide`] puts "initialising a" before it.
 pub(super) const NEW_STORE: &str =
     "new namespace: the store is new, so retries of requests that used another one execute again";
-/// The advice that follows [`NEW_STORE`]. `oncegate doctor` shows the two texts separately.
 pub(super) const NEW_STORE_REMEDY: &str = "unless this is a first deployment, check `store.url` \
      and `store.namespace`, or copy the old store's records with `oncegate migrate --from URL`";
 
@@ -26,10 +17,10 @@ pub(super) const NEW_STORE_REMEDY: &str = "unless this is a first deployment, ch
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ChangePermission {
     /// It may not. This applies to a reload that may protect more requests, for example because a
-    /// route starts to enforce. Even a rollback could then change record IDs without a restart.
-    Refused,
+    /// route starts to enforce. Even a revert could then change record IDs without a restart.
+    Denied,
     /// It may use the previous settings. This applies to a normal start, and to any other reload.
-    RollbackOnly,
+    RevertOnly,
     /// It may use any settings, because the operator has passed `--accept-config-change`.
     Allowed,
 }
@@ -81,12 +72,10 @@ impl Mismatch {
         }
     }
 
-    /// Describes `changes`, each of which is a phrase about one setting.
     pub(super) fn of_changes(changes: &[String]) -> Self {
         Self::Changed(changes.join("; "))
     }
 
-    /// Returns the message with which a reload is refused.
     pub(super) fn reload_error(&self) -> String {
         let remedy = match self {
             Self::Changed(_) => "restart with --accept-config-change",
@@ -95,7 +84,6 @@ impl Mismatch {
         format!("{self}. To apply the change, {remedy}")
     }
 
-    /// Returns why a store that has `mark` cannot be used.
     pub(super) fn of_mark(mark: &Mark) -> Self {
         if mark.is_final() {
             Self::Moved
@@ -113,7 +101,7 @@ pub(super) enum Verdict {
     /// The instance's settings derive the same record IDs as the accepted ones.
     Same,
     /// They differ from the accepted settings, but derive the same record IDs as the previous ones.
-    Rollback(Mismatch),
+    Revert(Mismatch),
     /// They match neither the accepted nor the previous settings, or the stored value cannot be
     /// used. The [`Mismatch`] says which.
     Incompatible(Mismatch),
@@ -122,28 +110,28 @@ pub(super) enum Verdict {
 /// Decides whether an instance may use its settings. `Ok` means that it may, and holds the warning
 /// to log, if there is one.
 ///
-/// The caller has already refused a store that has a mark, so `verdict` never holds
+/// The caller has already rejected a store that has a mark, so `verdict` never holds
 /// [`Mismatch::Moving`] or [`Mismatch::Moved`].
 pub(super) fn decide(
     verdict: Verdict,
     permission: ChangePermission,
 ) -> Result<Option<String>, Mismatch> {
-    use ChangePermission::{Allowed, Refused, RollbackOnly};
+    use ChangePermission::{Allowed, Denied, RevertOnly};
 
     let warning = match (verdict, permission) {
-        (Verdict::New, Refused | RollbackOnly | Allowed) => {
+        (Verdict::New, Denied | RevertOnly | Allowed) => {
             format!("initialising a {NEW_STORE}; {NEW_STORE_REMEDY}")
         }
 
-        (Verdict::Same, Refused | RollbackOnly) => return Ok(None),
+        (Verdict::Same, Denied | RevertOnly) => return Ok(None),
         (Verdict::Same, Allowed) => NEEDLESS_FLAG.to_owned(),
 
-        (Verdict::Rollback(mismatch), Refused) => return Err(mismatch),
-        (Verdict::Rollback(mismatch), RollbackOnly | Allowed) => {
+        (Verdict::Revert(mismatch), Denied) => return Err(mismatch),
+        (Verdict::Revert(mismatch), RevertOnly | Allowed) => {
             format!("returning to the previous settings: {mismatch}")
         }
 
-        (Verdict::Incompatible(mismatch), Refused | RollbackOnly) => return Err(mismatch),
+        (Verdict::Incompatible(mismatch), Denied | RevertOnly) => return Err(mismatch),
         (Verdict::Incompatible(mismatch @ Mismatch::NewerRelease { .. }), Allowed) => {
             return Err(mismatch);
         }

@@ -4,7 +4,6 @@
 //! key ID (8) │ nonce (24) │ ciphertext │ tag (16)
 //! ```
 //!
-//! A *key* is an entry of `store.encryption_key`, and the *tag* is the cipher's authentication tag.
 //! The 192-bit nonces are long enough to choose at random.
 
 use chacha20poly1305::{AeadInOut, KeyInit, Tag, XChaCha20Poly1305, XNonce};
@@ -19,7 +18,6 @@ pub(super) const OVERHEAD: usize = KeyId::LEN + NONCE_LEN + TAG_LEN;
 pub(super) const TRUNCATED: DecodeError =
     DecodeError::Corrupt("the encrypted response is truncated");
 
-/// The cipher of one configured key.
 pub(super) struct Cipher {
     key_id: KeyId,
     aead: XChaCha20Poly1305,
@@ -41,7 +39,6 @@ impl Cipher {
         out.extend_from_slice(&self.key_id.0);
         out.extend_from_slice(&nonce);
 
-        // The message is copied to the end of `out`, and encrypted in place.
         let start = out.len();
         out.extend_from_slice(message);
         let buffer = &mut out[start..];
@@ -77,7 +74,6 @@ impl Decryptor {
         let (ciphertext, tag) = rest.split_last_chunk::<TAG_LEN>().ok_or(TRUNCATED)?;
         let cipher = self.cipher(KeyId(*key_id))?;
 
-        // The ciphertext is copied to the end of `out`, and decrypted in place.
         let start = out.len();
         out.extend_from_slice(ciphertext);
         let buffer = &mut out[start..];

@@ -18,8 +18,8 @@ use super::cipher::{Cipher, Decryptor};
 /// The domain separator in the associated data. Changing it makes stored references undecryptable.
 const REFERENCES_DOMAIN: &[u8] = b"oncegate/references/v1";
 
-/// Returns a copy of `record` with encrypted references, or `None` if it has no readable
-/// references.
+/// Returns a copy of `record` with encrypted references, or `None` if it has no readable ones. They
+/// are encrypted apart from the response, so that a listing can read them.
 pub(super) fn encrypt_references(
     cipher: &Cipher,
     id: &RecordId,

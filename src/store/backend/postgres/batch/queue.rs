@@ -26,7 +26,6 @@ const MAX_BYTES: usize = 1 << 20;
 #[derive(Default)]
 pub(super) struct Queue {
     writes: BTreeMap<Ticket, QueuedWrite>,
-    /// The number of writes that have ever been queued.
     arrivals: u64,
     /// The round of the claim that was sent last.
     current_round: u64,
@@ -93,7 +92,6 @@ impl Queue {
         *latest_round
     }
 
-    /// Removes and returns the next batch.
     pub(super) fn take_batch(&mut self) -> Vec<QueuedWrite> {
         let mut batch = Vec::new();
         let mut bytes = 0;

@@ -30,7 +30,6 @@ pub(super) struct Columns {
     started_at: Duration,
     lease: Duration,
     retention: Duration,
-    /// The encoded record.
     record: Bytes,
 }
 
@@ -95,13 +94,11 @@ impl Write {
         write
     }
 
-    /// Returns the size of the new record in bytes.
     pub(super) fn size(&self) -> usize {
         self.new_row.as_ref().map_or(0, |row| row.record.len())
     }
 }
 
-/// Returns an array argument with one value of each write.
 fn per_write<'w, T>(writes: &'w [Write], value: impl Fn(&'w Write) -> T) -> Vec<T> {
     writes.iter().map(value).collect()
 }
@@ -156,7 +153,6 @@ pub(super) async fn send(
         (&tombstone, Type::BOOL_ARRAY),
     ];
 
-    // A large batch is allowed more time.
     let size = writes.iter().map(Write::size).sum();
     session.query_sized(WRITE, params, size).await
 }

@@ -22,7 +22,6 @@ use crate::{
 /// The idle time before a TCP keepalive is sent, so that firewalls do not drop the connection.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 
-/// The latest `WARNING` notice from the server. The task that drives the connection writes it.
 type LatestWarning = Arc<Mutex<Option<String>>>;
 
 /// A connection whose server has accepted the login. Dropping it closes the socket, even if a
@@ -30,16 +29,13 @@ type LatestWarning = Arc<Mutex<Option<String>>>;
 pub(crate) struct Login {
     pub(crate) client: Client,
     pub(super) warning: LatestWarning,
-    /// The task that drives the connection and saves the server's warnings.
     _task: AbortOnDropHandle<()>,
 }
 
 /// Whether the first attempt to log in uses TLS, and what a second attempt would use.
 ///
-/// `SslMode` is the `sslmode` in `store.url`. `Negotiation` is what the client library does in one
-/// attempt: `Disable` uses no TLS, `Prefer` uses TLS if the server offers it, and `Require` fails
-/// without it. The TLS connector verifies certificates, so the verifying modes need no negotiation
-/// of their own.
+/// The TLS connector verifies certificates, so the verifying modes need no negotiation of their
+/// own.
 struct Transports {
     first: Negotiation,
     fallback: Option<Negotiation>,
@@ -141,7 +137,6 @@ impl Connector {
         config
     }
 
-    /// Makes one attempt to log in, and spawns the task that drives the connection.
     async fn open(&self, config: &Config) -> Result<Login, Error> {
         let (client, mut connection) = config.connect(self.tls.clone()).await?;
 

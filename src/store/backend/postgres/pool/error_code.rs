@@ -13,7 +13,8 @@ const SERIALIZATION_FAILURE_OR_DEADLOCK: &str = "40";
 const MISSING_OBJECT_OR_PRIVILEGE: &str = "42";
 const INSUFFICIENT_RESOURCES: &str = "53";
 
-/// Returns the error for `code`. A code with a meaning of its own takes precedence over its class.
+/// Converts an [SQLSTATE code](https://www.postgresql.org/docs/current/errcodes-appendix.html). A
+/// code with a meaning of its own takes precedence over its class, the first two characters.
 pub(super) fn to_store_error(code: &str, message: &str) -> StoreError {
     let state = SqlState::from_code(code);
     if state == SqlState::LOCK_NOT_AVAILABLE {

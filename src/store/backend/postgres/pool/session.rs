@@ -30,11 +30,10 @@ use crate::store::{
 /// How long an abandoned statement may go on before it is cancelled.
 const CANCEL_AFTER: Duration = Duration::from_secs(1);
 
-/// How long the cancellation may take.
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The number of bytes from which a transfer is large. A statement gets an additional
-/// `store.timeout` for every such amount, and its connection is closed after a large transfer.
+/// A statement gets an additional `store.timeout` for every this many bytes, and its connection is
+/// closed after a transfer of at least as many.
 const LARGE_TRANSFER: usize = 2 << 20;
 
 /// A connection that is in use. Dropping the session returns it to the pool.
@@ -78,7 +77,6 @@ impl Session {
         Ok(rows)
     }
 
-    /// Runs a statement, and waits up to `limit` for its result.
     pub(crate) async fn query_within(
         &self,
         sql: &str,
@@ -121,7 +119,6 @@ impl Session {
         Ok(rows)
     }
 
-    /// Reports the `error` of a statement to the pool, and converts it.
     fn handle_error(&self, error: &Error) -> StoreError {
         // Only the severity `ERROR` proves a rollback. A `FATAL` error can follow the commit.
         if let Some(reply) = error.as_db_error()
@@ -134,7 +131,6 @@ impl Session {
         self.log_indeterminate(describe_error(error))
     }
 
-    /// Logs and returns the error for a statement that may or may not have been committed.
     fn log_indeterminate(&self, message: String) -> StoreError {
         self.pool.log_failure(&message);
         StoreError::Indeterminate(message.into())
@@ -166,7 +162,6 @@ impl Drop for Session {
             return;
         };
         if !*self.is_running.get_mut() {
-            // Dropping `pooled` returns the connection to the pool.
             return;
         }
 
@@ -211,7 +206,6 @@ async fn end_abandoned_statement(pool: Pool, pooled: Object<Manager>) {
     close(pooled);
 }
 
-/// Closes a connection, instead of returning it to the pool.
 fn close(pooled: Object<Manager>) {
     drop(Object::take(pooled));
 }

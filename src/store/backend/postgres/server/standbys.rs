@@ -1,6 +1,6 @@
 //! The setting `synchronous_standby_names`, which lists the standbys that commits wait for.
 
-/// The standbys that commits wait for.
+/// The parsed `synchronous_standby_names`.
 pub(super) struct SynchronousStandbys<'a> {
     /// How many of them must confirm a commit.
     pub(super) required: usize,
@@ -31,7 +31,6 @@ impl<'a> SynchronousStandbys<'a> {
         })
     }
 
-    /// Returns whether the replication client named `subscriber` is one of these standbys.
     pub(super) fn includes(&self, subscriber: &str) -> bool {
         // The code below splits at commas and strips quotes, so it would never find a name that
         // contains either. Such a name is assumed to be listed, so that a connected standby is not

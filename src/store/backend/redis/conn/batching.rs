@@ -15,7 +15,6 @@ use std::{
     task::Poll,
 };
 
-/// Counts the operations in flight on one connection, and delays its driver if there are several.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WriteBatcher {
     in_flight: Arc<AtomicUsize>,
@@ -48,7 +47,6 @@ impl WriteBatcher {
     }
 }
 
-/// Counts as one in-flight operation until dropped.
 #[derive(Debug)]
 #[must_use]
 pub(crate) struct OperationGuard<'a> {

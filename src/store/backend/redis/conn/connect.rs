@@ -2,10 +2,6 @@
 //!
 //! The socket is opened here instead of by the `redis` crate, to control socket options and to
 //! detect a closed connection immediately.
-//!
-//! Each connection has a *driver*: a task that reads and writes the socket, and that ends when the
-//! connection closes. A [`WriteBatcher`] briefly delays the driver while several operations are in
-//! flight, so that their commands share one write.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -34,7 +30,6 @@ use crate::{
     tls,
 };
 
-/// Maximum number of commands queued on one connection.
 const PIPELINE_BUFFER_SIZE: usize = 1024;
 
 /// Closes a connection whose data stays unacknowledged this long, so that a command that has timed
@@ -54,15 +49,12 @@ pub(crate) struct ConnectOptions {
     pub(crate) database: u32,
     /// Ignored for Unix sockets.
     pub(crate) tls: Option<tls::Client>,
-    /// The number of replicas that must acknowledge a claim.
     pub(crate) wait_replicas: u32,
     pub(crate) namespace: String,
     pub(crate) kind: TopologyKind,
     /// `store.timeout`, which applies separately to connecting, logging in and each command.
     pub(crate) timeout: Duration,
-    /// Whether the server may have a `maxmemory-policy` that evicts keys.
     pub(crate) allow_eviction: bool,
-    /// Whether to assume the policy `noeviction` if the server does not reveal its policy.
     pub(crate) assume_noeviction: bool,
     /// The worker runtimes, each of which gets its own connection.
     pub(crate) workers: Arc<[Handle]>,
@@ -110,7 +102,8 @@ impl ConnectOptions {
     }
 }
 
-/// The drivers of some connections. Dropping the set closes the connections.
+/// The tasks behind some connections, which do their I/O, send heartbeats and wait for replicas.
+/// Dropping the set closes the connections.
 pub(crate) type Drivers = JoinSet<()>;
 
 /// Connects, authenticates and selects the database, without write batching.
@@ -150,8 +143,6 @@ async fn log_in(
     options: &ConnectOptions,
     drivers: &mut Drivers,
 ) -> Result<MultiplexedConnection, RedisError> {
-    // The candidates are the known credentials, in the order in which to try them. There is always
-    // at least one.
     let source = &options.credential_source;
     let candidates = source
         .candidates(&options.credentials, options.timeout)
@@ -178,8 +169,6 @@ async fn log_in(
         credentials = next;
     };
 
-    // This keeps `credentials` as a candidate for later connections. It also warns if the server
-    // rejected `preferred` and accepted an older password.
     source.record_accepted(credentials, preferred);
     Ok(connection)
 }
@@ -214,12 +203,10 @@ async fn open_as(
     Ok(connection)
 }
 
-/// A TCP, TLS or Unix socket.
 trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
 
-/// Opens the socket, and performs any TLS handshake.
 async fn dial(
     endpoint: &RedisEndpoint,
     options: &ConnectOptions,
@@ -355,7 +342,6 @@ async fn closes_after_info(endpoint: &RedisEndpoint, options: &ConnectOptions) -
     info.is_err_and(|error| was_dropped(&error))
 }
 
-/// Runs one command within `store.timeout`.
 pub(crate) async fn query<T: FromRedisValue>(
     connection: &MultiplexedConnection,
     command: &Cmd,
@@ -365,7 +351,6 @@ pub(crate) async fn query<T: FromRedisValue>(
     with_timeout(options.timeout, command.query_async(&mut connection)).await
 }
 
-/// Runs `step`, converting a timeout into a Redis I/O error.
 pub(crate) async fn with_timeout<T, E: Into<RedisError>>(
     limit: Duration,
     step: impl Future<Output = Result<T, E>>,

@@ -3,15 +3,12 @@
 //!
 //! | Error | Was the command applied? | Result |
 //! |---|---|---|
-//! | A *rejection*: one in [`REJECTION_CODES`] or [`REJECTION_PREFIXES`] | No | `Refused` |
+//! | A refusal: one in [`REFUSAL_CODES`] or [`REFUSAL_PREFIXES`] | No | `Refused` |
 //! | `WRONGTYPE`: the key holds another type of value | No | `Corrupt` |
 //! | A timeout, or any other error | Perhaps | `Indeterminate` |
 //!
-//! Redis makes a rejection before it runs the command. A script can be rejected halfway, but the
+//! Redis makes a refusal before it runs the command. A script can be rejected halfway, but the
 //! one that writes records (`write.lua`) changes the record last, so that is unchanged too.
-//!
-//! A [`Refusal`] is the store's description of a rejection. It has a message for operators, and a
-//! [`RefusalKind`] for the code that reacts to it.
 
 use oncegate_core::idempotency::record::codec::DecodeError;
 use redis::{ErrorKind, FromRedisValue, RedisError, Value};
@@ -21,19 +18,15 @@ use crate::store::{
     refusal::{Refusal, RefusalKind},
 };
 
-/// The type of Redis deployment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TopologyKind {
-    /// One server at a fixed address.
     Standalone,
-    /// A primary discovered through Sentinel.
     Sentinel,
-    /// Redis Cluster.
     Cluster,
 }
 
 /// The error codes that prove that a command was not applied, as `(code, remedy)`.
-const REJECTION_CODES: [(&str, &str); 21] = [
+const REFUSAL_CODES: [(&str, &str); 21] = [
     (
         "OOM",
         "Redis is full: raise maxmemory, or use a dedicated Redis for oncegate",
@@ -114,14 +107,13 @@ pub(crate) const UNEXPECTED_CLUSTER_NODE: &str = "this Redis is a cluster node: 
 /// The error for a proxy, or for another implementation of the protocol.
 pub(crate) const NOT_REDIS: &str = "the server is not Redis or Valkey, and is not supported";
 
-/// The start of the `ERR` reply of a server that has reached `maxclients`.
 const TOO_MANY_CLIENTS: &str = "max number of clients";
 
 /// The `ERR` replies that prove that a command was not applied, as `(start of the text, remedy)`.
 ///
 /// `ERR` is Redis's generic code, so only the text tells such errors apart. An `ERR` with any other
 /// text may come from a proxy in front of Redis, which may have forwarded the command.
-const REJECTION_PREFIXES: [(&str, &str); 9] = [
+const REFUSAL_PREFIXES: [(&str, &str); 9] = [
     (
         TOO_MANY_CLIENTS,
         "raise maxclients in Redis, or close unused client connections",
@@ -158,8 +150,6 @@ const REJECTION_PREFIXES: [(&str, &str); 9] = [
     ),
 ];
 
-/// Converts the error of a failed command. `WRONGTYPE` means a corrupt record, a rejection becomes
-/// `Refused`, and anything else is indeterminate.
 pub(crate) fn to_store_error(error: RedisError) -> StoreError {
     if error.code() == Some("WRONGTYPE") {
         let cause = DecodeError::Corrupt("the Redis key holds a non-string value");
@@ -172,7 +162,7 @@ pub(crate) fn to_store_error(error: RedisError) -> StoreError {
     }
 }
 
-/// Converts a rejection into a [`Refusal`] with the message `CODE: remedy (detail)`. Returns `None`
+/// Converts a refusal into a [`Refusal`] with the message `CODE: remedy (detail)`. Returns `None`
 /// for any other error.
 pub(in crate::store) fn to_refusal(error: &RedisError) -> Option<Refusal> {
     // The `redis` crate reports a failed login without the server's error code.
@@ -200,11 +190,10 @@ pub(in crate::store) fn to_refusal(error: &RedisError) -> Option<Refusal> {
     })
 }
 
-/// Classifies the error code of a rejection.
 fn refusal_kind(code: &str) -> RefusalKind {
     match code {
         "NOPERM" => RefusalKind::DeniedByAcl,
-        // `ERR` stands for every entry of `REJECTION_PREFIXES`. Most of them mean that a command is
+        // `ERR` stands for every entry of `REFUSAL_PREFIXES`. Most of them mean that a command is
         // forbidden or unsupported. The others, such as too many clients, get this kind too.
         "NOAUTH" | "ERR" => RefusalKind::NotAllowed,
         "OOM" => RefusalKind::OutOfMemory,
@@ -215,15 +204,13 @@ fn refusal_kind(code: &str) -> RefusalKind {
     }
 }
 
-/// Looks up an error code in [`REJECTION_CODES`].
 fn remedy_for_code(code: &str) -> Option<&'static str> {
-    let (_, remedy) = REJECTION_CODES.iter().find(|(known, _)| *known == code)?;
+    let (_, remedy) = REFUSAL_CODES.iter().find(|(known, _)| *known == code)?;
     Some(remedy)
 }
 
-/// Looks up the text of an `ERR` reply in [`REJECTION_PREFIXES`].
 fn remedy_for_detail(detail: &str) -> Option<&'static str> {
-    let (_, remedy) = REJECTION_PREFIXES
+    let (_, remedy) = REFUSAL_PREFIXES
         .iter()
         .find(|(prefix, _)| detail.starts_with(prefix))?;
     Some(remedy)
@@ -239,7 +226,6 @@ pub(crate) fn not_redis(symptom: String) -> RedisError {
     (ErrorKind::InvalidClientConfig, NOT_REDIS, symptom).into()
 }
 
-/// Converts a successful reply to `T`. Fails if it has another shape.
 pub(crate) fn convert<T: FromRedisValue>(reply: Value) -> Result<T, StoreError> {
     redis::from_redis_value(reply).map_err(|_| unexpected_reply())
 }
@@ -250,7 +236,6 @@ pub(crate) fn unexpected_reply() -> StoreError {
     StoreError::Indeterminate("unexpected Redis reply".into())
 }
 
-/// Returns the error for a command that was sent but got no reply in time.
 pub(crate) fn timed_out() -> StoreError {
     StoreError::Indeterminate("no reply within store.timeout".into())
 }
@@ -265,9 +250,9 @@ pub(crate) fn is_misconfiguration(error: &RedisError) -> bool {
         }
         Some("ERR") => {
             let detail = error.detail().unwrap_or_default();
-            let is_rejection = remedy_for_detail(detail).is_some();
+            let is_refusal = remedy_for_detail(detail).is_some();
             let is_transient = detail.starts_with(TOO_MANY_CLIENTS);
-            is_rejection && !is_transient
+            is_refusal && !is_transient
         }
         Some(_) | None => error.kind() == ErrorKind::AuthenticationFailed,
     }
@@ -296,12 +281,12 @@ mod tests {
 
     #[test]
     fn known_codes_are_rejections_with_remedy() {
-        for (code, remedy) in REJECTION_CODES {
+        for (code, remedy) in REFUSAL_CODES {
             let text = refusal(&format!("-{code} server detail"));
             assert_eq!(text, format!("{code}: {remedy} (server detail)"));
         }
 
-        for (prefix, remedy) in REJECTION_PREFIXES {
+        for (prefix, remedy) in REFUSAL_PREFIXES {
             let text = refusal(&format!("-ERR {prefix} and more"));
             assert_eq!(text, format!("ERR: {remedy} ({prefix} and more)"));
         }

@@ -24,7 +24,6 @@ use crate::store::RedisEndpoint;
 /// command.
 const IDLE_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A connection whose drivers run on a worker thread.
 struct WorkerConnection {
     batched: BatchedConnection,
     drivers: Drivers,
@@ -64,8 +63,6 @@ pub(super) async fn connect_workers(
 }
 
 impl WorkerConnection {
-    /// Opens a connection on `worker`'s runtime.
-    ///
     /// Returns `None` if the worker is blocked, connecting fails, or the server's `run_id` differs.
     async fn open_on(
         worker: &Handle,
@@ -94,7 +91,6 @@ impl WorkerConnection {
         opened.ok()
     }
 
-    /// Opens a connection on the current runtime, and starts its heartbeats.
     async fn open(
         endpoint: RedisEndpoint,
         options: ConnectOptions,

@@ -36,7 +36,6 @@ use crate::{
     telemetry::LogLimiter,
 };
 
-/// How often to check whether missing replicas have returned.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Why a write is not known to be replicated.
@@ -45,7 +44,6 @@ enum WaitError {
     /// Too few replicas acknowledged in time, the connection failed, or a reply was malformed.
     #[error("{0}")]
     Unconfirmed(String),
-    /// The Redis user lacks a required permission.
     #[error("{0}")]
     Forbidden(Refusal),
     /// Redis answered a command of the wait with another error.
@@ -89,7 +87,6 @@ impl From<WaitError> for StoreError {
     }
 }
 
-/// Waits at most `limit` for the reply to `send`.
 async fn round_trip<T>(
     limit: Duration,
     send: impl Future<Output = Result<T, RedisError>>,
@@ -101,7 +98,6 @@ async fn round_trip<T>(
     }
 }
 
-/// Converts an error reply into a [`WaitError`].
 fn check_reply(reply: Value) -> Result<Value, WaitError> {
     let error = match reply.extract_error() {
         Ok(value) => return Ok(value),
@@ -118,16 +114,13 @@ fn check_reply(reply: Value) -> Result<Value, WaitError> {
     }
 }
 
-/// Converts a reply to `T`, and fails if it is an error or has another type.
 fn parse_reply<T: FromRedisValue>(reply: Value) -> Result<T, WaitError> {
     let value = check_reply(reply)?;
     from_redis_value(value).map_err(|error| WaitError::Unconfirmed(error.to_string()))
 }
 
-/// `Ok` if enough replicas have the writes.
 type Confirmation = Result<(), WaitError>;
 
-/// One call of [`ReplicaWaitQueue::confirm`], represented by the channel for its result.
 type WaitRequest = oneshot::Sender<Confirmation>;
 
 /// A handle to the task that waits for one node's replicas.
@@ -152,22 +145,18 @@ impl ReplicaWaitQueue {
         confirmation.map_err(StoreError::from)
     }
 
-    /// Returns why new claims must be refused, if the last wait failed.
     pub(super) fn last_error(&self) -> Option<Refusal> {
         self.last_error.lock().clone()
     }
 }
 
-/// The state of the task that serves a [`ReplicaWaitQueue`].
 struct Waiter {
     connection: MultiplexedConnection,
     options: ConnectOptions,
     /// The server's replication ID (`master_replid`) when the connection was opened.
     replication_id: String,
     watermark: Watermark,
-    /// This is shared with the [`ReplicaWaitQueue`].
     last_error: Arc<Mutex<Option<Refusal>>>,
-    /// Allows one line about a failure every 60 seconds.
     error_log: LogLimiter<60>,
 }
 
@@ -213,9 +202,8 @@ impl Waiter {
                 let _ = request.send(confirmation.clone());
             }
 
-            // A firewall may have dropped just this connection without closing it. The node's other
-            // connections detect that with heartbeats (periodic `PING`s). This one has none, so a
-            // wait that gets no reply counts as a missed heartbeat.
+            // A firewall may have dropped just this connection without closing it. It has no
+            // heartbeats, so a wait that gets no reply counts as a missed one.
             if let Err(WaitError::TimedOut) = confirmation {
                 consecutive_timeouts += 1;
             } else {
@@ -271,8 +259,6 @@ impl Waiter {
         }
     }
 
-    /// Writes the watermark under its current name, waits for it to replicate, and checks that the
-    /// server is still the primary.
     async fn attempt(&mut self) -> Confirmation {
         let store_timeout = self.options.timeout;
         let write_watermark = self.watermark.write_command(&self.options.namespace);
@@ -335,7 +321,6 @@ impl Waiter {
         Ok(())
     }
 
-    /// Updates `last_error`, and logs failures (rate-limited) and recovery.
     fn record_result(&mut self, confirmation: &Confirmation) {
         let mut last_error = self.last_error.lock();
         match confirmation {
@@ -351,7 +336,6 @@ impl Waiter {
     }
 
     fn log_recovery(&self) {
-        // `reset` returns `Some` only if a failure has been logged since the last recovery.
         let logged_failure = self.error_log.reset();
         if logged_failure.is_some() {
             tracing::info!("replicas confirm writes again: new keys are accepted");

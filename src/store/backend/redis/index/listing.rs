@@ -1,20 +1,7 @@
 //! Lists the unresolved (claimed or unknown) records from the index.
 //!
-//! Each partition has a sorted set. Each claim adds a *member* to it, which is the record ID in hex
-//! followed by part of the claim's token. A record that was claimed twice can have two members.
-//! All scores are 0, so members sort by their text. Partitions divide the IDs into ranges, so
-//! reading the sets in order yields the IDs in order.
-//!
-//! A set is *complete* if it lists all unresolved records of its partition. It then contains the
-//! *marker* `~complete`. A set without the marker, such as a deleted one, is rebuilt later. A page
-//! is complete if it comes from complete sets, and no read failed.
-//!
-//! A page is made in three steps:
-//!
-//! 1. Read the members that follow the cursor. A set with an invalid member is deleted.
-//! 2. Cut them off at the page's limit.
-//! 3. Read each member's record. A member whose record is completed or gone is *stale*, and is
-//!    removed from its set.
+//! Partitions divide the IDs into ranges, so reading the sets in order yields the IDs in order. A
+//! page is complete if it comes from complete sets, and no read failed.
 
 use std::{mem, sync::atomic::Ordering::Relaxed};
 
@@ -41,7 +28,6 @@ use crate::store::{
 /// fit on no page.
 const PARTITIONS_PER_READ: usize = 16;
 
-/// The members that were read from one or more sets.
 struct Found {
     /// The members in ID order.
     members: Vec<StoredMember>,
@@ -64,7 +50,6 @@ impl Found {
     }
 }
 
-/// What one round trip has read from a set.
 struct SetContents {
     /// The requested range of members, which has not been validated.
     raw_members: RawMembers,
@@ -78,7 +63,6 @@ impl Index {
     /// Returns up to `limit` unresolved records that follow `after`, in ID order. A partition that
     /// fails only makes the page incomplete, so that the records in the others are still counted.
     pub(crate) async fn page(&self, after: Option<RecordId>, limit: usize) -> RowPage {
-        // If this instance has failed to add a claim's member, the markers cannot be trusted.
         let has_missed_claim = self.has_missed_claim.load(Relaxed);
         let mut found = self.find_members(after, limit).await;
         let is_index_complete = found.is_complete && !has_missed_claim;
@@ -232,7 +216,6 @@ impl Index {
         }
     }
 
-    /// Reads up to `limit` members that follow the record `after`, and the state of their set.
     async fn read_set(
         &self,
         partition: &Partition,
@@ -295,7 +278,6 @@ impl Index {
         let mut records = scan::read_summaries(&self.router, &ids).await?;
         records.retain(|(id, row)| RowState::of(id, row) != RowState::Completed);
 
-        // A member is stale if its record is not among `records`, which are in ID order.
         let mut stale = Vec::new();
         for member in members {
             let position = records.binary_search_by_key(&member.id, |(id, _)| *id);
@@ -303,7 +285,6 @@ impl Index {
                 stale.push(member.text.as_str());
             }
         }
-        // All IDs are in one partition, so any of them identifies it.
         if let Some(id) = ids.first() {
             self.remove_stale_members(self.router.partition_of(id), &stale)
                 .await;

@@ -7,19 +7,15 @@
 use oncegate_core::idempotency::{ClaimToken, RecordId};
 use redis::{RedisWrite, ToRedisArgs};
 
-/// The length of a record ID in hex.
 const ID_DIGITS: usize = 64;
-/// A member includes this many bytes from the end of its claim's token.
 const TOKEN_BYTES: usize = 8;
-/// The length of a member in bytes.
 pub(super) const MEMBER_LEN: usize = ID_DIGITS + 2 * TOKEN_BYTES;
 
-/// A member to write: a record ID and the end of a token, in hex.
+/// A record ID and the end of a claim's token, in hex.
 #[derive(Debug)]
 pub(crate) struct Member([u8; MEMBER_LEN]);
 
 impl Member {
-    /// Returns the member for one claim attempt.
     pub(crate) fn new(id: &RecordId, token: ClaimToken) -> Self {
         let token_end = &token.0[token.0.len() - TOKEN_BYTES..];
         let mut digits = [0; MEMBER_LEN];
@@ -53,14 +49,12 @@ impl ToRedisArgs for Member {
 /// A member that was read from a set.
 #[derive(Debug)]
 pub(super) struct StoredMember {
-    /// The record that it names.
     pub(super) id: RecordId,
     /// The whole member, which is needed to remove it.
     pub(super) text: String,
 }
 
 impl StoredMember {
-    /// Returns `None` unless `member` is text that starts with a record ID.
     pub(super) fn parse(member: &[u8]) -> Option<Self> {
         let text = str::from_utf8(member).ok()?;
         let id = text.get(..ID_DIGITS)?.parse().ok()?;

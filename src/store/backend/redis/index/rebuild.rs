@@ -1,8 +1,4 @@
-//! Rebuilds the index of unresolved records, which has one sorted set in each partition.
-//!
-//! A set has a member for each claimed or unknown record of its partition, and is *complete* if
-//! none is missing. One special member, the *marker*, says whether it is complete. A rebuild has
-//! three stages:
+//! Rebuilds the index in three stages:
 //!
 //! 1. Each set that is not marked [`COMPLETE`] is marked [`BUILDING`].
 //! 2. A scan of the whole store adds the unresolved records, one page in each step.
@@ -48,8 +44,6 @@ impl Index {
     /// The result `Rebuilding` asks the caller to run the next step soon. `Idle` asks it to pause,
     /// even if the index is still incomplete.
     pub(crate) async fn maintain(&self) -> Result<IndexProgress, StoreError> {
-        // This flag is set if this instance has failed to add a claim to the index. A set that is
-        // marked complete may then not be, so all sets must be rebuilt.
         if self.has_missed_claim.load(Relaxed) {
             self.invalidate().await?;
             self.has_missed_claim.store(false, Relaxed);
@@ -86,7 +80,6 @@ impl Index {
             .await
     }
 
-    /// Marks each set that is not complete as [`BUILDING`], and returns whether there is one.
     async fn mark_incomplete_sets(&self) -> Result<bool, StoreError> {
         // This shortcut takes one command. It returns `false` if it cannot tell, as in a cluster.
         if self.are_all_complete().await {
@@ -150,7 +143,6 @@ impl Index {
         Ok(swap)
     }
 
-    /// Sets the marker to `new` in each of the `partitions` whose marker matches `expected`.
     async fn swap_markers(
         &self,
         partitions: impl IntoIterator<Item = &Partition>,

@@ -4,10 +4,8 @@ use oncegate_core::idempotency::{RecordId, RecordPhase, record::codec};
 
 use crate::store::backend::Row;
 
-/// The state of a record, as far as the index depends on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RowState {
-    /// The record is claimed, or its outcome is unknown.
     Unresolved,
     Completed,
     /// A rebuild does not add such a record, but a listing keeps one that has a member.

@@ -14,13 +14,10 @@ pub(super) const COMPLETE: &str = "~complete";
 /// The marker of a set that a running rebuild will complete.
 pub(super) const BUILDING: &str = "~building";
 
-/// Members and markers as Redis returns them.
 pub(super) type RawMembers = Vec<Vec<u8>>;
 
 /// Returns the command that reads up to `limit` members between two bounds. `order` is `BYLEX` or
 /// `BYSCORE`. A bound that starts with `[` is inclusive, and one that starts with `(` is exclusive.
-///
-/// With `BYLEX`, the bounds `-` and `+` are the start and the end of the set.
 pub(super) fn zrange(
     partition: &Partition,
     order: &str,
@@ -39,7 +36,6 @@ pub(super) fn zrange(
     command
 }
 
-/// Returns the command that reads a set's marker.
 pub(super) fn read_marker(partition: &Partition) -> Cmd {
     // Only the marker starts with `~`, and nothing sorts after it.
     let from_tilde = "[~";
@@ -48,7 +44,6 @@ pub(super) fn read_marker(partition: &Partition) -> Cmd {
     zrange(partition, "BYLEX", from_tilde, to_end, limit)
 }
 
-/// Returns whether `reply` consists of the marker of a complete set.
 pub(super) fn is_complete_marker(reply: &[Vec<u8>]) -> bool {
     reply == [COMPLETE.as_bytes()]
 }

@@ -1,7 +1,5 @@
 //! Diagnostics for one Redis node: version, persistence, memory, replication, clock and
 //! permissions. `oncegate doctor` runs them, and they write nothing.
-//!
-//! The *preflight checks* are those that the proxy itself makes before it uses a node.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -34,7 +32,6 @@ const MAX_LAG_SECONDS: u64 = 5;
 /// How often an idle primary pings its replicas by default (`repl-ping-replica-period`).
 const REPLICA_PING_SECONDS: u64 = 10;
 
-/// Memory usage gets a warning from this share of `maxmemory` on.
 const MEMORY_WARNING_PERCENT: u64 = 60;
 
 /// The fields of `INFO` that are `ok` unless Redis has failed to write to disk.
@@ -76,7 +73,6 @@ impl<'a> ReplicaInfo<'a> {
             .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
     }
 
-    /// Returns the replica's host and port.
     fn address(&self) -> Option<(String, u16)> {
         let host = self.get("ip")?;
         let port = self.get("port")?.parse().ok()?;
@@ -92,7 +88,6 @@ impl<'a> ReplicaInfo<'a> {
     }
 }
 
-/// A connection to the node, and the output of `INFO` on it.
 struct Connected {
     connection: MultiplexedConnection,
     info: String,
@@ -100,7 +95,6 @@ struct Connected {
     info_ran_at: SystemTime,
 }
 
-/// Runs the diagnostics for one node.
 pub(super) struct NodeInspector<'a> {
     /// The start of the name of each check.
     name: String,
@@ -125,9 +119,7 @@ impl<'a> NodeInspector<'a> {
         }
     }
 
-    /// Appends the node's findings, and returns the host and port of each of its replicas.
     pub(super) async fn inspect(&self, findings: &mut Vec<Finding>) -> Vec<(String, u16)> {
-        // The set holds the connection's I/O task, which must run until the checks finish.
         let mut drivers = Drivers::new();
         let Connected {
             mut connection,
@@ -222,7 +214,6 @@ impl<'a> NodeInspector<'a> {
         }
     }
 
-    /// Checks that the node can write to disk, and syncs each write.
     async fn persistence(&self, info: &str, connection: &MultiplexedConnection) -> Finding {
         let check = self.check_name("persistence");
 
@@ -256,7 +247,6 @@ impl<'a> NodeInspector<'a> {
         }
     }
 
-    /// Returns the `appendfsync` setting, or `None` if it cannot be read.
     async fn read_appendfsync(&self, connection: &MultiplexedConnection) -> Option<String> {
         let mut command = cmd("CONFIG");
         command.arg("GET").arg("appendfsync");
@@ -268,7 +258,6 @@ impl<'a> NodeInspector<'a> {
         Some(value.clone())
     }
 
-    /// Checks that the node has evicted nothing and has room for new records.
     fn memory(&self, info: &str) -> Finding {
         let check = self.check_name("memory");
 
@@ -343,7 +332,6 @@ impl<'a> NodeInspector<'a> {
         Some(finding)
     }
 
-    /// Checks that a replica is connected to its primary and up to date.
     fn replication(&self, info: &str) -> Finding {
         let check = self.check_name("replication");
         let number = |name| info_number(info, name).unwrap_or_default();

@@ -22,12 +22,10 @@ use crate::store::{
 pub(crate) const SUSPEND_PERCENT: u64 = 85;
 const RESUME_PERCENT: u64 = 80;
 
-/// A primary's memory usage.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Capacity {
     /// `None` if the node has no known limit or makes room by eviction.
     pub(super) space: Option<Space>,
-    /// Set while there is too little free memory for new claims.
     pub(super) low: Option<LowCapacity>,
 }
 
@@ -53,7 +51,6 @@ pub(super) async fn check(
     Ok(Capacity { space, low })
 }
 
-/// Returns `Some` if Redis rejects a write because it is out of memory.
 async fn test_write(
     router: &Router,
     partition: &Partition,
@@ -83,8 +80,6 @@ pub(crate) fn makes_room(info: &str, allow_eviction: bool) -> bool {
     allow_eviction && info_field(info, "maxmemory_policy") != Some("noeviction")
 }
 
-/// Returns the usage in the `INFO` output, or `None` if the node has no known limit or makes room
-/// by eviction.
 pub(crate) fn measure(info: &str, allow_eviction: bool) -> Option<Space> {
     let space = memory_usage(info)?;
     if space.limit == 0 || makes_room(info, allow_eviction) {

@@ -1,14 +1,13 @@
-//! Starts a quarantine if a request's own write shows that Redis has lost data.
+//! Detects data loss through this instance's own claims.
 //!
-//! The monitor looks for losses in a *poll*, its check of a primary once per second. A request can
-//! find one between two polls, in two ways:
+//! Between two polls, a request can find a loss in two ways:
 //!
 //! - Each new claim reads its partition's epoch after it is written. If that is not the epoch that
 //!   the last poll found, the partition has lost data since that poll.
 //! - The holder of a claim finds its record missing in a later write.
 //!
-//! The quarantine starts in this instance's memory. A later poll *reports* the loss to the other
-//! instances, by writing a quarantine and a new epoch to Redis.
+//! After a reconnect, a poll also looks for the newest claims that are not yet verified on the new
+//! connection. See [`oncegate_core::data_loss::recent_claims`].
 
 use oncegate_core::data_loss::{
     Eviction,

@@ -1,8 +1,4 @@
 //! Raises this instance's [counter](oncegate_core::data_loss::counter), which reveals a rollback.
-//!
-//! A *rollback* is a return to older data, as after loading an old dump or promoting a lagging
-//! replica. Each instance increments its own Redis key on each primary once per second, and
-//! remembers the value. If a later poll reads a lower value, the primary has rolled back.
 
 use oncegate_core::data_loss::counter::{COUNTER_TTL, CounterReading, WrittenCounter};
 use tokio::time::{Instant, timeout_at};
@@ -31,7 +27,6 @@ impl Monitor {
         partition: &Partition,
         reading: CounterReading,
     ) -> Result<(), StoreError> {
-        // This is one more than the value that was read. A missing counter counts as 0.
         let count = reading.next_count();
         let old_text = reading.count.map(|old| old.to_string());
         let new_text = count.to_string();

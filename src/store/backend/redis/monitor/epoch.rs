@@ -1,5 +1,4 @@
-//! Looks for data loss in a partition, and shares it between instances. This is one step of a
-//! *poll*, the monitor's check of a primary.
+//! Looks for data loss in a partition, and shares it between instances.
 //!
 //! Instances share a loss through two Redis keys of the partition:
 //!
@@ -12,9 +11,6 @@
 //! For example, two instances know the epoch A, and Redis is flushed. The first finds `epoch`
 //! missing, and reports the loss with a quarantine and the list `[B, A]`. The second finds A still
 //! listed, so it does not report the loss again. Both adopt B and the quarantine.
-//!
-//! A *rollback*, such as the restore of an old dump, can leave the epoch unchanged. A third key
-//! reveals it: this instance's *counter*, a number that another step of the poll keeps raising.
 //!
 //! The `quarantine` key is written before the new `epoch` and read after it, so whoever sees the
 //! new epoch also sees the quarantine. No script covers both keys, because Redis cannot run one
@@ -50,7 +46,6 @@ use crate::{
 /// and may have to be repeated if another instance wrote at the same time.
 const MAX_READS: usize = 4;
 
-/// This instance's counter in one partition, as it was read together with the adopted epoch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PartitionReading {
     pub(super) partition_number: usize,
@@ -61,7 +56,6 @@ pub(super) struct PartitionReading {
 }
 
 impl Monitor {
-    /// [Reconciles](Self::reconcile_partition) all `partitions`, and returns their readings.
     pub(super) async fn reconcile_partitions(
         &self,
         partitions: &[&Partition],
@@ -170,9 +164,8 @@ impl Monitor {
 
     /// Stops tracking this instance's claims in a partition whose epoch has changed.
     ///
-    /// The monitor *tracks* (remembers) this instance's latest claims, and reports a loss if one is
-    /// missing after a reconnect. A new epoch means that a loss has been reported already. The
-    /// claims that it removed must not cause a second report.
+    /// A new epoch means that a loss has been reported already. The claims that it removed must not
+    /// cause a second report.
     fn forget_tracked_claims(&self, partition: &Partition) {
         self.recent_claims
             .lock()
@@ -190,15 +183,11 @@ impl Monitor {
 
         let route = self.route_on(partition, connection);
         let key = quarantine_key(partition);
-        // The report must succeed even if Redis is out of memory (OOM).
         scripts::allow_oom(route, "SET", &key, (cause_name, "PX", ttl_ms)).await
     }
 
     /// Puts a new epoch before the `stored` ones, unless another instance has changed them. Returns
     /// the epochs that are stored afterwards.
-    ///
-    /// `stored` is `None` if the Redis key was missing. `known` is `None` if this instance has
-    /// adopted no epoch yet.
     async fn start_epoch(
         &self,
         partition: &Partition,

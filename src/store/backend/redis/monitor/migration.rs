@@ -50,15 +50,11 @@ pub(super) struct Migrations {
     log: SuspensionLog,
 }
 
-/// The replies of one round.
 struct Round {
-    /// What each primary reported about its own migrations and keys.
     cluster: ClusterView,
-    /// The primaries that the nodes list as not failed.
     listed_primaries: HashMap<NodeId, RedisEndpoint>,
 }
 
-/// Returns the slot of all keys in `partition`, whose prefix contains its hash tag.
 fn slot_of(partition: &Partition) -> Slot {
     slot(&partition.prefix)
 }
@@ -149,7 +145,6 @@ impl Migrations {
         }
     }
 
-    /// Selects the nodes to ask: those to which the router is connected, and the listed primaries.
     fn select_nodes_to_ask(&mut self, router: &Router) {
         let connected = router
             .primaries()
@@ -160,7 +155,6 @@ impl Migrations {
         self.discovery.set_discovered(connected.chain(listed));
     }
 
-    /// Sends one round's commands to the selected nodes, and skips those without a valid reply.
     async fn run_round(&mut self) -> Round {
         let mut commands = pipe();
         commands.cmd("CLUSTER").arg("NODES");

@@ -74,8 +74,6 @@ impl Monitor {
         }
     }
 
-    /// Counts the connections to `primary`, so that `grace_period` can tell whether some belong to
-    /// other clients.
     async fn read_clients(&self, primary: &Primary<'_>) -> Result<Clients, StoreError> {
         let route = self.router.route_to_node(&primary.node);
         let mut replies = route.send(pipe().add_command(cmd("INFO"))).await?;
@@ -101,7 +99,6 @@ impl Monitor {
     async fn create_empty_epoch_keys(&self) -> Result<(), StoreError> {
         let creations = self.router.partitions.iter().map(|partition| {
             let key = &partition.epoch_key;
-            // This runs `SET key "" NX` in a script, so that it works even if Redis is full.
             scripts::allow_oom(self.router.route(key), "SET", key, ("", "NX"))
         });
 

@@ -1,8 +1,4 @@
-//! A *poll*: one round of checks for data loss and low memory on one primary, for all the
-//! partitions that it serves. [`oncegate_core::data_loss`] explains each check.
-//!
-//! A poll runs once per second, and before the first claim on a new connection, which may lead to a
-//! restarted or promoted server.
+//! One poll of a primary, for all the partitions that it serves.
 //!
 //! A poll can end early: it stops at the first error, and a poll that a claim started is cancelled
 //! at that claim's deadline. This is safe, because a new connection then stays unverified, and a
@@ -41,15 +37,12 @@ use crate::{
     },
 };
 
-/// What a poll needs to know from the previous one.
 #[derive(Debug, Default)]
 struct History {
-    /// The earlier values of the server's clock and of its count of evicted keys.
     earlier_info: ServerHistory,
     capacity: Capacity,
 }
 
-/// The monitor's state for one primary.
 #[derive(Debug, Default)]
 pub(super) struct PrimaryState {
     /// This is locked for the whole of a poll, so that claims on a new connection share one poll.
@@ -171,7 +164,6 @@ impl Monitor {
         Ok(counter)
     }
 
-    /// Returns the commands whose replies are a [`PollReply`].
     fn poll_commands(&self, counter_partition: &Partition, partitions: &[&Partition]) -> Pipeline {
         let counter_key = self.counter_key(counter_partition);
         let mut keys = vec![&counter_key];
@@ -202,7 +194,6 @@ impl Monitor {
         sent_at: Duration,
         earlier_info: &mut ServerHistory,
     ) {
-        // An eviction or a jump of the server's clock affects all partitions.
         let info = replies::parse_server_info(&reply.info);
         let loss = earlier_info.observe(info, sent_at, self.eviction());
         if let Some(cause) = loss {

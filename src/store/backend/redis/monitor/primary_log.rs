@@ -8,15 +8,13 @@ use crate::store::{
     checks::suspension::{SuspendReason, SuspensionLog},
 };
 
-/// The log of one primary's suspensions. It has no effect on claims, which depend on the state of
-/// each partition.
+/// Logs one primary's suspensions. It has no effect on claims.
 #[derive(Debug, Default)]
 pub(super) struct PrimaryLog {
     suspensions: SuspensionLog,
 }
 
 impl PrimaryLog {
-    /// Logs the active `quarantines` of the primary's partitions, or that the last one has ended.
     pub(super) fn log_quarantines(&self, primary: &Primary<'_>, quarantines: &[Quarantine]) {
         let Some(first) = quarantines.first() else {
             self.suspensions.log_inactive(SuspendReason::DataLoss);
@@ -33,7 +31,6 @@ impl PrimaryLog {
             .log_active(SuspendReason::DataLoss, &message);
     }
 
-    /// Logs that the primary is low on memory, or that it no longer is.
     pub(super) fn log_capacity(&self, primary: &Primary<'_>, capacity: &Capacity) {
         match &capacity.low {
             Some(low) => {

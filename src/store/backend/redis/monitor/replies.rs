@@ -1,14 +1,4 @@
 //! Parses the monitor's replies into the types of [`oncegate_core::data_loss`].
-//!
-//! The monitor uses three Redis keys in a partition:
-//!
-//! - `counter` is a number that this instance keeps raising, so that it can notice a rollback.
-//! - `epoch` is a string of concatenated 16-byte epochs, with the current one first.
-//! - `quarantine` names the cause of a loss, and expires when the quarantine ends.
-//!
-//! A *poll*, the regular check of one primary, starts by reading `INFO`, one partition's counter
-//! and every partition's epoch ([`PollReply`]). If a partition seems to have changed, all three of
-//! its keys are then read ([`PartitionReply`]).
 
 use std::time::Duration;
 
@@ -31,7 +21,6 @@ use crate::store::{
 /// The replies to the first round trip of a poll.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct PollReply {
-    /// The output of `INFO`.
     pub(super) info: String,
     /// This instance's counter, or `None` if it is missing or could not be read.
     pub(super) count: Option<u64>,
@@ -42,9 +31,6 @@ pub(super) struct PollReply {
 impl PollReply {
     /// Parses the replies to `INFO` and to the reads of the counter and the epochs. The reads are
     /// either one `MGET` or a `GET` each.
-    ///
-    /// # Errors
-    /// Fails if the reply to `INFO` is not text.
     pub(super) fn parse(values: Vec<Value>, partition_count: usize) -> Result<Self, StoreError> {
         let mut values = values.into_iter();
         let info = errors::convert(values.next().unwrap_or(Value::Nil))?;
@@ -76,16 +62,12 @@ impl PollReply {
 pub(super) struct PartitionReply {
     /// This instance's counter, or `None` if it is missing.
     pub(super) count: Option<u64>,
-    /// The values of `epoch` and `quarantine`.
     pub(super) keys: LossKeys,
 }
 
 impl PartitionReply {
     /// Parses an array with the values of `counter`, `epoch` and `quarantine`, and the `PTTL` of
     /// `quarantine`.
-    ///
-    /// # Errors
-    /// Fails if a value is absent or has an unexpected type.
     pub(super) fn parse(values: Value) -> Result<Self, StoreError> {
         let (count, epochs, cause_name, pttl): (_, Option<Vec<u8>>, Option<String>, i64) =
             errors::convert(values)?;
@@ -107,7 +89,6 @@ impl PartitionReply {
     }
 }
 
-/// Parses the reply to a read of an `epoch` key.
 #[expect(
     clippy::wildcard_enum_match_arm,
     reason = "every other kind of reply is unreadable"

@@ -109,7 +109,6 @@ impl Monitor {
         Ok(false)
     }
 
-    /// Returns the claims in `partitions` that are not verified on `connection`, newest first.
     fn unverified_claims(
         &self,
         partitions: &[&Partition],

@@ -16,7 +16,6 @@ use crate::store::{
     refusal::{Refusal, RefusalKind},
 };
 
-/// A Redis command that oncegate uses.
 #[derive(Debug)]
 pub(crate) struct Permission {
     /// The name in `ACL SETUSER`.
@@ -37,7 +36,6 @@ impl Permission {
     }
 }
 
-/// When a permission is needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Need {
     Always,
@@ -97,7 +95,6 @@ static PERMISSIONS: [Permission; 24] = [
     ),
 ];
 
-/// The result of [`test()`].
 #[derive(Debug, Default)]
 pub(crate) struct TestResult {
     pub(crate) denied: Vec<Denial>,
@@ -109,11 +106,9 @@ pub(crate) struct TestResult {
 #[derive(Debug)]
 pub(crate) struct Denial {
     pub(crate) permission: &'static Permission,
-    /// The server's error, with a remedy.
     pub(super) refusal: Refusal,
 }
 
-/// Returns the permissions required with these settings.
 pub(crate) fn required(options: &ConnectOptions) -> impl Iterator<Item = &'static Permission> {
     PERMISSIONS
         .iter()

@@ -12,7 +12,6 @@ use crate::{
     tls,
 };
 
-/// Why a Redis node is unavailable.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NodeError {
     /// The node did not reply. Only this error lets a request bypass the store.
@@ -27,7 +26,6 @@ pub(crate) enum NodeError {
 }
 
 impl NodeError {
-    /// Returns whether an operator must change the configuration.
     pub(crate) fn is_unusable(&self) -> bool {
         match self {
             Self::Unusable(_) => true,
@@ -57,7 +55,6 @@ impl From<NodeError> for StoreError {
     }
 }
 
-/// Classifies an error from connecting to a node or querying its settings.
 pub(crate) fn classify_error(error: &RedisError, options: &ConnectOptions) -> NodeError {
     if let Some(text) = tls::explain_error(error, "store.tls") {
         return NodeError::Unusable(text.into());
@@ -81,7 +78,6 @@ pub(crate) fn classify_error(error: &RedisError, options: &ConnectOptions) -> No
     }
 }
 
-/// Returns the error for a forbidden command, with the command that grants all permissions.
 pub(super) fn missing_permission(refusal: &Refusal, options: &ConnectOptions) -> NodeError {
     NodeError::Unusable(Refusal {
         kind: refusal.kind,

@@ -1,7 +1,4 @@
 //! Checks a Redis server's version, role and settings in the output of `INFO`.
-//!
-//! A server that cannot be used gives a [`NodeError`]. A setting that is only risky gives a
-//! [`SettingWarning`].
 
 use std::cmp::Ordering;
 
@@ -20,7 +17,6 @@ const MIN_MAJOR_VERSION: u32 = 7;
 /// A server setting that is allowed but risky. The message names the risk and its remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SettingWarning {
-    /// The server has no append-only file.
     #[error(
         "a Redis restart can lose all records, and retries would execute again: set appendonly yes"
     )]
@@ -75,7 +71,6 @@ impl SettingWarning {
     }
 }
 
-/// Checks a primary's version, role, durability settings and replica count.
 pub(crate) fn check_primary_info(
     info: &str,
     options: &ConnectOptions,
@@ -99,8 +94,6 @@ pub(crate) fn check_replica_info(
     check_durability(info, options)
 }
 
-/// Checks that the server has finished loading, is Redis 7 or later, and has the expected cluster
-/// mode.
 fn check_version_and_mode(info: &str, options: &ConnectOptions) -> Result<(), NodeError> {
     if info_field(info, "loading") == Some("1") {
         let text = "Redis is still loading its data";
@@ -128,7 +121,6 @@ fn check_version(info: &str) -> Result<(), NodeError> {
     }
 }
 
-/// Checks that the server is a cluster node exactly if `store.url` says so.
 fn check_cluster_mode(info: &str, options: &ConnectOptions) -> Result<(), NodeError> {
     let is_cluster_node = info_field(info, "cluster_enabled") == Some("1");
 
@@ -144,7 +136,6 @@ fn check_cluster_mode(info: &str, options: &ConnectOptions) -> Result<(), NodeEr
     Err(NodeError::Unusable(text.into()))
 }
 
-/// Fails if the server reports any role other than primary.
 fn check_is_primary(info: &str, options: &ConnectOptions) -> Result<(), NodeError> {
     let role = match info_field(info, "role") {
         Some("master") | None => return Ok(()),
@@ -164,7 +155,6 @@ fn check_is_primary(info: &str, options: &ConnectOptions) -> Result<(), NodeErro
     }
 }
 
-/// Checks the eviction policy, memory limit and persistence.
 fn check_durability(
     info: &str,
     options: &ConnectOptions,
@@ -200,7 +190,6 @@ pub(crate) fn eviction_policy(info: &str) -> Option<&str> {
     info_field(info, "maxmemory_policy").filter(|policy| !policy.is_empty())
 }
 
-/// Returns the error for a server whose policy evicts keys, or is not reported.
 fn eviction_error(policy: Option<&str>) -> NodeError {
     let Some(policy) = policy else {
         let text = "the eviction policy cannot be determined, because INFO does not report \
@@ -218,7 +207,6 @@ fn eviction_error(policy: Option<&str>) -> NodeError {
     NodeError::Unusable(text.into())
 }
 
-/// Returns a warning if the number of connected replicas differs from `store.wait_replicas`.
 fn check_replica_count(info: &str, options: &ConnectOptions) -> Option<SettingWarning> {
     let connected: u32 = info_field(info, "connected_slaves")?.parse().ok()?;
     let required = options.wait_replicas;

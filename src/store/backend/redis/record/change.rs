@@ -5,11 +5,6 @@
 //! | `replace_claim.lua` | The record is a claim with a given token. | Overwrites it. |
 //! | `write.lua` | Any [`Predicate`]. | Any [`Change`]. |
 //! | `delete_unreadable.lua` | The value has a given head. | Deletes it. |
-//!
-//! A record's *tombstone* is a second Redis key. It lists the tokens of claims that someone other
-//! than their holder has ended, and shows that a deletion was not data loss.
-//!
-//! Futures on rare paths are boxed, so that they do not enlarge the future of every request.
 
 use std::sync::LazyLock;
 
@@ -58,7 +53,6 @@ impl RecordKey<'_> {
             Some(row) => (&row.bytes[..], codec::millis(row.record.retention)),
             None => (&[][..], 0),
         };
-        // A long row is sent on a separate connection, so that it does not delay claims.
         let size = if row.len() > HEAD_LEN {
             Size::Large
         } else {
@@ -166,7 +160,6 @@ fn claimed_state_and_token(token: ClaimToken) -> [u8; STATE_AND_TOKEN_LEN] {
     bytes
 }
 
-/// Returns the token that a record must have, or no bytes if any token will do.
 fn token_bytes(when: &Predicate) -> &[u8] {
     match &when.token {
         Some(token) => &token.0,

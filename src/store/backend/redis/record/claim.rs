@@ -27,7 +27,6 @@ pub(crate) struct ClaimReplies<'a> {
     set: &'a Value,
     /// The head of the record that existed after the `SET`.
     head: &'a mut Value,
-    /// That record's remaining TTL.
     pttl: &'a Value,
 }
 
@@ -44,7 +43,7 @@ impl<'a> ClaimReplies<'a> {
 
 impl RecordKey<'_> {
     /// Returns a pipeline that writes the claim if no record exists, and reads the head and TTL of
-    /// whichever record then exists.
+    /// whichever record then exists. The caller appends its own commands, and sends it.
     pub(crate) fn claim_commands(&self, NewRow { record, bytes }: &NewRow<'_>) -> Pipeline {
         let mut set = self.command("SET", bytes.len());
         set.arg(&bytes[..])

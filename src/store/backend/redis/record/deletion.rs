@@ -43,8 +43,6 @@ impl RecordKey<'_> {
         scripts::allow_oom(self.route(), "SET", &self.purge_marker_key(), arguments).await
     }
 
-    /// Reads the evidence that the record was deleted deliberately. `route` is the way to the Redis
-    /// node that is asked.
     pub(crate) async fn read_deletion(&self, route: Route<'_>) -> Result<Deletion, StoreError> {
         let mut commands = pipe();
         commands

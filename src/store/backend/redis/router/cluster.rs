@@ -4,8 +4,7 @@
 //! routing error. `MOVED` replies patch single slots between polls. Record operations never go to
 //! replicas.
 //!
-//! A poll asks the known nodes for their *view*, which is one node's account of who serves which
-//! slots, and adopts the most current one.
+//! A poll asks all known nodes, and adopts the most current of their views.
 
 mod slot_map;
 mod view;
@@ -48,15 +47,12 @@ pub(crate) struct Cluster {
     /// The slot map, which is shared with the polling task. The channel serves as its lock, and
     /// lets startup wait for the first poll.
     map: watch::Sender<SlotMap>,
-    /// Triggers an early poll.
     refresh: Arc<Notify>,
-    /// Connects to newly discovered nodes.
     factory: NodeFactory,
     _task: AbortOnDropHandle<()>,
 }
 
 impl Cluster {
-    /// Starts discovering the cluster through `seeds` and connecting to its primaries.
     pub(crate) fn start(seeds: &[(String, u16)], options: ConnectOptions) -> Self {
         let map = watch::Sender::new(SlotMap::unpolled());
         let refresh = Arc::new(Notify::new());
@@ -93,7 +89,6 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns the nodes that the first poll has found.
     async fn wait_for_first_poll(&self) -> Result<Vec<Node>, String> {
         let mut watcher = self.map.subscribe();
         let Ok(map) = watcher.wait_for(SlotMap::is_polled).await else {
@@ -140,12 +135,10 @@ impl Cluster {
     fn modify_without_notifying(&self, modify: impl FnOnce(&mut SlotMap)) {
         self.map.send_if_modified(|map| {
             modify(map);
-            // This result tells the channel not to notify.
             false
         });
     }
 
-    /// Requests an immediate poll of the slot map.
     pub(crate) fn refresh(&self) {
         self.refresh.notify_one();
     }
@@ -193,7 +186,6 @@ impl Cluster {
     }
 }
 
-/// Keeps `map` up to date. `refresh` triggers an early poll.
 async fn poll_slot_map(
     mut discovery: Discovery,
     factory: NodeFactory,
@@ -225,13 +217,11 @@ async fn poll_slot_map(
         } else {
             DEGRADED_POLL_INTERVAL
         };
-        // The next poll starts after `delay`, or earlier if a refresh is requested.
         sleep(MIN_POLL_INTERVAL).await;
         let _ = timeout(delay, refresh.notified()).await;
     }
 }
 
-/// Logs a failed poll, repeating an unchanged error at most once per minute.
 fn log_failure(error_log: &LogLimiter<60, NodeError>, error: &NodeError) {
     if !error_log.allow_for(error.clone()) {
         return;
@@ -246,7 +236,6 @@ fn log_failure(error_log: &LogLimiter<60, NodeError>, error: &NodeError) {
 }
 
 fn log_recovery(error_log: &LogLimiter<60, NodeError>) {
-    // `reset` returns `Some` only if a failure has been logged since the last recovery.
     let logged_failure = error_log.reset();
     if logged_failure.is_some() {
         tracing::info!("the cluster is reachable again");

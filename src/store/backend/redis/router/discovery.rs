@@ -13,7 +13,6 @@ use crate::store::{
     },
 };
 
-/// The servers to query and their connection settings.
 pub(crate) struct Discovery {
     options: ConnectOptions,
     /// The servers in `store.url`.
@@ -21,7 +20,6 @@ pub(crate) struct Discovery {
     peers: Vec<Peer>,
 }
 
-/// One of the servers to query.
 struct Peer {
     endpoint: RedisEndpoint,
     /// `None` before the first query and after a failure.
@@ -30,7 +28,6 @@ struct Peer {
 
 struct OpenConnection {
     connection: MultiplexedConnection,
-    /// The task that performs the connection's I/O. Dropping it closes the connection.
     drivers: Drivers,
 }
 
@@ -39,7 +36,6 @@ struct OpenConnection {
 pub(crate) type PeerReply = Result<Vec<Result<Value, RedisError>>, RedisError>;
 
 impl Discovery {
-    /// Prepares to query the servers at `addresses`, each a host and a port.
     pub(crate) fn new(addresses: &[(String, u16)], options: ConnectOptions) -> Self {
         let configured = addresses
             .iter()
@@ -72,7 +68,6 @@ impl Discovery {
         }
     }
 
-    /// Sends `query` to every server and collects the replies.
     pub(crate) async fn query_all(&mut self, query: &Pipeline) -> Vec<(RedisEndpoint, PeerReply)> {
         let options = &self.options;
         let queries = self.peers.iter_mut().map(|peer| async move {
@@ -84,7 +79,6 @@ impl Discovery {
 }
 
 impl Peer {
-    /// Sends `query`, and closes the connection if the next query should use a new one.
     async fn query(&mut self, options: &ConnectOptions, query: &Pipeline) -> PeerReply {
         let reply = self.send(options, query).await;
         if needs_new_connection(&reply) {
@@ -104,13 +98,11 @@ impl Peer {
         Ok(values.into_iter().map(Value::extract_error).collect())
     }
 
-    /// Returns the existing connection if it is still open, and otherwise a new one.
     async fn connection(
         &mut self,
         options: &ConnectOptions,
     ) -> Result<&mut MultiplexedConnection, RedisError> {
         if let Some(existing) = &mut self.open {
-            // A connection's driver finishes when the connection closes.
             let finished_driver = existing.drivers.try_join_next();
             if finished_driver.is_some() {
                 self.open = None;

@@ -1,18 +1,10 @@
 //! Sends a pipeline to the Redis node that serves its key.
 //!
-//! In this file, "key" means a Redis key, and a [`Route`] is a way to a Redis node, not a rule of
-//! the configuration.
+//! Only a [`Redirect`] causes commands to be sent again, because it proves that the command was not
+//! applied. Redirects are followed until the route's deadline.
 //!
-//! A *redirect* is an error reply that asks for a command to be sent elsewhere, or later. It proves
-//! that the command was not applied. Nothing but a redirect causes commands to be sent again, which
-//! [`redirects`] does.
-//!
-//! Each node has a *supervisor*, a background task that keeps it connected, and checks that it is
-//! still a primary and permits oncegate's commands. If the node refuses a command, the supervisor
-//! is told, and *rechecks* it. Claims wait for that recheck if the refusal was about a permission
-//! or the node's role.
-//!
-//! Futures on rare paths are boxed, so that they do not enlarge the future of every request.
+//! If a node refuses a command, its supervisor rechecks it. Claims wait for that if the refusal was
+//! about a permission or the node's role.
 
 mod redirects;
 
@@ -33,7 +25,6 @@ use crate::store::{
     refusal::RefusalKind,
 };
 
-/// Determines the node that gets a command.
 #[derive(Clone, Copy)]
 pub(crate) enum Destination<'a> {
     /// The primary that serves this key.
@@ -72,9 +63,7 @@ pub(crate) struct Route<'a> {
     pub(crate) required_connection: Option<u64>,
 }
 
-/// The result of a pipeline.
 pub(crate) struct Replies {
-    /// The reply to each command, in order.
     pub(crate) values: Vec<Value>,
     /// The connections on which the first command ran.
     pub(crate) conns: Arc<NodeConnections>,
@@ -83,7 +72,6 @@ pub(crate) struct Replies {
 }
 
 impl Replies {
-    /// Removes and converts the last value.
     pub(crate) fn take_last<T: FromRedisValue>(&mut self) -> Result<T, StoreError> {
         let last = self.values.pop().unwrap_or(Value::Nil);
         errors::convert(last)
@@ -92,7 +80,6 @@ impl Replies {
 
 /// The node that gets one attempt to send commands.
 enum Recipient {
-    /// The route's [`Destination`].
     Destination,
     /// The cluster node that is importing the key's slot, which an `ASK` redirect has named.
     Importing(RedisEndpoint),
@@ -147,7 +134,6 @@ impl Route<'_> {
         errors::convert(Value::Array(values))
     }
 
-    /// Runs one command and converts its reply.
     pub(crate) async fn command<T: FromRedisValue>(self, command: Cmd) -> Result<T, StoreError> {
         let mut commands = pipe();
         commands.add_command(command);
@@ -192,7 +178,6 @@ impl Route<'_> {
         })
     }
 
-    /// Returns the node to send to. Fails if no cluster node serves the key.
     fn select_node(&self, recipient: &Recipient) -> Result<Arc<SupervisedNode>, StoreError> {
         let key = match self.destination {
             Destination::Node(node) => return Ok(Arc::clone(node)),
@@ -208,7 +193,6 @@ impl Route<'_> {
         }
     }
 
-    /// Fails if the commands must not be sent on `conns`.
     fn check_connections(
         &self,
         conns: &NodeConnections,
@@ -233,14 +217,12 @@ impl Route<'_> {
         Ok(())
     }
 
-    /// Converts an error reply, and tells the node's supervisor if it is a refusal.
     fn report_failure(self, node: &SupervisedNode, error: &ServerError) -> StoreError {
         let failure = convert_error(error);
         self.tell_supervisor(node, &failure);
         failure
     }
 
-    /// Asks for a recheck of `node`, if `failure` is a refusal that calls for one.
     fn tell_supervisor(self, node: &SupervisedNode, failure: &StoreError) {
         // It is normal that Redis has not cached a script. `Script::run` then sends its text.
         if let StoreError::Refused(refusal) = failure

@@ -32,15 +32,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct Sentinels {
     /// The primary's name in the Sentinel configuration.
     pub(super) master: String,
-    /// The result of the latest poll.
     latest: watch::Receiver<Result<RedisEndpoint, NodeError>>,
-    /// Triggers an early poll.
     refresh: Arc<Notify>,
     _task: AbortOnDropHandle<()>,
 }
 
 impl Sentinels {
-    /// Starts polling the Sentinels at `addresses` for the primary named `master`.
     pub(crate) fn start(
         addresses: &[(String, u16)],
         master: &str,
@@ -98,7 +95,6 @@ impl Sentinels {
     }
 }
 
-/// Publishes the result of each poll in `latest`. `refresh` triggers an early poll.
 async fn poll_sentinels(
     mut discovery: Discovery,
     master: String,
@@ -112,12 +108,10 @@ async fn poll_sentinels(
         // Sending fails only if the handle has been dropped, which also stops this task.
         let _ = latest.send(primary);
 
-        // The next poll starts after the interval, or earlier if a refresh is requested.
         let _ = timeout(POLL_INTERVAL, refresh.notified()).await;
     }
 }
 
-/// Returns a pipeline that queries the primary's address and details.
 pub(crate) fn primary_query(master: &str) -> Pipeline {
     let mut query = Pipeline::new();
     query
@@ -128,14 +122,12 @@ pub(crate) fn primary_query(master: &str) -> Pipeline {
     query
 }
 
-/// The primary according to one Sentinel.
 struct ReportedPrimary {
     endpoint: RedisEndpoint,
     /// `config-epoch`, which increases with each election.
     epoch: u64,
 }
 
-/// A Sentinel that gave no usable reply.
 struct FailedSentinel {
     sentinel: RedisEndpoint,
     error: NodeError,
@@ -178,7 +170,6 @@ pub(crate) fn select_primary(
     Err(most_actionable_error(&failures))
 }
 
-/// Returns the first misconfiguration, or else the first error.
 fn most_actionable_error(failures: &[FailedSentinel]) -> NodeError {
     for FailedSentinel { sentinel, error } in failures {
         if error.is_unusable() {
@@ -222,7 +213,6 @@ fn parse_reply(reply: PeerReply) -> Result<Option<ReportedPrimary>, NodeError> {
     Ok(Some(ReportedPrimary { endpoint, epoch }))
 }
 
-/// Returns `config-epoch` from the reply to `SENTINEL MASTER`.
 fn parse_epoch(reply: Value) -> Option<u64> {
     let details: Vec<String> = from_redis_value(reply).ok()?;
     detail(&details, "config-epoch")?.parse().ok()

@@ -1,7 +1,6 @@
 //! Redis Cluster key hashing, and parsing of slot maps and redirects.
 //!
-//! A cluster hashes each key to a *slot*, and each slot belongs to one primary. See the
-//! [cluster specification][spec].
+//! See the [cluster specification][spec].
 //!
 //! [spec]: https://redis.io/docs/latest/operate/oss_and_stack/reference/cluster-spec/
 
@@ -12,7 +11,6 @@ use crate::store::{
     backend::redis::info::{info_field, info_number},
 };
 
-/// The number of hash slots in a cluster.
 pub(crate) const SLOTS: u16 = 16_384;
 
 /// Returns the key's slot, which is derived from its hash tag, or from the whole key if it has
@@ -22,7 +20,6 @@ pub(crate) fn slot(redis_key: &str) -> u16 {
     crc16(hashed) % SLOTS
 }
 
-/// Returns the text between the first `{` and the next `}`, unless it is empty.
 fn hash_tag(redis_key: &str) -> Option<&str> {
     let (_, after_brace) = redis_key.split_once('{')?;
     let (tag, _) = after_brace.split_once('}')?;
@@ -152,7 +149,6 @@ impl ClusterView {
         })
     }
 
-    /// Returns the number of slots that have a primary.
     pub(crate) fn served_slots(&self) -> usize {
         self.ranges.iter().map(SlotRange::slot_count).sum()
     }
@@ -206,7 +202,6 @@ impl SlotRange {
     }
 }
 
-/// Returns the elements of an array, or `None` for any other reply.
 fn elements(reply: Value) -> Option<impl Iterator<Item = Value>> {
     let Value::Array(values) = reply else {
         return None;
@@ -227,7 +222,6 @@ fn resolve_endpoint(source: &RedisEndpoint, host: &str, port: u16) -> RedisEndpo
     RedisEndpoint::Tcp(host.to_owned(), port)
 }
 
-/// Returns whether the error shows that the server is not in cluster mode.
 pub(crate) fn is_cluster_disabled(error: &RedisError) -> bool {
     let detail = error.detail().unwrap_or_default();
     error.code() == Some("ERR") && detail.contains("cluster support disabled")

@@ -1,9 +1,7 @@
 //! Keeps one Redis node connected.
 //!
 //! A [`Supervisor`] task connects, sends heartbeats, and reconnects with a jittered backoff. It
-//! also runs the [preflight checks](preflight), which verify the server's role, settings and
-//! permissions. They run after connecting, periodically, and after a *refusal*: an error reply with
-//! which Redis declines a command.
+//! runs the [preflight checks](preflight) after connecting, periodically, and after a refusal.
 //!
 //! The task publishes a [`ConnectionState`]. Store operations read it, and report their refusals,
 //! through a [`SupervisedNode`]. What an operation does depends on the state:
@@ -20,9 +18,6 @@
 //!
 //! In `Rechecking`, the preflight checks run at once. Any other refusal, such as a lack of memory,
 //! leaves the state `Up`, and only makes the next heartbeat run them.
-//!
-//! A [`NodeError`] says why a node has failed. `Unreachable` and `NotReady` are *transient*, and
-//! `Unusable` means that the node cannot be used as it is configured.
 
 mod connect_error;
 mod state;
@@ -60,7 +55,6 @@ use crate::{
     telemetry::LogLimiter,
 };
 
-/// The first reconnect delay, which doubles after each failure.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The longest reconnect delay for a standalone server.
@@ -82,13 +76,11 @@ pub(crate) struct SupervisedNode {
     /// Shared with the task. This handle sets it, and the next heartbeat clears it and runs the
     /// preflight checks.
     preflight_requested: Arc<AtomicBool>,
-    /// Allows one line per minute about blocked writes.
     write_error_log: LogLimiter<60>,
     _task: AbortOnDropHandle<()>,
 }
 
 impl SupervisedNode {
-    /// Spawns the supervisor task, which keeps reconnecting until the handle is dropped.
     pub(crate) fn start(target: Target, options: ConnectOptions) -> Self {
         let preflight_requested = Arc::new(AtomicBool::new(false));
         let state = Arc::new(watch::Sender::new(ConnectionState::Reconnecting));
@@ -134,12 +126,10 @@ impl SupervisedNode {
         }
     }
 
-    /// Returns whether the node is connected and has passed the preflight checks.
     pub(super) fn is_up(&self) -> bool {
         self.connections_if_up().is_some()
     }
 
-    /// Returns the connections if the node is connected and has passed the preflight checks.
     pub(crate) fn connections_if_up(&self) -> Option<Arc<NodeConnections>> {
         match &*self.state.borrow() {
             ConnectionState::Up(conns) => Some(Arc::clone(conns)),
@@ -173,7 +163,6 @@ impl SupervisedNode {
         state.into_connections_if_up()
     }
 
-    /// Returns the state once it no longer satisfies `is_pending`, or when the deadline passes.
     async fn wait_while(
         &self,
         deadline: Instant,
@@ -188,13 +177,10 @@ impl SupervisedNode {
     /// Schedules the preflight checks after Redis has refused a command.
     pub(super) fn report_refusal(&self, refusal: &Refusal) {
         match refusal.kind {
-            // The node may have lost a permission or its role. The state becomes `Rechecking`,
-            // which makes claims wait, and wakes the supervisor to run the checks at once.
             RefusalKind::DeniedByAcl | RefusalKind::NotAllowed | RefusalKind::Demoted => {
                 self.state
                     .send_if_modified(|state| state.add_refusal(refusal));
             }
-            // These refusals leave the state as it is.
             RefusalKind::OutOfMemory
             | RefusalKind::WritesBlocked
             | RefusalKind::UnknownScript
@@ -215,21 +201,17 @@ impl SupervisedNode {
     }
 }
 
-/// The task behind a [`SupervisedNode`].
 struct Supervisor {
     target: Target,
     options: ConnectOptions,
     state: Arc<watch::Sender<ConnectionState>>,
     preflight_requested: Arc<AtomicBool>,
-    /// Allows one line per minute while the failure stays the same.
     error_log: LogLimiter<60, NodeError>,
-    /// The warnings that have been logged, so that each is logged only once.
     logged_warnings: Vec<SettingWarning>,
     /// The endpoint of the latest connection attempt, for logs.
     last_endpoint: Option<RedisEndpoint>,
 }
 
-/// How the supervisor tests a connected node.
 enum Check {
     Ping,
     Preflight,
@@ -246,8 +228,6 @@ impl Supervisor {
 
             let failure = self.wait_for_failure(&conns, &mut drivers).await;
             self.log_failure(&failure);
-            // In both states the loop reconnects. Operations wait for that attempt in
-            // `Reconnecting`, but fail at once in `Down`.
             let next_state = match failure {
                 NodeError::Unreachable(_) | NodeError::NotReady(_) => ConnectionState::Reconnecting,
                 NodeError::Unusable(_) => ConnectionState::Down(failure),
@@ -260,7 +240,6 @@ impl Supervisor {
         }
     }
 
-    /// Repeats [`connect`](Self::connect) until it succeeds.
     async fn connect_with_backoff(&mut self) -> (NodeConnections, Drivers) {
         let max_backoff = match self.options.kind {
             TopologyKind::Standalone => MAX_BACKOFF,
@@ -281,8 +260,6 @@ impl Supervisor {
         }
     }
 
-    /// Connects and runs the preflight checks. The [`Drivers`] are the tasks that do the
-    /// connections' I/O.
     async fn connect(&mut self) -> Result<(NodeConnections, Drivers), NodeError> {
         let endpoint = self.target.endpoint(self.options.timeout).await?;
         self.last_endpoint = Some(endpoint.clone());
@@ -296,7 +273,6 @@ impl Supervisor {
         Ok((conns, drivers))
     }
 
-    /// Checks the server's settings and permissions, and logs the risky settings.
     async fn run_preflight(&mut self, conns: &NodeConnections) -> Result<(), NodeError> {
         let check_server = preflight::check_server(conns, &self.options);
         let warnings = match timeout(self.options.timeout, check_server).await {
@@ -387,7 +363,6 @@ impl Supervisor {
         }
     }
 
-    /// Chooses the check for the heartbeat with this number, and clears `preflight_requested`.
     fn choose_heartbeat_check(&self, number: u32, conns: &NodeConnections) -> Check {
         let was_requested = self.preflight_requested.swap(false, Ordering::Relaxed);
         let is_rechecking = self.state.borrow().refusal_count() > 0;
@@ -436,7 +411,6 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Logs a failure, repeating an unchanged one at most once per minute.
     fn log_failure(&self, failure: &NodeError) {
         if !self.error_log.allow_for(failure.clone()) {
             return;
@@ -453,7 +427,6 @@ impl Supervisor {
     }
 
     fn log_recovery(&self) {
-        // `reset` returns `Some` only if a failure has been logged since the last recovery.
         let logged_failure = self.error_log.reset();
         if logged_failure.is_some() {
             tracing::info!(redis = %self.describe(), "the store is available again");

@@ -28,7 +28,6 @@ pub(super) fn is_row_stored(id: &RecordId, written: &Written, row: &NewRow<'_>) 
     }
 }
 
-/// Returns whether `change` has a row, and that row [is stored](is_row_stored).
 pub(super) fn is_change_stored(id: &RecordId, written: &Written, change: &Change<'_>) -> bool {
     let row = change.row.as_ref();
     row.is_some_and(|row| is_row_stored(id, written, row))
@@ -49,12 +48,10 @@ pub(super) async fn replicate(
     }
 
     let deadline = key.route().deadline;
-    // The wait is boxed, so that it does not enlarge the future of every request.
     let wait = Box::pin(async { with_deadline(deadline, pin!(conns.wait_for_replicas())).await });
     match wait.await {
         Some(Ok(())) => Ok(written),
-        // The write is on the primary but could be lost in a failover. An error such as `Refused`
-        // would say that nothing was written, so `for_existing_record` makes it `Indeterminate`.
+        // The write is on the primary, so the error must not say that nothing was written.
         Some(Err(error)) => Err(error.for_existing_record()),
         None => Err(errors::timed_out()),
     }

@@ -28,8 +28,9 @@ use crate::{
 };
 
 impl RedisBackend {
-    /// Makes any write except a new claim, and updates the monitor and the index of unresolved
-    /// records. `route` says where the commands are sent in Redis, and by which deadline.
+    /// Makes any write except a new claim. A deliberate deletion must not look like data loss, so
+    /// this instance's monitor is told of it, and other instances find a tombstone or the purge
+    /// marker.
     pub(in crate::store::backend::redis) async fn update(
         &self,
         key: &RecordKey<'_>,
@@ -38,7 +39,6 @@ impl RedisBackend {
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
         let record = change.row.as_ref().map(|row| row.record);
-        // A record that is completed or deleted no longer belongs in the index.
         let leaves_index = record.is_none_or(is_completed);
         let is_purge = change.kind == WriteKind::Purge;
 

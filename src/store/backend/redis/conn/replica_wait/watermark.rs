@@ -12,14 +12,14 @@ use crate::store::backend::redis::partition::{PARTITIONS, Partition};
 /// The TTL of the watermark, which is longer than any wait.
 const TTL_MS: u64 = 60_000;
 
-/// After this many names, the search starts again with the first.
 const NAME_COUNT: usize = 8192;
 
 /// Writes the watermark. Unlike a plain `SET`, a script with `allow-oom` works while Redis is full.
 const WRITE_SCRIPT: &str =
     "#!lua flags=allow-oom\nreturn redis.call('SET', KEYS[1], '', 'PX', ARGV[1])";
 
-/// The name under which the watermark is written on one node.
+/// The watermark's name on one node. The task does not know which slots a cluster node has, so it
+/// tries one name after another, and keeps the first that the node accepts.
 #[derive(Default)]
 pub(super) struct Watermark {
     name_index: usize,
@@ -28,7 +28,6 @@ pub(super) struct Watermark {
 }
 
 impl Watermark {
-    /// Changes to the next name, because the node has redirected the current one.
     pub(super) fn use_next_name(&mut self) {
         self.name_index = (self.name_index + 1) % NAME_COUNT;
         self.is_name_accepted = false;

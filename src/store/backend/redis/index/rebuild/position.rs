@@ -22,7 +22,10 @@ use crate::store::{
     },
 };
 
-/// The position as it was read from Redis.
+/// The scan's position, as it was read from Redis. The value is empty between rebuilds, and
+/// otherwise `{layout}{cursor} {nonce}`. The scan restarts if the layout changes, because it could
+/// otherwise miss records. The nonce lets two instances that have reached the same page tell whose
+/// value was stored.
 pub(super) struct Position<'a> {
     index: &'a Index,
     /// The Redis key, which is in the first partition.
@@ -33,11 +36,9 @@ pub(super) struct Position<'a> {
     layout: String,
 }
 
-/// The result of an attempt to replace the position.
 #[must_use]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SwapResult {
-    /// Redis now holds the new position.
     Won,
     /// Another instance has stored a different value.
     Lost,
@@ -66,7 +67,6 @@ impl<'a> Position<'a> {
         cursor.parse().ok()
     }
 
-    /// Stores that the scan continues at `cursor`.
     pub(super) async fn move_to(&self, cursor: &Cursor) -> Result<SwapResult, StoreError> {
         // A missing random number is harmless. At worst, two instances both believe that they have
         // won a swap, and scan the same page.

@@ -17,12 +17,8 @@ use crate::store::{
     },
 };
 
-/// What is known about the counter after the changed partitions have been reconciled.
 pub(super) struct Reconciled {
-    /// The counter's latest reading.
     pub(super) counter: CounterReading,
-    /// Whether the counter in a reconciled partition was missing, or lower than this instance left
-    /// it.
     pub(super) counter_shows_rollback: bool,
 }
 
@@ -35,16 +31,14 @@ enum CounterSource {
     Reconciliation,
 }
 
-/// How a [`PollReply`] differs from what this instance has in memory.
 struct Changes<'a> {
-    /// The partitions that must be reconciled.
     partitions: Vec<&'a Partition>,
     counter_source: CounterSource,
 }
 
 impl Monitor {
-    /// Reconciles those of `partitions` that have changed according to `reply`, the poll's first
-    /// read.
+    /// Reconciles only the partitions that have changed according to `reply`, the poll's first
+    /// read, because that takes more commands.
     pub(super) async fn reconcile_changes(
         &self,
         partitions: &[&Partition],
@@ -68,8 +62,6 @@ impl Monitor {
         })
     }
 
-    /// Compares `reply` with this instance's state of each of `partitions`.
-    ///
     /// A partition is unchanged if it has the epoch that is in memory, has passed an earlier poll
     /// on this connection, and has no loss that the other instances must still be told about. For
     /// `counter_partition`, the counter must also have the value that this instance wrote last.
@@ -106,7 +98,6 @@ impl Monitor {
     }
 }
 
-/// Returns the counter that was read in `partition`. Fails if `readings` has none for it.
 pub(super) fn counter_in(
     partition: &Partition,
     readings: &[PartitionReading],

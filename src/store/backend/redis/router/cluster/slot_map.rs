@@ -22,7 +22,6 @@ const UNUSED_NODE_TTL: Duration = Duration::from_secs(60);
 /// How long a node without slots is kept after its last use, if it is not up.
 const UNUSED_DOWN_NODE_TTL: Duration = Duration::from_secs(10);
 
-/// A cluster node and its connections, which a supervisor task checks and reopens.
 #[derive(Clone)]
 pub(super) struct Node {
     endpoint: RedisEndpoint,
@@ -41,7 +40,6 @@ impl Node {
     }
 }
 
-/// The settings needed to connect to a newly discovered node.
 #[derive(Clone)]
 pub(super) struct NodeFactory {
     pub(super) options: ConnectOptions,
@@ -50,7 +48,6 @@ pub(super) struct NodeFactory {
 }
 
 impl NodeFactory {
-    /// Spawns a supervisor for the node at `endpoint`.
     pub(super) fn start_node(&self, endpoint: &RedisEndpoint) -> Node {
         let target = Target::Fixed(endpoint.clone());
         let _runtime_guard = self.runtime.enter();
@@ -64,9 +61,7 @@ impl NodeFactory {
     }
 }
 
-/// The result of the latest attempt to ask the cluster for its slot map.
 pub(super) enum LastPoll {
-    /// The first poll has not finished.
     Pending,
     Succeeded,
     Failed(NodeError),
@@ -83,7 +78,6 @@ pub(super) struct SlotMap {
 }
 
 impl SlotMap {
-    /// Returns the map before the first poll, in which no slot has a primary.
     pub(super) fn unpolled() -> Self {
         Self {
             owners: vec![None; usize::from(SLOTS)],
@@ -148,7 +142,6 @@ impl SlotMap {
         serving
     }
 
-    /// Assigns `slot` to the node at `endpoint`, adding the node if it is new.
     pub(super) fn set_owner(&mut self, slot: u16, endpoint: &RedisEndpoint, factory: &NodeFactory) {
         let index = self.find_or_insert(endpoint, factory);
         if let Some(owner) = self.owners.get_mut(usize::from(slot)) {
@@ -205,7 +198,6 @@ impl SlotMap {
         self.last_poll = LastPoll::Succeeded;
     }
 
-    /// Returns the known node at `endpoint` with its connections, or else a new node.
     fn reuse_or_start(&self, endpoint: &RedisEndpoint, factory: &NodeFactory) -> Node {
         match index_of(&self.nodes, endpoint) {
             Some(index) => self.nodes[index].clone(),

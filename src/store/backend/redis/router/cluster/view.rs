@@ -37,8 +37,6 @@ pub(super) fn best_view(
         }
     }
 
-    // `better` prefers the newer cluster configuration, then a healthy state, then more served
-    // slots.
     if let Some(best) = views.into_iter().reduce(ClusterView::better) {
         return Ok(best);
     }

@@ -23,7 +23,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 const MAX_IMMEDIATE_REDIRECTS: u32 = 4;
 
 impl Replies {
-    /// Returns the index of the first value that is a redirect.
     pub(super) fn first_redirected(&self) -> Option<usize> {
         self.values.iter().position(|value| self.is_redirect(value))
     }
@@ -68,7 +67,6 @@ impl Route<'_> {
         for command in remaining {
             let result = on_any_connection.follow_redirects(command).await;
             // The first command has run, so a failure no longer proves that nothing was written.
-            // `for_existing_record` therefore turns errors such as `Refused` into `Indeterminate`.
             let reply = result.map_err(StoreError::for_existing_record)?;
             replies.values.extend(reply.values);
         }
@@ -128,7 +126,6 @@ impl Route<'_> {
         }
     }
 
-    /// Sends `command` once. The result has only its reply.
     async fn send_one_command(
         self,
         command: &Cmd,

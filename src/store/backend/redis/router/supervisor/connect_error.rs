@@ -13,7 +13,6 @@ use crate::store::{
     },
 };
 
-/// Finds the cause of `error`, with which a connection to `endpoint` has failed, and classifies it.
 pub(super) async fn explain(
     mut error: RedisError,
     endpoint: &RedisEndpoint,

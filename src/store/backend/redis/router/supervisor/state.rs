@@ -23,15 +23,12 @@ pub(super) struct Refusals {
 
 #[derive(Clone, Debug)]
 pub(super) enum ConnectionState {
-    /// The node is connected and has passed the preflight checks.
     Up(Arc<NodeConnections>),
     /// Redis refused a command because of permissions or its role. Claims wait until both are
     /// verified again, because a request could otherwise execute and then fail to store its
     /// response.
     Rechecking(Arc<NodeConnections>, Refusals),
-    /// The first connection attempt after startup or a disconnect is in progress.
     Reconnecting,
-    /// The last connection attempt failed, or the node has become unusable.
     Down(NodeError),
 }
 
@@ -51,7 +48,6 @@ impl ConnectionState {
         }
     }
 
-    /// Returns the connections for any operation but a claim.
     pub(super) fn into_connections(self) -> Result<Arc<NodeConnections>, StoreError> {
         if let Self::Rechecking(conns, _) = self {
             return Ok(conns);
@@ -59,7 +55,6 @@ impl ConnectionState {
         self.into_connections_if_up()
     }
 
-    /// Returns the connections for a claim.
     pub(super) fn into_connections_if_up(self) -> Result<Arc<NodeConnections>, StoreError> {
         match self {
             Self::Up(conns) => Ok(conns),
@@ -89,7 +84,6 @@ impl ConnectionState {
         true
     }
 
-    /// Returns how many refusals have been reported since the state left `Up`.
     pub(super) fn refusal_count(&self) -> u64 {
         match self {
             Self::Rechecking(_, refusals) => refusals.count,

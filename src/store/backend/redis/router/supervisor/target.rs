@@ -7,15 +7,12 @@ use crate::store::{
     backend::redis::{preflight::NodeError, router::sentinel::Sentinels},
 };
 
-/// The source of a node's address.
 pub(crate) enum Target {
     Fixed(RedisEndpoint),
-    /// The primary currently reported by the Sentinels.
     Sentinels(Sentinels),
 }
 
 impl Target {
-    /// Resolves the current address.
     pub(crate) async fn endpoint(
         &self,
         store_timeout: Duration,
