@@ -9,7 +9,6 @@ mod credentials;
 mod error;
 pub(crate) mod migrate;
 pub mod open;
-mod refusal;
 pub(crate) mod retry;
 mod rows;
 mod settings;

@@ -9,31 +9,29 @@
 //! Step 2 sets [`Mark::Copying`], which becomes `Final` in step 5, or `RecordsLost` if the source
 //! loses records before that. A run that has failed can be repeated.
 
-mod check;
 mod copy;
-mod error;
 mod inventory;
 mod mark;
 mod side;
-mod survey;
 mod verify;
 
 use std::time::Duration;
 
 use oncegate_core::routes::id_settings::IdSettings;
 
+pub(crate) use self::copy::Tally;
 use self::{
-    check::Checked,
     copy::Copier,
     side::{Access, Role, Side},
+    verify::Survey,
 };
-pub(crate) use self::{copy::Tally, error::MigrateError};
 use super::{
-    Settings,
+    Location, Settings,
     checks::{
-        id_settings::encode_first,
+        id_settings::{check_migration, encode_first},
         identity::{Identity, Mark, NOTICE_TIME, random_id},
     },
+    rows::encoder::RecordEncoder,
 };
 
 /// A shorter `store.timeout` is raised to this. Its default suits the single write of a request,
@@ -259,4 +257,127 @@ impl<'a> Migration<'a> {
              store.namespace"
         ))
     }
+
+    async fn open_and_check(&self, destination_access: Access) -> Result<Checked, MigrateError> {
+        if self.from.location.has_same_address(&self.to.location)
+            || self.to.location == Location::Memory
+        {
+            return Err(MigrateError::Rejected(
+                "store.url must name a durable store that differs from --from".to_owned(),
+            ));
+        }
+
+        let source = Side::open(Role::Source, &self.from, Access::Read).await?;
+        let source_settings = source.settings.as_deref();
+        // The source is checked first, because opening the destination can create it.
+        let no_destination = None;
+        check_migration(self.id_settings, source_settings, no_destination)
+            .map_err(MigrateError::Rejected)?;
+
+        let encoder = RecordEncoder::new(&self.to.keys);
+        let survey = Survey::take(&source, &encoder, self.messages.progress).await?;
+        if survey.count == 0 && source_settings.is_none() {
+            return Err(self.missing_source("has neither records nor ID settings"));
+        }
+
+        let destination = Side::open(Role::Destination, &self.to, destination_access).await?;
+        check_identities(&source.identity(), &destination.identity())?;
+        let destination_settings = destination.settings.as_deref();
+        check_migration(self.id_settings, source_settings, destination_settings)
+            .map_err(MigrateError::Rejected)?;
+
+        // A claim with a running lease would show that an instance is using the destination.
+        destination.check_no_lease(self.messages.progress).await?;
+
+        Ok(Checked {
+            source,
+            survey,
+            destination,
+        })
+    }
+}
+
+/// The two stores, once they have passed the checks.
+struct Checked {
+    source: Side,
+    survey: Survey,
+    destination: Side,
+}
+
+fn check_identities(source: &Identity, destination: &Identity) -> Result<(), MigrateError> {
+    if let Some(id) = &source.store_id
+        && source.store_id == destination.store_id
+    {
+        return Err(MigrateError::Rejected(format!(
+            "--from and store.url name the same store, or a copy of it: both have the ID {id}"
+        )));
+    }
+
+    if destination.moved.is_some() {
+        return Err(MigrateError::Rejected(
+            "the destination is marked as moved, so its records are out of date; stop its \
+             instances and empty it, or choose another store"
+                .to_owned(),
+        ));
+    }
+
+    match &source.moved {
+        None | Some(Mark::Copying { .. }) => Ok(()),
+        Some(Mark::RecordsLost) => Err(mark::records_lost("it was not copied completely")),
+        // An earlier run has finished this same move.
+        Some(Mark::Final { destination: id }) if destination.store_id.as_ref() == Some(id) => {
+            Ok(())
+        }
+        // The records were moved to a third store. The source lacks whatever that has recorded
+        // since, so it must not be copied again.
+        Some(Mark::Final { destination: id }) => Err(MigrateError::AlreadyMoved(id.clone())),
+    }
+}
+
+/// Why a migration stopped.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MigrateError {
+    /// The file of an embedded store is locked, or cannot be opened. The text is the cause.
+    ///
+    /// The message is the same as for [`Self::Unavailable`]. The variants are separate because
+    /// `oncegate migrate` exits with a different code for each.
+    #[error("cannot use the {0}: {1}")]
+    File(Role, String),
+    /// The store cannot be reached, is misconfigured, or has failed an operation. The text is the
+    /// cause.
+    #[error("cannot use the {0}: {1}")]
+    Unavailable(Role, String),
+    /// The store has a claim whose lease is running. The text names that claim.
+    #[error(
+        "the {0} is in use: {1}. Stop every instance, wait until their leases have ended, and run \
+         this again"
+    )]
+    InUse(Role, String),
+    /// Something else wrote to the store during the copy. The text says what has changed.
+    #[error(
+        "the {0} changed during the copy: {1}. Stop whatever still writes to it, and run this again"
+    )]
+    Changed(Role, String),
+    /// The destination has no space for more records. The text says how that was noticed.
+    #[error(
+        "the destination is full: {0}. Make room, or raise store.max_size or maxmemory, and run \
+         this again"
+    )]
+    Full(String),
+    /// An earlier migration of the source has succeeded. The text is the ID of the store that
+    /// received the records.
+    #[error(
+        "the source has already been moved to the store with the ID {0}, and lacks the records \
+         written since. To go back, migrate from that store into an empty one"
+    )]
+    AlreadyMoved(String),
+    /// This run of `oncegate migrate` cannot rely on the source's mark: something else has changed
+    /// the source's ID settings, or the source has lost records. The text is the whole message,
+    /// with the cause and the remedy.
+    #[error("{0}")]
+    MarkLost(String),
+    /// A check before the copy does not allow the move. The text is the whole message, with the
+    /// cause and the remedy.
+    #[error("{0}")]
+    Rejected(String),
 }

@@ -9,29 +9,34 @@
 //!
 //! The futures that only large responses need are boxed, to keep that of every request small.
 
-mod body_memory;
 mod compress;
 pub(super) mod encoder;
-mod second_read;
 mod shared_reads;
 
 use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use oncegate_core::idempotency::{
-    Record, RecordId, RecordSummary, StoredRecord, record::codec::DecodeError,
+    Record, RecordId, RecordSummary, State, StoredBody, StoredRecord, record::codec::DecodeError,
 };
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
-    time::timeout,
+    time::{Instant, timeout, timeout_at},
 };
 
-use self::{body_memory::attach_reservation, encoder::RecordEncoder, shared_reads::SharedReads};
+use self::{
+    encoder::RecordEncoder,
+    shared_reads::{ReadKey, SharedReads},
+};
 use super::{
-    backend::{Backend, HEAD_LEN, NewRow, Row},
-    error::StoreError,
+    LoadError, StoreError,
+    backend::{Backend, HEAD_LEN, NewRow, Part, Row},
     settings::Settings,
 };
-use crate::runtime::memory_budget::{MemoryBudget, with_guard};
+use crate::runtime::{
+    blocking,
+    memory_budget::{MemoryBudget, Need, Reservation, with_guard},
+};
 
 /// The most second reads that run at once. This many saturate a connection, while each round trip
 /// still meets its timeout.
@@ -41,6 +46,8 @@ const MAX_SECOND_READS: usize = 4;
 /// its record, which `limits.body_memory` does not count. On an 8 MB/s link, this much arrives
 /// within the default `store.timeout`.
 const MAX_LARGE_WRITE_BYTES: u32 = 2 << 20;
+
+const READ_QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What the first read of a row has returned.
 #[derive(Clone, Copy)]
@@ -194,4 +201,166 @@ impl RowCodec {
     ) -> Result<Option<StoredRecord>, StoreError> {
         self.decode(backend, id, row, |_| true).await
     }
+
+    /// Reads the rest of a large row to complete `stored`, which was decoded from `head`.
+    ///
+    /// Returns `None` if the record has changed or expired in normal use, after which the caller
+    /// may try again.
+    async fn load_response(
+        &self,
+        backend: &dyn Backend,
+        id: &RecordId,
+        head: &Row,
+        stored: StoredRecord,
+    ) -> Result<Option<StoredRecord>, StoreError> {
+        let started = Instant::now();
+        let read = || self.read_full(backend, id, head, started + READ_QUEUE_TIMEOUT);
+
+        // Only a completed record never changes, so only its read can be shared.
+        let is_completed = match stored.record.state {
+            State::Completed(_) => true,
+            State::Claimed | State::Unknown { .. } => false,
+        };
+        let result = if is_completed {
+            let key = ReadKey {
+                id: *id,
+                token: stored.record.token,
+            };
+            // One reader runs `read`, and the others wait for its record. If it fails, the next
+            // reader runs its own.
+            let shared = self.shared_reads.join(key);
+            shared.record().get_or_try_init(read).await.cloned()
+        } else {
+            read().await
+        };
+
+        match result {
+            Ok(record) => Ok(Some(StoredRecord {
+                record,
+                idle: stored.idle,
+            })),
+            // `Unreachable` could let the request bypass the store although its record exists, so
+            // such errors become `Indeterminate`.
+            Err(ReadError::Store(error)) => Err(error.for_existing_record()),
+            // Claims and unknown outcomes are overwritten in normal use. A completed record never
+            // is, so it must have been deleted before the new one was written.
+            Err(ReadError::Changed) => {
+                if is_completed {
+                    check_may_have_expired(&stored, started)?;
+                }
+                Ok(None)
+            }
+            // A stored outcome, completed or unknown, should stay until its retention ends. A claim
+            // may vanish at any time, because its holder can release it even with an expired lease.
+            Err(ReadError::Gone) => {
+                if stored.record.has_recorded_outcome() {
+                    check_may_have_expired(&stored, started)?;
+                }
+                Ok(None)
+            }
+        }
+    }
+
+    /// Waits until `deadline` for a permit, then reads the whole row. Its size is charged to the
+    /// budget beforehand.
+    async fn read_full(
+        &self,
+        backend: &dyn Backend,
+        id: &RecordId,
+        head: &Row,
+        deadline: Instant,
+    ) -> Result<Record, ReadError> {
+        let queue_timeout = || {
+            StoreError::Indeterminate(
+                "too many large responses are being read from the store".into(),
+            )
+        };
+
+        // A reader that waited for a failed shared read may already be past its deadline.
+        if Instant::now() >= deadline {
+            return Err(queue_timeout().into());
+        }
+        let _permit = timeout_at(deadline, self.read_permits.acquire())
+            .await
+            .map_err(|_| queue_timeout())?;
+
+        // The body's length is not known yet, so the row's length is reserved as an estimate.
+        let mut reservation = self.budget.reserve();
+        reserve_for_body(&mut reservation, head.length)?;
+
+        let Some(row) = backend.read(id, Part::Full(head)).await? else {
+            return Err(ReadError::Gone);
+        };
+        if !row.is_whole() || !row.bytes.starts_with(&head.bytes) {
+            return Err(ReadError::Changed);
+        }
+
+        let mut record = self.decode_off_thread(*id, row.bytes).await?;
+        attach_reservation(&mut record, reservation)?;
+        Ok(record)
+    }
+
+    /// Decodes a large row on another thread, because its decryption would delay other requests.
+    async fn decode_off_thread(&self, id: RecordId, bytes: Bytes) -> Result<Record, StoreError> {
+        let encoder = Arc::clone(&self.encoder);
+        match blocking::run(move || encoder.decode(&id, &bytes)).await {
+            Ok(decoded) => decoded.map_err(StoreError::Corrupt),
+            Err(task_error) => Err(StoreError::Indeterminate(task_error.into())),
+        }
+    }
+}
+
+#[derive(derive_more::From)]
+enum ReadError {
+    Changed,
+    Gone,
+    #[from]
+    Store(StoreError),
+}
+
+/// Checks that expiry can explain why the outcome in `stored`, which was seen at `seen_at`, is no
+/// longer in the store.
+///
+/// # Errors
+/// Returns [`LoadError::Disappeared`] if it was deleted before it could expire. The caller must not
+/// try again then, because it would treat the key as new.
+fn check_may_have_expired(stored: &StoredRecord, seen_at: Instant) -> Result<(), LoadError> {
+    if seen_at.elapsed() < stored.min_time_to_live() {
+        return Err(LoadError::Disappeared);
+    }
+    Ok(())
+}
+
+/// Ties `reservation` to the record's response body, growing it if the body is larger. The memory
+/// stays reserved until the last reference to the body is dropped, as when a replay has been sent.
+fn attach_reservation(record: &mut Record, mut reservation: Reservation) -> Result<(), StoreError> {
+    let response = match &mut record.state {
+        State::Completed(response) => Some(response),
+        State::Unknown { response, .. } => response.as_mut(),
+        State::Claimed => None,
+    };
+
+    if let Some(response) = response
+        && let StoredBody::Full { bytes, .. } = &mut response.body
+        && !bytes.is_empty()
+    {
+        reserve_for_body(&mut reservation, bytes.len())?;
+        let body = std::mem::take(bytes);
+        *bytes = reservation.attach_to(body);
+    }
+    Ok(())
+}
+
+/// Grows `reservation` to hold a body of `length` bytes. Fails if the budget has no room, except
+/// that a small body may exceed the budget slightly.
+fn reserve_for_body(reservation: &mut Reservation, length: usize) -> Result<(), StoreError> {
+    // `total_bytes` is what is reserved. `body_length` decides whether the body counts as small.
+    let is_reserved = reservation.cover(Need::Replay {
+        body_length: length as u64,
+        total_bytes: length,
+    });
+    if !is_reserved {
+        return Err(LoadError::MemoryLimit.into());
+    }
+    Ok(())
 }

@@ -7,14 +7,25 @@
 //! If the reply to a claim is lost, its holder sends the claim again with the same token. A record
 //! with that token is therefore the holder's own claim, stored by an earlier call.
 
-mod delete;
-mod send;
+use std::time::{Duration, Instant};
 
 use oncegate_core::idempotency::{
-    ClaimToken, Expect, Record, RecordId, StoredRecord, SwapResult, Write,
+    ClaimToken, Expect, Record, RecordId, RecordPhase, StoredRecord, SwapResult, Write, WriteKind,
+    protocol::swap::{Predicate, Transition},
 };
 
-use super::{Store, StoreError, checks::suspension::SuspendReason};
+use super::{
+    Store, StoreError,
+    backend::{Change, Part, When, Written},
+    checks::{suspension::SuspendReason, usage::MIN_ESTIMATED_BYTES},
+};
+use crate::telemetry::metrics::StoreOp;
+
+/// Deletes a row without leaving a tombstone.
+const PURGE: Change<'static> = Change {
+    kind: WriteKind::Purge,
+    row: None,
+};
 
 impl Store {
     /// Atomically applies `write` if the record matches `expect`, as specified by
@@ -132,6 +143,144 @@ impl Store {
             .find(|reason| self.is_suspended_for(*reason))
             .map_or(error, StoreError::Suspended)
     }
+
+    async fn send(
+        &self,
+        id: &RecordId,
+        expect: Expect,
+        write: &Write,
+    ) -> Result<SwapResult, StoreError> {
+        let started = Instant::now();
+        let transition = Transition::new(expect, write);
+
+        let result = self.send_unmetered(id, expect, write, &transition).await;
+        self.record_metrics(metric_label(transition.kind), started, &result);
+        result
+    }
+
+    async fn send_unmetered(
+        &self,
+        id: &RecordId,
+        expect: Expect,
+        write: &Write,
+        transition: &Transition,
+    ) -> Result<SwapResult, StoreError> {
+        // The holder of a claim may still write to a moved store, because `migrate` waits for the
+        // outcomes of running executions.
+        let is_by_holder = matches!(expect, Expect::HeldBy(_));
+        if !is_by_holder {
+            self.check_not_moved()?;
+        }
+        let backend = self.backend()?;
+
+        // A cancellation counts although it is small, because no upstream slows a flood of them.
+        let response_size = write.response_size();
+        let is_cancellation = write.record().is_some_and(|new| new.state.is_cancelled());
+        let counts_toward_usage = is_cancellation || response_size >= MIN_ESTIMATED_BYTES;
+        let pending_usage = if counts_toward_usage {
+            let bytes = response_size.max(MIN_ESTIMATED_BYTES);
+            Some(self.usage.begin_write(bytes as u64))
+        } else {
+            None
+        };
+
+        let row = match write.record() {
+            Some(record) => Some(self.rows.encode(id, record, response_size).await?),
+            None => None,
+        };
+        let change = Change {
+            kind: transition.kind,
+            row,
+        };
+        let written = backend
+            .write(id, When::Matches(&transition.when), &change)
+            .await;
+
+        // A large row counts against a limit on concurrent writes until it is dropped.
+        drop(change);
+        drop(pending_usage);
+
+        // The health poll measures the store's size and reports data loss.
+        let is_measurement_due = counts_toward_usage && self.usage.is_poll_due();
+        let may_have_lost_data = matches!(written, Err(StoreError::UnsafeClaim(_)));
+        if is_measurement_due || may_have_lost_data {
+            self.recheck.notify_one();
+        }
+
+        let current = match written? {
+            Written::Created => return Ok(SwapResult::created(expect)),
+            Written::Changed => return Ok(SwapResult::Applied),
+            Written::Conflict(None) => None,
+            Written::Conflict(Some(row)) => {
+                self.rows
+                    .decode(backend, id, row, |current| write.needs_response(current))
+                    .await?
+            }
+        };
+        // The record did not match. That is a `Conflict`, unless the holder of a claim is repeating
+        // a completion that is already stored, which counts as `Applied`.
+        Ok(SwapResult::refused(expect, write, current))
+    }
+
+    /// Fails if the store is moved, because a write might then not be copied to the new store.
+    fn check_not_moved(&self) -> Result<(), StoreError> {
+        // `Moved` is the most restrictive reason, so `reason` returns it whenever it is active.
+        if self.suspensions.reason() == Some(SuspendReason::Moved) {
+            return Err(StoreError::Suspended(SuspendReason::Moved));
+        }
+        Ok(())
+    }
+
+    /// Deletes the record only if it cannot be decoded. Such a record has no usable token, so the
+    /// write is conditional on the head of its row. A readable or absent record gives `Conflict`.
+    async fn delete_unreadable(&self, id: &RecordId) -> Result<SwapResult, StoreError> {
+        let changed =
+            || StoreError::Indeterminate("the record changed while it was being released".into());
+
+        self.check_not_moved()?;
+        let backend = self.backend()?;
+        let Some(head) = backend.read(id, Part::Head).await? else {
+            return Ok(SwapResult::Conflict { current: None });
+        };
+
+        // The response is decoded too, because it can be corrupt even if the head is valid. That
+        // may take a second read, and gives `None` if the record has changed or expired by then.
+        match self.rows.decode_whole(backend, id, head.clone()).await {
+            Err(StoreError::Corrupt(_)) => {}
+            Err(error) => return Err(error),
+            Ok(None) => return Err(changed()),
+            Ok(current @ Some(_)) => return Ok(SwapResult::Conflict { current }),
+        }
+
+        let if_unchanged = When::HasHead(&head.bytes);
+        match backend.write(id, if_unchanged, &PURGE).await? {
+            Written::Created | Written::Changed => Ok(SwapResult::Applied),
+            Written::Conflict(None) => Ok(SwapResult::Conflict { current: None }),
+            Written::Conflict(Some(_)) => Err(changed()),
+        }
+    }
+
+    /// Deletes a completed record, provided that it still has this token. Returns whether it was
+    /// deleted.
+    ///
+    /// Unlike an operator's release, this leaves no tombstone, so it frees space in a full store.
+    pub async fn purge(&self, id: &RecordId, token: ClaimToken) -> Result<bool, StoreError> {
+        self.check_not_moved()?;
+        let backend = self.backend()?;
+
+        let if_completed = Predicate {
+            phases: &[RecordPhase::Completed],
+            token: Some(token),
+            min_unknown_for: Duration::ZERO,
+        };
+        let started = Instant::now();
+        let written = backend
+            .write(id, When::Matches(&if_completed), &PURGE)
+            .await;
+        self.record_metrics(StoreOp::Release, started, &written);
+
+        Ok(written? == Written::Changed)
+    }
 }
 
 fn is_claim_stored(token: ClaimToken, swapped: &SwapResult) -> bool {
@@ -190,5 +339,18 @@ fn conflict_or_refusal(
         Ok(current @ Some(_)) => Ok(SwapResult::Conflict { current }),
         Err(error @ (StoreError::Corrupt(_) | StoreError::NotLoaded(_))) => Err(error),
         Ok(None) | Err(_) => Err(refusal),
+    }
+}
+
+fn metric_label(kind: WriteKind) -> StoreOp {
+    match kind {
+        WriteKind::Claim => StoreOp::Claim,
+        WriteKind::Takeover => StoreOp::Takeover,
+        WriteKind::Renewal => StoreOp::Renew,
+        WriteKind::Completion | WriteKind::Resolution => StoreOp::Complete,
+        WriteKind::MarkUnknown | WriteKind::MarkExpired => StoreOp::MarkUnknown,
+        WriteKind::Release | WriteKind::Restore | WriteKind::OperatorRelease | WriteKind::Purge => {
+            StoreOp::Release
+        }
     }
 }

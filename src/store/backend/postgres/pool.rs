@@ -1,6 +1,5 @@
 //! The pool of connections to the primary.
 
-mod error_code;
 mod session;
 
 use std::{
@@ -30,7 +29,16 @@ use super::{
     connect_error::{Cause, ConnectError},
     server::{FAILOVER_REMEDY, FAILOVER_RISK},
 };
-use crate::{store::StoreError, telemetry::LogLimiter};
+use crate::{
+    store::{StoreError, checks::suspension::SuspendReason},
+    telemetry::LogLimiter,
+};
+
+const INVALID_TRANSACTION_STATE: &str = "25";
+const INVALID_SCHEMA_NAME: &str = "3F";
+const SERIALIZATION_FAILURE_OR_DEADLOCK: &str = "40";
+const MISSING_OBJECT_OR_PRIVILEGE: &str = "42";
+const INSUFFICIENT_RESOURCES: &str = "53";
 
 /// The parameters of a statement. Giving their types saves the round trip that would prepare it.
 pub(super) type Params<'a> = [(&'a (dyn ToSql + Sync), Type)];
@@ -234,7 +242,7 @@ impl Pool {
     /// Converts an error that the server reported with this SQLSTATE `code`. Logs it, unless it
     /// only calls for a retry, and closes the connections if they can no longer write.
     pub(super) fn handle_error_code(&self, code: &str, message: &str) -> StoreError {
-        let error = error_code::to_store_error(code, message);
+        let error = to_store_error(code, message);
         if let StoreError::Busy = error {
             return error;
         }
@@ -272,5 +280,32 @@ impl Pool {
         if should_log {
             tracing::warn!("a PostgreSQL statement failed: {message}");
         }
+    }
+}
+
+/// Converts an [SQLSTATE code](https://www.postgresql.org/docs/current/errcodes-appendix.html). A
+/// code with a meaning of its own takes precedence over its class, the first two characters.
+fn to_store_error(code: &str, message: &str) -> StoreError {
+    let state = SqlState::from_code(code);
+    if state == SqlState::LOCK_NOT_AVAILABLE {
+        // Another writer has locked the row, so a retry may succeed.
+        return StoreError::Busy;
+    }
+    if state == SqlState::DISK_FULL {
+        return StoreError::Suspended(SuspendReason::Full);
+    }
+
+    // `Busy` and `Refused` say that the statement had no effect. `Indeterminate` leaves that open.
+    let class = code.get(..2);
+    match class {
+        Some(SERIALIZATION_FAILURE_OR_DEADLOCK) => StoreError::Busy,
+        Some(
+            INVALID_TRANSACTION_STATE
+            | INVALID_SCHEMA_NAME
+            | MISSING_OBJECT_OR_PRIVILEGE
+            | INSUFFICIENT_RESOURCES,
+        ) => StoreError::Refused(message.into()),
+        // This includes class 08, with which a pooler reports a lost server connection.
+        Some(_) | None => StoreError::Indeterminate(message.into()),
     }
 }

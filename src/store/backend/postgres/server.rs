@@ -5,12 +5,9 @@
 //! PostgreSQL's catalogs, and the names here, call a *namespace*. It is unrelated to
 //! `store.namespace`.
 
-mod standbys;
-
 use serde::Deserialize;
 use tokio_postgres::SimpleQueryMessage;
 
-use self::standbys::SynchronousStandbys;
 use super::{first_value, unexpected_reply};
 use crate::store::StoreError;
 
@@ -278,6 +275,52 @@ impl Server {
         // This commit need not wait for a standby. Replication is ordered, so a standby that
         // confirms the first claim has the schema too.
         format!("SET LOCAL synchronous_commit = local; {create_namespace} {create_objects}")
+    }
+}
+
+/// The parsed `synchronous_standby_names`.
+struct SynchronousStandbys<'a> {
+    /// How many of them must confirm a commit.
+    required: usize,
+    /// Their names, separated by commas. The name `*` matches any standby.
+    names: &'a str,
+}
+
+impl<'a> SynchronousStandbys<'a> {
+    /// Parses the setting, or returns `None` if that fails. Its syntax is either
+    /// `[FIRST | ANY] COUNT (NAME, …)` or `NAME, …`, and a name may be quoted.
+    fn parse(setting: &'a str) -> Option<Self> {
+        // A parenthesis after a quotation mark is part of a name.
+        if let Some((prefix, rest)) = setting.split_once('(')
+            && !prefix.contains('"')
+        {
+            let count = prefix.split_whitespace().last()?;
+            return Some(Self {
+                required: count.parse().ok()?,
+                names: rest.trim().strip_suffix(')')?,
+            });
+        }
+
+        // A plain list requires one of its standbys, and an empty setting requires none.
+        let required = if setting.trim().is_empty() { 0 } else { 1 };
+        Some(Self {
+            required,
+            names: setting,
+        })
+    }
+
+    fn includes(&self, subscriber: &str) -> bool {
+        // The code below splits at commas and strips quotes, so it would never find a name that
+        // contains either. Such a name is assumed to be listed, so that a connected standby is not
+        // reported as missing.
+        if subscriber.contains([',', '"']) {
+            return true;
+        }
+
+        self.names
+            .split(',')
+            .map(|name| name.trim().trim_matches('"'))
+            .any(|name| name == "*" || name.eq_ignore_ascii_case(subscriber))
     }
 }
 

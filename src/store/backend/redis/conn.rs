@@ -16,23 +16,28 @@
 pub(super) mod address;
 mod batching;
 pub(super) mod connect;
-mod deadline;
 pub(super) mod errors;
 mod per_worker;
 pub(super) mod replica_wait;
 
 use std::{
+    future::poll_fn,
+    pin::Pin,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
+    task::Poll,
     time::Duration,
 };
 
 use parking_lot::Mutex;
 use redis::{Pipeline, RedisError, Value, aio::MultiplexedConnection, cmd};
+use tokio::{
+    task::yield_now,
+    time::{Instant, timeout_at},
+};
 
-pub(super) use self::deadline::with_deadline;
 use self::{
     address::Identified,
     batching::WriteBatcher,
@@ -44,7 +49,7 @@ use self::{
 use super::info::info_field;
 use crate::{
     runtime::workers,
-    store::{RedisEndpoint, StoreError, refusal::Refusal},
+    store::{RedisEndpoint, StoreError, error::Refusal},
 };
 
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -237,5 +242,54 @@ impl NodeConnections {
 
     pub(super) fn set_write_error(&self, write_error: Option<String>) {
         *self.write_error.lock() = write_error;
+    }
+}
+
+/// Runs `operation` until `deadline`, and returns `None` if it has not finished by then.
+///
+/// On a stalled thread, the timer can fire before a reply that arrived in time has been read. This
+/// function therefore lets the other tasks run after the deadline, and polls `operation` once more.
+pub(crate) async fn with_deadline<T>(
+    deadline: Instant,
+    mut operation: Pin<&mut impl Future<Output = T>>,
+) -> Option<T> {
+    if let Ok(result) = timeout_at(deadline, operation.as_mut()).await {
+        return Some(result);
+    }
+
+    yield_now().await;
+    poll_fn(|cx| match operation.as_mut().poll(cx) {
+        Poll::Ready(result) => Poll::Ready(Some(result)),
+        Poll::Pending => Poll::Ready(None),
+    })
+    .await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn reply_ready_at_deadline_is_used() {
+        let (sender, receiver) = oneshot::channel();
+        // This task is runnable but has not been polled when the deadline passes.
+        tokio::spawn(async move { sender.send("done") });
+
+        let reply = with_deadline(Instant::now(), pin!(receiver)).await;
+
+        assert_eq!(reply, Some(Ok("done")));
+    }
+
+    #[tokio::test]
+    async fn pending_operation_times_out() {
+        let (_sender, receiver) = oneshot::channel::<()>();
+
+        let reply = with_deadline(Instant::now(), pin!(receiver)).await;
+
+        assert_eq!(reply, None);
     }
 }

@@ -19,30 +19,25 @@
 //! *marker*, says whether it is.
 
 mod listing;
-mod member;
 mod rebuild;
-mod row_state;
-mod sets;
 
 use std::sync::{
     Arc,
     atomic::{AtomicBool, Ordering::Relaxed},
 };
 
-use oncegate_core::idempotency::RecordId;
+use oncegate_core::idempotency::{ClaimToken, RecordId, RecordPhase, record::codec};
 use parking_lot::Mutex;
-use redis::{Cmd, Pipeline, Value};
+use redis::{Cmd, Pipeline, RedisWrite, ToRedisArgs, Value, cmd};
 use tokio::time::Instant;
 
-use self::member::MEMBER_LEN;
-pub(super) use self::member::Member;
 use super::{
     partition::{PARTITIONS, Partition},
     record::RecordKey,
     router::{Purpose, Route, Router},
     scripts,
 };
-use crate::store::StoreError;
+use crate::store::{StoreError, backend::Row};
 
 /// How many queued members a claim's pipeline removes with one `ZREM`. The pipeline adds only one
 /// member, so removals keep up with additions.
@@ -50,6 +45,15 @@ const REMOVALS_PER_COMMAND: usize = 8;
 /// The most removals that are queued for one partition. Any more are dropped, which leaves their
 /// members for a listing to remove.
 const MAX_QUEUED_REMOVALS: usize = 128;
+
+const ID_DIGITS: usize = 64;
+const TOKEN_BYTES: usize = 8;
+const MEMBER_LEN: usize = ID_DIGITS + 2 * TOKEN_BYTES;
+
+/// The marker of a complete set. Markers start with `~`, so they sort after all IDs.
+const COMPLETE: &str = "~complete";
+/// The marker of a set that a running rebuild will complete.
+const BUILDING: &str = "~building";
 
 pub(super) struct Index {
     router: Arc<Router>,
@@ -153,6 +157,32 @@ impl Index {
             removals.push(member);
         }
     }
+
+    /// Returns whether every set is complete, using one command because some providers charge for
+    /// each. It also returns `false` if that command fails or cannot be used, as in a cluster.
+    async fn are_all_complete(&self) -> bool {
+        // A record is in only one partition, so the sets can have only a marker in common.
+        let common_members = self.combine_sets("ZINTER").await;
+        common_members.is_some_and(|members| is_complete_marker(&members))
+    }
+
+    /// Runs the command `name`, `ZINTER` or `ZUNION`, on all sets. Returns `None` if it fails, or
+    /// in a cluster, where one command cannot cover several slots.
+    async fn combine_sets(&self, name: &str) -> Option<RawMembers> {
+        if self.router.is_sharded() {
+            return None;
+        }
+
+        let partitions = &self.router.partitions;
+        let mut command = cmd(name);
+        command.arg(PARTITIONS);
+        for partition in partitions {
+            command.arg(&partition.index_key);
+        }
+
+        // One server has all partitions here, so the route to any of them will do.
+        self.route(&partitions[0]).command(command).await.ok()
+    }
 }
 
 async fn add_member(
@@ -163,4 +193,111 @@ async fn add_member(
     let score = 0;
     let member = Member::random(id);
     scripts::allow_oom(route, "ZADD", &partition.index_key, (score, member)).await
+}
+
+/// A record ID and the end of a claim's token, in hex.
+#[derive(Debug)]
+pub(crate) struct Member([u8; MEMBER_LEN]);
+
+impl Member {
+    pub(crate) fn new(id: &RecordId, token: ClaimToken) -> Self {
+        let token_end = &token.0[token.0.len() - TOKEN_BYTES..];
+        let mut digits = [0; MEMBER_LEN];
+        let (id_digits, token_digits) = digits.split_at_mut(ID_DIGITS);
+
+        // These calls fail only for a buffer of the wrong length.
+        let _ = hex::encode_to_slice(id.0, id_digits);
+        let _ = hex::encode_to_slice(token_end, token_digits);
+        Self(digits)
+    }
+
+    /// Returns a member with a random token, to add a record that already exists to the index.
+    ///
+    /// The record's real token would give the member that its claim had. Whoever reads the index
+    /// removes the members of records that it finds absent or completed, and such a removal of that
+    /// member may still be under way. It cannot affect a random member.
+    fn random(id: &RecordId) -> Self {
+        let mut token = ClaimToken([0; 16]);
+        // If this fails, the zeros give a member that is valid, although no longer unique.
+        let _ = getrandom::fill(&mut token.0);
+        Self::new(id, token)
+    }
+}
+
+impl ToRedisArgs for Member {
+    fn write_redis_args<W: ?Sized + RedisWrite>(&self, out: &mut W) {
+        out.write_arg(&self.0);
+    }
+}
+
+/// A member that was read from a set.
+#[derive(Debug)]
+struct StoredMember {
+    id: RecordId,
+    /// The whole member, which is needed to remove it.
+    text: String,
+}
+
+impl StoredMember {
+    fn parse(member: &[u8]) -> Option<Self> {
+        let text = str::from_utf8(member).ok()?;
+        let id = text.get(..ID_DIGITS)?.parse().ok()?;
+        Some(Self {
+            id,
+            text: text.to_owned(),
+        })
+    }
+}
+
+type RawMembers = Vec<Vec<u8>>;
+
+/// Returns the command that reads up to `limit` members between two bounds. `order` is `BYLEX` or
+/// `BYSCORE`. A bound that starts with `[` is inclusive, and one that starts with `(` is exclusive.
+fn zrange(partition: &Partition, order: &str, from: &str, to: &str, limit: usize) -> Cmd {
+    let offset = 0;
+    let mut command = cmd("ZRANGE");
+    command
+        .arg(&partition.index_key)
+        .arg(from)
+        .arg(to)
+        .arg(order);
+    command.arg("LIMIT").arg(offset).arg(limit);
+    command
+}
+
+fn read_marker(partition: &Partition) -> Cmd {
+    // Only the marker starts with `~`, and nothing sorts after it.
+    let from_tilde = "[~";
+    let to_end = "+";
+    let limit = 1;
+    zrange(partition, "BYLEX", from_tilde, to_end, limit)
+}
+
+fn is_complete_marker(reply: &[Vec<u8>]) -> bool {
+    reply == [COMPLETE.as_bytes()]
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RowState {
+    Unresolved,
+    Completed,
+    /// A rebuild does not add such a record, but a listing keeps one that has a member.
+    Unreadable,
+}
+
+impl RowState {
+    fn of(id: &RecordId, row: &Row) -> Self {
+        let Ok(header) = codec::decode_header(id, &row.bytes) else {
+            return Self::Unreadable;
+        };
+
+        match header.phase {
+            RecordPhase::Completed => Self::Completed,
+            RecordPhase::Running | RecordPhase::LeaseExpired | RecordPhase::Unknown => {
+                Self::Unresolved
+            }
+            // No stored record has these phases.
+            RecordPhase::Absent | RecordPhase::Released => Self::Unresolved,
+        }
+    }
 }

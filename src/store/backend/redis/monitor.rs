@@ -16,9 +16,7 @@ mod epoch;
 mod migration;
 mod new_store;
 mod poll;
-mod primary_log;
 mod replies;
-mod tracked_claims;
 
 use std::{
     collections::HashMap,

@@ -17,7 +17,7 @@ use crate::store::{
         Row, RowPage,
         listing::{Cursor, MAX_PENDING_IDS, Page, ScanPosition},
     },
-    refusal::RefusalKind,
+    error::RefusalKind,
 };
 
 const MAX_SCANS_PER_PAGE: usize = 16;

@@ -15,7 +15,7 @@ use super::{
     conn::NodeConnections,
     router::{Replies, Route},
 };
-use crate::store::{StoreError, refusal::RefusalKind};
+use crate::store::{StoreError, error::RefusalKind};
 
 static ALLOW_OOM: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("scripts/allow_oom.lua")));

@@ -14,26 +14,28 @@
 //! A command-line tool may not have started the monitor. The preconditions are then `None`, and
 //! only the write and the wait remain.
 
-mod stored;
-mod update;
+use std::pin::pin;
 
 use oncegate_core::{
-    data_loss::partition::Preconditions,
-    idempotency::{Record, State, WriteKind, protocol::swap::Predicate},
+    data_loss::{deletion::Completed, partition::Preconditions},
+    idempotency::{Record, RecordId, State, WriteKind, protocol::swap::Predicate, record::codec},
 };
 
-use self::stored::{is_change_stored, is_row_stored, replicate};
 use super::{
     RedisBackend,
+    conn::{errors, with_deadline},
     index::Member,
     record::{ClaimReplies, RecordKey, WrittenOn},
     router::{Purpose, Replies, Route},
 };
-use crate::store::{
-    StoreError,
-    backend::{Change, NewRow, Written},
-    checks::suspension::SuspendReason,
-    refusal::RefusalKind,
+use crate::{
+    store::{
+        StoreError,
+        backend::{Change, NewRow, Written},
+        checks::suspension::SuspendReason,
+        error::RefusalKind,
+    },
+    telemetry::timestamp,
 };
 
 /// The most attempts to write one claim. An attempt is repeated only if it found its connection
@@ -191,11 +193,142 @@ impl RedisBackend {
         }
         Ok(written)
     }
+
+    /// Makes any write except a new claim. A deliberate deletion must not look like data loss, so
+    /// this instance's monitor is told of it, and other instances find a tombstone or the purge
+    /// marker.
+    pub(super) async fn update(
+        &self,
+        key: &RecordKey<'_>,
+        route: Route<'_>,
+        when: &Predicate,
+        change: &Change<'_>,
+    ) -> Result<Written, StoreError> {
+        let record = change.row.as_ref().map(|row| row.record);
+        let leaves_index = record.is_none_or(is_completed);
+        let is_purge = change.kind == WriteKind::Purge;
+
+        // The monitor and the purge marker are updated before the write, because Redis may apply it
+        // even if no reply arrives.
+        self.announce_to_monitor(&key.id, record);
+        if is_purge {
+            Box::pin(key.mark_purge()).await?;
+        }
+
+        let written_on = key.write(route, when, change).await?;
+
+        match written_on.written {
+            Written::Changed => {
+                // A purged record was completed, so it has left the index already.
+                if leaves_index
+                    && !is_purge
+                    && let Some(replaced_token) = when.token
+                {
+                    let index_entry = Member::new(&key.id, replaced_token);
+                    self.index.queue_removal(key.partition, index_entry);
+                }
+            }
+            // The record was missing, and its holder's write has recreated it.
+            Written::Created => {
+                if let Some(record) = record {
+                    Box::pin(self.report_unexplained_absence(key, record)).await;
+                }
+                // The index entry may have been removed while the record was missing.
+                if !leaves_index {
+                    Box::pin(self.index.add(key)).await;
+                }
+            }
+            Written::Conflict(_) => {}
+        }
+
+        replicate(key, written_on, change).await
+    }
+
+    /// Tells the monitor if the record `id` will be deleted, or completed. A completed record can
+    /// have a shorter retention than its claim. `new` is the record that will be written, or `None`
+    /// for a deletion.
+    fn announce_to_monitor(&self, id: &RecordId, new: Option<&Record>) {
+        match new {
+            None => self.monitor.expect_deletion(id),
+            Some(record) if is_completed(record) => {
+                self.monitor.expect_completion(id, record.retention);
+            }
+            Some(_) => {}
+        }
+    }
+
+    /// Handles a write of `record` that found nothing under `key`. Reports data loss, unless an
+    /// expiry or a deliberate deletion explains that.
+    async fn report_unexplained_absence(&self, key: &RecordKey<'_>, record: &Record) {
+        // A completion whose reply was lost is sent again. If Redis applied it the first time, the
+        // completed record may have expired since.
+        if self.monitor.may_have_expired(&key.id) {
+            return;
+        }
+
+        // The evidence is the record's tombstone and the purge marker. A failed read finds neither.
+        let evidence = key.read_deletion(key.route()).await.unwrap_or_default();
+
+        // A purge deletes only completed records, so `explains` must know whether the missing one
+        // can have been completed, and when. It can if this write is a completion, of which an
+        // earlier try may have been applied at any time since the request started.
+        let completed = if is_completed(record) {
+            let since_start = timestamp::now().since(record.started_at);
+            Completed::Within(since_start)
+        } else {
+            Completed::Never
+        };
+        if !evidence.explains(completed) {
+            self.monitor.report_missing_record(key.partition).await;
+        }
+    }
 }
 
 fn is_completed(record: &Record) -> bool {
     match record.state {
         State::Completed(_) => true,
         State::Claimed | State::Unknown { .. } => false,
+    }
+}
+
+/// Returns whether the write of `row` was applied, or found a record with the same token. The
+/// latter means that the write was sent before and succeeded, but that its reply was lost.
+fn is_row_stored(id: &RecordId, written: &Written, row: &NewRow<'_>) -> bool {
+    match written {
+        Written::Created | Written::Changed => true,
+        Written::Conflict(Some(current)) => {
+            let header = codec::decode_header(id, &current.bytes);
+            header.is_ok_and(|header| header.token == row.record.token)
+        }
+        Written::Conflict(None) => false,
+    }
+}
+
+fn is_change_stored(id: &RecordId, written: &Written, change: &Change<'_>) -> bool {
+    let row = change.row.as_ref();
+    row.is_some_and(|row| is_row_stored(id, written, row))
+}
+
+/// Waits for the replicas of the node that made a write, if the write was stored and must survive
+/// a failover. Renewals, releases and purges need not survive one.
+async fn replicate(
+    key: &RecordKey<'_>,
+    WrittenOn { written, conns }: WrittenOn,
+    change: &Change<'_>,
+) -> Result<Written, StoreError> {
+    let must_wait = conns.waits_for_replicas()
+        && change.kind.needs_replication()
+        && is_change_stored(&key.id, &written, change);
+    if !must_wait {
+        return Ok(written);
+    }
+
+    let deadline = key.route().deadline;
+    let wait = Box::pin(async { with_deadline(deadline, pin!(conns.wait_for_replicas())).await });
+    match wait.await {
+        Some(Ok(())) => Ok(written),
+        // The write is on the primary, so the error must not say that nothing was written.
+        Some(Err(error)) => Err(error.for_existing_record()),
+        None => Err(errors::timed_out()),
     }
 }

@@ -15,7 +15,7 @@ use redis::{ErrorKind, FromRedisValue, RedisError, Value};
 
 use crate::store::{
     StoreError,
-    refusal::{Refusal, RefusalKind},
+    error::{Refusal, RefusalKind},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

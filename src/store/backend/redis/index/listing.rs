@@ -10,10 +10,7 @@ use oncegate_core::idempotency::RecordId;
 use redis::{Cmd, ToRedisArgs, pipe};
 
 use super::{
-    Index,
-    member::StoredMember,
-    row_state::RowState,
-    sets::{COMPLETE, RawMembers, is_complete_marker, read_marker, zrange},
+    COMPLETE, Index, RawMembers, RowState, StoredMember, is_complete_marker, read_marker, zrange,
 };
 use crate::store::{
     StoreError,

@@ -8,23 +8,23 @@
 //! compare-and-swap. If two instances take the same step, the one that loses the swap pauses. If an
 //! instance stops, another continues from the stored position.
 
-mod position;
-
 use std::sync::{LazyLock, atomic::Ordering::Relaxed};
 
 use futures_util::future::{join_all, try_join_all};
+use redis::Cmd;
 
-use self::position::{Position, SwapResult};
 use super::{
-    Index, add_member,
-    row_state::RowState,
-    sets::{BUILDING, COMPLETE, RawMembers, is_complete_marker, read_marker},
+    BUILDING, COMPLETE, Index, RawMembers, RowState, add_member, is_complete_marker, read_marker,
 };
 use crate::store::{
     StoreError,
     backend::{
         listing::{Cursor, IndexProgress},
-        redis::{partition::Partition, scan, scripts::Script},
+        redis::{
+            partition::Partition,
+            scan,
+            scripts::{self, Expiry, Script, Swapped},
+        },
     },
 };
 
@@ -159,5 +159,79 @@ impl Index {
             result?;
         }
         Ok(())
+    }
+}
+
+/// The scan's position, as it was read from Redis. The value is empty between rebuilds, and
+/// otherwise `{layout}{cursor} {nonce}`. The scan restarts if the layout changes, because it could
+/// otherwise miss records. The nonce lets two instances that have reached the same page tell whose
+/// value was stored.
+struct Position<'a> {
+    index: &'a Index,
+    /// The Redis key, which is in the first partition.
+    key: String,
+    /// The value that was read, or `None` if the key was missing.
+    value: Option<Vec<u8>>,
+    /// The current layout, which may differ from the one in `value`.
+    layout: String,
+}
+
+#[must_use]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SwapResult {
+    Won,
+    /// Another instance has stored a different value.
+    Lost,
+}
+
+impl<'a> Position<'a> {
+    async fn read(index: &'a Index) -> Result<Self, StoreError> {
+        let layout = index.router.layout().await?;
+        let first_partition = &index.router.partitions[0];
+        let key = first_partition.key("reindex");
+        let value = index.route(first_partition).command(Cmd::get(&key)).await?;
+
+        Ok(Self {
+            index,
+            key,
+            value,
+            layout,
+        })
+    }
+
+    /// Returns the next page of the running scan. Returns `None` if there is no scan to continue,
+    /// because the value is missing, empty, malformed or from another layout.
+    fn cursor(&self) -> Option<Cursor> {
+        let text = str::from_utf8(self.value.as_deref()?).ok()?;
+        let (cursor, _nonce) = text.strip_prefix(&self.layout)?.split_once(' ')?;
+        cursor.parse().ok()
+    }
+
+    async fn move_to(&self, cursor: &Cursor) -> Result<SwapResult, StoreError> {
+        // A missing random number is harmless. At worst, two instances both believe that they have
+        // won a swap, and scan the same page.
+        let nonce = getrandom::u32().unwrap_or_default();
+        let layout = &self.layout;
+        let value = format!("{layout}{cursor} {nonce}");
+        self.swap(value.as_bytes()).await
+    }
+
+    /// Stores that no scan is running.
+    async fn clear(&self) -> Result<SwapResult, StoreError> {
+        self.swap(b"").await
+    }
+
+    /// Stores `new` if Redis still holds the value that was read.
+    async fn swap(&self, new: &[u8]) -> Result<SwapResult, StoreError> {
+        let route = self.index.route(&self.index.router.partitions[0]);
+        let expected = self.value.as_deref();
+        let swapped: Swapped<Vec<u8>> =
+            scripts::swap(route, &self.key, expected, new, Expiry::Never).await?;
+
+        if swapped.stored.as_deref() == Some(new) {
+            Ok(SwapResult::Won)
+        } else {
+            Ok(SwapResult::Lost)
+        }
     }
 }

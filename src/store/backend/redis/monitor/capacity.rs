@@ -14,7 +14,7 @@ use crate::store::{
         suspension::SuspendReason,
         usage::{Space, format_mib},
     },
-    refusal::RefusalKind,
+    error::RefusalKind,
 };
 
 /// Claims are suspended above this percentage of `maxmemory`, until usage falls to

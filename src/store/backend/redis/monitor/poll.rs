@@ -4,8 +4,6 @@
 //! at that claim's deadline. This is safe, because a new connection then stays unverified, and a
 //! later poll reports any local quarantine.
 
-mod changes;
-
 use std::{iter, time::Duration};
 
 use oncegate_core::data_loss::{
@@ -18,11 +16,10 @@ use oncegate_core::data_loss::{
 };
 use redis::{Pipeline, cmd, pipe};
 
-use self::changes::{Reconciled, counter_in};
 use super::{
     Monitor,
     capacity::{self, Capacity},
-    primary_log::PrimaryLog,
+    epoch::PartitionReading,
     replies::{self, PollReply},
 };
 use crate::{
@@ -31,9 +28,10 @@ use crate::{
         StoreError,
         backend::redis::{
             conn::errors,
-            partition::Partition,
+            partition::{PARTITIONS, Partition},
             router::{Primary, Replies},
         },
+        checks::suspension::{SuspendReason, SuspensionLog},
     },
 };
 
@@ -269,6 +267,66 @@ impl Monitor {
             .filter_map(|partition| self.state(partition).active_quarantine(self.now()))
             .collect()
     }
+
+    /// Reconciles only the partitions that have changed according to `reply`, the poll's first
+    /// read, because that takes more commands.
+    async fn reconcile_changes(
+        &self,
+        partitions: &[&Partition],
+        counter_partition: &Partition,
+        reply: &PollReply,
+        connection: ConnectionId,
+    ) -> Result<Reconciled, StoreError> {
+        let changes = self.find_changes(partitions, counter_partition, reply, connection);
+        let readings = self
+            .reconcile_partitions(&changes.partitions, connection)
+            .await?;
+
+        let counter = match changes.counter_source {
+            CounterSource::PollReply(reading) => reading,
+            CounterSource::Reconciliation => counter_in(counter_partition, &readings)?,
+        };
+        let counter_shows_rollback = readings.iter().any(|reading| reading.is_rolled_back);
+        Ok(Reconciled {
+            counter,
+            counter_shows_rollback,
+        })
+    }
+
+    /// A partition is unchanged if it has the epoch that is in memory, has passed an earlier poll
+    /// on this connection, and has no loss that the other instances must still be told about. For
+    /// `counter_partition`, the counter must also have the value that this instance wrote last.
+    fn find_changes<'a>(
+        &self,
+        partitions: &[&'a Partition],
+        counter_partition: &Partition,
+        reply: &PollReply,
+        connection: ConnectionId,
+    ) -> Changes<'a> {
+        let mut changed = Vec::new();
+        let mut counter_source = CounterSource::Reconciliation;
+
+        for (&partition, &stored_epoch) in iter::zip(partitions, &reply.epochs) {
+            let state = self.state(partition);
+            let has_changed = !state.is_unchanged(connection, stored_epoch);
+            if has_changed {
+                changed.push(partition);
+                continue;
+            }
+
+            if partition == counter_partition {
+                match state.unchanged_counter(reply.count) {
+                    Some(reading) => counter_source = CounterSource::PollReply(reading),
+                    None => changed.push(partition),
+                }
+            }
+        }
+
+        Changes {
+            partitions: changed,
+            counter_source,
+        }
+    }
 }
 
 /// Returns the partition that holds the primary's counter, which is its first. One counter is
@@ -276,4 +334,68 @@ impl Monitor {
 fn counter_partition<'a>(primary: &Primary<'a>) -> Result<&'a Partition, StoreError> {
     let first = primary.partitions.first().copied();
     first.ok_or_else(errors::unexpected_reply)
+}
+
+struct Reconciled {
+    counter: CounterReading,
+    counter_shows_rollback: bool,
+}
+
+/// Where a poll gets the counter's current value, which is needed to raise it.
+#[derive(Clone, Copy)]
+enum CounterSource {
+    /// The counter and its partition are unchanged, so the value in the [`PollReply`] is used.
+    PollReply(CounterReading),
+    /// The counter's partition must be reconciled, which reads the counter again.
+    Reconciliation,
+}
+
+struct Changes<'a> {
+    partitions: Vec<&'a Partition>,
+    counter_source: CounterSource,
+}
+
+fn counter_in(
+    partition: &Partition,
+    readings: &[PartitionReading],
+) -> Result<CounterReading, StoreError> {
+    let reading = readings
+        .iter()
+        .find(|reading| reading.partition_number == partition.number)
+        .ok_or_else(errors::unexpected_reply)?;
+    Ok(reading.counter)
+}
+
+/// Logs one primary's suspensions. It has no effect on claims.
+#[derive(Debug, Default)]
+struct PrimaryLog {
+    suspensions: SuspensionLog,
+}
+
+impl PrimaryLog {
+    fn log_quarantines(&self, primary: &Primary<'_>, quarantines: &[Quarantine]) {
+        let Some(first) = quarantines.first() else {
+            self.suspensions.log_inactive(SuspendReason::DataLoss);
+            return;
+        };
+
+        let message = format!(
+            "{} has {} of {PARTITIONS} partitions that lost data: {}",
+            primary.node.description,
+            quarantines.len(),
+            first.cause
+        );
+        self.suspensions
+            .log_active(SuspendReason::DataLoss, &message);
+    }
+
+    fn log_capacity(&self, primary: &Primary<'_>, capacity: &Capacity) {
+        match &capacity.low {
+            Some(low) => {
+                let message = format!("{}: {}", primary.node.description, low.message);
+                self.suspensions.log_active(SuspendReason::Full, &message);
+            }
+            None => self.suspensions.log_inactive(SuspendReason::Full),
+        }
+    }
 }

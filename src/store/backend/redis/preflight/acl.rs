@@ -13,7 +13,7 @@ use crate::store::{
         },
         partition::Partition,
     },
-    refusal::{Refusal, RefusalKind},
+    error::{Refusal, RefusalKind},
 };
 
 #[derive(Debug)]

@@ -19,10 +19,6 @@
 //! In `Rechecking`, the preflight checks run at once. Any other refusal, such as a lack of memory,
 //! leaves the state `Up`, and only makes the next heartbeat run them.
 
-mod connect_error;
-mod state;
-mod target;
-
 use std::{
     sync::{
         Arc,
@@ -31,26 +27,26 @@ use std::{
     time::Duration,
 };
 
+use redis::RedisError;
 use tokio::{
     sync::watch,
     time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout_at},
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use self::state::ConnectionState;
-pub(crate) use self::target::Target;
+use super::sentinel::Sentinels;
 use crate::{
     store::{
         RedisEndpoint, StoreError,
         backend::redis::{
             conn::{
                 HEARTBEAT_INTERVAL, MAX_MISSED_HEARTBEATS, NodeConnections,
-                connect::{ConnectOptions, Drivers},
-                errors::TopologyKind,
+                connect::{self, ConnectOptions, Drivers},
+                errors::{TopologyKind, was_dropped},
             },
             preflight::{self, NodeError, SettingWarning},
         },
-        refusal::{Refusal, RefusalKind},
+        error::{Refusal, RefusalKind},
     },
     telemetry::LogLimiter,
 };
@@ -266,7 +262,7 @@ impl Supervisor {
 
         let (conns, drivers) = match NodeConnections::connect(&endpoint, &self.options).await {
             Ok(established) => established,
-            Err(error) => return Err(connect_error::explain(error, &endpoint, &self.options).await),
+            Err(error) => return Err(explain_connect_error(error, &endpoint, &self.options).await),
         };
 
         self.run_preflight(&conns).await?;
@@ -454,4 +450,173 @@ fn jittered(delay: Duration) -> Duration {
     let step = getrandom::u32().unwrap_or_default() % STEPS;
     let jitter = delay * step / (2 * STEPS);
     delay / 2 + jitter
+}
+
+/// The refusals that have been reported since the state was last [`ConnectionState::Up`].
+#[derive(Clone, Debug)]
+struct Refusals {
+    /// A claim fails with this error if its deadline passes in `Rechecking`.
+    first: Refusal,
+    /// If this grows while the preflight checks run, their result may be outdated, so they run
+    /// again.
+    count: u64,
+}
+
+#[derive(Clone, Debug)]
+enum ConnectionState {
+    Up(Arc<NodeConnections>),
+    /// Redis refused a command because of permissions or its role. Claims wait until both are
+    /// verified again, because a request could otherwise execute and then fail to store its
+    /// response.
+    Rechecking(Arc<NodeConnections>, Refusals),
+    Reconnecting,
+    Down(NodeError),
+}
+
+impl ConnectionState {
+    fn is_connecting(&self) -> bool {
+        match self {
+            Self::Reconnecting => true,
+            Self::Up(_) | Self::Rechecking(..) | Self::Down(_) => false,
+        }
+    }
+
+    /// Returns whether the preflight checks are due or running, so that a claim must wait.
+    fn awaits_preflight(&self) -> bool {
+        match self {
+            Self::Reconnecting | Self::Rechecking(..) => true,
+            Self::Up(_) | Self::Down(_) => false,
+        }
+    }
+
+    fn into_connections(self) -> Result<Arc<NodeConnections>, StoreError> {
+        if let Self::Rechecking(conns, _) = self {
+            return Ok(conns);
+        }
+        self.into_connections_if_up()
+    }
+
+    fn into_connections_if_up(self) -> Result<Arc<NodeConnections>, StoreError> {
+        match self {
+            Self::Up(conns) => Ok(conns),
+            Self::Rechecking(_, refusals) => Err(StoreError::Refused(refusals.first)),
+            Self::Down(error) => Err(error.into()),
+            // With `store_down = "bypass"`, `Unreachable` lets a request execute unprotected. That
+            // error would be premature here, because the attempt to connect may still succeed.
+            Self::Reconnecting => Err(StoreError::Refused("reconnecting to Redis".into())),
+        }
+    }
+
+    /// Moves from `Up` to `Rechecking`, or counts one more refusal there. Returns whether the state
+    /// has changed.
+    fn add_refusal(&mut self, refusal: &Refusal) -> bool {
+        match self {
+            Self::Up(conns) => {
+                let refusals = Refusals {
+                    first: refusal.clone(),
+                    count: 1,
+                };
+                *self = Self::Rechecking(Arc::clone(conns), refusals);
+            }
+            Self::Rechecking(_, refusals) => refusals.count += 1,
+            // Reconnecting runs the preflight checks anyway.
+            Self::Reconnecting | Self::Down(_) => return false,
+        }
+        true
+    }
+
+    fn refusal_count(&self) -> u64 {
+        match self {
+            Self::Rechecking(_, refusals) => refusals.count,
+            Self::Up(_) | Self::Reconnecting | Self::Down(_) => 0,
+        }
+    }
+
+    /// Moves from `Rechecking` to `Up` after the preflight checks have passed, unless a refusal was
+    /// added while they ran. `refusals_before` is the count from when they started. Returns whether
+    /// the state has changed.
+    fn end_recheck(&mut self, refusals_before: u64) -> bool {
+        let Self::Rechecking(conns, refusals) = self else {
+            return false;
+        };
+        if refusals.count != refusals_before {
+            return false;
+        }
+
+        *self = Self::Up(Arc::clone(conns));
+        true
+    }
+}
+
+pub(crate) enum Target {
+    Fixed(RedisEndpoint),
+    Sentinels(Sentinels),
+}
+
+impl Target {
+    pub(crate) async fn endpoint(
+        &self,
+        store_timeout: Duration,
+    ) -> Result<RedisEndpoint, NodeError> {
+        match self {
+            Self::Fixed(endpoint) => Ok(endpoint.clone()),
+            Self::Sentinels(sentinels) => sentinels.find_primary(store_timeout).await,
+        }
+    }
+
+    /// Waits until the primary differs from `current`, and returns the reason to reconnect. Never
+    /// completes for a fixed address.
+    async fn wait_for_new_address(&self, current: &RedisEndpoint) -> NodeError {
+        let Self::Sentinels(sentinels) = self else {
+            return std::future::pending().await;
+        };
+
+        let primary = sentinels.wait_for_new_primary(current).await;
+        NodeError::Unreachable(format!("the Sentinels report a new primary: {primary}"))
+    }
+
+    /// Returns a description for messages, without resolving the address.
+    pub(crate) fn describe(&self) -> String {
+        match self {
+            Self::Fixed(endpoint) => format!("Redis at {endpoint}"),
+            Self::Sentinels(sentinels) => {
+                format!("Redis primary {} (via Sentinel)", sentinels.master)
+            }
+        }
+    }
+}
+
+async fn explain_connect_error(
+    mut error: RedisError,
+    endpoint: &RedisEndpoint,
+    options: &ConnectOptions,
+) -> NodeError {
+    // Redis sends its reason, such as `maxclients`, before it drops a connection. `error` does not
+    // contain that reason, so a second connection is opened just to read it.
+    if was_dropped(&error)
+        && let Some(reason) = connect::read_rejection(endpoint, options).await
+    {
+        error = reason;
+    }
+
+    let error = connect::detect_proxy(error, endpoint, options).await;
+    match preflight::classify_error(&error, options) {
+        NodeError::Unreachable(text) => NodeError::Unreachable(text + hint_for(&error, options)),
+        failure @ (NodeError::NotReady(_) | NodeError::Unusable(_)) => failure,
+    }
+}
+
+/// Returns the likely causes of `error` as a suffix for its message, which may be empty.
+fn hint_for(error: &RedisError, options: &ConnectOptions) -> &'static str {
+    let uses_tls = options.tls.is_some();
+
+    if uses_tls && error.is_timeout() {
+        " (TLS is enabled: check that this is the TLS port)"
+    } else if uses_tls && was_dropped(error) {
+        " (Redis may have reached maxclients)"
+    } else if was_dropped(error) {
+        " (Redis may have reached maxclients, or may require TLS: use rediss:// or store.tls)"
+    } else {
+        ""
+    }
 }
