@@ -92,10 +92,7 @@ impl CredentialSource {
         initial: &Credentials,
         timeout: Duration,
     ) -> Vec<Credentials> {
-        let mut candidates = Vec::new();
-        if let Some(from_files) = self.read(timeout).await {
-            candidates.push(from_files);
-        }
+        let mut candidates = Vec::from_iter(self.read(timeout).await);
 
         let state = self.state.lock();
         let configured = state.reloaded.as_ref().unwrap_or(initial);

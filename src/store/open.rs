@@ -235,8 +235,5 @@ pub async fn read_settings(settings: &Settings) -> Result<Option<Bytes>, BoxErro
     }
 
     let backend = open_read_only(settings).await?;
-    let expected = None;
-    let new = None;
-    let stored = backend.swap_settings(expected, new).await?;
-    Ok(stored)
+    Ok(backend.swap_settings(None, None).await?)
 }

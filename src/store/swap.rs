@@ -29,7 +29,7 @@ const PURGE: Change<'static> = Change {
 
 impl Store {
     /// Atomically applies `write` if the record matches `expect`, as specified by
-    /// [`Transition::new`](oncegate_core::idempotency::protocol::swap::Transition::new).
+    /// [`Transition::new`].
     ///
     /// Makes one try. On success the write is as durable as the backend allows. If the record
     /// does not match, the result is a *conflict*. It has the existing record, but omits a large

@@ -138,8 +138,7 @@ impl FromStr for Cursor {
             Some(_) => return Err(InvalidCursor),
         };
 
-        let is_canonical = cursor.to_string() == text;
-        if !is_canonical {
+        if cursor.to_string() != text {
             return Err(InvalidCursor);
         }
         Ok(cursor)

@@ -213,10 +213,7 @@ impl Backend for PostgresBackend {
                 session.query_sized(READ, params, max_bytes).await?
             }
         };
-        match rows.first() {
-            Some(row) => decode_row(row),
-            None => Ok(None),
-        }
+        rows.first().map_or(Ok(None), decode_row)
     }
 
     async fn scan(
@@ -250,8 +247,7 @@ impl Backend for PostgresBackend {
         ];
         let rows = self.pool.query(SCAN, params).await?;
 
-        let page = decode_page(&rows, limit)?;
-        Ok(Some(page))
+        decode_page(&rows, limit).map(Some)
     }
 
     async fn swap_settings(

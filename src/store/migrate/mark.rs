@@ -21,8 +21,7 @@ pub(super) async fn set(source: &mut Side, fallback_settings: &[u8]) -> Result<(
     };
     let marked = identity.apply_to(source.settings.as_deref().unwrap_or(fallback_settings));
 
-    let is_stored = source.replace_settings(marked).await?;
-    if !is_stored {
+    if !source.replace_settings(marked).await? {
         return Err(changed_meanwhile());
     }
     source.has_own_mark = true;
@@ -32,8 +31,7 @@ pub(super) async fn set(source: &mut Side, fallback_settings: &[u8]) -> Result<(
 /// Removes the source's mark, for `--abort`. The mark must not be final.
 pub(super) async fn remove(source: &mut Side) -> Result<(), MigrateError> {
     let unmarked = settings_with_mark(source, None);
-    let is_stored = source.replace_settings(unmarked).await?;
-    if !is_stored {
+    if !source.replace_settings(unmarked).await? {
         return Err(changed_meanwhile());
     }
     Ok(())
@@ -42,8 +40,7 @@ pub(super) async fn remove(source: &mut Side) -> Result<(), MigrateError> {
 /// Makes the mark of this run final. `destination` is the ID of the store that has the records.
 pub(super) async fn make_final(source: &mut Side, destination: String) -> Result<(), MigrateError> {
     let finished = settings_with_mark(source, Some(Mark::Final { destination }));
-    let is_stored = source.replace_settings(finished).await?;
-    if !is_stored {
+    if !source.replace_settings(finished).await? {
         // The stored value was not the remembered one. This reads it again, to return an error that
         // says what has changed. It succeeds only if the change has been undone since.
         confirm_settings_or_mark_loss(source).await?;

@@ -101,10 +101,7 @@ impl Batcher {
                 }
             };
 
-            let written = match received {
-                Ok(written) => written,
-                Err(no_reply) => return Err(StoreError::Indeterminate(no_reply.into())),
-            };
+            let written = received.map_err(|error| StoreError::Indeterminate(error.into()))?;
 
             // `Busy` means that nothing was written, for example because the row was locked, so the
             // write can be queued again.

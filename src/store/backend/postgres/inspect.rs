@@ -42,9 +42,7 @@ pub(in crate::store) async fn inspect(
         check_schema(&server),
         check_replication(&server, address),
     ];
-    if let Some(warning) = check_tls(settings, address) {
-        findings.push(warning);
-    }
+    findings.extend(check_tls(settings, address));
     findings
 }
 

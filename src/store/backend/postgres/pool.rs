@@ -259,8 +259,7 @@ impl Pool {
     /// Closes the idle connections, and keeps those in use from being used again.
     pub(super) fn close_connections(&self) {
         self.manager().generation.fetch_add(1, Relaxed);
-        let removed = self.connections.retain(|_, _| false);
-        drop(removed);
+        drop(self.connections.retain(|_, _| false));
     }
 
     pub(super) fn connector(&self) -> &Connector {
@@ -296,8 +295,7 @@ fn to_store_error(code: &str, message: &str) -> StoreError {
     }
 
     // `Busy` and `Refused` say that the statement had no effect. `Indeterminate` leaves that open.
-    let class = code.get(..2);
-    match class {
+    match code.get(..2) {
         Some(SERIALIZATION_FAILURE_OR_DEADLOCK) => StoreError::Busy,
         Some(
             INVALID_TRANSACTION_STATE

@@ -252,11 +252,7 @@ impl Waiter {
         };
 
         // `recv_many` returns 0 only if the queue is closed. An `Err` is the timeout above.
-        let is_queue_closed = received == Ok(0);
-        if is_queue_closed {
-            return None;
-        }
-        Some(batch)
+        (received != Ok(0)).then_some(batch)
     }
 
     /// Writes the watermark and waits for it to replicate. In a cluster, tries names until one
@@ -350,8 +346,7 @@ impl Waiter {
     }
 
     fn log_recovery(&self) {
-        let logged_failure = self.error_log.reset();
-        if logged_failure.is_some() {
+        if self.error_log.reset().is_some() {
             tracing::info!("replicas confirm writes again: new keys are accepted");
         }
     }

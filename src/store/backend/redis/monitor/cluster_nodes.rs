@@ -82,10 +82,7 @@ fn parse_own_view(node_list: &str, empty_slots: Vec<Slot>) -> Option<NodeView> {
 fn split_slot(migration: &str) -> Option<(Slot, &str)> {
     let (digits, rest) = migration.split_once('-')?;
     let slot: Slot = digits.parse().ok()?;
-    if slot.to_string() != digits {
-        return None;
-    }
-    Some((slot, rest))
+    (slot.to_string() == digits).then_some((slot, rest))
 }
 
 /// Parses a line from `source`, if it lists another primary that has not failed.

@@ -38,8 +38,7 @@ impl Monitor {
         let reached_after = self.opened_at.elapsed();
         let mut clients = Vec::new();
         for primary in self.router.primaries() {
-            let primary_clients = self.read_clients(&primary).await?;
-            clients.push(primary_clients);
+            clients.push(self.read_clients(&primary).await?);
         }
 
         self.create_empty_epoch_keys().await?;
@@ -68,10 +67,7 @@ impl Monitor {
             }
         }
 
-        match first_error {
-            Some(error) => Err(error),
-            None => Ok(false),
-        }
+        first_error.map_or(Ok(false), Err)
     }
 
     async fn read_clients(&self, primary: &Primary<'_>) -> Result<Clients, StoreError> {

@@ -79,9 +79,7 @@ pub(crate) fn check_primary_info(
     check_is_primary(info, options)?;
 
     let mut warnings = check_durability(info, options)?;
-    if let Some(warning) = check_replica_count(info, options) {
-        warnings.push(warning);
-    }
+    warnings.extend(check_replica_count(info, options));
     Ok(warnings)
 }
 

@@ -239,8 +239,7 @@ fn log_failure(error_log: &LogLimiter<60, NodeError>, error: &NodeError) {
 }
 
 fn log_recovery(error_log: &LogLimiter<60, NodeError>) {
-    let logged_failure = error_log.reset();
-    if logged_failure.is_some() {
+    if error_log.reset().is_some() {
         tracing::info!("the cluster is reachable again");
     }
 }

@@ -103,8 +103,7 @@ impl Peer {
         options: &ConnectOptions,
     ) -> Result<&mut MultiplexedConnection, RedisError> {
         if let Some(existing) = &mut self.open {
-            let finished_driver = existing.drivers.try_join_next();
-            if finished_driver.is_some() {
+            if existing.drivers.try_join_next().is_some() {
                 self.open = None;
             }
         }

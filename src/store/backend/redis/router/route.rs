@@ -82,8 +82,7 @@ pub(crate) struct Replies {
 
 impl Replies {
     pub(crate) fn take_last<T: FromRedisValue>(&mut self) -> Result<T, StoreError> {
-        let last = self.values.pop().unwrap_or(Value::Nil);
-        errors::convert(last)
+        errors::convert(self.values.pop().unwrap_or(Value::Nil))
     }
 
     fn first_redirected(&self) -> Option<usize> {

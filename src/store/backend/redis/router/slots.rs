@@ -23,10 +23,7 @@ pub(crate) fn slot(redis_key: &str) -> u16 {
 fn hash_tag(redis_key: &str) -> Option<&str> {
     let (_, after_brace) = redis_key.split_once('{')?;
     let (tag, _) = after_brace.split_once('}')?;
-    if tag.is_empty() {
-        return None;
-    }
-    Some(tag)
+    (!tag.is_empty()).then_some(tag)
 }
 
 /// Computes CRC-16/XMODEM.

@@ -423,8 +423,7 @@ impl Supervisor {
     }
 
     fn log_recovery(&self) {
-        let logged_failure = self.error_log.reset();
-        if logged_failure.is_some() {
+        if self.error_log.reset().is_some() {
             tracing::info!(redis = %self.describe(), "the store is available again");
         }
     }
