@@ -5,9 +5,14 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use crate::support::{
+    admin::{
+        expect_problem, expect_transition, get, id_of, list_all, post, release, resolve,
+        single_record,
+    },
     backend::{Backend, each_durable_store, each_store},
-    client::{Req, Response, parallel},
-    proxy::{ADMIN_TOKEN, Proxy, log_field, run_cli},
+    client::{Req, parallel},
+    proxy::{ADMIN_TOKEN, log_field, run_cli},
+    scripts::{execute_and_disconnect, execute_and_wait},
     sync::Latch,
     upstream::{Script, Upstream},
 };
@@ -26,107 +31,6 @@ each_store! {
 
 each_durable_store! {
     claim_of_killed_instance_is_listed_as_unknown_without_a_retry => killed;
-}
-
-pub(crate) fn execute_and_disconnect() -> Script {
-    Script::on_request(|exchange| {
-        exchange.execute();
-        exchange.close();
-    })
-}
-
-/// Executes the request, then responds once `latch` opens.
-pub(crate) fn execute_and_wait(latch: &Latch, status: u16, body: &'static str) -> Script {
-    let latch = latch.clone();
-    Script::on_request(move |exchange| {
-        exchange.execute();
-        latch.wait();
-        exchange.respond(status, &[], body.as_bytes());
-    })
-}
-
-pub(crate) fn get(proxy: &Proxy, path: &str) -> Response {
-    Req::get(path).auth(ADMIN_TOKEN).send(proxy.admin())
-}
-
-fn post(proxy: &Proxy, id: &str, action: &str, payload: &Value) -> Response {
-    let request = Req::new("POST", &format!("/records/{id}/{action}"));
-    request
-        .auth(ADMIN_TOKEN)
-        .body(payload.to_string())
-        .send(proxy.admin())
-}
-
-pub(crate) fn resolve(proxy: &Proxy, id: &str, payload: Value) -> Response {
-    post(proxy, id, "resolve", &payload)
-}
-
-pub(crate) fn release(proxy: &Proxy, id: &str, force: bool) -> Response {
-    post(
-        proxy,
-        id,
-        "release",
-        &json!({ "reason": "a test", "force": force }),
-    )
-}
-
-#[track_caller]
-pub(crate) fn expect_transition(response: Response, before: &str, after: &str) {
-    let body = response.text();
-    assert_eq!(response.status, 200, "{body}");
-    let body = response.json();
-    assert_eq!(
-        (&body["before"], &body["after"]),
-        (&json!(before), &json!(after)),
-        "{body}"
-    );
-}
-
-/// Asserts a problem response whose `detail` contains `part`.
-#[track_caller]
-pub(crate) fn expect_problem(response: Response, status: u16, part: &str) {
-    assert_eq!(response.status, status, "{}", response.text());
-    assert_eq!(
-        response.header("content-type"),
-        Some("application/problem+json")
-    );
-    let detail = response.json()["detail"].as_str().unwrap().to_owned();
-    assert!(detail.contains(part), "{part:?} in {detail:?}");
-}
-
-/// Returns the records from all pages of `query`. Retries on 503, because a busy machine can exceed
-/// `store.timeout`.
-pub(crate) fn list_all(proxy: &Proxy, query: &str) -> Vec<Value> {
-    let (mut records, mut cursor) = (Vec::new(), String::new());
-    loop {
-        let page = format!("/records?{query}&cursor={cursor}");
-        let mut response = get(proxy, &page);
-        proxy.wait_until("the store replies in time", || {
-            if response.status == 503 {
-                response = get(proxy, &page);
-            }
-            response.status != 503
-        });
-        assert_eq!(response.status, 200, "{}", response.text());
-        let page = response.json();
-        records.extend(page["records"].as_array().unwrap().iter().cloned());
-        match page["cursor"].as_str() {
-            Some(next) => next.clone_into(&mut cursor),
-            None => return records,
-        }
-    }
-}
-
-/// Asserts that `query` matches exactly one record and returns it.
-#[track_caller]
-pub(crate) fn single_record(proxy: &Proxy, query: &str) -> Value {
-    let records = list_all(proxy, query);
-    assert_eq!(records.len(), 1, "{records:?}");
-    records.into_iter().next().unwrap()
-}
-
-pub(crate) fn id_of(record: &Value) -> String {
-    record["id"].as_str().unwrap().to_owned()
 }
 
 fn resolved_with_response(backend: &Backend) {

@@ -1,10 +1,9 @@
 //! Records are isolated per caller and bound to the credential that created them.
 
-use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
-
 use crate::support::{
     backend::{Backend, each_store},
     client::Req,
+    jwt::jwt,
     upstream::{Script, Upstream},
 };
 
@@ -34,16 +33,6 @@ fn two_callers(backend: &Backend) {
         .send(&Req::pay("k1").auth("c").body("{}"))
         .expect(201, "", "executed");
     assert_eq!(upstream.executions("k1"), 4);
-}
-
-/// Builds a JWT with an arbitrary signature. The default scope does not verify it.
-pub(crate) fn jwt(claims: &str, signature: &str) -> String {
-    let part = |json: &str| URL_SAFE_NO_PAD.encode(json);
-    format!(
-        "{}.{}.{signature}",
-        part(r#"{"alg":"RS256"}"#),
-        part(claims)
-    )
 }
 
 fn caller_changed(backend: &Backend) {

@@ -1,15 +1,12 @@
 //! `Idempotency-Cancel`: what a cancellation stores, and what later requests and operators see.
 
-use super::{
-    admin_records::{get, id_of, single_record},
-    encryption::{KEY, with_keys},
-    probe::{by_method, lose_request, not_found, with_probe},
-    purge::purge,
-};
 use crate::support::{
+    admin::{get, id_of, single_record},
     backend::{Backend, each_durable_store, each_store},
-    client::{Req, Response},
-    proxy::ProxyBuilder,
+    cancel::{cancel, expect_cancelled, payment, with_verified_callers},
+    encryption::{KEY, with_keys},
+    keys::purge,
+    probe::{by_method, lose_request, not_found, with_probe},
     upstream::Upstream,
 };
 
@@ -21,28 +18,6 @@ each_store! {
 
 each_durable_store! {
     encrypted_cancellation_survives_a_crash => restart;
-}
-
-/// Identifies callers by `X-User`, which the test client is trusted to set.
-pub(crate) fn with_verified_callers(builder: ProxyBuilder) -> ProxyBuilder {
-    builder
-        .set("server", "trusted_proxies = ['127.0.0.0/8']")
-        .defaults("scope = ['trusted-header:X-User']")
-}
-
-/// Returns a payment of a caller who may cancel it.
-pub(crate) fn payment(key: &str) -> Req {
-    Req::post("/pay").key(key).header("X-User", "alice")
-}
-
-pub(crate) fn cancel(request: Req) -> Req {
-    request.header("Idempotency-Cancel", "true")
-}
-
-#[track_caller]
-pub(crate) fn expect_cancelled(response: &Response) {
-    response.expect(410, "cancelled", "cancelled");
-    assert!(!response.is_replay());
 }
 
 fn absent_record(backend: &Backend) {

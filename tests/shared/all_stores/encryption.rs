@@ -3,52 +3,9 @@
 use crate::support::{
     backend::{Backend, each_durable_store},
     client::Req,
+    encryption::{KEY, OTHER, assert_unreadable, secret_upstream, with_keys},
     proxy::{Proxy, ProxyBuilder},
-    upstream::{Script, Upstream},
 };
-
-pub(crate) const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
-
-pub(crate) const OTHER: &str = "ICEiIyQlJicoKSorLC0uLzAxMjM0NTY3ODk6Ozw9Pj8=";
-
-pub(crate) const HASH_KEY: &str = "QEFCQ0RFRkdISUpLTE1OT1BRUlNUVVZXWFlaW1xdXl8=";
-
-/// Starts an upstream whose responses have a per-caller body and a header that is easy to locate in
-/// a record.
-pub(crate) fn secret_upstream() -> Upstream {
-    Upstream::start(Script::on_request(|exchange| {
-        exchange.execute();
-        let owner = exchange
-            .request
-            .header("authorization")
-            .unwrap_or_default()
-            .to_owned();
-        let body = format!("secret of {owner}");
-        exchange.respond(
-            201,
-            &[("X-Filler", "AAAAAAAAAAAAAAAAAAAAAAAA"), ("X-Second", "b")],
-            body.as_bytes(),
-        );
-    }))
-}
-
-/// Sets `store.encryption_key`, and a fixed `store.hash_key`.
-pub(crate) fn with_keys(builder: ProxyBuilder, keys: &str) -> ProxyBuilder {
-    builder
-        .set("store", &format!("encryption_key = {keys}"))
-        .set("store", &format!("hash_key = {HASH_KEY:?}"))
-}
-
-/// Asserts that a retry gets `outcome-unknown` and no part of the stored response.
-#[track_caller]
-pub(crate) fn assert_unreadable(proxy: &Proxy, request: &Req) {
-    let response = proxy.send(request);
-    response.expect(409, "outcome-unknown", "unknown");
-    assert!(
-        !response.text().contains("secret of") && !response.has_header("x-filler"),
-        "{response:?}"
-    );
-}
 
 /// Restarts the proxy on the same store with different encryption keys.
 fn restart_with_keys(builder: &ProxyBuilder, proxy: Proxy, keys: &str) -> Proxy {

@@ -5,16 +5,13 @@
 //! A replay proves that the record ID, the caller tag and the fingerprint are still derived in the
 //! same way.
 
-use super::{
-    admin_records::list_all,
-    encryption::{KEY, with_keys},
-    raw_store::RawStore,
-    upgrade::stop,
-};
+use super::raw_store::RawStore;
 use crate::support::{
+    admin::list_all,
     backend::{Backend, each_durable_store},
     client::Req,
-    proxy::ProxyBuilder,
+    encryption::{KEY, with_keys},
+    proxy::{ProxyBuilder, stop},
     repo::{read_repo_file, repo_root},
     upstream::{Script, Upstream},
 };

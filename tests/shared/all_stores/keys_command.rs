@@ -5,50 +5,13 @@ use serde_json::{Value, json};
 use crate::support::{
     backend::{Backend, each_store},
     client::Req,
-    proxy::{ADMIN_TOKEN, CliOutput, Proxy, run_cli},
+    keys::{expect_failure, expect_success, keys, records},
+    scripts::execute_and_disconnect,
     upstream::{Script, Upstream},
 };
 
 each_store! {
     unknown_outcome_is_listed_shown_and_resolved => list_show_resolve;
-}
-
-pub(crate) fn execute_and_disconnect() -> Script {
-    Script::on_request(|exchange| {
-        exchange.execute();
-        exchange.close();
-    })
-}
-
-/// Runs `oncegate keys` with the proxy's admin address and token.
-pub(crate) fn keys(proxy: &Proxy, args: &[&str]) -> CliOutput {
-    let address = proxy.admin_address();
-    let mut all = vec!["keys"];
-    all.extend(args);
-    all.extend(["--admin", &address, "--token", ADMIN_TOKEN]);
-    run_cli(&all)
-}
-
-#[track_caller]
-pub(crate) fn expect_success(output: CliOutput) -> String {
-    assert_eq!(output.code, 0, "{output:?}");
-    output.stdout
-}
-
-#[track_caller]
-pub(crate) fn expect_failure(output: &CliOutput, code: i32, part: &str) {
-    assert_eq!(output.code, code, "{output:?}");
-    assert!(output.stderr.contains(part), "{part:?} in {output:?}");
-    assert!(
-        !output.stderr.contains(ADMIN_TOKEN) && !output.stdout.contains(ADMIN_TOKEN),
-        "{output:?}"
-    );
-}
-
-pub(crate) fn records(proxy: &Proxy, args: &[&str]) -> Vec<Value> {
-    let args = [&["list", "--format", "json"], args].concat();
-    let json: Value = serde_json::from_str(&expect_success(keys(proxy, &args))).unwrap();
-    json["records"].as_array().unwrap().clone()
 }
 
 fn list_show_resolve(backend: &Backend) {

@@ -4,7 +4,7 @@
 use crate::support::{
     backend::{Backend, each_durable_store, each_store},
     client::{Req, parallel},
-    proxy::Proxy,
+    metrics::body_memory,
     sync::Latch,
     upstream::{Script, Upstream},
 };
@@ -31,14 +31,6 @@ fn large_response_upstream(status: u16, latch: &Latch) -> Upstream {
         exchange.execute();
         exchange.respond(status, &[], &vec![b'x'; 600_000]);
     }))
-}
-
-pub(crate) fn body_memory(proxy: &Proxy) -> f64 {
-    let metrics = proxy.admin_get("/metrics").text();
-    let value = metrics
-        .lines()
-        .find_map(|line| line.strip_prefix("oncegate_body_memory_bytes "));
-    value.and_then(|value| value.trim().parse().ok()).unwrap()
 }
 
 fn replay_over_memory_limit(backend: &Backend) {

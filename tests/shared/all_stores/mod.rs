@@ -4,29 +4,29 @@
 //! `system` runs it on PostgreSQL and Redis. Define tests here only with `each_store!` or
 //! `each_durable_store!`, because a plain `#[test]` would run twice.
 
-pub(crate) mod admin_records;
-pub(crate) mod caller_scope;
-pub(crate) mod cancel;
+mod admin_records;
+mod caller_scope;
+mod cancel;
 mod client_disconnect;
 mod compression;
 mod concurrency;
-pub(crate) mod encryption;
+mod encryption;
 mod formats;
 mod key_reuse;
-pub(crate) mod keys_command;
+mod keys_command;
 mod kill;
-pub(crate) mod limits;
-pub(crate) mod outcomes;
-pub(crate) mod probe;
-pub(crate) mod purge;
+mod limits;
+mod outcomes;
+mod probe;
+mod purge;
 pub(crate) mod raw_store;
 mod references;
-pub(crate) mod replay;
-pub(crate) mod request_hash;
-pub(crate) mod secret_leaks;
-pub(crate) mod shadow;
-pub(crate) mod shutdown;
+mod replay;
+mod request_hash;
+mod secret_leaks;
+mod shadow;
+mod shutdown;
 mod takeover;
 mod unknown_count;
-pub(crate) mod upgrade;
-pub(crate) mod waiting;
+mod upgrade;
+mod waiting;

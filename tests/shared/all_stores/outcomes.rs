@@ -4,6 +4,7 @@
 use crate::support::{
     backend::{Backend, each_store},
     client::{Client, Req, Response},
+    outcomes::{Expected, HELD, LOST, assert_attempt_and_retry},
     proxy::{Proxy, ProxyBuilder},
     sync::Latch,
     upstream::{BlackHole, Exchange, Script, Upstream},
@@ -22,33 +23,6 @@ each_store! {
     response_is_stored_after_client_disconnect => client_disconnected;
     crash_during_execution_is_unknown => proxy_killed;
 }
-
-/// Sends the same request twice, and asserts both responses and the execution count.
-#[track_caller]
-pub(crate) fn assert_attempt_and_retry(
-    proxy: &Proxy,
-    upstream: &Upstream,
-    key: &str,
-    first: Expected,
-    retry: Expected,
-    executions: usize,
-) {
-    let request = Req::pay(key);
-    proxy.send(&request).expect(first.0, first.1, first.2);
-    proxy.send(&request).expect(retry.0, retry.1, retry.2);
-    assert_eq!(
-        upstream.executions(key),
-        executions,
-        "executions under {key}"
-    );
-}
-
-/// Status code, problem type (empty for an upstream response) and `Idempotency-Status`.
-type Expected = (u16, &'static str, &'static str);
-
-pub(crate) const HELD: Expected = (409, "outcome-unknown", "unknown");
-
-pub(crate) const LOST: Expected = (502, "outcome-unknown", "unknown");
 
 const UNREACHABLE: Expected = (502, "upstream-unreachable", "not-executed");
 

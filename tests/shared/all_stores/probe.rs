@@ -1,18 +1,15 @@
 //! `unknown = "probe"`: a retry resolves an unknown outcome by querying the upstream for the
 //! operation.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering::SeqCst},
-    },
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use crate::support::{
     backend::{Backend, each_durable_store, each_store},
     client::{Req, in_background, parallel},
-    proxy::ProxyBuilder,
+    probe::{
+        ConcurrencyGauge, by_method, lose_request, lose_response, not_found, pay, probe_count,
+        with_probe,
+    },
     sync::Latch,
     upstream::{Exchange, Script, Upstream},
 };
@@ -29,55 +26,6 @@ each_store! {
 each_durable_store! {
     crash_during_probe_leaves_record_unchanged => crash_during_probe;
     expired_claim_of_crashed_instance_is_probed => expired_claim;
-}
-
-/// Enables probing on all routes, without checks. A "not executed" result is ignored until `settle`
-/// has elapsed.
-pub(crate) fn with_probe(builder: ProxyBuilder, settle: &str) -> ProxyBuilder {
-    builder.defaults("unknown = \"probe\"").defaults(&format!(
-        "probe = {{ path = \"/payments/{{key}}\", settle = {settle:?}, verify = false }}"
-    ))
-}
-
-/// Returns a script that handles probes with `get` and all other requests with `post`.
-pub(crate) fn by_method(
-    post: impl Fn(&mut Exchange) + Send + Sync + 'static,
-    get: impl Fn(&mut Exchange) + Send + Sync + 'static,
-) -> Script {
-    Script::on_request(move |exchange| {
-        if exchange.request.method == "GET" {
-            get(exchange)
-        } else {
-            post(exchange)
-        }
-    })
-}
-
-/// Executes, then disconnects without responding.
-pub(crate) fn lose_response(exchange: &mut Exchange) {
-    exchange.execute();
-    exchange.close();
-}
-
-pub(crate) fn pay(exchange: &mut Exchange) {
-    exchange.pay();
-}
-
-/// Disconnects without executing.
-pub(crate) fn lose_request(exchange: &mut Exchange) {
-    exchange.close();
-}
-
-pub(crate) fn not_found(exchange: &mut Exchange) {
-    exchange.respond(404, &[], b"no such payment");
-}
-
-pub(crate) fn probe_count(upstream: &Upstream) -> usize {
-    upstream
-        .requests()
-        .iter()
-        .filter(|request| request.method == "GET")
-        .count()
 }
 
 fn found_executed(backend: &Backend) {
@@ -270,23 +218,6 @@ fn oversized_response(backend: &Backend) {
         assert_eq!(upstream.executions(key), 1);
     }
     assert_eq!(probe_count(&upstream), 2);
-}
-
-/// The current and peak number of concurrent probes.
-#[derive(Clone, Default)]
-pub(crate) struct ConcurrencyGauge(Arc<(AtomicUsize, AtomicUsize)>);
-
-impl ConcurrencyGauge {
-    pub(crate) fn track(&self, work: impl FnOnce()) {
-        let now = self.0.0.fetch_add(1, SeqCst) + 1;
-        self.0.1.fetch_max(now, SeqCst);
-        work();
-        self.0.0.fetch_sub(1, SeqCst);
-    }
-
-    pub(crate) fn peak(&self) -> usize {
-        self.0.1.load(SeqCst)
-    }
 }
 
 fn concurrent_retries(backend: &Backend) {

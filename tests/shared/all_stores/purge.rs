@@ -2,11 +2,11 @@
 
 use serde_json::json;
 
-use super::keys_command::{expect_failure, expect_success, keys};
 use crate::support::{
     backend::{Backend, each_store},
     client::Req,
-    proxy::{ADMIN_TOKEN, Proxy},
+    keys::{expect_failure, keys, purge},
+    proxy::ADMIN_TOKEN,
     sync::Latch,
     upstream::{Script, Upstream},
 };
@@ -15,18 +15,6 @@ each_store! {
     only_matching_completed_records_are_purged => purge_by_filter;
     invalid_purge_deletes_nothing => invalid_purge;
     dry_run_lists_up_to_100_records => dry_run_listing;
-}
-
-/// Runs `oncegate keys purge` with space-separated `options` and returns its output.
-#[track_caller]
-pub(crate) fn purge(proxy: &Proxy, options: &str) -> String {
-    expect_success(keys(
-        proxy,
-        &["purge"]
-            .into_iter()
-            .chain(options.split(' '))
-            .collect::<Vec<_>>(),
-    ))
 }
 
 fn purge_by_filter(backend: &Backend) {

@@ -3,15 +3,14 @@
 
 use serde_json::{Value, json};
 
-use super::{
-    admin_records::{execute_and_disconnect, get},
-    encryption::{KEY, with_keys},
-    keys_command::{expect_success, keys, records},
-};
 use crate::support::{
+    admin::get,
     backend::{Backend, each_durable_store, each_store},
     client::Req,
+    encryption::{KEY, with_keys},
+    keys::{expect_success, keys, records},
     proxy::Proxy,
+    scripts::execute_and_disconnect,
     upstream::{Script, Upstream, incompressible_bytes},
 };
 

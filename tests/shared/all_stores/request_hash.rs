@@ -4,7 +4,8 @@
 use crate::support::{
     backend::{Backend, each_store},
     client::Req,
-    proxy::{Proxy, ProxyBuilder},
+    proxy::Proxy,
+    settings::with_window,
     sync::Latch,
     upstream::{Script, Upstream},
 };
@@ -12,15 +13,6 @@ use crate::support::{
 each_store! {
     only_identical_requests_of_one_caller_are_merged => identical_requests;
     window_applies_only_to_completed_hashes => window;
-}
-
-pub(crate) fn with_window(builder: ProxyBuilder, window: &str) -> ProxyBuilder {
-    let key = format!(
-        "key = {{ sources = ['header:Idempotency-Key', 'request-hash'], window = '{window}' }}"
-    );
-    builder.route(&format!(
-        "name = 'all'\npath = '/{{*rest}}'\nmethods = ['POST']\n{key}"
-    ))
 }
 
 /// Waits until a whole window has passed on the store's clock.

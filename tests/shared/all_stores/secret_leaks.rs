@@ -6,12 +6,11 @@ use std::{fs, path::Path, process::Command};
 use crate::support::{
     backend::{Backend, each_durable_store},
     client::{HOST, Req, Response},
+    encryption::CANARY_KEY,
     http1::{DEADLINE, find},
     proxy::{ADMIN_TOKEN, ProxyBuilder, binary},
     upstream::{Script, Upstream},
 };
-
-pub(crate) const KEY: &str = "c2VhbC1rZXktb2YtdGhlLWNhbmFyeS10ZXN0cy0hISE=";
 
 const REQUESTS: usize = 100;
 
@@ -193,7 +192,7 @@ fn scan_for_leaks(backend: &Backend, key: &str, keep_path: bool) -> (Vec<&'stati
         log.lines().count()
     );
     assert_eq!(canaries_in(log.as_bytes()), Vec::<&str>::new());
-    assert!(!log.contains(&KEY[..40]), "{log}");
+    assert!(!log.contains(&CANARY_KEY[..40]), "{log}");
     let mut leaked: Vec<_> = files
         .iter()
         .flat_map(|(_, bytes)| canaries_in(bytes))
@@ -217,7 +216,10 @@ fn scan_for_leaks(backend: &Backend, key: &str, keep_path: bool) -> (Vec<&'stati
 }
 
 fn with_encryption(backend: &Backend) {
-    assert_eq!(scan_for_leaks(backend, KEY, true), (Vec::new(), false));
+    assert_eq!(
+        scan_for_leaks(backend, CANARY_KEY, true),
+        (Vec::new(), false)
+    );
 }
 
 fn without_encryption(backend: &Backend) {

@@ -5,69 +5,13 @@ use serde_json::Value;
 use crate::support::{
     backend::{Backend, each_store},
     client::Req,
-    proxy::{ADMIN_TOKEN, Proxy},
+    report::report,
+    shadow::{PAY, admin_json, send_and_count},
     upstream::Upstream,
 };
 
 each_store! {
     retries_reach_the_upstream_unchanged_and_are_counted => retries;
-}
-
-pub(crate) const PAY: &str = "name = \"pay\"\npath = \"/pay\"\nmode = \"shadow\"";
-
-fn admin_json(proxy: &Proxy, path: &str) -> Value {
-    Req::get(path).auth(ADMIN_TOKEN).send(proxy.admin()).json()
-}
-
-/// Returns the shadow counters of the `pay` route.
-pub(crate) fn shadow_stats(proxy: &Proxy) -> Value {
-    let report = admin_json(proxy, "/report");
-    report["routes"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .find(|route| route["name"] == "pay")
-        .unwrap()["shadow"]
-        .clone()
-}
-
-/// Sends `request`, waits until it is counted, and returns the status and the updated counters.
-pub(crate) fn send_and_count(proxy: &Proxy, request: &Req) -> (u16, Value) {
-    let sum = |stats: &Value| {
-        let rejected: u64 = stats["would_reject"]
-            .as_object()
-            .map_or(0, |all| all.values().filter_map(Value::as_u64).sum());
-        let counter = |name: &str| stats[name].as_u64().unwrap_or_default();
-        rejected
-            + [
-                "would_execute",
-                "would_replay",
-                "would_block",
-                "without_key",
-                "not_observed",
-            ]
-            .map(counter)
-            .iter()
-            .sum::<u64>()
-    };
-    let before = sum(&shadow_stats(proxy));
-    let response = proxy.send(request);
-    assert_eq!(
-        response.idempotency_status(),
-        "",
-        "shadow mode must not add headers"
-    );
-    assert!(!response.has_header("idempotent-replayed"));
-    proxy.wait_until("the request is counted", || {
-        sum(&shadow_stats(proxy)) > before
-    });
-    (response.status, shadow_stats(proxy))
-}
-
-pub(crate) fn report(proxy: &Proxy, args: &[&str]) -> String {
-    let output = proxy.report(args);
-    assert_eq!(output.code, 0, "{output:?}");
-    output.stdout
 }
 
 fn retries(backend: &Backend) {

@@ -6,9 +6,8 @@ use crate::support::{
     backend::{Backend, each_durable_store, each_store},
     client::Req,
     http1::DEADLINE,
-    proxy::Proxy,
-    sync::Latch,
-    upstream::{Script, Upstream},
+    proxy::wait_listener_closed,
+    scripts::blocking_upstream,
 };
 
 each_store! {
@@ -17,25 +16,6 @@ each_store! {
 
 each_durable_store! {
     unfinished_execution_is_unknown_after_grace => grace_ends;
-}
-
-/// Starts an upstream that executes immediately but responds only once the latch opens.
-pub(crate) fn blocking_upstream() -> (Upstream, Latch) {
-    let latch = Latch::new();
-    let script_latch = latch.clone();
-    let upstream = Upstream::start(Script::on_request(move |exchange| {
-        let count = exchange.execute();
-        script_latch.wait();
-        exchange.respond(201, &[], format!("paid {count}").as_bytes());
-    }));
-    (upstream, latch)
-}
-
-/// Waits until the listener closes, which shows that draining has started.
-pub(crate) fn wait_listener_closed(proxy: &Proxy) {
-    proxy.wait_until("the listener is closed", || {
-        proxy.address().connect().is_err()
-    });
 }
 
 fn drains(backend: &Backend) {

@@ -1,7 +1,7 @@
 //! The claims of a killed instance appear in metrics, the log and `doctor` without any retry.
 
-use super::admin_records::{id_of, list_all};
 use crate::support::{
+    admin::{id_of, list_all},
     backend::{Backend, each_durable_store},
     client::Req,
     doctor::{check_status, doctor, row},

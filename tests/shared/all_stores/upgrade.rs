@@ -3,18 +3,14 @@
 
 use serde_json::json;
 
-use super::{
-    admin_records::{
-        execute_and_disconnect, expect_problem, expect_transition, get, id_of, list_all, resolve,
-        single_record,
-    },
-    raw_store::{RawStore, sqlite},
-};
+use super::raw_store::{RawStore, sqlite};
 use crate::support::{
+    admin::{expect_problem, expect_transition, get, id_of, list_all, resolve, single_record},
     backend::{Backend, each_durable_store},
     client::Req,
-    http1::DEADLINE,
-    proxy::Proxy,
+    postgres::POSTGRES_ADDITIONS,
+    proxy::stop,
+    scripts::execute_and_disconnect,
     upstream::{Script, Upstream},
 };
 
@@ -28,12 +24,6 @@ each_durable_store! {
 }
 
 const LATER_FIELD: &[u8] = b"\x0ba new field";
-
-/// Stops the instance cleanly, which leaves the embedded store in one file.
-pub(crate) fn stop(mut proxy: Proxy) {
-    proxy.sigterm();
-    assert_eq!(proxy.wait_exit(DEADLINE), 0);
-}
 
 /// Returns the offset of the details' length, and of the first byte after them.
 fn details_span(record: &[u8]) -> (usize, usize) {
@@ -239,14 +229,6 @@ fn newer_schema(backend: &Backend) {
         (1, 1)
     );
 }
-
-/// Upgrades the PostgreSQL schema as a later release may.
-pub(crate) const POSTGRES_ADDITIONS: &str = "SET ROLE app;
-    ALTER TABLE oncegate.records ADD added text;
-    ALTER TABLE oncegate.settings ADD added text;
-    CREATE TABLE oncegate.added (value text);
-    CREATE FUNCTION oncegate.read(added text) RETURNS text LANGUAGE sql AS 'SELECT added';
-    COMMENT ON TABLE oncegate.records IS 'oncegate schema version 2, minimum reader 1'";
 
 fn newer_settings(backend: &Backend) {
     let upstream = Upstream::payments();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::support::{
     backend::{Backend, each_store},
     client::Req,
-    proxy::ProxyBuilder,
+    settings::with_wait,
     sync::Latch,
     upstream::{Script, Upstream},
 };
@@ -13,13 +13,6 @@ use crate::support::{
 each_store! {
     waiters_receive_the_original_response => woken;
     waiters_act_as_retries_when_the_original_fails => woken_by_failure;
-}
-
-/// `wait_timeout` exceeds the test client's timeout, so a waiter that is not woken fails the test.
-pub(crate) fn with_wait(builder: ProxyBuilder) -> ProxyBuilder {
-    builder
-        .defaults("in_flight = \"wait\"")
-        .defaults("wait_timeout = \"1m\"")
 }
 
 fn woken(backend: &Backend) {

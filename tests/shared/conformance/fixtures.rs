@@ -23,7 +23,10 @@ use std::{
 
 use oncegate::internal::{
     runtime::MemoryBudget,
-    store::{Backend, Change, Health, MemoryBackend, Part, Row, RowPage, When, Written},
+    store::{
+        Backend, Change, Health, IndexProgress, MemoryBackend, Page, Part, Row, RowPage, When,
+        Written,
+    },
 };
 
 pub(crate) use crate::support::redis::RedisServer;
@@ -370,4 +373,61 @@ pub(crate) async fn poll_until<T>(mut poll: impl AsyncFnMut() -> Option<T>) -> T
 
 pub(crate) fn store_path(dir: &TempDir) -> PathBuf {
     dir.path().join("store.db")
+}
+
+pub(crate) async fn unresolved_page(store: &Store, from: &Cursor, limit: usize) -> Page {
+    store
+        .list(Selection::Unresolved, from, limit)
+        .await
+        .unwrap()
+        .unwrap()
+}
+
+/// Runs maintenance until the index is complete.
+pub(crate) async fn build_index(store: &Store) {
+    poll_until(async || {
+        while matches!(store.rebuild_index().await, Ok(IndexProgress::Rebuilding)) {}
+        unresolved_page(store, &Cursor::Start, 1)
+            .await
+            .is_complete
+            .then_some(())
+    })
+    .await;
+}
+
+/// Returns the indexed IDs from all pages, or `None` if the index is incomplete.
+pub(crate) async fn indexed(store: &Store) -> Option<Vec<RecordId>> {
+    let (mut ids, mut cursor) = (Vec::new(), Cursor::Start);
+    loop {
+        let page =
+            Some(unresolved_page(store, &cursor, 7).await).filter(|page| page.is_complete)?;
+        assert!(page.records.len() <= 7);
+        ids.extend(page.records.iter().map(|listed| listed.id));
+        let Some(next) = page.next else {
+            return Some(ids);
+        };
+        cursor = next;
+    }
+}
+
+pub(crate) async fn acquire(store: &Store, claim: &Claim) -> RecordId {
+    expect_applied(
+        store
+            .swap(&claim.id, Expect::Absent, &claim.acquire())
+            .await,
+    );
+    claim.id
+}
+
+pub(crate) async fn execute(store: &Store, claim: &Claim) {
+    acquire(store, claim).await;
+    expect_applied(
+        store
+            .swap(
+                &claim.id,
+                Expect::HeldBy(claim.token),
+                &complete(claim, "paid"),
+            )
+            .await,
+    );
 }

@@ -14,7 +14,7 @@ mod listing;
 mod random_swaps;
 mod releases;
 mod transitions;
-pub(crate) mod unresolved;
+mod unresolved;
 
 use self::fixtures::*;
 use crate::store::store_tests;

@@ -1,6 +1,6 @@
 //! Tests the index of unresolved records on every store.
 
-use oncegate::internal::store::{IndexProgress, Page, unresolved::count};
+use oncegate::internal::store::unresolved::count;
 
 use super::*;
 
@@ -8,63 +8,6 @@ store_tests! {
     index_follows_every_transition,
     index_pages_are_in_id_order,
     count_includes_expired_claims_but_not_shadow_records,
-}
-
-async fn unresolved_page(store: &Store, from: &Cursor, limit: usize) -> Page {
-    store
-        .list(Selection::Unresolved, from, limit)
-        .await
-        .unwrap()
-        .unwrap()
-}
-
-/// Runs maintenance until the index is complete.
-pub(crate) async fn build_index(store: &Store) {
-    poll_until(async || {
-        while matches!(store.rebuild_index().await, Ok(IndexProgress::Rebuilding)) {}
-        unresolved_page(store, &Cursor::Start, 1)
-            .await
-            .is_complete
-            .then_some(())
-    })
-    .await;
-}
-
-/// Returns the indexed IDs from all pages, or `None` if the index is incomplete.
-pub(crate) async fn indexed(store: &Store) -> Option<Vec<RecordId>> {
-    let (mut ids, mut cursor) = (Vec::new(), Cursor::Start);
-    loop {
-        let page =
-            Some(unresolved_page(store, &cursor, 7).await).filter(|page| page.is_complete)?;
-        assert!(page.records.len() <= 7);
-        ids.extend(page.records.iter().map(|listed| listed.id));
-        let Some(next) = page.next else {
-            return Some(ids);
-        };
-        cursor = next;
-    }
-}
-
-pub(crate) async fn acquire(store: &Store, claim: &Claim) -> RecordId {
-    expect_applied(
-        store
-            .swap(&claim.id, Expect::Absent, &claim.acquire())
-            .await,
-    );
-    claim.id
-}
-
-pub(crate) async fn execute(store: &Store, claim: &Claim) {
-    acquire(store, claim).await;
-    expect_applied(
-        store
-            .swap(
-                &claim.id,
-                Expect::HeldBy(claim.token),
-                &complete(claim, "paid"),
-            )
-            .await,
-    );
 }
 
 async fn index_follows_every_transition(store: Instances) {

@@ -195,3 +195,13 @@ pub fn now() -> u64 {
         .unwrap()
         .as_secs()
 }
+
+/// Builds a JWT with an arbitrary signature. The default scope does not verify it.
+pub fn jwt(claims: &str, signature: &str) -> String {
+    let part = |json: &str| URL_SAFE_NO_PAD.encode(json);
+    format!(
+        "{}.{}.{signature}",
+        part(r#"{"alg":"RS256"}"#),
+        part(claims)
+    )
+}

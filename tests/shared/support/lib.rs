@@ -14,24 +14,34 @@
     reason = "these constructors bind ports and generate keys"
 )]
 
+pub mod admin;
 pub mod backend;
 pub mod bystander;
+pub mod cancel;
 pub mod client;
 pub mod doctor;
 pub mod drill;
+pub mod encryption;
+pub mod example_api;
 pub mod fault_relay;
 pub mod h2_client;
 pub mod h2_upstream;
 pub mod http1;
 pub mod jwt;
+pub mod keys;
 pub mod metrics;
+pub mod outcomes;
 pub mod port;
 pub mod postgres;
+pub mod probe;
 pub mod proxy;
 pub mod redis;
 pub mod redis_topology;
 pub mod repo;
 pub mod report;
+pub mod scripts;
+pub mod settings;
+pub mod shadow;
 pub mod sync;
 pub mod tls;
 pub mod upstream;

@@ -75,3 +75,11 @@ impl Scrape {
         assert_eq!(self.requests(route), expected);
     }
 }
+
+pub fn body_memory(proxy: &Proxy) -> f64 {
+    let metrics = proxy.admin_get("/metrics").text();
+    let value = metrics
+        .lines()
+        .find_map(|line| line.strip_prefix("oncegate_body_memory_bytes "));
+    value.and_then(|value| value.trim().parse().ok()).unwrap()
+}

@@ -548,3 +548,11 @@ fn try_run(command: &mut Command, input: &str) -> Result<String, String> {
         Err(text(&output.stderr))
     }
 }
+
+/// Upgrades the PostgreSQL schema as a later release may.
+pub const POSTGRES_ADDITIONS: &str = "SET ROLE app;
+    ALTER TABLE oncegate.records ADD added text;
+    ALTER TABLE oncegate.settings ADD added text;
+    CREATE TABLE oncegate.added (value text);
+    CREATE FUNCTION oncegate.read(added text) RETURNS text LANGUAGE sql AS 'SELECT added';
+    COMMENT ON TABLE oncegate.records IS 'oncegate schema version 2, minimum reader 1'";

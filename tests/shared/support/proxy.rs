@@ -772,3 +772,16 @@ pub fn run_cli_with_env(dir: &Path, args: &[&str], variables: &[(&str, &str)]) -
         stderr: String::from_utf8_lossy(&errors).into_owned(),
     }
 }
+
+/// Waits until the listener closes, which shows that draining has started.
+pub fn wait_listener_closed(proxy: &Proxy) {
+    proxy.wait_until("the listener is closed", || {
+        proxy.address().connect().is_err()
+    });
+}
+
+/// Stops the instance cleanly, which leaves the embedded store in one file.
+pub fn stop(mut proxy: Proxy) {
+    proxy.sigterm();
+    assert_eq!(proxy.wait_exit(DEADLINE), 0);
+}

@@ -1,4 +1,4 @@
-//! Reads the JSON of `oncegate report`.
+//! Runs `oncegate report` and reads its JSON.
 
 use serde_json::Value;
 
@@ -30,4 +30,10 @@ pub fn kinds(findings: &Value) -> Vec<&str> {
     findings
         .map(|finding| finding["kind"].as_str().unwrap())
         .collect()
+}
+
+pub fn report(proxy: &Proxy, args: &[&str]) -> String {
+    let output = proxy.report(args);
+    assert_eq!(output.code, 0, "{output:?}");
+    output.stdout
 }

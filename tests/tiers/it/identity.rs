@@ -13,3 +13,94 @@ mod replay_authorization;
 mod scope;
 mod suspected_duplicates;
 mod trusted_header;
+
+use crate::support::{
+    client::Req,
+    jwt::{AUDIENCE, ISSUER},
+    proxy::{ADMIN_TOKEN, CliOutput, Proxy, ProxyBuilder, run_cli},
+    upstream::{Script, Upstream},
+};
+
+/// Executes `request` with the header `name`, and asserts that only the same value gets the replay.
+fn assert_compared(proxy: &Proxy, request: &Req, name: &str) {
+    let with = |value: &str| request.clone().header(name, value);
+    proxy.send(&with("A")).expect(201, "", "executed");
+    for other in [with("secret-B"), with(""), with("A").header(name, "B")] {
+        let text = proxy
+            .send(&other)
+            .expect(409, "caller-changed", "not-executed")
+            .text();
+        assert!(
+            text.contains(&name.to_lowercase()) && !text.contains("secret-B"),
+            "{text}"
+        );
+    }
+    let text = proxy
+        .send(request)
+        .expect(409, "caller-changed", "not-executed")
+        .text();
+    assert!(
+        text.contains("caller_headers") && text.contains("`scope`"),
+        "{text}"
+    );
+    proxy.send(&with("A")).expect(201, "", "replayed");
+}
+
+/// Runs `keys show --key k1` with additional arguments.
+fn show_record(proxy: &Proxy, more: &[&str]) -> CliOutput {
+    let (file, admin) = (proxy.config.file(), proxy.admin_address());
+    let mut args = vec![
+        "keys",
+        "show",
+        "--key",
+        "k1",
+        "--config",
+        file.to_str().unwrap(),
+    ];
+    args.extend(["--admin", admin.as_str(), "--token", ADMIN_TOKEN]);
+    args.extend_from_slice(more);
+    run_cli(&args)
+}
+
+const SCOPE: &str = "scope = [\"forward-auth\"]";
+
+fn forward_auth_proxy(upstream: &Upstream, settings: &str) -> ProxyBuilder {
+    let table = format!("forward_auth = {{ request = \"GET /me\", {settings} }}");
+    Proxy::builder(upstream).defaults(SCOPE).defaults(&table)
+}
+
+/// A payments API whose `/me` identifies the user whose name appears in any header.
+fn api_with_users() -> Script {
+    Script::on_request(|exchange| {
+        if exchange.request.target != "/me" {
+            return exchange.pay();
+        }
+        let headers = &exchange.request.head.headers;
+        let user = ["alice", "bob"]
+            .iter()
+            .position(|user| headers.iter().any(|(_, value)| value.contains(*user)));
+        match user.map(|id| id.to_string()) {
+            Some(id) => exchange.respond(
+                200,
+                &[("X-User", id.as_str())],
+                format!(r#"{{"id":{id}}}"#).as_bytes(),
+            ),
+            None => exchange.respond(401, &[("WWW-Authenticate", "Token")], b"log in"),
+        }
+    })
+}
+
+/// Configures JWT verification with `keys` in a JWKS file.
+fn jwt_proxy(upstream: &Upstream, keys: &str) -> ProxyBuilder {
+    let builder = Proxy::builder(upstream)
+        .defaults("scope = [\"jwt:sub\"]")
+        .set("jwt", "jwks = \"file:jwks.json\"")
+        .set("jwt", &format!("issuer = {ISSUER:?}"))
+        .set("jwt", &format!("audience = [\"other\", {AUDIENCE:?}]"));
+    write_keys(&builder, keys);
+    builder
+}
+
+fn write_keys(builder: &ProxyBuilder, keys: &str) {
+    std::fs::write(builder.dir().join("jwks.json"), keys).unwrap();
+}

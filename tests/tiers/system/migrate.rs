@@ -4,24 +4,26 @@ mod failures;
 mod live_source;
 mod refusals;
 
-use std::{fs, process::Command, thread};
+use std::{
+    fs,
+    process::Command,
+    thread::{self, JoinHandle},
+};
 
 use serde_json::Value;
 
 use crate::{
-    all_stores::{
-        admin_records::{id_of, list_all, single_record},
-        cancel::{cancel, expect_cancelled, payment, with_verified_callers},
-        encryption::{HASH_KEY, KEY, with_keys},
-        keys_command::{expect_failure, expect_success},
-        purge::purge,
-        raw_store::{RawStore, sqlite},
-    },
+    all_stores::raw_store::{RawStore, sqlite},
     support::{
+        admin::{id_of, list_all, single_record},
         backend::Backend,
+        cancel::{cancel, expect_cancelled, payment, with_verified_callers},
         client::{Req, Response, in_background, parallel},
+        encryption::{HASH_KEY, KEY, with_keys},
         fault_relay::FaultRelay,
         http1::{DEADLINE, find},
+        keys::{expect_failure, expect_success, purge},
+        metrics::Scrape,
         postgres::PostgresServer,
         proxy::{CliOutput, Proxy, ProxyBuilder, binary, run_cli_with_env},
         redis::RedisServer,
@@ -102,6 +104,36 @@ fn migrate(from: &str, to: &ProxyBuilder, options: &[&str]) -> CliOutput {
         &[&["migrate", "--from", from], options].concat(),
         &variables,
     )
+}
+
+fn start_migration(from: &str, to: &ProxyBuilder) -> JoinHandle<CliOutput> {
+    let from = from.to_owned();
+    let to = to.clone();
+    in_background(move || migrate(&from, &to, &[]))
+}
+
+fn wait_for_mark(proxy: &Proxy) {
+    proxy.wait_until("the instance notices the mark", || {
+        Scrape::fetch(proxy).get("oncegate_store_claims_suspended{reason=\"moved\"}") == 1.0
+    });
+}
+
+/// Holds a migration that has set its mark. Returns once it has listed the source's first page,
+/// and before it has copied that. `relay` leads to the source.
+fn hold_after_listing(source: &Backend, relay: &FaultRelay) {
+    // Its next read of the ID settings follows the listing.
+    if let Backend::Postgres(_) = source {
+        relay.hold_at(b"swap_settings($1");
+    } else {
+        relay.hold_at(b"oncegate:settings");
+    }
+    relay.wait_held();
+}
+
+#[track_caller]
+fn expect_unavailable(proxy: &Proxy, key: &str) {
+    let response = proxy.send(&order(key));
+    response.expect(503, "store-unavailable", "not-executed");
 }
 
 /// Runs the scenarios at the same time, because a move from a shared store spends ten seconds

@@ -5,14 +5,12 @@ use std::{path::Path, process::Command};
 
 use serde_json::{Value, json};
 
-use crate::{
-    all_stores::keys_command::execute_and_disconnect,
-    support::{
-        client::Req,
-        proxy::{ADMIN_TOKEN, Proxy, run_cli_in},
-        repo::read_repo_file,
-        upstream::Upstream,
-    },
+use crate::support::{
+    client::Req,
+    proxy::{ADMIN_TOKEN, Proxy, run_cli_in},
+    repo::read_repo_file,
+    scripts::execute_and_disconnect,
+    upstream::Upstream,
 };
 
 fn fixture(name: &str) -> String {

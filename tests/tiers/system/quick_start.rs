@@ -1,42 +1,12 @@
 //! Runs the README's quick start with the example API and curl, changing only the ports.
 
-use std::{
-    io::{BufRead, BufReader},
-    process::{Child, Command, Stdio},
-};
+use std::process::Command;
 
 use crate::support::{
+    example_api::start_example_api,
     proxy::{Proxy, ProxyBuilder},
-    repo::{code_blocks, repo_root},
+    repo::code_blocks,
 };
-
-pub(crate) struct KillOnDrop(pub(crate) Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-/// Starts the example API on a free port, and returns it with its URL.
-pub(crate) fn start_example_api() -> (KillOnDrop, String) {
-    let script = repo_root().join("docker/legacy_api.py");
-    let address = [("HOST", "127.0.0.1"), ("PORT", "0")];
-    let mut api = KillOnDrop(
-        Command::new("python3")
-            .arg(script)
-            .envs(address)
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap(),
-    );
-    let mut banner = String::new();
-    BufReader::new(api.0.stdout.as_mut().unwrap())
-        .read_line(&mut banner)
-        .unwrap();
-    (api, banner.split_whitespace().last().unwrap().to_owned())
-}
 
 #[test]
 fn commands_print_the_documented_output() {

@@ -2,6 +2,6 @@
 
 mod admin_records;
 mod cancellation_failover;
-pub(crate) mod lease_expiry;
+mod lease_expiry;
 mod probes;
 mod waiting;

@@ -5,16 +5,14 @@ use std::{net::TcpStream, process::Command, sync::Mutex};
 
 use rusqlite::Connection;
 
-use crate::{
-    quick_start::KillOnDrop,
-    support::{
-        client::Req,
-        metrics::Scrape,
-        port::ReservedPort,
-        proxy::Proxy,
-        repo::{code_blocks, read_repo_file, repo_root},
-        upstream::{Script, Upstream},
-    },
+use crate::support::{
+    client::Req,
+    example_api::KillOnDrop,
+    metrics::Scrape,
+    port::ReservedPort,
+    proxy::Proxy,
+    repo::{code_blocks, read_repo_file, repo_root},
+    upstream::{Script, Upstream},
 };
 
 const SERVICE: &str = "docker/lookup_service.py";

@@ -11,6 +11,15 @@ mod store_id;
 mod topologies;
 mod two_stores;
 
+use std::sync::Arc;
+
+use oncegate::internal::store::Credentials;
+
+use crate::{
+    conformance::fixtures::{Claim, Location, RedisServer, Store, address_of, open},
+    support::redis::key_beside,
+};
+
 /// Selects the stores on which this binary runs the conformance tests in `conformance`.
 macro_rules! store_tests {
     (cluster: $($test:ident),* $(,)?) => {
@@ -28,3 +37,30 @@ macro_rules! store_tests {
     };
 }
 pub(crate) use store_tests;
+
+async fn open_redis(server: &RedisServer) -> Arc<Store> {
+    open(Location::Redis(address_of(server))).await.unwrap()
+}
+
+fn redis_key(claim: &Claim) -> String {
+    let id = claim.id.to_string();
+    key_beside("test", &id, &id)
+}
+
+/// The documented ACL permissions.
+const REQUIRED_ACL: &str =
+    "+ping +info +select +get +mget +getrange +strlen +set +del +pttl +eval +evalsha +scan";
+
+fn set_user(server: &RedisServer, name: &str, permissions: &str) {
+    let rule =
+        format!("ACL SETUSER {name} reset on >secret ~test:* resetchannels -@all {permissions}");
+    let args: Vec<&str> = rule.split(' ').collect();
+    assert_eq!(server.command(&args), "+OK\r\n");
+}
+
+fn test_credentials() -> Credentials {
+    Credentials {
+        username: Some("oncegate".to_owned()),
+        password: Some("secret".to_owned()),
+    }
+}

@@ -33,6 +33,14 @@ fn proxy_on(url: &str, upstream: &Upstream) -> ProxyBuilder {
         .defaults("lease = \"4s\"")
 }
 
+/// Allows more time than [`proxy_on`], for tests that never wait for a lease to expire.
+fn long_lease_proxy_on(url: &str, upstream: &Upstream) -> ProxyBuilder {
+    Proxy::builder(upstream)
+        .store(url)
+        .set("store", "timeout = \"1s\"")
+        .defaults("lease = \"30s\"")
+}
+
 const CLIENTS: usize = 4;
 /// The load continues until more keys than this have been executed.
 const MIN_EXECUTED: usize = 20;

@@ -11,14 +11,12 @@ use std::{
 
 use tempfile::TempDir;
 
-use crate::{
-    quick_start::{KillOnDrop, start_example_api},
-    support::{
-        http1::DEADLINE,
-        port::ReservedPort,
-        proxy::{binary, without_settings},
-        repo::read_repo_file,
-    },
+use crate::support::{
+    example_api::{KillOnDrop, start_example_api},
+    http1::DEADLINE,
+    port::ReservedPort,
+    proxy::{binary, without_settings},
+    repo::read_repo_file,
 };
 
 const END_OF_OUTPUT: &str = "end of the command's output";

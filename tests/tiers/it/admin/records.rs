@@ -2,16 +2,12 @@
 
 use serde_json::{Value, json};
 
-use crate::{
-    all_stores::admin_records::{
-        execute_and_disconnect, expect_problem, expect_transition, get, id_of, resolve,
-        single_record,
-    },
-    support::{
-        client::Req,
-        proxy::{ADMIN_TOKEN, Proxy, log_field},
-        upstream::{Script, Upstream},
-    },
+use crate::support::{
+    admin::{expect_problem, expect_transition, get, id_of, resolve, single_record},
+    client::Req,
+    proxy::{ADMIN_TOKEN, Proxy, log_field},
+    scripts::execute_and_disconnect,
+    upstream::{Script, Upstream},
 };
 
 #[test]

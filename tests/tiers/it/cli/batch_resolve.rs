@@ -2,16 +2,13 @@
 
 use serde_json::{Value, json};
 
-use crate::{
-    all_stores::{
-        admin_records::resolve,
-        keys_command::{execute_and_disconnect, expect_failure, expect_success, keys, records},
-    },
-    support::{
-        client::{Req, parallel},
-        proxy::{CliOutput, Proxy},
-        upstream::{Script, Upstream},
-    },
+use crate::support::{
+    admin::resolve,
+    client::{Req, parallel},
+    keys::{expect_failure, expect_success, keys, records},
+    proxy::{CliOutput, Proxy},
+    scripts::execute_and_disconnect,
+    upstream::{Script, Upstream},
 };
 
 /// Leaves one unknown record per verdict, for the keys `k0`, `k1` and so on. Returns the completed

@@ -2,14 +2,12 @@
 
 use std::fs;
 
-use crate::{
-    all_stores::shutdown::{blocking_upstream, wait_listener_closed},
-    support::{
-        client::Req,
-        http1::DEADLINE,
-        proxy::{ADMIN_TOKEN, Proxy, run_cli, run_cli_with_env},
-        upstream::{Upstream, refused_port},
-    },
+use crate::support::{
+    client::Req,
+    http1::DEADLINE,
+    proxy::{ADMIN_TOKEN, Proxy, run_cli, run_cli_with_env, wait_listener_closed},
+    scripts::blocking_upstream,
+    upstream::{Upstream, refused_port},
 };
 
 #[test]

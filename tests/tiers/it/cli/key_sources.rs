@@ -2,13 +2,11 @@
 
 use serde_json::{Value, json};
 
-use crate::{
-    all_stores::keys_command::{expect_success, records},
-    support::{
-        client::Req,
-        proxy::{Proxy, ProxyBuilder, run_cli},
-        upstream::Upstream,
-    },
+use crate::support::{
+    client::Req,
+    keys::{expect_success, records},
+    proxy::{Proxy, ProxyBuilder, run_cli},
+    upstream::Upstream,
 };
 
 const CALLER: &str = "Authorization: Bearer a";

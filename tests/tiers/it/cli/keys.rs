@@ -2,16 +2,13 @@
 
 use serde_json::{Value, json};
 
-use crate::{
-    all_stores::encryption::{KEY, OTHER, with_keys},
-    all_stores::keys_command::{
-        execute_and_disconnect, expect_failure, expect_success, keys, records,
-    },
-    support::{
-        client::Req,
-        proxy::{ADMIN_TOKEN, Proxy, run_cli, run_cli_in},
-        upstream::{Upstream, refused_port},
-    },
+use crate::support::{
+    client::Req,
+    encryption::{KEY, OTHER, with_keys},
+    keys::{expect_failure, expect_success, keys, records},
+    proxy::{ADMIN_TOKEN, Proxy, run_cli, run_cli_in},
+    scripts::execute_and_disconnect,
+    upstream::{Upstream, refused_port},
 };
 
 #[test]

@@ -2,15 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use crate::{
-    all_stores::limits::body_memory,
-    support::{
-        client::{Req, parallel},
-        h2_client::H2Client,
-        proxy::Proxy,
-        sync::Latch,
-        upstream::{Script, Upstream},
-    },
+use crate::support::{
+    client::{Req, parallel},
+    h2_client::H2Client,
+    jwt::jwt,
+    metrics::body_memory,
+    proxy::Proxy,
+    sync::Latch,
+    upstream::{Script, Upstream},
 };
 
 #[test]
@@ -484,7 +483,7 @@ fn forged_tokens_do_not_use_the_new_key_limit_of_their_subject() {
         .set("limits", "new_keys_per_caller = 1")
         .start();
     for signature in ["Zm9yZ2Vk", "Zm9yZ2Vy", "cmVhbGx5"] {
-        let token = crate::all_stores::caller_scope::jwt(r#"{"sub":"alice"}"#, signature);
+        let token = jwt(r#"{"sub":"alice"}"#, signature);
         proxy
             .send(&Req::pay(signature).auth(&token))
             .expect(201, "", "executed");

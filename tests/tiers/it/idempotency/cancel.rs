@@ -4,26 +4,20 @@
 use rcgen::{DnType, ExtendedKeyUsagePurpose};
 use serde_json::json;
 
-use crate::{
-    all_stores::{
-        admin_records::{
-            execute_and_disconnect, execute_and_wait, expect_transition, get, id_of, list_all,
-            release, resolve, single_record,
-        },
-        cancel::{cancel, expect_cancelled, payment, with_verified_callers},
-        keys_command::{expect_success, keys},
-        probe::{by_method, lose_request, lose_response, not_found, pay, with_probe},
-        waiting::with_wait,
-    },
-    support::{
-        client::{Req, Response},
-        jwt::{AUDIENCE, ISSUER, Signer, claims, jwks},
-        metrics::Scrape,
-        proxy::{Proxy, ProxyBuilder, log_field, run_cli_in},
-        sync::Latch,
-        tls::{TestCa, TlsClient, tls_proxy},
-        upstream::{Script, Upstream},
-    },
+use crate::support::{
+    admin::{expect_transition, get, id_of, list_all, release, resolve, single_record},
+    cancel::{cancel, expect_cancelled, payment, with_verified_callers},
+    client::{Req, Response},
+    jwt::{AUDIENCE, ISSUER, Signer, claims, jwks},
+    keys::{expect_success, keys},
+    metrics::Scrape,
+    probe::{by_method, lose_request, lose_response, not_found, pay, with_probe},
+    proxy::{Proxy, ProxyBuilder, log_field, run_cli_in},
+    scripts::{execute_and_disconnect, execute_and_wait},
+    settings::with_wait,
+    sync::Latch,
+    tls::{TestCa, TlsClient, tls_proxy},
+    upstream::{Script, Upstream},
 };
 
 fn builder(upstream: &Upstream) -> ProxyBuilder {

@@ -2,31 +2,17 @@
 //! run the proxy in-process on a store that delays writes.
 
 use std::{
-    path::Path,
     sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
-use oncegate::internal::{
-    app::Workers,
-    config,
-    proxy::{ConfigSnapshot, ListenAddress, Proxy},
-    runtime::{MemoryBudget, Phase, Shutdown},
-    server::{Listener, Server},
-    store::{Backend, MemoryBackend, Store, StoreError},
-    telemetry::{Metrics, Tracer},
-    upstream::Upstream as Pool,
-};
+use oncegate::internal::store::{Backend, MemoryBackend, Store, StoreError};
 use oncegate_core::idempotency::{ClaimToken, Expect, Record, RecordId, SwapResult, Write};
 
+use super::in_process::InProcessProxy;
 use crate::{
     conformance::fixtures::intercepted,
-    support::{
-        client::Req,
-        http1::{Address, DEADLINE},
-        sync::Latch,
-        upstream::{Script, Upstream},
-    },
+    support::{client::Req, http1::DEADLINE, scripts::busy_once, sync::Latch, upstream::Upstream},
 };
 
 /// A memory backend that reports its first claims as indeterminate and applies them only on
@@ -89,70 +75,6 @@ impl Delays {
     }
 }
 
-/// A proxy that runs in the test's process, so that the test can supply its store.
-pub(super) struct InProcessProxy {
-    pub(super) runtime: tokio::runtime::Runtime,
-    pub(super) shutdown: Shutdown,
-    pub(super) pool: Arc<Pool>,
-    pub(super) address: Address,
-}
-
-impl InProcessProxy {
-    /// `upstream` is the `[upstream]` section of the configuration, and `extra` continues its
-    /// `[defaults]` section.
-    pub(super) fn start(upstream: &str, store: Arc<Store>, extra: &str) -> Self {
-        let text = format!(
-            "[upstream]\n{upstream}\n[store]\nurl = \"memory:\"\ntimeout = \"400ms\"\n[defaults]\n\
-             {extra}\n"
-        );
-        let settings = config::parse(&text, "test", Path::new("/"), &|_| None)
-            .expect("a valid file")
-            .settings;
-        let runtime = tokio::runtime::Runtime::new().unwrap();
-        let shutdown = Shutdown::default();
-        let bound = runtime
-            .block_on(Listener::bind(&ListenAddress::Tcp(
-                "127.0.0.1:0".to_owned(),
-            )))
-            .unwrap();
-        let address = Address::Tcp(bound.local_address().parse().unwrap());
-        let _entered = runtime.enter();
-        let hash_key = settings.store.hash_key.clone();
-        let pool = Arc::new(Pool::new(settings.upstream));
-        let metrics = Metrics::new();
-        let snapshot = ConfigSnapshot::new(
-            settings.proxy,
-            settings.routes,
-            Arc::clone(&pool),
-            None,
-            Tracer::default(),
-            &metrics,
-        );
-        let proxy = Proxy::new(
-            snapshot,
-            store,
-            hash_key,
-            shutdown.clone(),
-            metrics,
-            MemoryBudget::new(u64::MAX),
-        );
-        runtime.spawn(Server::new(proxy).serve(bound, Arc::new(Workers::start(1).unwrap())));
-        drop(_entered);
-        Self {
-            runtime,
-            shutdown,
-            pool,
-            address,
-        }
-    }
-}
-
-impl Drop for InProcessProxy {
-    fn drop(&mut self) {
-        self.shutdown.advance(Phase::GraceExpired);
-    }
-}
-
 fn start(upstream: &Upstream, claims_to_delay: usize) -> (InProcessProxy, Arc<Delays>) {
     let delays = Arc::new(Delays {
         backend: Arc::default(),
@@ -165,14 +87,6 @@ fn start(upstream: &Upstream, claims_to_delay: usize) -> (InProcessProxy, Arc<De
         InProcessProxy::start(&section, Arc::clone(&delays).into_store(), "lease = \"2s\""),
         delays,
     )
-}
-
-/// Starts an upstream that responds with 429 once and with 201 afterwards.
-pub(super) fn busy_once() -> Upstream {
-    Upstream::start(Script::on_request(|exchange| match exchange.execute() {
-        1 => exchange.respond(429, &[], b"later"),
-        _ => exchange.respond(201, &[], b"paid"),
-    }))
 }
 
 #[test]

@@ -5,19 +5,16 @@ use std::io::Write;
 use flate2::{Compression, write::GzEncoder};
 use serde_json::json;
 
-use crate::{
-    all_stores::{
-        admin_records::{execute_and_disconnect, id_of, resolve, single_record},
-        cancel::{cancel, expect_cancelled, with_verified_callers},
-        encryption::{KEY, with_keys},
-        probe::{by_method, lose_response, not_found},
-        shadow::{PAY, send_and_count, shadow_stats},
-    },
-    support::{
-        client::{Req, Response, trailer},
-        proxy::{Proxy, ProxyBuilder},
-        upstream::{Script, Upstream},
-    },
+use crate::support::{
+    admin::{id_of, resolve, single_record},
+    cancel::{cancel, expect_cancelled, with_verified_callers},
+    client::{Req, Response, trailer},
+    encryption::{KEY, with_keys},
+    probe::{by_method, lose_response, not_found},
+    proxy::{Proxy, ProxyBuilder},
+    scripts::execute_and_disconnect,
+    shadow::{PAY, send_and_count, shadow_stats},
+    upstream::{Script, Upstream},
 };
 
 const ECHO: &str = "replay.echo = 'json:/id'";

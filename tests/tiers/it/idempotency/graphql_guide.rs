@@ -4,14 +4,12 @@ use std::sync::{Arc, Mutex};
 
 use serde_json::{Value, json};
 
-use crate::{
-    all_stores::probe::not_found,
-    support::{
-        client::Req,
-        proxy::Proxy,
-        repo::code_blocks,
-        upstream::{Script, Upstream},
-    },
+use crate::support::{
+    client::Req,
+    probe::not_found,
+    proxy::Proxy,
+    repo::code_blocks,
+    upstream::{Script, Upstream},
 };
 
 /// Starts the guide's file. The API responds with 200 and the request's `X-Reply`. The lookup

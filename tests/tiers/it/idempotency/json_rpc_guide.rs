@@ -5,14 +5,12 @@ use std::sync::{Arc, Mutex};
 
 use serde_json::{Value, json};
 
-use crate::{
-    all_stores::probe::not_found,
-    support::{
-        client::Req,
-        proxy::Proxy,
-        repo::code_blocks,
-        upstream::{Script, Upstream},
-    },
+use crate::support::{
+    client::Req,
+    probe::not_found,
+    proxy::Proxy,
+    repo::code_blocks,
+    upstream::{Script, Upstream},
 };
 
 const JSON: [(&str, &str); 1] = [("Content-Type", "application/json")];

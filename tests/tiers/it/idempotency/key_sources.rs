@@ -1,16 +1,12 @@
 //! Keys in JSON bodies, forms and queries. `tests/shared/all_stores/request_hash.rs` covers
 //! `request-hash`.
 
-use crate::{
-    all_stores::{
-        probe::{by_method, lose_response, probe_count, with_probe},
-        shadow::{PAY, send_and_count},
-    },
-    support::{
-        client::Req,
-        proxy::{Proxy, ProxyBuilder},
-        upstream::Upstream,
-    },
+use crate::support::{
+    client::Req,
+    probe::{by_method, lose_response, probe_count, with_probe},
+    proxy::{Proxy, ProxyBuilder},
+    shadow::{PAY, send_and_count},
+    upstream::Upstream,
 };
 
 const FORM: &str = "application/x-www-form-urlencoded";

@@ -5,17 +5,13 @@ use std::io::Write;
 
 use flate2::{Compression, write::GzEncoder};
 
-use crate::{
-    all_stores::{
-        keys_command::{expect_success, keys},
-        probe::{by_method, not_found, pay, with_probe},
-    },
-    support::{
-        client::Req,
-        metrics::Scrape,
-        proxy::{Proxy, ProxyBuilder},
-        upstream::{Script, Upstream},
-    },
+use crate::support::{
+    client::Req,
+    keys::{expect_success, keys},
+    metrics::Scrape,
+    probe::{by_method, not_found, pay, with_probe},
+    proxy::{Proxy, ProxyBuilder},
+    upstream::{Script, Upstream},
 };
 
 /// Starts an upstream that responds with the status given in the request path.

@@ -3,15 +3,13 @@
 
 use std::time::Duration;
 
-use crate::{
-    all_stores::probe::{ConcurrencyGauge, by_method, lose_response, probe_count, with_probe},
-    support::{
-        client::{Req, in_background, parallel},
-        http1::DEADLINE,
-        proxy::Proxy,
-        sync::Latch,
-        upstream::{Upstream, pairs},
-    },
+use crate::support::{
+    client::{Req, in_background, parallel},
+    http1::DEADLINE,
+    probe::{ConcurrencyGauge, by_method, lose_response, probe_count, with_probe},
+    proxy::Proxy,
+    sync::Latch,
+    upstream::{Upstream, pairs},
 };
 
 #[test]

@@ -1,15 +1,12 @@
 //! When a probe may lead to a second execution: `probe.settle`, and the checks of `probe.verify`.
 
 use super::transfers::{BY_STAMP, Transfers, transfer};
-use crate::{
-    all_stores::probe::{by_method, pay, probe_count},
-    support::{
-        client::Req,
-        metrics::Scrape,
-        proxy::{Proxy, ProxyBuilder},
-        sync::Latch,
-        upstream::Upstream,
-    },
+use crate::support::{
+    client::Req,
+    probe::{by_method, pay, probe_count, wait_for_checks},
+    proxy::{Proxy, ProxyBuilder},
+    sync::Latch,
+    upstream::Upstream,
 };
 
 const SETTLE: &str = "probe.settle = '0s'";
@@ -18,14 +15,6 @@ fn builder(api: &Transfers, lines: &str) -> ProxyBuilder {
     Proxy::builder(&api.upstream)
         .defaults(BY_STAMP)
         .defaults(lines)
-}
-
-pub(super) fn wait_for_checks(proxy: &Proxy, verdict: &str, count: u32) {
-    let series =
-        format!("oncegate_probe_checks_total{{route=\"_defaults\",verdict=\"{verdict}\"}}");
-    proxy.wait_until(&series, || {
-        Scrape::fetch(proxy).get(&series) == f64::from(count)
-    });
 }
 
 /// Leaves the key `lost` unknown and not executed.

@@ -1,20 +1,13 @@
 //! The conditions in `outcome` also apply to the responses that a probe gets.
 
-use super::{
-    probe_checks::wait_for_checks,
-    unreadable_responses::{BODY_LIMIT, GZIP, UNREADABLE, gzip, respond},
-};
-use crate::{
-    all_stores::{
-        cancel::{cancel, payment, with_verified_callers},
-        probe::{by_method, lose_request, lose_response, not_found, pay, with_probe},
-    },
-    support::{
-        client::Req,
-        proxy::{Proxy, ProxyBuilder, run_cli},
-        report::{kinds, route},
-        upstream::{Exchange, Script, Upstream},
-    },
+use super::unreadable::{BODY_LIMIT, GZIP, UNREADABLE, gzip, respond};
+use crate::support::{
+    cancel::{cancel, payment, with_verified_callers},
+    client::Req,
+    probe::{by_method, lose_request, lose_response, not_found, pay, wait_for_checks, with_probe},
+    proxy::{Proxy, ProxyBuilder, run_cli},
+    report::{kinds, route},
+    upstream::{Exchange, Script, Upstream},
 };
 
 const ERRORS: &[u8] = br#"{"errors": [{"message": "the database is down"}]}"#;

@@ -1,14 +1,11 @@
 //! `probe.upstream`: a lookup service answers the probes instead of the API.
 
-use super::probe_checks::wait_for_checks;
-use crate::{
-    all_stores::probe::{by_method, lose_request, lose_response, not_found, pay, probe_count},
-    support::{
-        client::Req,
-        doctor::{check_status, doctor, row},
-        proxy::{Proxy, ProxyBuilder, run_cli},
-        upstream::{Script, Upstream},
-    },
+use crate::support::{
+    client::Req,
+    doctor::{check_status, doctor, row},
+    probe::{by_method, lose_request, lose_response, not_found, pay, probe_count, wait_for_checks},
+    proxy::{Proxy, ProxyBuilder, run_cli},
+    upstream::{Script, Upstream},
 };
 
 /// Knows the keys `paid-1` and `paid-12`.

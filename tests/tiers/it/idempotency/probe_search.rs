@@ -3,13 +3,11 @@
 
 use std::sync::{Arc, Mutex};
 
-use crate::{
-    all_stores::probe::{by_method, lose_request, lose_response, not_found, pay, probe_count},
-    support::{
-        client::Req,
-        proxy::{Proxy, ProxyBuilder, log_field, run_cli},
-        upstream::{Exchange, Upstream},
-    },
+use crate::support::{
+    client::Req,
+    probe::{by_method, lose_request, lose_response, not_found, pay, probe_count},
+    proxy::{Proxy, ProxyBuilder, log_field, run_cli},
+    upstream::{Exchange, Upstream},
 };
 
 const SEARCH: &str = r#"

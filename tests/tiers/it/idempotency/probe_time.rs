@@ -4,16 +4,12 @@
 use serde_json::json;
 
 use super::transfers::{BY_TIME, Transfers, transfer, unix_time};
-use crate::{
-    all_stores::{
-        keys_command::records,
-        probe::{by_method, lose_request},
-    },
-    support::{
-        client::Req,
-        proxy::{Proxy, run_cli},
-        upstream::Upstream,
-    },
+use crate::support::{
+    client::Req,
+    keys::records,
+    probe::{by_method, lose_request},
+    proxy::{Proxy, run_cli},
+    upstream::Upstream,
 };
 
 /// Starts an API that already has an equal transfer, made an hour ago.

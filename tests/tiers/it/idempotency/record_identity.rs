@@ -3,13 +3,12 @@
 
 use serde_json::json;
 
-use crate::{
-    all_stores::keys_command::{execute_and_disconnect, records},
-    support::{
-        client::Req,
-        proxy::{Proxy, run_cli_in},
-        upstream::Upstream,
-    },
+use crate::support::{
+    client::Req,
+    keys::records,
+    proxy::{Proxy, run_cli_in},
+    scripts::execute_and_disconnect,
+    upstream::Upstream,
 };
 
 const HEADER: &str = "Idempotency-Record-Id";

@@ -4,19 +4,14 @@ use std::sync::Mutex;
 
 use serde_json::{Value, json};
 
-use super::{
-    probe_checks::wait_for_checks,
-    transfers::{BY_STAMP, BY_TIME, Transfers, transfer},
-};
-use crate::{
-    all_stores::probe::{by_method, probe_count},
-    support::{
-        client::Req,
-        metrics::Scrape,
-        proxy::{Proxy, ProxyBuilder},
-        report::{kinds, route},
-        upstream::{Script, Upstream},
-    },
+use super::transfers::{BY_STAMP, BY_TIME, Transfers, transfer};
+use crate::support::{
+    client::Req,
+    metrics::Scrape,
+    probe::{by_method, probe_count, wait_for_checks},
+    proxy::{Proxy, ProxyBuilder},
+    report::{kinds, route},
+    upstream::{Script, Upstream},
 };
 
 const FOUND: &str = "oncegate_released_but_executed_total";

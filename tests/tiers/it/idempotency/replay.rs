@@ -2,13 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use crate::{
-    all_stores::replay::{all_bytes, many_headers},
-    support::{
-        client::Req,
-        proxy::Proxy,
-        upstream::{Script, Upstream},
-    },
+use crate::support::{
+    client::Req,
+    proxy::Proxy,
+    scripts::{all_bytes, many_headers},
+    upstream::{Script, Upstream},
 };
 
 /// The proxy regenerates `Content-Length`, which must not make the header order differ in a replay.

@@ -2,15 +2,13 @@
 
 use serde_json::Value;
 
-use crate::{
-    all_stores::probe::{by_method, not_found},
-    support::{
-        client::Req,
-        metrics::Scrape,
-        proxy::Proxy,
-        report::{kinds, route},
-        upstream::{Script, Upstream},
-    },
+use crate::support::{
+    client::Req,
+    metrics::Scrape,
+    probe::{by_method, not_found},
+    proxy::Proxy,
+    report::{kinds, route},
+    upstream::{Script, Upstream},
 };
 
 /// A `Content-Type` and a body.

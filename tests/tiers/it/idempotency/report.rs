@@ -3,15 +3,13 @@
 use serde_json::{Value, json};
 
 use super::transfers::{BY_STAMP, Transfers, transfer};
-use crate::{
-    all_stores::shadow::{PAY, send_and_count},
-    support::{
-        client::Req,
-        metrics::Scrape,
-        proxy::{Proxy, log_field, run_cli},
-        report::{self, kinds, route},
-        upstream::{Script, Upstream},
-    },
+use crate::support::{
+    client::Req,
+    metrics::Scrape,
+    proxy::{Proxy, log_field, run_cli},
+    report::{self, kinds, route},
+    shadow::{PAY, send_and_count},
+    upstream::{Script, Upstream},
 };
 
 #[test]

@@ -1,14 +1,13 @@
 //! Shadow mode forwards every request unchanged and counts the decisions that enforcement would
 //! have made.
 
-use crate::{
-    all_stores::shadow::{PAY, report, send_and_count, shadow_stats},
-    support::{
-        client::Req,
-        metrics::Scrape,
-        proxy::{Proxy, ProxyBuilder},
-        upstream::{Script, Upstream, refused_port},
-    },
+use crate::support::{
+    client::Req,
+    metrics::Scrape,
+    proxy::{Proxy, ProxyBuilder},
+    report::report,
+    shadow::{PAY, send_and_count, shadow_stats},
+    upstream::{Script, Upstream, refused_port},
 };
 
 fn proxy_builder(upstream: &Upstream) -> ProxyBuilder {

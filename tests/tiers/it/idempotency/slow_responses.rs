@@ -2,17 +2,15 @@
 
 use std::time::Duration;
 
-use crate::{
-    all_stores::limits::body_memory,
-    support::{
-        client::{Client, Req, trailer},
-        h2_client::H2Client,
-        http1::DEADLINE,
-        proxy::{ADMIN_TOKEN, Proxy},
-        sync::Latch,
-        tls::{TestCa, TlsClient, tls_proxy},
-        upstream::{Exchange, Script, Upstream, incompressible_bytes},
-    },
+use crate::support::{
+    client::{Client, Req, trailer},
+    h2_client::H2Client,
+    http1::DEADLINE,
+    metrics::body_memory,
+    proxy::{ADMIN_TOKEN, Proxy},
+    sync::Latch,
+    tls::{TestCa, TlsClient, tls_proxy},
+    upstream::{Exchange, Script, Upstream, incompressible_bytes},
 };
 
 /// Starts an upstream that sends `head` and the text `first`, and calls `rest` once the latch is

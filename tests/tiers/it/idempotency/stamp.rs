@@ -3,17 +3,13 @@
 use serde_json::{Value, json};
 
 use super::transfers::{BY_STAMP, Transfers, transfer};
-use crate::{
-    all_stores::{
-        keys_command::{expect_success, keys, records},
-        probe::{lose_request, probe_count},
-    },
-    support::{
-        client::Req,
-        metrics::Scrape,
-        proxy::{ADMIN_TOKEN, Proxy},
-        upstream::{Script, Upstream},
-    },
+use crate::support::{
+    client::Req,
+    keys::{expect_success, keys, records},
+    metrics::Scrape,
+    probe::{lose_request, probe_count},
+    proxy::{ADMIN_TOKEN, Proxy},
+    upstream::{Script, Upstream},
 };
 
 fn unstamped(proxy: &Proxy) -> f64 {

@@ -15,16 +15,17 @@ use oncegate::internal::{
 use oncegate_core::idempotency::WriteKind;
 use tokio::sync::Barrier;
 
-use super::delayed_writes::{InProcessProxy, busy_once};
+use super::in_process::InProcessProxy;
 use crate::{
-    all_stores::cancel::{cancel, expect_cancelled, payment},
     conformance::fixtures::intercepted,
     support::{
+        cancel::{cancel, expect_cancelled, payment},
         client::{Client, Req, Response},
         h2_client::H2Client,
         h2_upstream::FrameUpstream,
         http1::DEADLINE,
         redis_topology::wait_for,
+        scripts::busy_once,
         sync::Watched,
         upstream::{Script, Upstream},
     },

@@ -1,13 +1,11 @@
 //! A trailing slash does not make a different request, and a redirect that only corrects it
 //! releases the key.
 
-use crate::{
-    all_stores::shadow::{PAY, send_and_count},
-    support::{
-        client::Req,
-        proxy::Proxy,
-        upstream::{Script, Upstream},
-    },
+use crate::support::{
+    client::Req,
+    proxy::Proxy,
+    shadow::{PAY, send_and_count},
+    upstream::{Script, Upstream},
 };
 
 /// Redirects a request that has `X-Redirect: STATUS LOCATION`, and executes any other.

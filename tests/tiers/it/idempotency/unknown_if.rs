@@ -5,14 +5,12 @@ use std::io::Write;
 use flate2::{Compression, write::GzEncoder};
 
 use super::transfers::{BY_STAMP, Transfers, transfer};
-use crate::{
-    all_stores::probe::{by_method, not_found, pay, probe_count, with_probe},
-    support::{
-        client::Req,
-        metrics::Scrape,
-        proxy::Proxy,
-        upstream::{Script, Upstream},
-    },
+use crate::support::{
+    client::Req,
+    metrics::Scrape,
+    probe::{by_method, not_found, pay, probe_count, with_probe},
+    proxy::Proxy,
+    upstream::{Script, Upstream},
 };
 
 const FAILURE: &str = r#"{"errors": [{"code": "DB"}]}"#;

@@ -1,13 +1,12 @@
 //! An operator can find out which requests the configuration does not protect.
 
-use crate::{
-    all_stores::shadow::{PAY, report},
-    support::{
-        client::Req,
-        metrics::Scrape,
-        proxy::{Proxy, log_field},
-        upstream::Upstream,
-    },
+use crate::support::{
+    client::Req,
+    metrics::Scrape,
+    proxy::{Proxy, log_field},
+    report::report,
+    shadow::PAY,
+    upstream::Upstream,
 };
 
 const WARNING: &str = "forwarded unprotected, because";

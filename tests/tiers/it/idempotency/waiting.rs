@@ -2,14 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use crate::{
-    all_stores::waiting::with_wait,
-    support::{
-        client::{Req, parallel},
-        proxy::Proxy,
-        sync::Latch,
-        upstream::Upstream,
-    },
+use crate::support::{
+    client::{Req, parallel},
+    proxy::Proxy,
+    settings::with_wait,
+    sync::Latch,
+    upstream::Upstream,
 };
 
 #[test]

@@ -8,19 +8,16 @@ use flate2::{Compression, write::GzEncoder};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
 
-use crate::{
-    all_stores::{
-        keys_command::{execute_and_disconnect, expect_success},
-        shadow::{PAY, send_and_count, shadow_stats},
-    },
-    support::{
-        client::Req,
-        metrics::Scrape,
-        proxy::{Proxy, run_cli},
-        repo::code_blocks,
-        sync::Latch,
-        upstream::{Exchange, Request, Script, Upstream},
-    },
+use crate::support::{
+    client::Req,
+    keys::expect_success,
+    metrics::Scrape,
+    proxy::{Proxy, run_cli},
+    repo::code_blocks,
+    scripts::execute_and_disconnect,
+    shadow::{PAY, send_and_count, shadow_stats},
+    sync::Latch,
+    upstream::{Exchange, Request, Script, Upstream},
 };
 
 const SECRET: &str = "signing secret";

@@ -10,16 +10,14 @@ use std::{
 
 use serde_json::{Value, json};
 
-use crate::{
-    all_stores::shadow::{send_and_count, shadow_stats},
-    support::{
-        client::Req,
-        metrics::Scrape,
-        proxy::{Proxy, ProxyBuilder, run_cli_in},
-        report,
-        sync::Latch,
-        upstream::{Script, Upstream},
-    },
+use crate::support::{
+    client::Req,
+    metrics::Scrape,
+    proxy::{Proxy, ProxyBuilder, run_cli_in},
+    report,
+    shadow::{send_and_count, shadow_stats},
+    sync::Latch,
+    upstream::{Script, Upstream},
 };
 
 const PAY: &str = r#"{"op": "pay"}"#;

@@ -2,6 +2,7 @@
 
 use crate::support::{
     client::Req,
+    keys::keys,
     proxy::Proxy,
     upstream::{Script, Upstream},
 };
@@ -245,7 +246,7 @@ fn latin_1_value_serves_as_placeholder_and_reference() {
         .as_str()
         .unwrap()
         .to_owned();
-    let record = crate::all_stores::keys_command::keys(&proxy, &["show", &record_id]);
+    let record = keys(&proxy, &["show", &record_id]);
     assert!(record.stdout.contains("5£"), "{}", record.stdout);
     assert_eq!(
         proxy.send(&latin_1("2")).expect(200, "", "replayed").text(),

@@ -1,34 +1,12 @@
 //! A retry in which a tenant or credential header differs is neither replayed nor executed.
 
-use crate::{
-    all_stores::probe::{by_method, lose_response, with_probe},
-    support::{client::Req, proxy::Proxy, upstream::Upstream},
+use super::assert_compared;
+use crate::support::{
+    client::Req,
+    probe::{by_method, lose_response, with_probe},
+    proxy::Proxy,
+    upstream::Upstream,
 };
-
-/// Executes `request` with the header `name`, and asserts that only the same value gets the replay.
-pub(super) fn assert_compared(proxy: &Proxy, request: &Req, name: &str) {
-    let with = |value: &str| request.clone().header(name, value);
-    proxy.send(&with("A")).expect(201, "", "executed");
-    for other in [with("secret-B"), with(""), with("A").header(name, "B")] {
-        let text = proxy
-            .send(&other)
-            .expect(409, "caller-changed", "not-executed")
-            .text();
-        assert!(
-            text.contains(&name.to_lowercase()) && !text.contains("secret-B"),
-            "{text}"
-        );
-    }
-    let text = proxy
-        .send(request)
-        .expect(409, "caller-changed", "not-executed")
-        .text();
-    assert!(
-        text.contains("caller_headers") && text.contains("`scope`"),
-        "{text}"
-    );
-    proxy.send(&with("A")).expect(201, "", "replayed");
-}
 
 #[test]
 fn problem_has_the_id_of_the_existing_record() {

@@ -1,15 +1,8 @@
 //! Credentials that differ between attempts: unverified JWTs, request signatures and
 //! `key.uniqueness = "global"`.
 
-use crate::{
-    all_stores::caller_scope::jwt,
-    support::{
-        client::Req,
-        http1::DEADLINE,
-        proxy::{ADMIN_TOKEN, CliOutput, Proxy, run_cli},
-        upstream::Upstream,
-    },
-};
+use super::show_record;
+use crate::support::{client::Req, http1::DEADLINE, jwt::jwt, proxy::Proxy, upstream::Upstream};
 
 /// For each template, replaces `USER` and `ATTEMPT`, and passes the result to `authenticate`.
 /// Asserts that a second attempt is refused and that a second user is a separate operation.
@@ -132,22 +125,6 @@ fn message_signature_names_its_key() {
     assert_stable_caller(DEFAULT, &[draft], |request, value| {
         request.header("Signature", value)
     });
-}
-
-/// Runs `keys show --key k1` with additional arguments.
-pub(super) fn show_record(proxy: &Proxy, more: &[&str]) -> CliOutput {
-    let (file, admin) = (proxy.config.file(), proxy.admin_address());
-    let mut args = vec![
-        "keys",
-        "show",
-        "--key",
-        "k1",
-        "--config",
-        file.to_str().unwrap(),
-    ];
-    args.extend(["--admin", admin.as_str(), "--token", ADMIN_TOKEN]);
-    args.extend_from_slice(more);
-    run_cli(&args)
 }
 
 #[test]

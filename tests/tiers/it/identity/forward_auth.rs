@@ -1,44 +1,15 @@
 //! `scope = ["forward-auth"]`: the upstream reports who the caller is.
 
-use super::{caller_headers::assert_compared, changing_credentials::show_record};
-use crate::{
-    all_stores::shadow::{PAY, send_and_count},
-    support::{
-        client::Req,
-        doctor::{check_status, doctor},
-        proxy::{Proxy, ProxyBuilder, run_cli},
-        upstream::{Script, Upstream},
-    },
+use super::{api_with_users, assert_compared, forward_auth_proxy, show_record};
+use crate::support::{
+    client::Req,
+    doctor::{check_status, doctor},
+    proxy::run_cli,
+    shadow::{PAY, send_and_count},
+    upstream::{Script, Upstream},
 };
 
-const SCOPE: &str = "scope = [\"forward-auth\"]";
 const JSON_ID: &str = "identity = \"json:/id\"";
-
-pub(super) fn proxy_builder(upstream: &Upstream, settings: &str) -> ProxyBuilder {
-    let table = format!("forward_auth = {{ request = \"GET /me\", {settings} }}");
-    Proxy::builder(upstream).defaults(SCOPE).defaults(&table)
-}
-
-/// A payments API whose `/me` identifies the user whose name appears in any header.
-pub(super) fn api() -> Script {
-    Script::on_request(|exchange| {
-        if exchange.request.target != "/me" {
-            return exchange.pay();
-        }
-        let headers = &exchange.request.head.headers;
-        let user = ["alice", "bob"]
-            .iter()
-            .position(|user| headers.iter().any(|(_, value)| value.contains(*user)));
-        match user.map(|id| id.to_string()) {
-            Some(id) => exchange.respond(
-                200,
-                &[("X-User", id.as_str())],
-                format!(r#"{{"id":{id}}}"#).as_bytes(),
-            ),
-            None => exchange.respond(401, &[("WWW-Authenticate", "Token")], b"log in"),
-        }
-    })
-}
 
 fn respond(status: u16, body: &'static str) -> Script {
     Script::on_request(move |exchange| exchange.respond(status, &[], body.as_bytes()))
@@ -55,9 +26,9 @@ fn lookups(upstream: &Upstream) -> usize {
 #[test]
 fn new_credential_of_the_same_user_gets_the_replay() {
     for identity in [JSON_ID, "identity = \"header:X-User\""] {
-        let upstream = Upstream::start(api());
+        let upstream = Upstream::start(api_with_users());
         let proxy =
-            proxy_builder(&upstream, &format!("{identity}, headers = [\"X-Pass\"]")).start();
+            forward_auth_proxy(&upstream, &format!("{identity}, headers = [\"X-Pass\"]")).start();
         for name in [
             "Authorization",
             "Cookie",
@@ -77,8 +48,8 @@ fn new_credential_of_the_same_user_gets_the_replay() {
 #[test]
 fn untrusted_peer_cannot_name_the_host_of_a_tenant() {
     for (name, value) in [("X-Forwarded-Host", "a.test"), ("Forwarded", "host=a.test")] {
-        let upstream = Upstream::start(api());
-        let untrusting = proxy_builder(&upstream, JSON_ID);
+        let upstream = Upstream::start(api_with_users());
+        let untrusting = forward_auth_proxy(&upstream, JSON_ID);
         let proxy = untrusting
             .clone()
             .set("server", "trusted_proxies = ['127.0.0.0/8']")
@@ -96,8 +67,8 @@ fn untrusted_peer_cannot_name_the_host_of_a_tenant() {
 
 #[test]
 fn tenant_and_second_credential_are_compared() {
-    let upstream = Upstream::start(api());
-    let proxy = proxy_builder(&upstream, JSON_ID)
+    let upstream = Upstream::start(api_with_users());
+    let proxy = forward_auth_proxy(&upstream, JSON_ID)
         .set("server", "trusted_proxies = ['127.0.0.0/8']")
         .start();
     assert_compared(&proxy, &Req::pay("k1").auth("alice"), "Stripe-Account");
@@ -114,8 +85,8 @@ fn tenant_and_second_credential_are_compared() {
 
 #[test]
 fn cache_is_used_only_for_an_identical_lookup() {
-    let upstream = Upstream::start(api());
-    let proxy = proxy_builder(&upstream, &format!("{JSON_ID}, cache_ttl = \"5m\"")).start();
+    let upstream = Upstream::start(api_with_users());
+    let proxy = forward_auth_proxy(&upstream, &format!("{JSON_ID}, cache_ttl = \"5m\"")).start();
     let base = || Req::post("/pay").auth("alice");
     let requests = [
         base(),
@@ -136,8 +107,8 @@ fn cache_is_used_only_for_an_identical_lookup() {
 
 #[test]
 fn revoked_credential_is_refused_once_the_cache_expires() {
-    let upstream = Upstream::start(api());
-    let proxy = proxy_builder(&upstream, &format!("{JSON_ID}, cache_ttl = \"100ms\"")).start();
+    let upstream = Upstream::start(api_with_users());
+    let proxy = forward_auth_proxy(&upstream, &format!("{JSON_ID}, cache_ttl = \"100ms\"")).start();
     let request = Req::pay("k1").auth("alice");
     proxy.send(&request).expect(201, "", "executed");
     upstream.set_script(respond(403, "revoked"));
@@ -146,8 +117,8 @@ fn revoked_credential_is_refused_once_the_cache_expires() {
 
 #[test]
 fn refusals_and_failures_do_not_claim_the_key() {
-    let upstream = Upstream::start(api());
-    let proxy = proxy_builder(&upstream, JSON_ID).start();
+    let upstream = Upstream::start(api_with_users());
+    let proxy = forward_auth_proxy(&upstream, JSON_ID).start();
     let request = Req::pay("k1").auth("alice");
     let mut client = proxy.connect();
     for refused in [Req::pay("k1"), Req::post("/pay").key("k1")] {
@@ -191,7 +162,7 @@ fn refusals_and_failures_do_not_claim_the_key() {
         .expect(400, "caller-unknown", "not-executed");
     assert_eq!(lookups(&upstream), upstream.requests().len());
 
-    upstream.set_script(api());
+    upstream.set_script(api_with_users());
     proxy.send(&request).expect(201, "", "executed");
     assert_eq!(upstream.executions_total(), 1);
 }
@@ -199,7 +170,7 @@ fn refusals_and_failures_do_not_claim_the_key() {
 #[test]
 fn slow_lookup_times_out() {
     let (upstream, _latch) = Upstream::with_latch();
-    let proxy = proxy_builder(&upstream, JSON_ID)
+    let proxy = forward_auth_proxy(&upstream, JSON_ID)
         .set("upstream", "response_timeout = \"100ms\"")
         .start();
     proxy
@@ -209,8 +180,8 @@ fn slow_lookup_times_out() {
 
 #[test]
 fn shadow_mode_recognizes_a_refreshed_token() {
-    let upstream = Upstream::start(api());
-    let proxy = proxy_builder(&upstream, JSON_ID).route(PAY).start();
+    let upstream = Upstream::start(api_with_users());
+    let proxy = forward_auth_proxy(&upstream, JSON_ID).route(PAY).start();
     send_and_count(&proxy, &Req::pay("k1").auth("alice1"));
     assert_eq!(
         send_and_count(&proxy, &Req::pay("k1").auth("alice2")).1["would_replay"],
@@ -232,7 +203,7 @@ fn shadow_mode_does_not_call_a_failed_lookup_a_rejection() {
             exchange.respond(500, &[], b"");
         }
     }));
-    let proxy = proxy_builder(&upstream, JSON_ID).route(PAY).start();
+    let proxy = forward_auth_proxy(&upstream, JSON_ID).route(PAY).start();
 
     let (_, stats) = send_and_count(&proxy, &Req::pay("k1").auth("alice1"));
 
@@ -242,8 +213,8 @@ fn shadow_mode_does_not_call_a_failed_lookup_a_rejection() {
 
 #[test]
 fn commands_take_the_identity_as_an_argument() {
-    let upstream = Upstream::start(api());
-    let proxy = proxy_builder(&upstream, JSON_ID).start();
+    let upstream = Upstream::start(api_with_users());
+    let proxy = forward_auth_proxy(&upstream, JSON_ID).start();
     proxy
         .send(&Req::pay("k1").auth("bob"))
         .expect(201, "", "executed");
@@ -315,7 +286,7 @@ fn conflicting_settings_are_reported() {
             "wildcards are not supported",
         ),
     ] {
-        let builder = proxy_builder(&upstream, JSON_ID)
+        let builder = forward_auth_proxy(&upstream, JSON_ID)
             .route(&format!("name = \"a\"\npath = \"/a\"\n{lines}"));
         builder.write();
         let output = run_cli(&["check", "--config", builder.file().to_str().unwrap()]);
@@ -328,8 +299,8 @@ fn conflicting_settings_are_reported() {
 
 #[test]
 fn doctor_fails_if_an_invented_credential_gets_an_id() {
-    let upstream = Upstream::start(api());
-    let proxy = proxy_builder(&upstream, JSON_ID)
+    let upstream = Upstream::start(api_with_users());
+    let proxy = forward_auth_proxy(&upstream, JSON_ID)
         .route("name = 'pay'\npath = '/pay'\nforward_auth = { identity = 'json:/user' }")
         .start();
     assert_eq!(lookups(&upstream), 0);

@@ -3,28 +3,13 @@
 
 use serde_json::{Value, json};
 
-use super::caller_headers::assert_compared;
+use super::{assert_compared, jwt_proxy, write_keys};
 use crate::support::{
     client::{Req, Response},
     jwt::{AUDIENCE, ISSUER, Signer, claims, claims_with, hs256, jwks, now, unsigned},
-    proxy::{Proxy, ProxyBuilder, run_cli_in},
+    proxy::{Proxy, run_cli_in},
     upstream::Upstream,
 };
-
-/// Configures JWT verification with `keys` in a JWKS file.
-pub(super) fn proxy_builder(upstream: &Upstream, keys: &str) -> ProxyBuilder {
-    let builder = Proxy::builder(upstream)
-        .defaults("scope = [\"jwt:sub\"]")
-        .set("jwt", "jwks = \"file:jwks.json\"")
-        .set("jwt", &format!("issuer = {ISSUER:?}"))
-        .set("jwt", &format!("audience = [\"other\", {AUDIENCE:?}]"));
-    write_keys(&builder, keys);
-    builder
-}
-
-fn write_keys(builder: &ProxyBuilder, keys: &str) {
-    std::fs::write(builder.dir().join("jwks.json"), keys).unwrap();
-}
 
 fn assert_unauthorized(response: &Response) {
     response.expect(401, "caller-unknown", "not-executed");
@@ -41,7 +26,7 @@ fn assert_unauthorized(response: &Response) {
 fn refreshed_token_gets_the_replay() {
     let upstream = Upstream::payments();
     let signer = Signer::es256("k");
-    let proxy = proxy_builder(&upstream, &jwks(&[&signer])).start();
+    let proxy = jwt_proxy(&upstream, &jwks(&[&signer])).start();
     let first = proxy.send(&Req::pay("k1").auth(&signer.token(&claims("alice"))));
     first.expect(201, "", "executed");
     let second = proxy.send(&Req::pay("k1").auth(&signer.token(&claims("alice"))));
@@ -97,7 +82,7 @@ fn all_supported_algorithms_verify() {
         Signer::rsa("e", "PS256"),
     ];
     let upstream = Upstream::payments();
-    let proxy = proxy_builder(&upstream, &jwks(&signers.each_ref())).start();
+    let proxy = jwt_proxy(&upstream, &jwks(&signers.each_ref())).start();
     for (signer, key) in signers.iter().zip(["k1", "k2", "k3", "k4", "k5"]) {
         proxy
             .send(&Req::pay(key).auth(&signer.token(&claims("alice"))))
@@ -351,7 +336,7 @@ fn invalid_tokens_are_rejected_without_side_effects() {
     ]});
     let upstream = Upstream::payments();
     // An invalid token must not fall back to the shared anonymous scope.
-    let proxy = proxy_builder(&upstream, &set.to_string())
+    let proxy = jwt_proxy(&upstream, &set.to_string())
         .defaults("anonymous = \"share\"")
         .start();
     let invalid_tokens = invalid_tokens(&trusted, &p384, &rsa);
@@ -412,7 +397,7 @@ fn invalid_tokens_are_rejected_without_side_effects() {
 fn clock_skew_and_audience_lists_are_accepted() {
     let upstream = Upstream::payments();
     let signer = Signer::es256("k");
-    let proxy = proxy_builder(&upstream, &jwks(&[&signer])).start();
+    let proxy = jwt_proxy(&upstream, &jwks(&[&signer])).start();
     for (name, value) in [
         ("exp", json!(now() - 20)),
         ("exp", json!(1e11)),
@@ -439,7 +424,7 @@ fn clock_skew_and_audience_lists_are_accepted() {
 fn token_issuer_separates_callers_if_none_is_configured() {
     let upstream = Upstream::payments();
     let signer = Signer::es256("k");
-    let proxy = proxy_builder(&upstream, &jwks(&[&signer]))
+    let proxy = jwt_proxy(&upstream, &jwks(&[&signer]))
         .set("jwt", "issuer = \"\"")
         .set("jwt", "audience = []")
         .start();
@@ -459,7 +444,7 @@ fn token_issuer_separates_callers_if_none_is_configured() {
 fn scope_combines_claims_and_headers() {
     let upstream = Upstream::payments();
     let signer = Signer::ed25519("k");
-    let proxy = proxy_builder(&upstream, &jwks(&[&signer]))
+    let proxy = jwt_proxy(&upstream, &jwks(&[&signer]))
         .defaults("scope = [\"jwt:https://idp.test/tenant\", \"header:X-API-Key\", \"jwt:sub\"]")
         .start();
     let pay_as = |sub: Value, tenant: Value, api_key: Option<&str>| {
@@ -485,7 +470,7 @@ fn scope_combines_claims_and_headers() {
 fn only_keyed_requests_on_jwt_routes_need_a_token() {
     let upstream = Upstream::payments();
     let signer = Signer::es256("k");
-    let proxy = proxy_builder(&upstream, &jwks(&[&signer]))
+    let proxy = jwt_proxy(&upstream, &jwks(&[&signer]))
         .defaults("scope = [\"header:Authorization\"]")
         .route("name = \"pay\"\npath = \"/pay\"\nscope = [\"jwt:sub\"]")
         .start();
@@ -503,7 +488,7 @@ fn only_keyed_requests_on_jwt_routes_need_a_token() {
 fn jwks_file_changes_are_picked_up() {
     let upstream = Upstream::payments();
     let (old, new) = (Signer::es256("old"), Signer::es256("new"));
-    let builder = proxy_builder(&upstream, &jwks(&[&old]));
+    let builder = jwt_proxy(&upstream, &jwks(&[&old]));
     let proxy = builder.start();
     let pay_as =
         |signer: &Signer| proxy.send(&Req::pay("k1").auth(&signer.token(&claims("alice"))));
@@ -531,7 +516,7 @@ fn jwks_file_changes_are_picked_up() {
 fn explain_and_keys_show_accept_jwt_callers() {
     let upstream = Upstream::payments();
     let signer = Signer::es256("k");
-    let builder = proxy_builder(&upstream, &jwks(&[&signer]));
+    let builder = jwt_proxy(&upstream, &jwks(&[&signer]));
     builder.write();
     let file = builder.file();
     let explain = |token: &str| {
@@ -719,7 +704,7 @@ fn check_reports_unusable_jwt_config() {
 fn tenant_and_second_credential_are_compared() {
     let upstream = Upstream::payments();
     let signer = Signer::es256("k");
-    let proxy = proxy_builder(&upstream, &jwks(&[&signer])).start();
+    let proxy = jwt_proxy(&upstream, &jwks(&[&signer])).start();
     for name in ["Stripe-Account", "X-API-Key"] {
         assert_compared(
             &proxy,

@@ -1,17 +1,13 @@
 //! Credentials outside the default scope: the error that names a header, and
 //! `scope = ["query:NAME"]`.
 
-use crate::{
-    all_stores::{
-        keys_command::{expect_success, records},
-        probe::{by_method, lose_response, with_probe},
-    },
-    support::{
-        backend::Backend,
-        client::Req,
-        proxy::{Proxy, run_cli},
-        upstream::Upstream,
-    },
+use crate::support::{
+    backend::Backend,
+    client::Req,
+    keys::{expect_success, records},
+    probe::{by_method, lose_response, with_probe},
+    proxy::{Proxy, run_cli},
+    upstream::Upstream,
 };
 
 const SCOPE: &str = "scope = ['query:t']";

@@ -2,10 +2,7 @@
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 
-use crate::{
-    all_stores::caller_scope::jwt,
-    support::{client::Req, proxy::Proxy, upstream::Upstream},
-};
+use crate::support::{client::Req, jwt::jwt, proxy::Proxy, upstream::Upstream};
 
 #[test]
 fn issuer_and_subject_identify_jwt_caller() {

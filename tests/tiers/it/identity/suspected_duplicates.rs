@@ -1,17 +1,15 @@
 //! A retry that executes again under another credential is counted and reported, and no other
 //! request is.
 
-use super::{forward_auth, jwt};
-use crate::{
-    all_stores::shadow::send_and_count,
-    support::{
-        client::{Req, parallel},
-        jwt::{Signer, claims, jwks},
-        metrics::Scrape,
-        proxy::Proxy,
-        sync::Latch,
-        upstream::{Script, Upstream},
-    },
+use super::{api_with_users, forward_auth_proxy, jwt_proxy};
+use crate::support::{
+    client::{Req, parallel},
+    jwt::{Signer, claims, jwks},
+    metrics::Scrape,
+    proxy::Proxy,
+    shadow::send_and_count,
+    sync::Latch,
+    upstream::{Script, Upstream},
 };
 
 const WARNING: &str = "suspected duplicate:";
@@ -221,16 +219,16 @@ fn webhook_success_with_an_unreadable_body_counts() {
 
 #[test]
 fn verified_callers_and_request_hashes_never_count() {
-    let upstream = Upstream::start(forward_auth::api());
+    let upstream = Upstream::start(api_with_users());
     let signer = Signer::es256("k");
     let (names, keys) = (["alice", "bob"], jwks(&[&signer]));
     for (builder, requests) in [
         (
-            jwt::proxy_builder(&upstream, &keys),
+            jwt_proxy(&upstream, &keys),
             names.map(|name| pay(&signer.token(&claims(name)), "k")),
         ),
         (
-            forward_auth::proxy_builder(&upstream, "identity = 'json:/id'"),
+            forward_auth_proxy(&upstream, "identity = 'json:/id'"),
             names.map(|name| pay(name, "k")),
         ),
         (

@@ -1,14 +1,12 @@
 //! A change to a setting that determines record IDs is refused at startup and by SIGHUP, unless it
 //! is accepted.
 
-use crate::{
-    all_stores::encryption::{HASH_KEY, KEY, OTHER, with_keys},
-    support::{
-        backend::Backend,
-        client::Req,
-        proxy::{Proxy, ProxyBuilder},
-        upstream::{Script, Upstream},
-    },
+use crate::support::{
+    backend::Backend,
+    client::Req,
+    encryption::{HASH_KEY, KEY, OTHER, with_keys},
+    proxy::{Proxy, ProxyBuilder},
+    upstream::{Script, Upstream},
 };
 
 const ACCEPT_FLAG: &str = "--accept-config-change";

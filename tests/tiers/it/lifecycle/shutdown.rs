@@ -5,16 +5,14 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use crate::{
-    all_stores::shutdown::{blocking_upstream, wait_listener_closed},
-    support::{
-        client::{Client, Req},
-        h2_client::H2Client,
-        http1::DEADLINE,
-        proxy::{ADMIN_TOKEN, Proxy},
-        sync::Latch,
-        upstream::{Script, Upstream},
-    },
+use crate::support::{
+    client::{Client, Req},
+    h2_client::H2Client,
+    http1::DEADLINE,
+    proxy::{ADMIN_TOKEN, Proxy, wait_listener_closed},
+    scripts::blocking_upstream,
+    sync::Latch,
+    upstream::{Script, Upstream},
 };
 
 #[test]

@@ -3,14 +3,12 @@
 
 use std::{fs, process::Command};
 
-use crate::{
-    all_stores::secret_leaks::KEY,
-    support::{
-        client::Req,
-        http1::{DEADLINE, find},
-        proxy::{Proxy, binary},
-        upstream::Upstream,
-    },
+use crate::support::{
+    client::Req,
+    encryption::CANARY_KEY,
+    http1::{DEADLINE, find},
+    proxy::{Proxy, binary},
+    upstream::Upstream,
 };
 
 #[test]
@@ -18,15 +16,15 @@ fn check_and_explain_never_print_the_encryption_key() {
     let upstream = Upstream::payments();
     let builder = Proxy::builder(&upstream);
     let file = builder.dir().join("the.key");
-    fs::write(&file, format!("{KEY}\n")).unwrap();
+    fs::write(&file, format!("{CANARY_KEY}\n")).unwrap();
     let run = |arguments: &[&str]| {
         let output = Command::new(binary()).args(arguments).output().unwrap();
         [output.stdout, output.stderr].concat()
     };
     for value in [
-        format!("{KEY:?}"),
+        format!("{CANARY_KEY:?}"),
         "\"${file:the.key}\"".to_owned(),
-        format!("[{KEY:?}, {:?}]", &KEY[4..]),
+        format!("[{CANARY_KEY:?}, {:?}]", &CANARY_KEY[4..]),
     ] {
         let builder = builder
             .clone()
@@ -52,7 +50,7 @@ fn check_and_explain_never_print_the_encryption_key() {
             let output = run(arguments);
             assert!(!output.is_empty(), "{arguments:?}");
             assert!(
-                find(&output, &KEY.as_bytes()[4..40]).is_none(),
+                find(&output, &CANARY_KEY.as_bytes()[4..40]).is_none(),
                 "{}",
                 String::from_utf8_lossy(&output)
             );

@@ -2,15 +2,13 @@
 
 use std::{fs, time::Instant};
 
-use crate::{
-    all_stores::purge::purge,
-    support::{
-        backend::Backend,
-        client::{Req, parallel},
-        http1::DEADLINE,
-        proxy::{Proxy, ProxyBuilder},
-        upstream::{Script, Upstream, incompressible_bytes},
-    },
+use crate::support::{
+    backend::Backend,
+    client::{Req, parallel},
+    http1::DEADLINE,
+    keys::purge,
+    proxy::{Proxy, ProxyBuilder},
+    upstream::{Script, Upstream, incompressible_bytes},
 };
 
 const RECORDS: usize = 200;

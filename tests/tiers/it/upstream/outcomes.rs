@@ -9,15 +9,14 @@ use std::{
 
 use rustix::net::RecvFlags;
 
-use crate::{
-    all_stores::outcomes::{HELD, LOST, assert_attempt_and_retry},
-    support::{
-        client::Req,
-        http1::find,
-        proxy::{Proxy, ProxyBuilder},
-        sync::Latch,
-        upstream::{Script, Upstream},
-    },
+use crate::support::{
+    client::Req,
+    http1::find,
+    metrics::body_memory,
+    outcomes::{HELD, LOST, assert_attempt_and_retry},
+    proxy::{Proxy, ProxyBuilder},
+    sync::Latch,
+    upstream::{Script, Upstream},
 };
 
 #[test]
@@ -151,9 +150,7 @@ fn recorded_stream_outlives_max_execution() {
     proxy
         .send_until_not(&Req::pay("long"), "in-progress")
         .expect(409, "response-not-stored", "executed");
-    proxy.wait_until("the recording is freed", || {
-        crate::all_stores::limits::body_memory(&proxy) == 0.0
-    });
+    proxy.wait_until("the recording is freed", || body_memory(&proxy) == 0.0);
     latch.open();
     client.read_until(b"data: 2\n\n");
 }

@@ -2,13 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use crate::{
-    all_stores::keys_command::records,
-    support::{
-        client::{Req, parallel},
-        proxy::Proxy,
-        upstream::Upstream,
-    },
+use crate::support::{
+    client::{Req, parallel},
+    keys::records,
+    proxy::Proxy,
+    upstream::Upstream,
 };
 
 #[test]

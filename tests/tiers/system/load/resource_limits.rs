@@ -2,14 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use crate::{
-    all_stores::limits::body_memory,
-    support::{
-        backend::Backend,
-        client::Req,
-        proxy::Proxy,
-        upstream::{Script, Upstream},
-    },
+use crate::support::{
+    backend::Backend,
+    client::Req,
+    metrics::body_memory,
+    proxy::Proxy,
+    upstream::{Script, Upstream},
 };
 
 /// The body exceeds the socket buffers. Uses Redis because the embedded store is slow at this size

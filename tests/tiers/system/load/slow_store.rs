@@ -1,17 +1,14 @@
 //! Responses must not pile up in memory when the store is slower than the upstream.
 
-use crate::{
-    all_stores::limits::body_memory,
-    support::{
-        client::{Req, parallel},
-        fault_relay::FaultRelay,
-        h2_client::H2Client,
-        metrics::Scrape,
-        proxy::{Proxy, ProxyBuilder},
-        redis::RedisServer,
-        sync::Latch,
-        upstream::{Script, Upstream},
-    },
+use crate::support::{
+    client::{Req, parallel},
+    fault_relay::FaultRelay,
+    h2_client::H2Client,
+    metrics::{Scrape, body_memory},
+    proxy::{Proxy, ProxyBuilder},
+    redis::RedisServer,
+    sync::Latch,
+    upstream::{Script, Upstream},
 };
 
 /// Too large to be compressed, and written over the Redis connection for large records.

@@ -2,17 +2,14 @@
 
 use bytes::Bytes;
 
-use crate::{
-    all_stores::limits::body_memory,
-    support::{
-        backend::Backend,
-        bystander::Bystander,
-        client::{Client, Req},
-        h2_client::H2Client,
-        metrics::Scrape,
-        proxy::{Proxy, ProxyBuilder},
-        upstream::{Script, Upstream},
-    },
+use crate::support::{
+    backend::Backend,
+    bystander::Bystander,
+    client::{Client, Req},
+    h2_client::H2Client,
+    metrics::{Scrape, body_memory},
+    proxy::{Proxy, ProxyBuilder},
+    upstream::{Script, Upstream},
 };
 
 const MIB: u64 = 1 << 20;

@@ -1,19 +1,17 @@
 //! Strangers try to fill the store with large responses. Payments on a configured route must be
 //! unaffected.
 
-use crate::{
-    all_stores::purge::purge,
-    support::{
-        backend::Backend,
-        bystander::Bystander,
-        client::{Req, parallel},
-        metrics::Scrape,
-        proxy::{Proxy, ProxyBuilder},
-        redis::RedisServer,
-        redis_topology::RedisCluster,
-        sync::Latch,
-        upstream::{Script, Upstream, incompressible_bytes},
-    },
+use crate::support::{
+    backend::Backend,
+    bystander::Bystander,
+    client::{Req, parallel},
+    keys::purge,
+    metrics::Scrape,
+    proxy::{Proxy, ProxyBuilder},
+    redis::RedisServer,
+    redis_topology::RedisCluster,
+    sync::Latch,
+    upstream::{Script, Upstream, incompressible_bytes},
 };
 
 const PAGE_BYTES: usize = 75_000;

@@ -5,18 +5,15 @@ use std::io::Write;
 use flate2::{Compression, write::GzEncoder};
 use h2::{Reason, RecvStream};
 
-use crate::{
-    all_stores::limits::body_memory,
-    support::{
-        backend::Backend,
-        bystander::Bystander,
-        client::{Client, Req},
-        h2_client::{H2Client, H2Stream},
-        metrics::Scrape,
-        proxy::Proxy,
-        sync::Latch,
-        upstream::{Script, Upstream},
-    },
+use crate::support::{
+    backend::Backend,
+    bystander::Bystander,
+    client::{Client, Req},
+    h2_client::{H2Client, H2Stream},
+    metrics::{Scrape, body_memory},
+    proxy::Proxy,
+    sync::Latch,
+    upstream::{Script, Upstream},
 };
 
 const MIB: u64 = 1 << 20;

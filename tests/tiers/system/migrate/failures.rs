@@ -3,19 +3,16 @@
 use std::thread::JoinHandle;
 
 use super::{
-    concurrently, expect_copied,
-    live_source::{expect_unavailable, hold_after_listing, start_migration, wait_for_mark},
-    mark_of, migrate, order, seed, upstream,
+    concurrently, expect_copied, expect_unavailable, hold_after_listing, mark_of, migrate, order,
+    seed, start_migration, upstream, wait_for_mark,
 };
 use crate::{
-    all_stores::{
-        keys_command::{expect_failure, expect_success},
-        raw_store::RawStore,
-    },
+    all_stores::raw_store::RawStore,
     support::{
         backend::Backend,
         fault_relay::FaultRelay,
         http1::find,
+        keys::{expect_failure, expect_success},
         proxy::{CliOutput, ProxyBuilder},
         redis_topology::wait_for,
         upstream::Upstream,

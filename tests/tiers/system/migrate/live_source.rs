@@ -1,66 +1,32 @@
 //! Instances that are still running on the source: none executes a request that the destination
 //! does not know.
 
-use std::{
-    thread::{self, JoinHandle},
-    time::Duration,
-};
+use std::{thread, time::Duration};
 
 use serde_json::json;
 
-use super::{concurrently, expect_copied, mark_of, migrate, order, upstream};
-use crate::{
-    all_stores::{
-        admin_records::{id_of, resolve, single_record},
-        keys_command::{expect_failure, expect_success},
-    },
-    support::{
-        backend::Backend,
-        client::{Req, in_background, parallel},
-        fault_relay::FaultRelay,
-        metrics::Scrape,
-        postgres::PostgresServer,
-        proxy::{CliOutput, Proxy, ProxyBuilder},
-        redis::RedisServer,
-        redis_topology::RedisCluster,
-        upstream::Upstream,
-    },
+use super::{
+    concurrently, expect_copied, expect_unavailable, hold_after_listing, mark_of, migrate, order,
+    start_migration, upstream, wait_for_mark,
+};
+use crate::support::{
+    admin::{id_of, resolve, single_record},
+    backend::Backend,
+    client::{Req, parallel},
+    fault_relay::FaultRelay,
+    keys::{expect_failure, expect_success},
+    metrics::Scrape,
+    postgres::PostgresServer,
+    proxy::Proxy,
+    redis::RedisServer,
+    redis_topology::RedisCluster,
+    upstream::Upstream,
 };
 
 const MIGRATIONS: usize = 20;
 
 /// The time between the requests to one instance.
 const PACE: Duration = Duration::from_millis(100);
-
-pub(super) fn start_migration(from: &str, to: &ProxyBuilder) -> JoinHandle<CliOutput> {
-    let from = from.to_owned();
-    let to = to.clone();
-    in_background(move || migrate(&from, &to, &[]))
-}
-
-pub(super) fn wait_for_mark(proxy: &Proxy) {
-    proxy.wait_until("the instance notices the mark", || {
-        Scrape::fetch(proxy).get("oncegate_store_claims_suspended{reason=\"moved\"}") == 1.0
-    });
-}
-
-/// Holds a migration that has set its mark. Returns once it has listed the source's first page,
-/// and before it has copied that. `relay` leads to the source.
-pub(super) fn hold_after_listing(source: &Backend, relay: &FaultRelay) {
-    // Its next read of the ID settings follows the listing.
-    if let Backend::Postgres(_) = source {
-        relay.hold_at(b"swap_settings($1");
-    } else {
-        relay.hold_at(b"oncegate:settings");
-    }
-    relay.wait_held();
-}
-
-#[track_caller]
-pub(super) fn expect_unavailable(proxy: &Proxy, key: &str) {
-    let response = proxy.send(&order(key));
-    response.expect(503, "store-unavailable", "not-executed");
-}
 
 #[test]
 fn twenty_moves_from_postgres_under_traffic_execute_nothing_twice() {

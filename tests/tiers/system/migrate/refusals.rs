@@ -8,15 +8,13 @@ use std::{
 
 use super::{expect_copied, mark_of, migrate, order, seed, stop, upstream, url_of};
 use crate::{
-    all_stores::{
-        encryption::{KEY, OTHER, with_keys},
-        keys_command::{expect_failure, expect_success},
-        raw_store::RawStore,
-    },
+    all_stores::raw_store::RawStore,
     support::{
         backend::Backend,
         doctor::{check_status, doctor},
+        encryption::{KEY, OTHER, with_keys},
         fault_relay::FaultRelay,
+        keys::{expect_failure, expect_success},
         proxy::{binary, without_settings},
     },
 };

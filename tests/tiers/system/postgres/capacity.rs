@@ -7,15 +7,13 @@ use std::{
 };
 
 use super::{expect_unavailable, proxy};
-use crate::{
-    all_stores::purge::purge,
-    support::{
-        client::Req,
-        metrics::Scrape,
-        postgres::PostgresServer,
-        proxy::Proxy,
-        upstream::{Script, Upstream, incompressible_bytes},
-    },
+use crate::support::{
+    client::Req,
+    keys::purge,
+    metrics::Scrape,
+    postgres::PostgresServer,
+    proxy::Proxy,
+    upstream::{Script, Upstream, incompressible_bytes},
 };
 
 fn large_responses() -> Upstream {

@@ -1,15 +1,12 @@
 //! Creating and checking the schema, the requirements on the server, and expiry.
 
 use super::{expect_refusal, expect_service, expect_unavailable, proxy};
-use crate::all_stores::{
-    admin_records::list_all,
-    keys_command::{expect_success, keys},
-    upgrade::POSTGRES_ADDITIONS,
-};
 use crate::support::{
+    admin::list_all,
     client::{Req, parallel},
     doctor::{check_status, doctor, row},
-    postgres::{PgBouncer, PostgresServer},
+    keys::{expect_success, keys},
+    postgres::{POSTGRES_ADDITIONS, PgBouncer, PostgresServer},
     proxy::ADMIN_TOKEN,
     repo::{code_blocks, read_repo_file},
     upstream::Upstream,

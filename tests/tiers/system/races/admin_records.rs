@@ -3,18 +3,16 @@
 
 use serde_json::{Value, json};
 
-use crate::{
-    all_stores::admin_records::{
-        execute_and_disconnect, execute_and_wait, expect_problem, expect_transition, get, id_of,
-        list_all, release, resolve, single_record,
+use crate::support::{
+    admin::{
+        expect_problem, expect_transition, get, id_of, list_all, release, resolve, single_record,
     },
-    support::{
-        backend::{Backend, each_store},
-        client::{Client, Req, Response, parallel},
-        proxy::{Proxy, log_field},
-        sync::Latch,
-        upstream::{Script, Upstream},
-    },
+    backend::{Backend, each_store},
+    client::{Client, Req, Response, parallel},
+    proxy::{Proxy, log_field},
+    scripts::{execute_and_disconnect, execute_and_wait},
+    sync::Latch,
+    upstream::{Script, Upstream},
 };
 
 each_store! {

@@ -1,15 +1,13 @@
 //! No request is answered `cancelled` while a failover could still lose the cancellation.
 
-use crate::{
-    all_stores::cancel::{cancel, expect_cancelled, payment, with_verified_callers},
-    support::{
-        backend::Backend,
-        fault_relay::{FaultRelay, SWAP_SCRIPT},
-        postgres::{self, PostgresServer},
-        proxy::{Proxy, ProxyBuilder},
-        redis_topology::Replicated,
-        upstream::Upstream,
-    },
+use crate::support::{
+    backend::Backend,
+    cancel::{cancel, expect_cancelled, payment, with_verified_callers},
+    fault_relay::{FaultRelay, SWAP_SCRIPT},
+    postgres::{self, PostgresServer},
+    proxy::{Proxy, ProxyBuilder},
+    redis_topology::Replicated,
+    upstream::Upstream,
 };
 
 fn retrying(backend: &Backend, upstream: &Upstream) -> ProxyBuilder {

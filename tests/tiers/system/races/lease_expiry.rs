@@ -1,12 +1,13 @@
 //! When a lease expires, the outcome becomes unknown and the key stays reserved. The owner can
 //! still store a late response.
 
-use crate::all_stores::admin_records::list_all;
 use crate::support::{
+    admin::list_all,
     backend::{Backend, each_store},
     client::{Client, Req, parallel},
     fault_relay::FaultRelay,
     proxy::{Proxy, ProxyBuilder},
+    settings::short_lease,
     sync::Latch,
     upstream::{Script, Upstream},
 };
@@ -19,12 +20,6 @@ each_store! {
     lease_is_renewed_during_execution => long_execution;
     request_is_not_sent_if_lease_expired_after_claim => expiry_after_claim;
     kill_before_response_is_stored_leaves_outcome_unknown => kill_before_storing;
-}
-
-pub(crate) fn short_lease(builder: ProxyBuilder) -> ProxyBuilder {
-    builder
-        .defaults("lease = \"2s\"")
-        .set("store", "timeout = \"500ms\"")
 }
 
 /// Two instances sharing one store. The owner is suspended with SIGSTOP while the upstream holds

@@ -2,16 +2,14 @@
 
 use std::time::Duration;
 
-use super::lease_expiry::short_lease;
-use crate::{
-    all_stores::probe::{by_method, lose_request, not_found, pay, probe_count, with_probe},
-    support::{
-        backend::{Backend, each_store},
-        client::{Req, in_background, parallel},
-        proxy::{ADMIN_TOKEN, log_field},
-        sync::Latch,
-        upstream::Upstream,
-    },
+use crate::support::{
+    backend::{Backend, each_store},
+    client::{Req, in_background, parallel},
+    probe::{by_method, lose_request, not_found, pay, probe_count, with_probe},
+    proxy::{ADMIN_TOKEN, log_field},
+    settings::short_lease,
+    sync::Latch,
+    upstream::Upstream,
 };
 
 each_store! {

@@ -1,12 +1,10 @@
 //! `in_flight = "wait"` across instances that share one store.
 
-use crate::{
-    all_stores::waiting::with_wait,
-    support::{
-        backend::{Backend, each_store},
-        client::Req,
-        upstream::Upstream,
-    },
+use crate::support::{
+    backend::{Backend, each_store},
+    client::Req,
+    settings::with_wait,
+    upstream::Upstream,
 };
 
 each_store! {

@@ -4,16 +4,14 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
-use crate::{
-    all_stores::keys_command::{expect_success, keys, records},
-    support::{
-        backend::Backend,
-        client::Req,
-        proxy::Proxy,
-        redis::RedisServer,
-        sync::{Latch, Watched},
-        upstream::{Exchange, Script, Upstream},
-    },
+use crate::support::{
+    backend::Backend,
+    client::Req,
+    keys::{expect_success, keys, records},
+    proxy::Proxy,
+    redis::RedisServer,
+    sync::{Latch, Watched},
+    upstream::{Exchange, Script, Upstream},
 };
 
 fn payment(order: u64) -> Req {

@@ -1,13 +1,13 @@
 //! Storing an outcome after Redis lost the record, became unreachable, or gave the claim to another
 //! instance.
 
-use crate::races::lease_expiry::short_lease;
 use crate::support::{
     backend::Backend,
     client::Req,
     fault_relay::FaultRelay,
     proxy::Proxy,
     redis::RedisServer,
+    settings::short_lease,
     sync::Latch,
     upstream::{Script, Upstream},
 };

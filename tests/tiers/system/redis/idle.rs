@@ -1,11 +1,8 @@
 //! The commands that an idle instance sends, for which some providers charge.
 
-use crate::{
-    all_stores::admin_records::execute_and_disconnect,
-    support::{
-        client::Req, metrics::Scrape, proxy::Proxy, redis::RedisServer, redis_topology::wait_for,
-        upstream::Upstream,
-    },
+use crate::support::{
+    client::Req, metrics::Scrape, proxy::Proxy, redis::RedisServer, redis_topology::wait_for,
+    scripts::execute_and_disconnect, upstream::Upstream,
 };
 
 /// Returns the numbers of polls, of counts of the index, and of all commands except those of this

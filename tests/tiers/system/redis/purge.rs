@@ -1,11 +1,8 @@
 //! A purge works on a full Redis, and is neither mistaken for data loss nor hides it.
 
-use crate::{
-    all_stores::purge::purge,
-    support::{
-        client::Req, proxy::Proxy, redis::RedisServer, redis_topology::RedisCluster,
-        upstream::Upstream,
-    },
+use crate::support::{
+    client::Req, keys::purge, proxy::Proxy, redis::RedisServer, redis_topology::RedisCluster,
+    upstream::Upstream,
 };
 
 #[test]

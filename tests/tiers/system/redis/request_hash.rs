@@ -1,12 +1,13 @@
 //! The early expiry of a `request-hash` record is not mistaken for data loss.
 
 use crate::{
-    all_stores::{keys_command::execute_and_disconnect, request_hash::with_window},
     redis::mentions_data_loss,
     support::{
         client::Req,
         proxy::Proxy,
         redis::RedisServer,
+        scripts::execute_and_disconnect,
+        settings::with_window,
         upstream::{Script, Upstream},
     },
 };

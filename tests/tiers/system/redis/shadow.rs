@@ -2,15 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use crate::{
-    all_stores::shadow::{PAY, shadow_stats},
-    support::{
-        client::Req,
-        fault_relay::FaultRelay,
-        proxy::{Proxy, ProxyBuilder},
-        redis::RedisServer,
-        upstream::Upstream,
-    },
+use crate::support::{
+    client::Req,
+    fault_relay::FaultRelay,
+    proxy::{Proxy, ProxyBuilder},
+    redis::RedisServer,
+    shadow::{PAY, shadow_stats},
+    upstream::Upstream,
 };
 
 fn proxy_builder(upstream: &Upstream) -> ProxyBuilder {

@@ -3,21 +3,18 @@
 
 use serde_json::json;
 
-use crate::{
-    all_stores::{
-        admin_records::{execute_and_disconnect, get, id_of, list_all, resolve, single_record},
-        keys_command::expect_success,
-    },
-    support::{
-        client::Req,
-        doctor::{doctor, row},
-        fault_relay::FaultRelay,
-        metrics::Scrape,
-        proxy::{ADMIN_TOKEN, Proxy, run_cli},
-        redis::{RedisServer, key_beside, partition_keys},
-        sync::Latch,
-        upstream::{Script, Upstream},
-    },
+use crate::support::{
+    admin::{get, id_of, list_all, resolve, single_record},
+    client::Req,
+    doctor::{doctor, row},
+    fault_relay::FaultRelay,
+    keys::expect_success,
+    metrics::Scrape,
+    proxy::{ADMIN_TOKEN, Proxy, run_cli},
+    redis::{RedisServer, key_beside, partition_keys},
+    scripts::execute_and_disconnect,
+    sync::Latch,
+    upstream::{Script, Upstream},
 };
 
 fn gauge(proxy: &Proxy, name: &str) -> f64 {

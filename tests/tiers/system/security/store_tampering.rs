@@ -1,8 +1,10 @@
 //! Attacks that need write access to the store: copying and modifying records.
 
-use crate::{
-    all_stores::encryption::{KEY, assert_unreadable, secret_upstream, with_keys},
-    support::{client::Req, proxy::Proxy, redis::RedisServer},
+use crate::support::{
+    client::Req,
+    encryption::{KEY, assert_unreadable, secret_upstream, with_keys},
+    proxy::Proxy,
+    redis::RedisServer,
 };
 
 fn only_record_key(redis: &RedisServer) -> String {

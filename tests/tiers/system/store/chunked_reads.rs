@@ -4,7 +4,7 @@
 use oncegate::internal::store::LoadError;
 use oncegate_core::idempotency::{State, record::codec};
 
-use super::redis::{REQUIRED_ACL, open_redis, redis_key, set_user};
+use super::{REQUIRED_ACL, open_redis, redis_key, set_user, test_credentials};
 use crate::{
     conformance::fixtures::*,
     support::{fault_relay::FaultRelay, upstream::incompressible_bytes},
@@ -287,7 +287,7 @@ async fn record_overwritten_with_wrong_type_during_read_is_corrupt() {
 async fn failed_chunk_read_is_indeterminate() {
     let server = RedisServer::start_with(&[]);
     set_user(&server, "oncegate", REQUIRED_ACL);
-    let credentials = super::topologies::test_credentials();
+    let credentials = test_credentials();
     let store = open(Location::Redis(RedisAddress {
         credentials,
         ..address_of(&server)

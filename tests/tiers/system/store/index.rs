@@ -2,14 +2,8 @@
 
 use oncegate::internal::store::{Credentials, IndexProgress};
 
-use super::redis::{open_redis, redis_key};
-use crate::{
-    conformance::{
-        fixtures::*,
-        unresolved::{acquire, build_index, execute, indexed},
-    },
-    support::redis_topology::RedisCluster,
-};
+use super::{open_redis, redis_key};
+use crate::{conformance::fixtures::*, support::redis_topology::RedisCluster};
 
 /// The index of the last partition, which holds all records from number 64 on.
 const INDEX: &str = "test:{hm}:unresolved";

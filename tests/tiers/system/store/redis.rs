@@ -10,14 +10,11 @@ use oncegate::internal::{
 use oncegate_core::idempotency::{State, record::codec};
 use tokio::{runtime, sync::oneshot};
 
+use super::{REQUIRED_ACL, open_redis, redis_key, set_user, test_credentials};
 use crate::{
     conformance::fixtures::*,
-    support::{fault_relay::FaultRelay, redis::key_beside, upstream::incompressible_bytes},
+    support::{fault_relay::FaultRelay, upstream::incompressible_bytes},
 };
-
-pub(super) async fn open_redis(server: &RedisServer) -> Arc<Store> {
-    open(Location::Redis(address_of(server))).await.unwrap()
-}
 
 async fn open_with_timeout(server: &RedisServer, timeout: Duration) -> Arc<Store> {
     let settings = Settings {
@@ -34,11 +31,6 @@ async fn preflight_error(address: RedisAddress) -> String {
         Err(other) => panic!("{other}"),
         Ok(_) => panic!("the store opened unexpectedly"),
     }
-}
-
-pub(super) fn redis_key(claim: &Claim) -> String {
-    let id = claim.id.to_string();
-    key_beside("test", &id, &id)
 }
 
 /// Writes arbitrary bytes under the claim's Redis key.
@@ -426,7 +418,7 @@ async fn listing_among_unrelated_keys_is_bounded_and_complete() {
 async fn missing_scan_permission_affects_only_listing() {
     let server = RedisServer::start_with(&[]);
     set_user(&server, "oncegate", &REQUIRED_ACL.replace(" +scan", ""));
-    let credentials = super::topologies::test_credentials();
+    let credentials = test_credentials();
     let store = open(Location::Redis(RedisAddress {
         credentials,
         ..address_of(&server)
@@ -465,23 +457,12 @@ async fn replica_is_rejected() {
     assert!(reason.contains("primary"), "{reason}");
 }
 
-/// The documented ACL permissions.
-pub(super) const REQUIRED_ACL: &str =
-    "+ping +info +select +get +mget +getrange +strlen +set +del +pttl +eval +evalsha +scan";
-
-pub(super) fn set_user(server: &RedisServer, name: &str, permissions: &str) {
-    let rule =
-        format!("ACL SETUSER {name} reset on >secret ~test:* resetchannels -@all {permissions}");
-    let args: Vec<&str> = rule.split(' ').collect();
-    assert_eq!(server.command(&args), "+OK\r\n");
-}
-
 #[tokio::test]
 async fn revoked_permission_stops_claims_until_restored() {
     for lost in ["-eval -evalsha", "-evalsha", "-getrange", "-pttl"] {
         let server = RedisServer::start_with(&[]);
         set_user(&server, "oncegate", REQUIRED_ACL);
-        let credentials = super::topologies::test_credentials();
+        let credentials = test_credentials();
         let store = open(Location::Redis(RedisAddress {
             credentials,
             ..address_of(&server)
@@ -549,7 +530,7 @@ async fn revoked_permission_stops_claims_until_restored() {
 async fn revoked_ping_permission_stops_claims_immediately() {
     let server = RedisServer::start_with(&[]);
     set_user(&server, "oncegate", REQUIRED_ACL);
-    let credentials = super::topologies::test_credentials();
+    let credentials = test_credentials();
     let store = open(Location::Redis(RedisAddress {
         credentials,
         ..address_of(&server)

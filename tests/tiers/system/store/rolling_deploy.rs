@@ -1,18 +1,16 @@
 //! No deploy disturbs a client of an unchanged route: a refused one, a canary, a rollback or a key
 //! rotation.
 
-use crate::{
-    all_stores::encryption::{KEY, OTHER, with_keys},
-    support::{
-        backend::{Backend, each_store, on_stores},
-        bystander::Bystander,
-        client::Req,
-        doctor::{check_status, doctor, row},
-        proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder},
-        redis::RedisServer,
-        redis_topology::{RedisCluster, Sentinels},
-        upstream::{Script, Upstream},
-    },
+use crate::support::{
+    backend::{Backend, each_store, on_stores},
+    bystander::Bystander,
+    client::Req,
+    doctor::{check_status, doctor, row},
+    encryption::{KEY, OTHER, with_keys},
+    proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder},
+    redis::RedisServer,
+    redis_topology::{RedisCluster, Sentinels},
+    upstream::{Script, Upstream},
 };
 
 const ACCEPT_FLAG: &str = "--accept-config-change";

@@ -3,7 +3,7 @@
 
 use oncegate::internal::store::Credentials;
 
-use super::redis::redis_key;
+use super::{redis_key, test_credentials};
 use crate::{
     conformance::fixtures::*,
     support::redis_topology::{RedisCluster, Replicated},
@@ -27,13 +27,6 @@ fn set_user(server: &RedisServer, permissions: &str) {
         server.command(&rule.split(' ').collect::<Vec<_>>()),
         "+OK\r\n"
     );
-}
-
-pub(super) fn test_credentials() -> Credentials {
-    Credentials {
-        username: Some("oncegate".to_owned()),
-        password: Some("secret".to_owned()),
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

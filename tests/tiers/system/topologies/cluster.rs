@@ -3,9 +3,9 @@
 use std::{collections::HashSet, ops::Range};
 
 use super::*;
-use crate::{
-    all_stores::admin_records::{execute_and_disconnect, list_all},
-    support::{client::parallel, proxy::ADMIN_TOKEN, redis_topology::RedisCluster},
+use crate::support::{
+    admin::list_all, client::parallel, proxy::ADMIN_TOKEN, redis_topology::RedisCluster,
+    scripts::execute_and_disconnect,
 };
 
 #[test]
@@ -230,7 +230,7 @@ fn expect_equal_shares(cluster: &RedisCluster, primaries: usize, records: &HashS
 fn primaries_hold_equal_shares_before_and_after_a_rebalance_under_load() {
     let cluster = RedisCluster::start_with_spare(3, 1);
     let upstream = Upstream::payments();
-    let proxy = cluster_monitoring::proxy_on(&cluster.url(), &upstream).start();
+    let proxy = long_lease_proxy_on(&cluster.url(), &upstream).start();
     parallel(4, |client| {
         for number in 0..500 {
             proxy
@@ -287,7 +287,7 @@ fn partitions_with_keys_on_two_nodes_work_normally() {
     // With and without the epochs on the node that receives the new records.
     for moved in ["*:epoch", "*:*:????????????????????????????????*"] {
         let (cluster, upstream) = (RedisCluster::start(2, 0), Upstream::payments());
-        let builder = || cluster_monitoring::proxy_on(&cluster.url(), &upstream);
+        let builder = || long_lease_proxy_on(&cluster.url(), &upstream);
         let proxy = builder().start();
         let pay_all = |proxy: &Proxy, numbers: Range<usize>, status| {
             for number in numbers {

@@ -9,7 +9,7 @@ const INTERRUPTED: &str = "was interrupted, so records may be on a node";
 /// The missing records also look like a rollback. Its quarantine must not be what prevents the
 /// duplicates.
 fn proxy_on(url: &str, upstream: &Upstream) -> ProxyBuilder {
-    cluster_monitoring::proxy_on(url, upstream).set("store", "quarantine = \"1s\"")
+    long_lease_proxy_on(url, upstream).set("store", "quarantine = \"1s\"")
 }
 
 /// Executes the keys, and moves the records of node 0, but not its epochs, to `to`. Returns their

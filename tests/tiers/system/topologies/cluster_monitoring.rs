@@ -11,15 +11,6 @@ use crate::{
     },
 };
 
-/// These tests never wait for a lease to expire, so they can allow more time than the failover
-/// tests.
-pub(super) fn proxy_on(url: &str, upstream: &Upstream) -> ProxyBuilder {
-    Proxy::builder(upstream)
-        .store(url)
-        .set("store", "timeout = \"1s\"")
-        .defaults("lease = \"30s\"")
-}
-
 fn tenant_request(key: &str) -> Req {
     Req::pay(key).header("X-API-Key", "tenant")
 }
@@ -119,8 +110,8 @@ fn flush_quarantines_only_the_flushed_primary() {
     let cluster = RedisCluster::start(3, 0);
     let upstream = Upstream::payments();
     let proxies = [
-        proxy_on(&cluster.url(), &upstream).start(),
-        proxy_on(&cluster.url(), &upstream).start(),
+        long_lease_proxy_on(&cluster.url(), &upstream).start(),
+        long_lease_proxy_on(&cluster.url(), &upstream).start(),
     ];
     let keys = execute_keys(&cluster, &[&proxies[0], &proxies[1]], "k", 30);
     let mut suspended = Vec::new();
@@ -160,7 +151,7 @@ fn flush_quarantines_only_the_flushed_primary() {
 fn empty_restart_quarantines_only_that_primary() {
     let mut cluster = RedisCluster::start(3, 0);
     let upstream = Upstream::payments();
-    let proxy = proxy_on(&cluster.url(), &upstream).start();
+    let proxy = long_lease_proxy_on(&cluster.url(), &upstream).start();
     let keys = execute_keys(&cluster, &[&proxy], "k", 20);
     cluster.nodes[1].restart_empty();
     cluster.wait_healthy();
@@ -188,7 +179,7 @@ fn lose_last_claim(
 ) -> (RedisCluster, Proxy, Upstream) {
     let mut cluster = RedisCluster::start(3, replicas);
     let upstream = Upstream::payments();
-    let proxy = proxy_on(&cluster.url(), &upstream).start();
+    let proxy = long_lease_proxy_on(&cluster.url(), &upstream).start();
     let keys = execute_keys(&cluster, &[&proxy], "k", 20);
     let (lost, _) = keys.iter().rfind(|(_, node)| *node == 2).unwrap();
     let ttl = |redis_key: &String| cluster.nodes[2].command(&["PEXPIRETIME", redis_key]);
@@ -244,7 +235,7 @@ fn last_claim_is_checked_again_after_clusterdown() {
 fn nearly_full_node_suspends_only_its_own_keys() {
     let cluster = RedisCluster::start(3, 0);
     let upstream = Upstream::payments();
-    let proxy = proxy_on(&cluster.url(), &upstream).start();
+    let proxy = long_lease_proxy_on(&cluster.url(), &upstream).start();
     let keys = execute_keys(&cluster, &[&proxy], "k", 12);
     let node = &cluster.nodes[0];
     let filler = (0..)
@@ -280,7 +271,7 @@ fn nearly_full_node_suspends_only_its_own_keys() {
 fn long_node_outage_affects_only_its_own_keys() {
     let mut cluster = RedisCluster::start(3, 0);
     let upstream = Upstream::payments();
-    let proxy = proxy_on(&cluster.url(), &upstream).start();
+    let proxy = long_lease_proxy_on(&cluster.url(), &upstream).start();
     // A new instance needs the node that holds the accepted settings, so kill another one.
     let down = (cluster.owner(cluster.slot("oncegate:settings")) + 1) % 3;
     cluster.nodes[down].kill();
@@ -310,7 +301,7 @@ fn long_node_outage_affects_only_its_own_keys() {
     }
     assert_eq!(upstream.executions_total(), executed);
     // An instance started during the outage also uses the healthy nodes.
-    let other = proxy_on(&cluster.url(), &upstream)
+    let other = long_lease_proxy_on(&cluster.url(), &upstream)
         .skip_ready_wait()
         .start();
     other.wait_until("a new key is accepted", || {
@@ -334,8 +325,8 @@ fn migrating_the_counter_neither_causes_nor_hides_data_loss() {
     let cluster = RedisCluster::start(3, 0);
     let upstream = Upstream::payments();
     let proxies = [
-        proxy_on(&cluster.url(), &upstream).start(),
-        proxy_on(&cluster.url(), &upstream).start(),
+        long_lease_proxy_on(&cluster.url(), &upstream).start(),
+        long_lease_proxy_on(&cluster.url(), &upstream).start(),
     ];
     let mut keys = execute_keys(&cluster, &[&proxies[0], &proxies[1]], "k", 20);
     // Repeatedly migrate node 1's first partition, which holds its counters, and its last.
@@ -379,7 +370,7 @@ fn migrating_the_counter_neither_causes_nor_hides_data_loss() {
 fn promoted_replica_is_monitored_without_false_alarm() {
     let cluster = RedisCluster::start(3, 1);
     let upstream = Upstream::payments();
-    let proxy = proxy_on(&cluster.url(), &upstream).start();
+    let proxy = long_lease_proxy_on(&cluster.url(), &upstream).start();
     let keys = execute_keys(&cluster, &[&proxy], "k", 12);
     cluster.failover(4);
     cluster.wait_healthy();
@@ -411,7 +402,7 @@ fn promoted_replica_is_monitored_without_false_alarm() {
 fn new_node_is_monitored_once_it_has_slots() {
     let cluster = RedisCluster::start_with_spare(3, 1);
     let upstream = Upstream::payments();
-    let proxy = proxy_on(&cluster.url(), &upstream).start();
+    let proxy = long_lease_proxy_on(&cluster.url(), &upstream).start();
     for slot in cluster.partition_slots().into_iter().take(2) {
         cluster.move_slot(slot, 3);
     }
@@ -444,7 +435,7 @@ fn new_node_is_monitored_once_it_has_slots() {
 fn operator_release_is_not_data_loss() {
     let cluster = RedisCluster::start(3, 0);
     let (upstream, latch) = Upstream::with_latch();
-    let proxy = proxy_on(&cluster.url(), &upstream).start();
+    let proxy = long_lease_proxy_on(&cluster.url(), &upstream).start();
     let mut clients: Vec<_> = (0..6)
         .map(|number| tenant_request(&format!("k{number}")).begin(proxy.address()))
         .collect();
@@ -473,7 +464,7 @@ fn operator_release_is_not_data_loss() {
 fn eviction_on_one_node_is_detected() {
     let cluster = RedisCluster::start(3, 0);
     let upstream = Upstream::payments();
-    let proxy = proxy_on(&cluster.url(), &upstream).start();
+    let proxy = long_lease_proxy_on(&cluster.url(), &upstream).start();
     execute_keys(&cluster, &[&proxy], "k", 9);
     let node = &cluster.nodes[2];
     let filler = (0..)

@@ -1,7 +1,7 @@
 //! Cluster slots that move without their keys count as data loss and are quarantined on their new
 //! node. Slots that move with their keys are unaffected.
 
-use super::{cluster_monitoring::proxy_on, *};
+use super::*;
 use crate::{
     redis::mentions_data_loss,
     support::redis_topology::{RedisCluster, wait_for},
@@ -115,8 +115,8 @@ fn reassign(cluster: &RedisCluster, lost: usize, slots: (usize, usize), to: usiz
 
 fn start_two_proxies(url: &str, upstream: &Upstream) -> [Proxy; 2] {
     [
-        proxy_on(url, upstream).start(),
-        proxy_on(url, upstream).start(),
+        long_lease_proxy_on(url, upstream).start(),
+        long_lease_proxy_on(url, upstream).start(),
     ]
 }
 
@@ -143,7 +143,7 @@ fn reassigned_slots_of_failed_primary_are_quarantined() {
         expect_replayed(&proxies, &upstream, &[&keys[1][..], &keys[2][..]].concat());
         expect_loss_reported(&cluster, &proxies, &[1]);
         // The quarantine also applies to an instance that starts later.
-        let other = proxy_on(&cluster.url(), &upstream)
+        let other = long_lease_proxy_on(&cluster.url(), &upstream)
             .skip_ready_wait()
             .start();
         expect_quarantined(&[&other], &upstream, &keys[0], Duration::from_secs(1));
@@ -241,7 +241,7 @@ fn slots_repaired_by_redis_cli_are_quarantined() {
 fn slots_taken_from_healthy_primary_without_keys_are_quarantined() {
     let cluster = RedisCluster::start(3, 0);
     let upstream = Upstream::payments();
-    let proxy = proxy_on(&cluster.url(), &upstream).start();
+    let proxy = long_lease_proxy_on(&cluster.url(), &upstream).start();
     let keys = execute_keys(&cluster, &[&proxy], "k", 40);
     let slots = cluster.used_slots(0);
     for node in [1, 2, 0] {
@@ -289,7 +289,7 @@ fn quarantine_follows_slots_across_migrations() {
 fn flush_of_exporting_node_is_detected_after_the_epoch_has_moved() {
     let cluster = RedisCluster::start(3, 0);
     let upstream = Upstream::payments();
-    let proxy = proxy_on(&cluster.url(), &upstream).start();
+    let proxy = long_lease_proxy_on(&cluster.url(), &upstream).start();
     proxy
         .send_until_settled(&Req::pay("k1"))
         .expect(201, "", "executed");
@@ -316,7 +316,7 @@ fn flush_of_exporting_node_is_detected_after_the_epoch_has_moved() {
 fn failover_after_slot_migration_is_not_data_loss() {
     let mut cluster = RedisCluster::start(3, 1);
     let upstream = Upstream::payments();
-    let proxy = proxy_on(&cluster.url(), &upstream).start();
+    let proxy = long_lease_proxy_on(&cluster.url(), &upstream).start();
     let keys = execute_keys(&cluster, &[&proxy], "k", 40);
     cluster.move_slot(0, 1);
     let used = cluster.used_slots(0);
@@ -396,7 +396,7 @@ fn node_emptied_while_no_instance_ran_is_quarantined() {
     cluster.wait_healthy();
     let started = Instant::now();
     let proxies = [0, 1].map(|_| {
-        proxy_on(&cluster.url(), &upstream)
+        long_lease_proxy_on(&cluster.url(), &upstream)
             .skip_ready_wait()
             .start()
     });

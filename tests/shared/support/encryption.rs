@@ -1,0 +1,52 @@
+//! Keys, settings and assertions for encrypted records.
+
+use crate::{
+    client::Req,
+    proxy::{Proxy, ProxyBuilder},
+    upstream::{Script, Upstream},
+};
+
+pub const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
+
+pub const OTHER: &str = "ICEiIyQlJicoKSorLC0uLzAxMjM0NTY3ODk6Ozw9Pj8=";
+
+pub const HASH_KEY: &str = "QEFCQ0RFRkdISUpLTE1OT1BRUlNUVVZXWFlaW1xdXl8=";
+
+/// Starts an upstream whose responses have a per-caller body and a header that is easy to locate in
+/// a record.
+pub fn secret_upstream() -> Upstream {
+    Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        let owner = exchange
+            .request
+            .header("authorization")
+            .unwrap_or_default()
+            .to_owned();
+        let body = format!("secret of {owner}");
+        exchange.respond(
+            201,
+            &[("X-Filler", "AAAAAAAAAAAAAAAAAAAAAAAA"), ("X-Second", "b")],
+            body.as_bytes(),
+        );
+    }))
+}
+
+/// Sets `store.encryption_key`, and a fixed `store.hash_key`.
+pub fn with_keys(builder: ProxyBuilder, keys: &str) -> ProxyBuilder {
+    builder
+        .set("store", &format!("encryption_key = {keys}"))
+        .set("store", &format!("hash_key = {HASH_KEY:?}"))
+}
+
+/// Asserts that a retry gets `outcome-unknown` and no part of the stored response.
+#[track_caller]
+pub fn assert_unreadable(proxy: &Proxy, request: &Req) {
+    let response = proxy.send(request);
+    response.expect(409, "outcome-unknown", "unknown");
+    assert!(
+        !response.text().contains("secret of") && !response.has_header("x-filler"),
+        "{response:?}"
+    );
+}
+
+pub const CANARY_KEY: &str = "c2VhbC1rZXktb2YtdGhlLWNhbmFyeS10ZXN0cy0hISE=";
