@@ -1,47 +1,14 @@
 //! Idempotency keys, replays and unknown outcomes. Tests that run on every store are in
 //! `tests/shared/all_stores`.
 
-mod cancel;
-mod client_disconnect;
-mod conflict_status;
-mod content_coding;
-mod delayed_writes;
-mod echo;
-mod fingerprint;
-mod graphql_guide;
+mod guides;
+mod outcomes;
+mod probes;
+mod reporting;
+mod requests;
+mod retries;
+
+// These modules hold helpers and no tests.
 mod in_process;
-mod json_rpc_guide;
-mod key_reuse;
-mod key_sources;
-mod key_validation;
-mod outcome_classes;
-mod probe;
-mod probe_checks;
-mod probe_conditions;
-mod probe_control;
-mod probe_lookup_service;
-mod probe_search;
-mod probe_time;
-mod record_identity;
-mod release_checks;
-mod replay;
-mod replay_differs;
-mod report;
-mod route_fields;
-mod route_isolation;
-mod shadow;
-mod slow_responses;
-mod stamp;
-mod store_faults;
-mod trailing_slash;
 mod transfers;
-mod unknown_if;
-mod unknown_outcomes;
-mod unmatched;
-mod unprotected;
 mod unreadable;
-mod unreadable_responses;
-mod waiting;
-mod webhooks;
-mod when;
-mod xml;

@@ -3,13 +3,15 @@
 
 use serde_json::json;
 
-use super::transfers::{BY_TIME, Transfers, transfer, unix_time};
-use crate::support::{
-    client::Req,
-    keys::records,
-    probe::{by_method, lose_request},
-    proxy::{Proxy, run_cli},
-    upstream::Upstream,
+use crate::{
+    idempotency::transfers::{BY_TIME, Transfers, transfer, unix_time},
+    support::{
+        client::Req,
+        keys::records,
+        probe::{by_method, lose_request},
+        proxy::{Proxy, run_cli},
+        upstream::Upstream,
+    },
 };
 
 /// Starts an API that already has an equal transfer, made an hour ago.

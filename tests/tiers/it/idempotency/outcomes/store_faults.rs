@@ -15,9 +15,9 @@ use oncegate::internal::{
 use oncegate_core::idempotency::WriteKind;
 use tokio::sync::Barrier;
 
-use super::in_process::InProcessProxy;
 use crate::{
     conformance::fixtures::intercepted,
+    idempotency::in_process::InProcessProxy,
     support::{
         cancel::{cancel, expect_cancelled, payment},
         client::{Client, Req, Response},

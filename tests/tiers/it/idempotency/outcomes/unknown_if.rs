@@ -4,13 +4,15 @@ use std::io::Write;
 
 use flate2::{Compression, write::GzEncoder};
 
-use super::transfers::{BY_STAMP, Transfers, transfer};
-use crate::support::{
-    client::Req,
-    metrics::Scrape,
-    probe::{by_method, not_found, pay, probe_count, with_probe},
-    proxy::Proxy,
-    upstream::{Script, Upstream},
+use crate::{
+    idempotency::transfers::{BY_STAMP, Transfers, transfer},
+    support::{
+        client::Req,
+        metrics::Scrape,
+        probe::{by_method, not_found, pay, probe_count, with_probe},
+        proxy::Proxy,
+        upstream::{Script, Upstream},
+    },
 };
 
 const FAILURE: &str = r#"{"errors": [{"code": "DB"}]}"#;

@@ -4,14 +4,16 @@ use std::sync::Mutex;
 
 use serde_json::{Value, json};
 
-use super::transfers::{BY_STAMP, BY_TIME, Transfers, transfer};
-use crate::support::{
-    client::Req,
-    metrics::Scrape,
-    probe::{by_method, probe_count, wait_for_checks},
-    proxy::{Proxy, ProxyBuilder},
-    report::{kinds, route},
-    upstream::{Script, Upstream},
+use crate::{
+    idempotency::transfers::{BY_STAMP, BY_TIME, Transfers, transfer},
+    support::{
+        client::Req,
+        metrics::Scrape,
+        probe::{by_method, probe_count, wait_for_checks},
+        proxy::{Proxy, ProxyBuilder},
+        report::{kinds, route},
+        upstream::{Script, Upstream},
+    },
 };
 
 const FOUND: &str = "oncegate_released_but_executed_total";

@@ -1,13 +1,17 @@
 //! The conditions in `outcome` also apply to the responses that a probe gets.
 
-use super::unreadable::{BODY_LIMIT, GZIP, UNREADABLE, gzip, respond};
-use crate::support::{
-    cancel::{cancel, payment, with_verified_callers},
-    client::Req,
-    probe::{by_method, lose_request, lose_response, not_found, pay, wait_for_checks, with_probe},
-    proxy::{Proxy, ProxyBuilder, run_cli},
-    report::{kinds, route},
-    upstream::{Exchange, Script, Upstream},
+use crate::{
+    idempotency::unreadable::{BODY_LIMIT, GZIP, UNREADABLE, gzip, respond},
+    support::{
+        cancel::{cancel, payment, with_verified_callers},
+        client::Req,
+        probe::{
+            by_method, lose_request, lose_response, not_found, pay, wait_for_checks, with_probe,
+        },
+        proxy::{Proxy, ProxyBuilder, run_cli},
+        report::{kinds, route},
+        upstream::{Exchange, Script, Upstream},
+    },
 };
 
 const ERRORS: &[u8] = br#"{"errors": [{"message": "the database is down"}]}"#;

@@ -2,14 +2,16 @@
 
 use serde_json::{Value, json};
 
-use super::transfers::{BY_STAMP, Transfers, transfer};
-use crate::support::{
-    client::Req,
-    metrics::Scrape,
-    proxy::{Proxy, log_field, run_cli},
-    report::{self, kinds, route},
-    shadow::{PAY, send_and_count},
-    upstream::{Script, Upstream},
+use crate::{
+    idempotency::transfers::{BY_STAMP, Transfers, transfer},
+    support::{
+        client::Req,
+        metrics::Scrape,
+        proxy::{Proxy, log_field, run_cli},
+        report::{self, kinds, route},
+        shadow::{PAY, send_and_count},
+        upstream::{Script, Upstream},
+    },
 };
 
 #[test]

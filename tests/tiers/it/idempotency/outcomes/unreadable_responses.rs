@@ -1,12 +1,14 @@
 //! A match in `outcome.release_if` releases nothing while a field in `outcome.unknown_if` cannot be
 //! read.
 
-use super::unreadable::{BODY_LIMIT, GZIP, UNREADABLE, gzip, respond};
-use crate::support::{
-    client::Req,
-    proxy::Proxy,
-    shadow::{PAY, send_and_count},
-    upstream::{Exchange, Script, Upstream},
+use crate::{
+    idempotency::unreadable::{BODY_LIMIT, GZIP, UNREADABLE, gzip, respond},
+    support::{
+        client::Req,
+        proxy::Proxy,
+        shadow::{PAY, send_and_count},
+        upstream::{Exchange, Script, Upstream},
+    },
 };
 
 const RELEASE_BY_HEADER: &str = "outcome.release_if = ['header:X-Busy=1']

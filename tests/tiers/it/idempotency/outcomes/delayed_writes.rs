@@ -9,9 +9,9 @@ use std::{
 use oncegate::internal::store::{Backend, MemoryBackend, Store, StoreError};
 use oncegate_core::idempotency::{ClaimToken, Expect, Record, RecordId, SwapResult, Write};
 
-use super::in_process::InProcessProxy;
 use crate::{
     conformance::fixtures::intercepted,
+    idempotency::in_process::InProcessProxy,
     support::{client::Req, http1::DEADLINE, scripts::busy_once, sync::Latch, upstream::Upstream},
 };
 

@@ -1,13 +1,17 @@
 //! The negative control: "executed" counts only if the probe does not say the same about random
 //! values.
 
-use super::transfers::{BY_TIME, Transfers, transfer};
-use crate::support::{
-    client::Req,
-    metrics::Scrape,
-    probe::{by_method, lose_request, lose_response, not_found, pay, probe_count, wait_for_checks},
-    proxy::{Proxy, run_cli},
-    upstream::{Exchange, Upstream},
+use crate::{
+    idempotency::transfers::{BY_TIME, Transfers, transfer},
+    support::{
+        client::Req,
+        metrics::Scrape,
+        probe::{
+            by_method, lose_request, lose_response, not_found, pay, probe_count, wait_for_checks,
+        },
+        proxy::{Proxy, run_cli},
+        upstream::{Exchange, Upstream},
+    },
 };
 
 const BY_KEY: &str = "unknown = 'probe'\nprobe.path = '/payments/{key}'";

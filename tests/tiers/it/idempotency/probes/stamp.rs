@@ -2,14 +2,16 @@
 
 use serde_json::{Value, json};
 
-use super::transfers::{BY_STAMP, Transfers, transfer};
-use crate::support::{
-    client::Req,
-    keys::{expect_success, keys, records},
-    metrics::Scrape,
-    probe::{lose_request, probe_count},
-    proxy::{ADMIN_TOKEN, Proxy},
-    upstream::{Script, Upstream},
+use crate::{
+    idempotency::transfers::{BY_STAMP, Transfers, transfer},
+    support::{
+        client::Req,
+        keys::{expect_success, keys, records},
+        metrics::Scrape,
+        probe::{lose_request, probe_count},
+        proxy::{ADMIN_TOKEN, Proxy},
+        upstream::{Script, Upstream},
+    },
 };
 
 fn unstamped(proxy: &Proxy) -> f64 {

@@ -1,12 +1,14 @@
 //! When a probe may lead to a second execution: `probe.settle`, and the checks of `probe.verify`.
 
-use super::transfers::{BY_STAMP, Transfers, transfer};
-use crate::support::{
-    client::Req,
-    probe::{by_method, pay, probe_count, wait_for_checks},
-    proxy::{Proxy, ProxyBuilder},
-    sync::Latch,
-    upstream::Upstream,
+use crate::{
+    idempotency::transfers::{BY_STAMP, Transfers, transfer},
+    support::{
+        client::Req,
+        probe::{by_method, pay, probe_count, wait_for_checks},
+        proxy::{Proxy, ProxyBuilder},
+        sync::Latch,
+        upstream::Upstream,
+    },
 };
 
 const SETTLE: &str = "probe.settle = '0s'";

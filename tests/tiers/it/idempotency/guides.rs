@@ -1,0 +1,5 @@
+//! Runs the configurations that the guides print.
+
+mod graphql;
+mod json_rpc;
+mod webhooks;

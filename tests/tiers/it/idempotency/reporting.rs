@@ -1,0 +1,6 @@
+//! What `oncegate report` and shadow mode tell an operator.
+
+mod release_checks;
+mod report;
+mod shadow;
+mod unmatched;

@@ -1,0 +1,12 @@
+//! Which requests are protected, and which count as the same operation.
+
+mod fingerprint;
+mod key_reuse;
+mod key_sources;
+mod key_validation;
+mod record_identity;
+mod route_fields;
+mod trailing_slash;
+mod unprotected;
+mod when;
+mod xml;
