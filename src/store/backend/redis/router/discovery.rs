@@ -103,7 +103,8 @@ impl Peer {
         options: &ConnectOptions,
     ) -> Result<&mut MultiplexedConnection, RedisError> {
         if let Some(existing) = &mut self.open {
-            if existing.drivers.try_join_next().is_some() {
+            let has_closed = existing.drivers.try_join_next().is_some();
+            if has_closed {
                 self.open = None;
             }
         }
