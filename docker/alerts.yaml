@@ -226,8 +226,8 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "Waiting duplicates on {{ $labels.instance }} exceed 80% of limits.waiters"
-          description: "Check for a slow API or a client that retries too aggressively. At the limit, further duplicates get 409 without waiting."
+          summary: "Waiting retries on {{ $labels.instance }} exceed 80% of limits.waiters"
+          description: "Check for a slow API or a client that retries too aggressively. At the limit, further retries get 409 without waiting."
           runbook: docs/troubleshooting.md#overloaded
 
       - alert: OncegateUpstreamUnreachable

@@ -641,8 +641,8 @@ tests:
               instance: proxy-1
               severity: ticket
             exp_annotations:
-              summary: "Waiting duplicates on proxy-1 exceed 80% of limits.waiters"
-              description: "Check for a slow API or a client that retries too aggressively. At the limit, further duplicates get 409 without waiting."
+              summary: "Waiting retries on proxy-1 exceed 80% of limits.waiters"
+              description: "Check for a slow API or a client that retries too aggressively. At the limit, further retries get 409 without waiting."
               runbook: docs/troubleshooting.md#overloaded
       - eval_time: 10m
         alertname: OncegateWaitersSaturated

@@ -325,7 +325,7 @@ impl Proxy {
             ),
             Sample::gauge(
                 "oncegate_waiters_limit",
-                "Maximum number of waiting duplicate requests (limits.waiters)",
+                "Maximum number of waiting retries (limits.waiters)",
                 config.settings.waiters as f64,
             ),
             Sample::gauge(

@@ -41,7 +41,7 @@ pub(super) struct Args {
     /// `key.per_path`, the matchers of routes that override them, and `store.hash_key`.
     ///
     /// Without this flag, oncegate exits with 78 if they differ from the settings that the store
-    /// last accepted. The settings accepted before those also start without it (a rollback).
+    /// last accepted. The settings accepted before those also start without it.
     ///
     /// A retry of a request whose record ID changes can execute again. Running instances keep their
     /// settings.

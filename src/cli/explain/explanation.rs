@@ -428,7 +428,7 @@ fn describe_key(route: &Route, request: &ExplainRequest) -> String {
 
     // No field of the request holds the key, so the key is a hash of the request itself.
     format!(
-        "by request-hash; an identical request is a duplicate until {} after this one ends",
+        "by request-hash; an identical request is a retry until {} after this one ends",
         format_duration(policy.key.window)
     )
 }
@@ -601,7 +601,7 @@ fn rejection_reason(rejection: &Rejection) -> String {
             InvalidRequest::HopByHopAbuse => {
                 "the Connection header lists a header that must reach the upstream, or is too long"
             }
-            InvalidRequest::DuplicateCredential => {
+            InvalidRequest::RepeatedCredential => {
                 "a credential listed in `scope` appears more than once"
             }
             InvalidRequest::MethodOverride => {

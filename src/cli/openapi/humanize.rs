@@ -60,7 +60,7 @@ pub(super) fn key_fields(policy: &Policy) -> String {
 
 pub(super) fn request_hash(policy: &Policy) -> String {
     format!(
-        "Without a key, an identical request from the same caller is a duplicate while the first \
+        "Without a key, an identical request from the same caller is a retry while the first \
          one runs and for {} after it ends, even if the repeat is intentional.",
         duration(policy.key.window)
     )

@@ -209,8 +209,7 @@ fn check_request_hash(hash_span: Option<&Span>, rules: &Rules, sink: &mut Sink) 
     if body.value == BodyFormat::None {
         let span = later_span(hash_span, body.span.as_ref());
         let message = "`request-hash` cannot be combined with `fingerprint.body = \"none\"`";
-        let hint =
-            "requests with different bodies would be duplicates; choose another `fingerprint.body`";
+        let hint = "requests with different bodies would count as retries; choose another `fingerprint.body`";
         sink.error(span, message).hint(hint);
     }
 

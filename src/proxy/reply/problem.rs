@@ -332,7 +332,7 @@ impl Problem {
 #[cfg(test)]
 mod tests {
     use oncegate_core::idempotency::{
-        InvalidRequest, WallMillis, identity::key::KeyError, protocol::rejection::CancelRefusal,
+        InvalidRequest, WallMillis, identity::key::KeyError, protocol::rejection::CancelRejection,
         samples,
     };
 
@@ -362,7 +362,7 @@ mod tests {
                 original_status: None,
             },
             Rejection::Cancelled,
-            Rejection::CancelUnsupported(CancelRefusal::NoKey),
+            Rejection::CancelUnsupported(CancelRejection::NoKey),
             Rejection::StoreUnavailable,
             Rejection::TooManyConflicts,
             Rejection::RecordDisappeared,

@@ -290,8 +290,7 @@ fn describe_verdict(own: &IdSettings, verdict: Result<Verdict, BoxError>) -> Fin
         Ok(Verdict::New) => Finding::warning(check, NEW_STORE, NEW_STORE_REMEDY),
         Ok(Verdict::Same) => Finding::ok(check, "this file derives the same record IDs"),
         Ok(Verdict::Revert(mismatch)) => {
-            let remedy =
-                "none is needed for a rollback: the previous settings start without a flag";
+            let remedy = "none is needed to revert: the previous settings start without a flag";
             Finding::warning(check, mismatch.to_string(), remedy)
         }
         Ok(Verdict::Incompatible(mismatch)) => {

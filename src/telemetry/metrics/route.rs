@@ -22,7 +22,7 @@ use super::{
 /// counter's help text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, EnumMessage, IntoStaticStr, VariantArray)]
 pub enum RouteEvent {
-    /// Duplicate requests that were replayed or blocked instead of forwarded
+    /// Retries that were replayed or blocked instead of forwarded
     #[strum(serialize = "oncegate_duplicates_prevented")]
     PreventedDuplicate,
     /// Requests that executed again with the same key and fingerprint, under another credential
@@ -114,7 +114,7 @@ impl RouteFamilies {
             waiting: register(
                 registry,
                 "oncegate_waiters",
-                "Duplicate requests currently waiting for the original to finish",
+                "Retries currently waiting for the original to finish",
             ),
             unknown: register(
                 registry,

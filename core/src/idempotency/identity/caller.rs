@@ -197,7 +197,7 @@ pub enum CallerError {
     /// The request has none of the credentials listed in `scope`, or an unnamed certificate.
     Unknown,
     /// A credential listed in `scope` appears more than once, or is in the query and is not UTF-8.
-    DuplicateCredential,
+    RepeatedCredential,
     /// `scope` lists `jwt:CLAIM`, but the request has no verified JWT that contains that claim.
     Unverified,
 }

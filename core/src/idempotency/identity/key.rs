@@ -35,7 +35,7 @@ pub struct IdempotencyKey {
 pub enum KeyError {
     /// The header appears more than once.
     #[error("it appears more than once")]
-    DuplicateHeader,
+    RepeatedHeader,
     /// The value is a list, an unquoted key containing one of `" , ; \`, or a string with
     /// parameters or invalid quoting.
     #[error("it must be a single string, quoted or unquoted, without parameters")]
@@ -85,7 +85,7 @@ impl IdempotencyKey {
         };
 
         if values.next().is_some() {
-            return Err(KeyError::DuplicateHeader);
+            return Err(KeyError::RepeatedHeader);
         }
 
         Self::parse(value.as_bytes(), rules).map(Some)
@@ -443,7 +443,7 @@ mod tests {
         assert_eq!(found.as_str(), "k");
 
         headers.append(&HEADER, HeaderValue::from_static("k"));
-        assert_eq!(read(&headers), Err(KeyError::DuplicateHeader));
+        assert_eq!(read(&headers), Err(KeyError::RepeatedHeader));
     }
 
     #[test]

@@ -22,7 +22,7 @@ use http::{HeaderMap, HeaderName};
 
 use super::{
     decide::{Admission, PassthroughReason},
-    rejection::{CancelRefusal, Rejection},
+    rejection::{CancelRejection, Rejection},
 };
 use crate::idempotency::{
     identity::{caller::Caller, key::IdempotencyKey},
@@ -94,18 +94,18 @@ impl CancelHeader {
 
         let refusal = match admission {
             // A shadow route forwards the request, whatever key it finds in the body.
-            Admission::NeedsBody if policy.mode == Mode::Shadow => CancelRefusal::Shadow,
-            Admission::Shadow(_) => CancelRefusal::Shadow,
+            Admission::NeedsBody if policy.mode == Mode::Shadow => CancelRejection::Shadow,
+            Admission::Shadow(_) => CancelRejection::Shadow,
             // A cancellation without a key gets one error, whether or not the route requires a key.
-            Admission::Reject(Rejection::KeyMissing) => CancelRefusal::NoKey,
+            Admission::Reject(Rejection::KeyMissing) => CancelRejection::NoKey,
             Admission::Passthrough(reason) => match reason {
-                PassthroughReason::Off => CancelRefusal::Off,
+                PassthroughReason::Off => CancelRejection::Off,
                 // A shadow route might apply, but the proxy stopped waiting for the body.
-                PassthroughReason::NotObserved => CancelRefusal::Shadow,
-                PassthroughReason::Method | PassthroughReason::Preflight => CancelRefusal::Method,
-                PassthroughReason::Grpc => CancelRefusal::Grpc,
+                PassthroughReason::NotObserved => CancelRejection::Shadow,
+                PassthroughReason::Method | PassthroughReason::Preflight => CancelRejection::Method,
+                PassthroughReason::Grpc => CancelRejection::Grpc,
                 // `Undecided` is a request without a key whose route could not be determined.
-                PassthroughReason::NoKey | PassthroughReason::Undecided => CancelRefusal::NoKey,
+                PassthroughReason::NoKey | PassthroughReason::Undecided => CancelRejection::NoKey,
             },
             Admission::Protect(_) | Admission::Reject(_) | Admission::NeedsBody => {
                 return admission;
@@ -121,7 +121,7 @@ impl CancelHeader {
     #[must_use]
     pub fn on_unidentified(self, rejection: Rejection) -> Rejection {
         if self != Self::Absent && rejection == Rejection::CallerUnknown {
-            CancelRefusal::UnverifiedCaller.into()
+            CancelRejection::UnverifiedCaller.into()
         } else {
             rejection
         }
@@ -136,10 +136,10 @@ impl CancelHeader {
         policy: &Policy,
         key: &IdempotencyKey,
         caller: &Caller,
-    ) -> Result<Intent, CancelRefusal> {
+    ) -> Result<Intent, CancelRejection> {
         match self {
             Self::Absent => return Ok(Intent::Execute),
-            Self::Invalid => return Err(CancelRefusal::InvalidHeader),
+            Self::Invalid => return Err(CancelRejection::InvalidHeader),
             Self::Valid => {}
         }
 
@@ -148,11 +148,11 @@ impl CancelHeader {
         // A route can list several key sources and credentials. `check_route` has found a suitable
         // one of each, but this request may have used another.
         if key.is_request_hash() {
-            return Err(CancelRefusal::RequestHash);
+            return Err(CancelRejection::RequestHash);
         }
         // `is_verified` covers all sources in `verifies_caller` except a trusted header.
         if !caller.is_verified() && !caller.has_trusted_header() {
-            return Err(CancelRefusal::UnverifiedCaller);
+            return Err(CancelRejection::UnverifiedCaller);
         }
 
         Ok(Intent::Cancel)
@@ -163,36 +163,36 @@ impl CancelHeader {
 ///
 /// # Errors
 /// Returns the reason for which it rejects all of them.
-pub fn check_route(policy: &Policy) -> Result<(), CancelRefusal> {
+pub fn check_route(policy: &Policy) -> Result<(), CancelRejection> {
     match policy.mode {
         Mode::Enforce => {}
-        Mode::Shadow => return Err(CancelRefusal::Shadow),
-        Mode::Off => return Err(CancelRefusal::Off),
+        Mode::Shadow => return Err(CancelRejection::Shadow),
+        Mode::Off => return Err(CancelRejection::Off),
     }
 
     // Without a field to read a key from, the route's only key source is `request-hash`. Such a
     // record lasts only for `key.window`, so its absence does not show that nothing was executed.
     if policy.key.fields().next().is_none() {
-        return Err(CancelRefusal::RequestHash);
+        return Err(CancelRejection::RequestHash);
     }
 
     // In each of these cases, an operation can have an effect and leave no record.
     if policy.store_down == OnStoreDown::Bypass {
-        return Err(CancelRefusal::Bypass);
+        return Err(CancelRejection::Bypass);
     }
     if policy.outcome.is_webhook() {
-        return Err(CancelRefusal::Webhook);
+        return Err(CancelRejection::Webhook);
     }
     if let Some(status) = first_unsafe_release(policy) {
-        return Err(CancelRefusal::ReleasedStatus(status));
+        return Err(CancelRejection::ReleasedStatus(status));
     }
     if policy.store_may_evict {
-        return Err(CancelRefusal::Eviction);
+        return Err(CancelRejection::Eviction);
     }
 
     let sources = &policy.scope.sources;
     if !sources.iter().any(verifies_caller) {
-        return Err(CancelRefusal::UnverifiedCaller);
+        return Err(CancelRejection::UnverifiedCaller);
     }
 
     // A credential that changed or was missing would give the cancellation another record ID. That
@@ -202,11 +202,11 @@ pub fn check_route(policy: &Policy) -> Result<(), CancelRefusal> {
         return Ok(());
     }
     if sources.len() > 1 {
-        return Err(CancelRefusal::UnstableCaller);
+        return Err(CancelRejection::UnstableCaller);
     }
     match policy.scope.anonymous {
         Anonymous::Reject => Ok(()),
-        Anonymous::Share => Err(CancelRefusal::AnonymousCaller),
+        Anonymous::Share => Err(CancelRejection::AnonymousCaller),
     }
 }
 
@@ -287,21 +287,21 @@ mod tests {
         policy.mode = Mode::Shadow;
 
         let mut cases = vec![
-            (Admission::Shadow(Ok(key())), CancelRefusal::Shadow),
-            (Admission::NeedsBody, CancelRefusal::Shadow),
+            (Admission::Shadow(Ok(key())), CancelRejection::Shadow),
+            (Admission::NeedsBody, CancelRejection::Shadow),
             (
                 Admission::Reject(Rejection::KeyMissing),
-                CancelRefusal::NoKey,
+                CancelRejection::NoKey,
             ),
         ];
         for (reason, refusal) in [
-            (PassthroughReason::Off, CancelRefusal::Off),
-            (PassthroughReason::NotObserved, CancelRefusal::Shadow),
-            (PassthroughReason::Method, CancelRefusal::Method),
-            (PassthroughReason::Preflight, CancelRefusal::Method),
-            (PassthroughReason::Grpc, CancelRefusal::Grpc),
-            (PassthroughReason::NoKey, CancelRefusal::NoKey),
-            (PassthroughReason::Undecided, CancelRefusal::NoKey),
+            (PassthroughReason::Off, CancelRejection::Off),
+            (PassthroughReason::NotObserved, CancelRejection::Shadow),
+            (PassthroughReason::Method, CancelRejection::Method),
+            (PassthroughReason::Preflight, CancelRejection::Method),
+            (PassthroughReason::Grpc, CancelRejection::Grpc),
+            (PassthroughReason::NoKey, CancelRejection::NoKey),
+            (PassthroughReason::Undecided, CancelRejection::NoKey),
         ] {
             cases.push((Admission::Passthrough(reason), refusal));
         }
@@ -336,7 +336,10 @@ mod tests {
 
         for header in [CancelHeader::Valid, CancelHeader::Invalid] {
             let without_credentials = header.on_unidentified(Rejection::CallerUnknown);
-            assert_eq!(without_credentials, CancelRefusal::UnverifiedCaller.into());
+            assert_eq!(
+                without_credentials,
+                CancelRejection::UnverifiedCaller.into()
+            );
             assert_eq!(header.on_unidentified(no_token.clone()), no_token);
         }
 
@@ -348,7 +351,7 @@ mod tests {
 
     #[test]
     fn scope_must_be_verified_and_stable() {
-        use CancelRefusal::{UnstableCaller, UnverifiedCaller};
+        use CancelRejection::{UnstableCaller, UnverifiedCaller};
         use ScopeSource::{ClientCert, Cookie, ForwardAuth, Header, Jwt, Query, TrustedHeader};
 
         for (sources, expected) in [
@@ -388,31 +391,31 @@ mod tests {
 
         assert_eq!(
             refusal(|policy| policy.mode = Mode::Shadow),
-            CancelRefusal::Shadow
+            CancelRejection::Shadow
         );
         assert_eq!(
             refusal(|policy| policy.mode = Mode::Off),
-            CancelRefusal::Off
+            CancelRejection::Off
         );
         assert_eq!(
             refusal(|policy| policy.key.sources = vec![KeySource::RequestHash]),
-            CancelRefusal::RequestHash
+            CancelRejection::RequestHash
         );
         assert_eq!(
             refusal(|policy| policy.store_down = OnStoreDown::Bypass),
-            CancelRefusal::Bypass
+            CancelRejection::Bypass
         );
         assert_eq!(
             refusal(|policy| policy.outcome = Preset::Webhook.into()),
-            CancelRefusal::Webhook
+            CancelRejection::Webhook
         );
         assert_eq!(
             refusal(|policy| policy.store_may_evict = true),
-            CancelRefusal::Eviction
+            CancelRejection::Eviction
         );
         assert_eq!(
             refusal(|policy| policy.scope.anonymous = Anonymous::Share),
-            CancelRefusal::AnonymousCaller
+            CancelRejection::AnonymousCaller
         );
     }
 
@@ -439,7 +442,7 @@ mod tests {
 
         for lines in [vec![], vec![("x-user", " ")], vec![("x-api-key", "a")]] {
             let stranger = caller(&policy, &lines);
-            assert_eq!(intent(&stranger), Err(CancelRefusal::UnverifiedCaller));
+            assert_eq!(intent(&stranger), Err(CancelRejection::UnverifiedCaller));
         }
     }
 
@@ -451,17 +454,17 @@ mod tests {
 
         assert_eq!(
             CancelHeader::Invalid.intent(&policy, &key(), &alice),
-            Err(CancelRefusal::InvalidHeader)
+            Err(CancelRejection::InvalidHeader)
         );
         assert_eq!(
             CancelHeader::Valid.intent(&policy, &hash, &alice),
-            Err(CancelRefusal::RequestHash)
+            Err(CancelRejection::RequestHash)
         );
 
         policy.store_down = OnStoreDown::Bypass;
         assert_eq!(
             CancelHeader::Valid.intent(&policy, &key(), &alice),
-            Err(CancelRefusal::Bypass)
+            Err(CancelRejection::Bypass)
         );
         assert_eq!(
             CancelHeader::Absent.intent(&policy, &key(), &alice),

@@ -57,7 +57,7 @@ pub enum Rejection {
     /// An earlier request has cancelled the operation, which was never executed.
     Cancelled,
     /// The request has an `Idempotency-Cancel` header that cannot be honoured.
-    CancelUnsupported(CancelRefusal),
+    CancelUnsupported(CancelRejection),
     /// The store is unavailable.
     StoreUnavailable,
     /// The record changed during every attempt to claim it.
@@ -84,16 +84,16 @@ impl From<CallerError> for Rejection {
     fn from(error: CallerError) -> Self {
         match error {
             CallerError::Unknown => Self::CallerUnknown,
-            CallerError::DuplicateCredential => {
-                Self::RequestInvalid(InvalidRequest::DuplicateCredential)
+            CallerError::RepeatedCredential => {
+                Self::RequestInvalid(InvalidRequest::RepeatedCredential)
             }
             CallerError::Unverified => Self::CallerUnverified(TokenRejection::MissingClaim),
         }
     }
 }
 
-impl From<CancelRefusal> for Rejection {
-    fn from(refusal: CancelRefusal) -> Self {
+impl From<CancelRejection> for Rejection {
+    fn from(refusal: CancelRejection) -> Self {
         Self::CancelUnsupported(refusal)
     }
 }
@@ -118,7 +118,7 @@ pub enum InvalidRequest {
     /// fingerprinted header and one that `when` reads.
     HopByHopAbuse,
     /// A header or cookie listed in `scope` appears more than once.
-    DuplicateCredential,
+    RepeatedCredential,
     /// A method override header selects a method for which a route requires a key.
     MethodOverride,
     /// `application/grpc` on a route that requires a key.
@@ -132,7 +132,7 @@ pub enum InvalidRequest {
 
 /// The reason a cancellation cannot be honoured. The messages are sent to clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
-pub enum CancelRefusal {
+pub enum CancelRejection {
     /// The header is repeated, misspelled or has another value.
     #[display("the header must be sent once, exactly as `Idempotency-Cancel: true`")]
     InvalidHeader,

@@ -9,7 +9,7 @@ use oncegate_core::idempotency::{
         key::KeyError,
     },
     policy::{Anonymous, OnUnknown, Uniqueness},
-    protocol::rejection::CancelRefusal,
+    protocol::rejection::CancelRejection,
 };
 
 pub(super) const METHOD_NOT_ALLOWED: &str = "The CONNECT and TRACE methods are not supported.";
@@ -45,7 +45,7 @@ pub(super) fn request_too_large(limit: u64) -> String {
     )
 }
 
-pub(super) fn cancel_unsupported(reason: CancelRefusal) -> String {
+pub(super) fn cancel_unsupported(reason: CancelRejection) -> String {
     format!(
         "The operation cannot be cancelled: {reason}. This request was not executed, but an \
          earlier one may have been, or may still be."
@@ -251,7 +251,7 @@ pub(super) fn invalid_request(reason: InvalidRequest) -> &'static str {
             "Connection must not list an end-to-end header such as Host, Content-Type, credentials \
              or the key, or exceed 256 bytes"
         }
-        InvalidRequest::DuplicateCredential => {
+        InvalidRequest::RepeatedCredential => {
             "a credential that identifies the caller appears more than once or is not text"
         }
         InvalidRequest::MethodOverride => {

@@ -265,7 +265,7 @@ fn whitespace_around_credential_is_ignored() {
 }
 
 #[test]
-fn duplicate_source_header_is_rejected() {
+fn repeated_source_header_is_rejected() {
     let identical = [("authorization", "a"), ("authorization", "a")];
     let one_blank = [("authorization", ""), ("authorization", "a")];
     let with_other_source = [
@@ -276,11 +276,11 @@ fn duplicate_source_header_is_rejected() {
 
     for lines in [&identical[..], &one_blank, &with_other_source] {
         let error = caller_error(&default_rules(), lines);
-        assert_eq!(error, CallerError::DuplicateCredential, "{lines:?}");
+        assert_eq!(error, CallerError::RepeatedCredential, "{lines:?}");
     }
 
     let error = caller_error(&share_anonymous(default_rules()), &with_other_source);
-    assert_eq!(error, CallerError::DuplicateCredential);
+    assert_eq!(error, CallerError::RepeatedCredential);
 }
 
 #[test]
@@ -349,7 +349,7 @@ fn query_parameter_is_a_credential_after_decoding() {
     assert_eq!(identify("token="), Err(CallerError::Unknown));
     assert_eq!(
         identify("token=a&token=a"),
-        Err(CallerError::DuplicateCredential)
+        Err(CallerError::RepeatedCredential)
     );
 }
 
@@ -583,7 +583,7 @@ fn cookie_value_is_not_normalized() {
 }
 
 #[test]
-fn duplicate_source_cookie_is_rejected() {
+fn repeated_source_cookie_is_rejected() {
     let sources = rules([cookie("s"), header("authorization")]);
 
     for lines in [
@@ -596,7 +596,7 @@ fn duplicate_source_cookie_is_rejected() {
     ] {
         assert_eq!(
             caller_error(&sources, lines),
-            CallerError::DuplicateCredential,
+            CallerError::RepeatedCredential,
             "{lines:?}"
         );
     }
@@ -1284,7 +1284,7 @@ fn bearer_token_is_extracted() {
     let repeated = headers([("authorization", "Bearer a"), ("authorization", "Bearer a")]);
     assert_eq!(
         bearer_token(&repeated),
-        Err(CallerError::DuplicateCredential)
+        Err(CallerError::RepeatedCredential)
     );
 }
 

@@ -146,7 +146,7 @@ fn lone_surrogates_stay_distinct() {
 }
 
 #[test]
-fn duplicate_members_are_rejected() {
+fn repeated_members_are_rejected() {
     assert_no_canonical_form(r#"{"a":1,"a":1}"#);
     assert_no_canonical_form(r#"{"a":1,"b":2,"a":3}"#);
     assert_no_canonical_form(r#"{"a":1,"\u0061":2}"#);
@@ -155,7 +155,7 @@ fn duplicate_members_are_rejected() {
 }
 
 #[test]
-fn duplicate_ignored_members_are_rejected() {
+fn repeated_ignored_members_are_rejected() {
     assert_eq!(canonical(br#"{"a":1,"a":2}"#, &["/a".to_owned()]), None);
     assert_eq!(
         canonical(br#"{"a":{"b":1,"b":2}}"#, &["/a".to_owned()]),

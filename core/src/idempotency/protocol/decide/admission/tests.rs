@@ -91,7 +91,7 @@ fn missing_key_passes_through_unless_required() {
 
 #[test]
 fn invalid_key_is_rejected_even_if_optional() {
-    let duplicate = Admission::Reject(Rejection::KeyInvalid(KeyError::DuplicateHeader));
+    let duplicate = Admission::Reject(Rejection::KeyInvalid(KeyError::RepeatedHeader));
     let invalid_values: &[&[u8]] = &[
         b"",
         b" ",
@@ -238,7 +238,7 @@ fn other_content_types_are_not_grpc() {
 }
 
 #[test]
-fn duplicate_content_type_cannot_disable_protection() {
+fn repeated_content_type_cannot_disable_protection() {
     let rejected = reject_as_invalid(InvalidRequest::Http("more than one Content-Type header"));
     let optional = key_optional();
     let required = key_required();
