@@ -116,7 +116,7 @@ pub async fn open_with_budget(
 
 impl Store {
     async fn connect(&self, settings: &Settings, workers: &Arc<[Handle]>) -> Result<(), OpenError> {
-        let address_check = AddressCheck::new(&self.suspensions);
+        let address_check = AddressCheck::new(&self.suspensions, &self.identity.unmarked_until);
         let backend = open_backend(settings, workers, Some(address_check)).await?;
         self.backend.get_or_init(|| backend);
         Ok(())

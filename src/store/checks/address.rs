@@ -23,7 +23,7 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    identity::{Identity, random_id},
+    identity::{Identity, Validity, random_id},
     suspension::{SuspendReason, Suspensions},
 };
 use crate::store::{OpenError, backend::finding::Finding};
@@ -80,6 +80,7 @@ pub(in crate::store) type Connections = BTreeMap<String, Arc<dyn TestConnection>
 /// Collects a backend's reports, and suspends claims accordingly.
 pub(crate) struct AddressCheck {
     suspensions: Arc<Suspensions>,
+    unmarked_until: Arc<Validity>,
     latest_server: Mutex<Option<String>>,
     /// The connections that the next comparison must include.
     suspects: Mutex<Connections>,
@@ -87,9 +88,13 @@ pub(crate) struct AddressCheck {
 }
 
 impl AddressCheck {
-    pub(in crate::store) fn new(suspensions: &Arc<Suspensions>) -> Arc<Self> {
+    pub(in crate::store) fn new(
+        suspensions: &Arc<Suspensions>,
+        unmarked_until: &Arc<Validity>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             suspensions: Arc::clone(suspensions),
+            unmarked_until: Arc::clone(unmarked_until),
             latest_server: Mutex::default(),
             suspects: Mutex::default(),
             wake: Notify::new(),
@@ -101,6 +106,10 @@ impl AddressCheck {
     pub(in crate::store) fn reached(&self, server: &str, open: impl FnOnce() -> Connections) {
         let mut latest = self.latest_server.lock();
         if latest.as_deref() != Some(server) {
+            // This server may be marked as moved, although the previous one was not.
+            if latest.is_some() {
+                self.unmarked_until.revoke();
+            }
             *latest = Some(server.to_owned());
             self.suspect(open());
         }
@@ -340,7 +349,7 @@ mod tests {
             ..Server::default()
         });
         let suspensions = Arc::default();
-        let check = AddressCheck::new(&suspensions);
+        let check = AddressCheck::new(&suspensions, &Arc::new(Validity::unlimited()));
         let connection = other.open().await;
         check.reached(other.id, || Connections::from_iter(connection));
 

@@ -122,25 +122,38 @@ pub(in crate::store) fn random_id() -> String {
 }
 
 /// Until when claims may rely on the reads that have found no mark, in milliseconds since boot.
-struct Validity(AtomicU64);
+pub(in crate::store) struct Validity {
+    end: AtomicU64,
+    /// Reads that were sent before this time do not count. Its lock is held to change `end`.
+    revoked_at: Mutex<BootTime>,
+}
 
 impl Validity {
-    fn unlimited() -> Self {
-        Self(AtomicU64::new(u64::MAX))
+    pub(super) fn unlimited() -> Self {
+        Self {
+            end: AtomicU64::new(u64::MAX),
+            revoked_at: Mutex::new(BootTime::from_millis(0)),
+        }
     }
 
-    fn revoke(&self) {
-        self.0.store(0, SeqCst);
+    /// Discards the reads so far, including those whose replies have yet to arrive.
+    pub(super) fn revoke(&self) {
+        let mut revoked_at = self.revoked_at.lock();
+        *revoked_at = BootTime::now();
+        self.end.store(0, SeqCst);
     }
 
     /// Accounts for a read that was sent at `sent_at`, and found no mark.
     fn extend_for_read(&self, sent_at: BootTime) {
-        let end = sent_at.as_millis() + READ_VALIDITY.as_secs() * 1000;
-        self.0.fetch_max(end, SeqCst);
+        let revoked_at = self.revoked_at.lock();
+        if sent_at >= *revoked_at {
+            let end = sent_at.as_millis() + READ_VALIDITY.as_secs() * 1000;
+            self.end.fetch_max(end, SeqCst);
+        }
     }
 
     fn end_millis(&self) -> u64 {
-        self.0.load(SeqCst)
+        self.end.load(SeqCst)
     }
 }
 
@@ -190,8 +203,8 @@ pub(in crate::store) struct IdentityWatch {
     /// restored. [`Store::observe`] updates it.
     latest: Mutex<Observation>,
     /// Until when a claim may be used without a new read. There is no limit before
-    /// [`Store::watch_identity`] starts the poll.
-    unmarked_until: Validity,
+    /// [`Store::watch_identity`] starts the poll, or the server changes.
+    pub(in crate::store) unmarked_until: Arc<Validity>,
     has_read_failed: AtomicBool,
     failure_log: LogLimiter<90>,
 }
@@ -207,14 +220,13 @@ impl IdentityWatch {
 
         Self {
             latest: Mutex::new(latest),
-            unmarked_until: Validity::unlimited(),
+            unmarked_until: Arc::new(Validity::unlimited()),
             has_read_failed: AtomicBool::new(false),
             failure_log: LogLimiter::new(),
         }
     }
 
-    /// Returns whether a read that found no mark is still valid. This is always true before
-    /// [`Store::watch_identity`] is called.
+    /// Returns whether a read that found no mark is still valid.
     pub(in crate::store) fn is_recently_unmarked(&self) -> bool {
         BootTime::now().as_millis() < self.unmarked_until.end_millis()
     }
@@ -426,14 +438,17 @@ mod tests {
     fn validity_counts_from_the_sending_of_the_read() {
         let (store, _) = stub();
         store.identity.unmarked_until.revoke();
+        let now = BootTime::now().as_millis();
 
-        // A read that was sent at 500 ms is valid for 9,000 ms more.
-        store.observe(Some(settings(None)), BootTime::from_millis(500));
-        assert_eq!(store.identity.unmarked_until.end_millis(), 9_500);
-
-        // A read that finds a mark extends nothing.
-        store.observe(Some(settings(copying())), BootTime::from_millis(700));
-        assert_eq!(store.identity.unmarked_until.end_millis(), 9_500);
+        for (mark, sent_at, end) in [
+            // A read from before the revocation may have reached another server.
+            (None, 0, 0),
+            (None, now + 500, now + 9_500),
+            (copying(), now + 700, now + 9_500),
+        ] {
+            store.observe(Some(settings(mark)), BootTime::from_millis(sent_at));
+            assert_eq!(store.identity.unmarked_until.end_millis(), end);
+        }
     }
 
     #[test]

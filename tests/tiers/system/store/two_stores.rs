@@ -278,6 +278,13 @@ fn replica_does_not_count() {
     });
 }
 
+fn mark_as_moved(server: &Backend, upstream: &Upstream) {
+    let mut store = RawStore::new(server, &server.proxy(upstream));
+    let mut settings = store.settings();
+    settings["moved"] = json!({"state": "final", "destination": "new"});
+    store.set_settings(&settings);
+}
+
 #[test]
 fn moved_store_does_not_count_during_a_dns_cutover() {
     with_two_servers(|old, new| {
@@ -286,11 +293,31 @@ fn moved_store_does_not_count_during_a_dns_cutover() {
             server.proxy(&upstream).start();
         }
 
-        let mut store = RawStore::new(&old, &old.proxy(&upstream));
-        let mut settings = store.settings();
-        settings["moved"] = json!({"state": "final", "destination": "new"});
-        store.set_settings(&settings);
+        mark_as_moved(&old, &upstream);
         expect_one_store(&new, &old);
+    });
+}
+
+#[test]
+fn reconnecting_to_a_moved_store_executes_nothing() {
+    with_two_servers(|old, new| {
+        let upstream = Upstream::payments();
+        old.proxy(&upstream).start();
+        mark_as_moved(&old, &upstream);
+
+        // In a single run, the periodic read might find the mark before the first claim.
+        for key in ["first", "second", "third"] {
+            let (relay, config) = behind_relay(&new, &upstream);
+            let proxy = config.start();
+            expect_service(&proxy, &upstream, key);
+
+            relay.switch_to(&[old.address()]);
+            proxy.wait_until("the instance finds the mark", || {
+                proxy.send(&Req::pay(key));
+                proxy.log_count("has marked this store as moved") > 0
+            });
+            assert_eq!(upstream.executions(key), 1);
+        }
     });
 }
 
