@@ -116,7 +116,7 @@ impl ReverseProxy {
                 );
             fs::write(dir.join("envoy.yaml"), config).unwrap();
 
-            let mut envoy = tools::envoy();
+            let mut envoy = tools::command(tools::installed("envoy/bin/envoy"));
             envoy.args(["-c", "envoy.yaml", "-l", "error", "--disable-hot-restart"]);
             envoy
         })

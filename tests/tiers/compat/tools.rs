@@ -49,10 +49,6 @@ pub(crate) fn nginx(dir: &Path, site: &str) -> Command {
     nginx
 }
 
-pub(crate) fn envoy() -> Command {
-    command(installed("envoy/bin/envoy"))
-}
-
 /// Returns a Python interpreter that has the packages in `requirements.txt`.
 pub(crate) fn python() -> Command {
     let mut python = command(installed("python/bin/python"));
@@ -77,7 +73,8 @@ pub(crate) fn stdout(command: &mut Command) -> String {
     stdout.into_owned()
 }
 
-fn installed(path: &str) -> PathBuf {
+/// Returns the location of a file that `tests/run compat` installs.
+pub(crate) fn installed(path: &str) -> PathBuf {
     let path = Path::new(env!("CARGO_TARGET_TMPDIR"))
         .parent()
         .unwrap()
