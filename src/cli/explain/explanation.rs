@@ -601,7 +601,7 @@ fn rejection_reason(rejection: &Rejection) -> String {
             InvalidRequest::HopByHopAbuse => {
                 "the Connection header lists a header that must reach the upstream, or is too long"
             }
-            InvalidRequest::RepeatedCredential => {
+            InvalidRequest::AmbiguousCredential => {
                 "a credential listed in `scope` appears more than once"
             }
             InvalidRequest::MethodOverride => {

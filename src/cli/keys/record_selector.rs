@@ -348,6 +348,8 @@ fn describe_caller_error(error: &CallerError, scope: &ScopeRules) -> String {
             "--caller must include a Bearer token with the JWT claim that identifies the caller"
                 .to_owned()
         }
-        CallerError::RepeatedCredential => "--caller contains the same credential twice".to_owned(),
+        CallerError::AmbiguousCredential => {
+            "--caller contains the same credential twice".to_owned()
+        }
     }
 }

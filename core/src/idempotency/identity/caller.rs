@@ -196,8 +196,8 @@ pub struct Caller {
 pub enum CallerError {
     /// The request has none of the credentials listed in `scope`, or an unnamed certificate.
     Unknown,
-    /// A credential listed in `scope` appears more than once, or is in the query and is not UTF-8.
-    RepeatedCredential,
+    /// A credential listed in `scope` is repeated, or is in the query and is too long or not UTF-8.
+    AmbiguousCredential,
     /// `scope` lists `jwt:CLAIM`, but the request has no verified JWT that contains that claim.
     Unverified,
 }

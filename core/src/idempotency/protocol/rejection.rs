@@ -84,8 +84,8 @@ impl From<CallerError> for Rejection {
     fn from(error: CallerError) -> Self {
         match error {
             CallerError::Unknown => Self::CallerUnknown,
-            CallerError::RepeatedCredential => {
-                Self::RequestInvalid(InvalidRequest::RepeatedCredential)
+            CallerError::AmbiguousCredential => {
+                Self::RequestInvalid(InvalidRequest::AmbiguousCredential)
             }
             CallerError::Unverified => Self::CallerUnverified(TokenRejection::MissingClaim),
         }
@@ -118,7 +118,7 @@ pub enum InvalidRequest {
     /// fingerprinted header and one that `when` reads.
     HopByHopAbuse,
     /// A header or cookie listed in `scope` appears more than once.
-    RepeatedCredential,
+    AmbiguousCredential,
     /// A method override header selects a method for which a route requires a key.
     MethodOverride,
     /// `application/grpc` on a route that requires a key.

@@ -251,7 +251,7 @@ pub(super) fn invalid_request(reason: InvalidRequest) -> &'static str {
             "Connection must not list an end-to-end header such as Host, Content-Type, credentials \
              or the key, or exceed 256 bytes"
         }
-        InvalidRequest::RepeatedCredential => {
+        InvalidRequest::AmbiguousCredential => {
             "a credential that identifies the caller appears more than once or is not text"
         }
         InvalidRequest::MethodOverride => {

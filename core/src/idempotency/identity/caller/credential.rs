@@ -204,7 +204,7 @@ fn single_header<'a>(
     let mut values = headers.get_all(name).iter();
     let first = values.next();
     if values.next().is_some() {
-        return Err(CallerError::RepeatedCredential);
+        return Err(CallerError::AmbiguousCredential);
     }
     Ok(first.map(|value| trim_ows(value.as_bytes())))
 }
@@ -224,7 +224,7 @@ fn single_parameter(
 
     match FieldSource::Query(name.to_owned()).extract(&request) {
         Ok(value) => Ok(value.map(String::into_bytes)),
-        Err(_) => Err(CallerError::RepeatedCredential),
+        Err(_) => Err(CallerError::AmbiguousCredential),
     }
 }
 
@@ -251,7 +251,7 @@ pub(super) fn single_cookie<'a>(
         }
 
         if found.is_some() {
-            return Err(CallerError::RepeatedCredential);
+            return Err(CallerError::AmbiguousCredential);
         }
         let value = halves.next().unwrap_or_default();
         found = Some(value);

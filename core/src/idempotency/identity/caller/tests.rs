@@ -276,11 +276,11 @@ fn repeated_source_header_is_rejected() {
 
     for lines in [&identical[..], &one_blank, &with_other_source] {
         let error = caller_error(&default_rules(), lines);
-        assert_eq!(error, CallerError::RepeatedCredential, "{lines:?}");
+        assert_eq!(error, CallerError::AmbiguousCredential, "{lines:?}");
     }
 
     let error = caller_error(&share_anonymous(default_rules()), &with_other_source);
-    assert_eq!(error, CallerError::RepeatedCredential);
+    assert_eq!(error, CallerError::AmbiguousCredential);
 }
 
 #[test]
@@ -349,7 +349,7 @@ fn query_parameter_is_a_credential_after_decoding() {
     assert_eq!(identify("token="), Err(CallerError::Unknown));
     assert_eq!(
         identify("token=a&token=a"),
-        Err(CallerError::RepeatedCredential)
+        Err(CallerError::AmbiguousCredential)
     );
 }
 
@@ -596,7 +596,7 @@ fn repeated_source_cookie_is_rejected() {
     ] {
         assert_eq!(
             caller_error(&sources, lines),
-            CallerError::RepeatedCredential,
+            CallerError::AmbiguousCredential,
             "{lines:?}"
         );
     }
@@ -1284,7 +1284,7 @@ fn bearer_token_is_extracted() {
     let repeated = headers([("authorization", "Bearer a"), ("authorization", "Bearer a")]);
     assert_eq!(
         bearer_token(&repeated),
-        Err(CallerError::RepeatedCredential)
+        Err(CallerError::AmbiguousCredential)
     );
 }
 

@@ -52,7 +52,7 @@ pub(super) struct PartitionReading {
     pub(super) counter: CounterReading,
     /// Whether the counter shows a rollback. This module does not report that loss, so the caller
     /// must start the quarantine.
-    pub(super) is_rolled_back: bool,
+    pub(super) counter_shows_rollback: bool,
 }
 
 impl Monitor {
@@ -106,7 +106,7 @@ impl Monitor {
                     return Ok(PartitionReading {
                         partition_number: partition.number,
                         counter,
-                        is_rolled_back: before.shows_rollback(
+                        counter_shows_rollback: before.shows_rollback(
                             counter,
                             since_boot(),
                             self.eviction(),

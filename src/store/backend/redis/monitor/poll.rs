@@ -286,7 +286,9 @@ impl Monitor {
             CounterSource::PollReply(reading) => reading,
             CounterSource::Reconciliation => counter_in(counter_partition, &readings)?,
         };
-        let counter_shows_rollback = readings.iter().any(|reading| reading.is_rolled_back);
+        let counter_shows_rollback = readings
+            .iter()
+            .any(|reading| reading.counter_shows_rollback);
         Ok(Reconciled {
             counter,
             counter_shows_rollback,
