@@ -129,14 +129,12 @@ async fn cancel(
     let started = Instant::now();
     let disposition = Disposition::Complete(StoredResponse::cancellation());
 
-    let status = guard.finish(disposition, None).await;
+    let is_stored = guard.finish(disposition, None).await;
     access.timings.store += started.elapsed();
 
     // Until the store has the outcome, the claim can expire, and a retry can then take it over and
     // execute. The client repeats the cancellation to learn which of the two happened.
-    //
-    // `finish` reports every stored completion as `Executed`, including a cancellation.
-    if status != IdempotencyStatus::Executed {
+    if !is_stored {
         return Err(Rejection::StoreUnavailable.into());
     }
 

@@ -39,10 +39,7 @@ use self::{
 };
 use super::inflight::{ClaimKind, InFlightGuard};
 use crate::{
-    proxy::{
-        Proxy, body::Reservation, limits::RoutePermit, reply::IdempotencyStatus,
-        request::RequestContext,
-    },
+    proxy::{Proxy, body::Reservation, limits::RoutePermit, request::RequestContext},
     runtime::boot_time::BootTime,
     store::{
         StoreError,
@@ -208,23 +205,13 @@ impl ClaimGuard {
         self.needs_cleanup = released.is_err() || self.lease.may_have_delayed_write();
     }
 
-    /// Stores the outcome and returns the `Idempotency-Status` to report. A failed write is retried
-    /// in the background, where it continues to hold the response's memory `reservation`.
+    /// Writes the outcome and returns whether the store has it. A failed write is retried in the
+    /// background, where it continues to hold the response's memory `reservation`.
     pub(super) async fn finish(
         mut self: Box<Self>,
         disposition: Disposition,
         reservation: Option<Arc<Reservation>>,
-    ) -> IdempotencyStatus {
-        let status_if_stored = match disposition {
-            Disposition::Complete(_) => IdempotencyStatus::Executed,
-            Disposition::Release => IdempotencyStatus::Released,
-            Disposition::Unknown { .. } => IdempotencyStatus::Unknown,
-        };
-        let status_if_not_stored = match disposition {
-            Disposition::Complete(_) | Disposition::Release => IdempotencyStatus::Unrecorded,
-            Disposition::Unknown { .. } => IdempotencyStatus::Unknown,
-        };
-
+    ) -> bool {
         if let Disposition::Unknown { reason, .. } = disposition {
             self.route_metrics.unknown.inc(reason);
         }
@@ -246,7 +233,7 @@ impl ClaimGuard {
             release_in_background(&self.proxy, self.claim.clone());
         }
 
-        let is_stored = match result {
+        match result {
             Ok(reply) => self.report_outcome_write(&write, reply),
             Err(error) => {
                 tracing::error!(
@@ -259,12 +246,6 @@ impl ClaimGuard {
                 }
                 false
             }
-        };
-
-        if is_stored {
-            status_if_stored
-        } else {
-            status_if_not_stored
         }
     }
 
@@ -408,8 +389,8 @@ pub(super) mod tests {
         let may_send = guard.renew_during(pin!(async { guard.dispatch() })).await;
         assert!(!may_send);
 
-        let status = guard.finish(Disposition::Release, None).await;
-        assert_eq!(status, IdempotencyStatus::Released);
+        let is_stored = guard.finish(Disposition::Release, None).await;
+        assert!(is_stored);
         assert_eq!(stored_state(&fixture).await, None);
     }
 

@@ -50,7 +50,7 @@ use crate::{
         error::ProxyError,
         limits::{self, RoutePermit},
         observe::ObservedRequest,
-        reply::{Reply, Trailers},
+        reply::{IdempotencyStatus, Reply, Trailers},
         request::{InboundHead, client::HalfCloseGrace, key_forwarding},
     },
     telemetry::{
@@ -239,10 +239,18 @@ impl Execution {
         self.start_verification(&result, &disposition, effect, release_verification);
         self.omit_response_if_short_of_space(&mut disposition);
 
-        // `status` is `Executed` only if the store has acknowledged it.
+        let (if_stored, if_not_stored) = match disposition {
+            Disposition::Complete(_) => {
+                (IdempotencyStatus::Executed, IdempotencyStatus::Unrecorded)
+            }
+            Disposition::Release => (IdempotencyStatus::Released, IdempotencyStatus::Unrecorded),
+            Disposition::Unknown { .. } => (IdempotencyStatus::Unknown, IdempotencyStatus::Unknown),
+        };
+
         let write_started = Instant::now();
         let response_memory = result.reservation();
-        let status = guard.finish(disposition, response_memory).await;
+        let is_stored = guard.finish(disposition, response_memory).await;
+        let status = if is_stored { if_stored } else { if_not_stored };
 
         // The permit was held until now, so that responses cannot pile up in memory when the store
         // is slower than the upstream.
