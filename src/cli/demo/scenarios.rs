@@ -164,7 +164,7 @@ impl Demo<'_> {
             .filter(|retry| retry.is_replay() && retry.body == executed.body)
             .count();
         self.check(&Step {
-            action: "Retry the 49 duplicates",
+            action: "Retry the 49 conflicts",
             response: format!("{replays} x 201 replayed, identical bodies"),
             is_expected_response: replays == RETRIES,
             expected_charges: 1,

@@ -68,7 +68,7 @@ pub(super) fn resolve(file: &ConfigFile, sink: &mut Sink) -> Option<Vec<Route>> 
         };
         let is_new_name = names.insert(&name.value);
         if !is_new_name {
-            let message = format!("duplicate route name `{}`", name.value);
+            let message = format!("another route is already named `{}`", name.value);
             sink.error(name.span.clone(), message);
         }
 
