@@ -5,8 +5,9 @@ use http::{Method, StatusCode};
 
 use super::{BodyFormat, Mode, OnStoreDown, OnUnknown, Policy};
 
-/// The server errors that an API or a gateway can send after the operation has committed.
-const ERRORS_AFTER_COMMIT: [StatusCode; 3] = [
+/// The errors that an API or a gateway can send after the operation has committed.
+const ERRORS_AFTER_COMMIT: [StatusCode; 4] = [
+    StatusCode::REQUEST_TIMEOUT,
     StatusCode::INTERNAL_SERVER_ERROR,
     StatusCode::BAD_GATEWAY,
     StatusCode::GATEWAY_TIMEOUT,
@@ -176,6 +177,7 @@ mod tests {
     #[test]
     fn releasing_a_status_that_can_follow_a_commit_is_a_risk() {
         for (pattern, code) in [
+            ("4xx", 408),
             ("5xx", 500),
             ("500", 500),
             ("501-503", 502),
@@ -188,7 +190,7 @@ mod tests {
             assert_eq!(actual, [expected], "{pattern}");
         }
 
-        for pattern in ["300", "4xx", "501", "503"] {
+        for pattern in ["300", "400-407", "409-499", "501", "503"] {
             let actual = risks(|policy| policy.outcome = releasing(pattern));
             assert_eq!(actual, [], "{pattern}");
         }

@@ -442,6 +442,7 @@ fn changed_second_entry_of_the_scope_never_gives_cancelled() {
 fn route_that_releases_a_status_after_a_commit_refuses_cancellations() {
     for (status, uniqueness) in [
         (202, "caller"),
+        (408, "caller"),
         (500, "global"),
         (502, "caller"),
         (504, "caller"),
