@@ -94,7 +94,13 @@ impl<'a> Migration<'a> {
     pub(crate) async fn run(&self) -> Result<Tally, MigrateError> {
         let mut checked = self.open_and_check(Access::Write).await?;
         checked.destination.check_health().await?;
-        checked.source.check_no_quarantine().await?;
+        match self.from.location {
+            Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {
+                checked.source.check_no_quarantine().await?;
+            }
+            // These have no quarantine, and the health poll would fail for a read-only role.
+            Location::Memory | Location::File(_) | Location::Postgres(_) => {}
+        }
 
         checked.source = self.mark_source(checked.source).await?;
         let result = self.transfer(&mut checked).await;

@@ -204,12 +204,8 @@ impl Side {
     /// Fails if the source is in a quarantine, which holds back the retries of keys that it has
     /// lost. The quarantine is not copied, so the destination would execute those retries at once.
     pub(super) async fn check_no_quarantine(&self) -> Result<(), MigrateError> {
-        match self.backend.health().await {
-            Ok(health) => self.check_no_data_loss(&health),
-            // The health poll needs to write, so it fails on a read-only source. Such a source can
-            // still be copied, so the error is ignored.
-            Err(_) => Ok(()),
-        }
+        let health = self.backend.health().await;
+        self.check_no_data_loss(&health.map_err(|error| self.failed(error))?)
     }
 
     /// Fails if this run has detected a data loss, or has found the quarantine of an earlier one.
