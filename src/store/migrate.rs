@@ -94,6 +94,9 @@ impl<'a> Migration<'a> {
     pub(crate) async fn run(&self) -> Result<Tally, MigrateError> {
         let mut checked = self.open_and_check(Access::Write).await?;
         checked.destination.check_health().await?;
+
+        // A quarantine holds back the retries of keys that the source has lost. It is not copied,
+        // so the destination would execute those retries at once.
         match self.from.location {
             Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {
                 checked.source.check_no_quarantine().await?;

@@ -189,9 +189,7 @@ impl Side {
 
     /// Fails if the store is low on space, has lost data, or refuses claims for another reason.
     pub(super) async fn check_health(&self) -> Result<(), MigrateError> {
-        let health = self.backend.health().await;
-        let health = health.map_err(|error| self.failed(error))?;
-        self.check_no_data_loss(&health)?;
+        let health = self.check_no_quarantine().await?;
         if let Some(low_capacity) = health.low_capacity {
             return Err(MigrateError::Full(low_capacity.message));
         }
@@ -201,20 +199,17 @@ impl Side {
         ping.map_err(|error| self.failed(error))
     }
 
-    /// Fails if the source is in a quarantine, which holds back the retries of keys that it has
-    /// lost. The quarantine is not copied, so the destination would execute those retries at once.
-    pub(super) async fn check_no_quarantine(&self) -> Result<(), MigrateError> {
+    /// Polls the store and returns its health. Fails if the poll detects a data loss, or finds the
+    /// quarantine of an earlier one.
+    pub(super) async fn check_no_quarantine(&self) -> Result<Health, MigrateError> {
         let health = self.backend.health().await;
-        self.check_no_data_loss(&health.map_err(|error| self.failed(error))?)
-    }
+        let health = health.map_err(|error| self.failed(error))?;
 
-    /// Fails if this run has detected a data loss, or has found the quarantine of an earlier one.
-    fn check_no_data_loss(&self, health: &Health) -> Result<(), MigrateError> {
         if health.data_losses > 0 {
             let text = "data loss detected; run this again after store.quarantine".to_owned();
             return Err(MigrateError::Unavailable(self.role, text));
         }
-        Ok(())
+        Ok(health)
     }
 
     pub(super) fn failed(&self, error: StoreError) -> MigrateError {

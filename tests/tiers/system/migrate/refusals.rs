@@ -95,7 +95,8 @@ fn source_in_a_quarantine_is_refused() {
     let output = migrate(&source.url(), &Backend::Embedded.proxy(&upstream), &[]);
     expect_failure(&output, 69, "the source: data loss detected");
 
-    // Without access to the `epoch` keys, the poll that would find the quarantine fails.
+    // The pattern denies keys that end in `h`, such as `epoch`, so the poll that would find the
+    // quarantine fails.
     server.command(&["ACL", "SETUSER", "default", "resetkeys", "~*[^h]"]);
     let output = migrate(&source.url(), &Backend::Embedded.proxy(&upstream), &[]);
     expect_failure(&output, 69, "the source");
