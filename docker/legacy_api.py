@@ -4,6 +4,7 @@ Used by the quick start, the tutorial and docker/compose.yaml. Needs only the Py
 
     POST /api/payments     creates a payment and returns 201 (/payments is an alias)
     GET  /api/payments     lists all payments, or with ?order_id=ID or ?reference=TEXT those whose request had it
+    GET  /health           returns 200
 
 Two optional members of the request body simulate failures after the payment is created:
 
@@ -64,6 +65,8 @@ class Payments(BaseHTTPRequestHandler):
 
     def do_GET(self):
         path, _, query = self.path.partition("?")
+        if path == "/health":
+            return self.respond(200, {"status": "ok"})
         if path not in PATHS:
             return self.respond(404, {"error": "no such resource"})
         with LOCK:
@@ -72,6 +75,11 @@ class Payments(BaseHTTPRequestHandler):
             if name in OPTIONAL_MEMBERS:
                 ledger = [payment for payment in ledger if str(payment.get(name)) in values]
         return self.respond(200, {"count": len(ledger), "payments": ledger})
+
+    def log_request(self, code="-", size="-"):
+        # A health check every second would hide the payments in the log.
+        if not self.requestline.startswith("GET /health "):
+            super().log_request(code, size)
 
     def respond(self, status, document, headers=None):
         body = (json.dumps(document) + "\n").encode()
