@@ -46,7 +46,7 @@ pub(in crate::store) const VALUE_TTL_SECONDS: u32 = 60;
 
 const CAUSE: &str = "there are two stores behind one address: store.url has reached two servers \
      that both accept writes and do not share them, so retries would execute again";
-const REMEDY: &str = "run a single primary; see \"Two stores\" in docs/guides/deploy.md";
+const REMEDY: &str = "run a single primary; see docs/reference/two-stores.md";
 
 /// The address in `store.url`.
 #[async_trait]
