@@ -6,10 +6,11 @@ use http::{Method, StatusCode};
 use super::{BodyFormat, Mode, OnStoreDown, OnUnknown, Policy};
 
 /// The errors that an API or a gateway can send after the operation has committed.
-const ERRORS_AFTER_COMMIT: [StatusCode; 4] = [
+const ERRORS_AFTER_COMMIT: [StatusCode; 5] = [
     StatusCode::REQUEST_TIMEOUT,
     StatusCode::INTERNAL_SERVER_ERROR,
     StatusCode::BAD_GATEWAY,
+    StatusCode::SERVICE_UNAVAILABLE,
     StatusCode::GATEWAY_TIMEOUT,
 ];
 
@@ -181,6 +182,7 @@ mod tests {
             ("5xx", 500),
             ("500", 500),
             ("501-503", 502),
+            ("503", 503),
             ("504", 504),
             ("2xx", 200),
             ("299", 299),
@@ -190,7 +192,7 @@ mod tests {
             assert_eq!(actual, [expected], "{pattern}");
         }
 
-        for pattern in ["300", "400-407", "409-499", "501", "503"] {
+        for pattern in ["300", "400-407", "409-499", "501", "505"] {
             let actual = risks(|policy| policy.outcome = releasing(pattern));
             assert_eq!(actual, [], "{pattern}");
         }

@@ -445,6 +445,7 @@ fn route_that_releases_a_status_after_a_commit_refuses_cancellations() {
         (408, "caller"),
         (500, "global"),
         (502, "caller"),
+        (503, "caller"),
         (504, "caller"),
     ] {
         let upstream = Upstream::start(Script::on_request(move |exchange| {
