@@ -237,6 +237,7 @@ impl Execution {
             effect,
         } = self.classify(&result);
         self.start_verification(&result, &disposition, effect, release_verification);
+        self.warn_of_unmarked_503(&result, &disposition);
         self.omit_response_if_short_of_space(&mut disposition);
 
         let (if_stored, if_not_stored) = match disposition {

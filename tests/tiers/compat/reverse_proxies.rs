@@ -304,6 +304,26 @@ fn haproxy_recipe_holds_the_key_once_the_application_was_reached() {
 }
 
 #[test]
+fn nginx_recipe_releases_the_key_at_its_own_limit() {
+    let application = application();
+    let nginx = ReverseProxy::start(|dir, address| {
+        let limit = "limit_req_zone $server_port zone=all:1m rate=1r/m; limit_req zone=all;";
+        let site = read_repo_file("config/nginx.conf")
+            .replace("127.0.0.1:9000", &address.to_string())
+            .replace("127.0.0.1:8000", &application.address().to_string());
+        tools::nginx(dir, &format!("{limit}\n{site}"))
+    });
+    let proxy = nginx.oncegate().start();
+
+    // nginx redirects this request internally after it was sent, which must not meet the limit.
+    let dropped = Req::post("/drop").auth("a").key("dropped");
+    proxy.send(&dropped).expect(502, "", "unknown");
+
+    proxy.send(&Req::pay("k")).expect(429, "", "released");
+    assert_eq!(application.requests().len(), 1);
+}
+
+#[test]
 fn envoy_recipe_releases_the_key_only_if_it_cannot_connect() {
     let application = application();
     application.stop();

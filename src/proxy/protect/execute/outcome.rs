@@ -1,11 +1,11 @@
 //! Decides how an execution ends its claim, and what is stored of its response.
 
 use bytes::Bytes;
-use http::{HeaderName, HeaderValue, Method, header, response};
+use http::{HeaderName, HeaderValue, Method, StatusCode, header, response};
 use oncegate_core::idempotency::{
     Disposition, HeaderList, NotStored, Outcome, StoredBody, StoredResponse,
     effect::Effect,
-    policy::response_conditions::ResponseFields,
+    policy::{declares_not_executed, response_conditions::ResponseFields},
     protocol::decide,
     record::response::{
         BODY_HASH_HEADER, ECHO_HASH_HEADER, is_replayable, replayable_headers, set_trace_link,
@@ -13,9 +13,12 @@ use oncegate_core::idempotency::{
 };
 
 use super::{Execution, upstream_result::UpstreamResult};
-use crate::proxy::{
-    reply::{self, content_coding},
-    request::request_head,
+use crate::{
+    proxy::{
+        reply::{self, content_coding},
+        request::request_head,
+    },
+    telemetry::LogLimiter,
 };
 
 pub(super) struct Classified {
@@ -51,6 +54,31 @@ impl Execution {
         Classified {
             effect: Effect::of(policy, &disposition, response),
             disposition,
+        }
+    }
+
+    /// Names the remedies if a 503 keeps its key from being used again. Most such responses come
+    /// from a restart or an overload, in which the API has done nothing.
+    pub(super) fn warn_of_unmarked_503(&self, result: &UpstreamResult, disposition: &Disposition) {
+        static WARNINGS: LogLimiter<60> = LogLimiter::new();
+
+        match disposition {
+            Disposition::Complete(_) | Disposition::Unknown { .. } => {}
+            Disposition::Release => return,
+        }
+
+        let is_unmarked = result.head().is_some_and(|head| {
+            head.status == StatusCode::SERVICE_UNAVAILABLE
+                && !declares_not_executed(head.status, &head.headers)
+        });
+        if is_unmarked && WARNINGS.allow() {
+            tracing::warn!(
+                route = %self.route.name,
+                "the API answered 503 without saying that it did nothing, so the key is not \
+                 released; set upstream.health_uri for outages, keep max_executions below the \
+                 API's own limit, or add `Idempotency-Status: not-executed` to a 503 that precedes \
+                 every change (docs/guides/overload.md)"
+            );
         }
     }
 

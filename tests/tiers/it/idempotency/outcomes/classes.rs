@@ -149,6 +149,24 @@ fn not_executed_releases_a_503_unless_the_route_lists_it() {
 }
 
 #[test]
+fn unmarked_503s_cause_one_warning_with_the_remedies() {
+    for (target, warnings) in [("/503?", 1), ("/503?not-executed", 0), ("/502?", 0)] {
+        let upstream = status_upstream();
+        let proxy = Proxy::builder(&upstream).start();
+
+        for key in ["k1", "k2", "k3"] {
+            proxy.send(&Req::post(target).auth("a").key(key));
+        }
+        proxy.wait_until("all are logged", || proxy.log_count("duration_ms") == 3);
+
+        for remedy in ["health_uri", "max_executions", "Status: not-executed"] {
+            assert_eq!(proxy.log_count(remedy), warnings, "{target} {remedy}");
+        }
+        assert_eq!(upstream.requests().len(), 3);
+    }
+}
+
+#[test]
 fn a_status_in_two_lists_is_an_error() {
     let upstream = status_upstream();
     let proxy = Proxy::builder(&upstream).defaults("outcome = { store = [500], release = [500] }");
