@@ -1,6 +1,6 @@
 # Prometheus alerting rules for oncegate. Add this file to `rule_files`; see docs/guides/monitoring.md.
 #
-# severity "page": an operation may be stuck or duplicated, or requests are being rejected.
+# severity "page": a client is blocked, an operation may be duplicated, or requests are being rejected.
 # severity "ticket": investigate within a working day.
 # runbook: the section that explains the alert, as a path in the repository and the release archive.
 groups:
@@ -8,10 +8,21 @@ groups:
     rules:
       # Instances that share a store count the same records, so use max.
       # A probe or a late response has 15 minutes to resolve an outcome.
+      - alert: OncegateClientBlocked
+        expr: >-
+          max by (job, route) (oncegate_unknown_records and oncegate_unknown_oldest_age_seconds > 900)
+          and on (job, route) increase(oncegate_requests_total{outcome="unknown_blocked"}[10m]) > 0
+        labels:
+          severity: page
+        annotations:
+          summary: "Unknown outcomes block clients on route {{ $labels.route }}"
+          description: "Retries get 409, and the oldest unknown record is over 15 minutes old. Run `oncegate keys list --state unknown` and follow docs/guides/unknown-outcomes.md."
+          runbook: docs/troubleshooting.md#outcome-unknown
+
       - alert: OncegateOutcomeUnknown
         expr: max by (job, route) (oncegate_unknown_records and oncegate_unknown_oldest_age_seconds > 900)
         labels:
-          severity: page
+          severity: ticket
         annotations:
           summary: "Requests with an unknown outcome on route {{ $labels.route }}: {{ $value }}"
           description: "The API may or may not have executed it. By default, retries get 409 until the record is resolved or expires. Run `oncegate keys list --state unknown` and follow docs/guides/unknown-outcomes.md."
@@ -20,10 +31,10 @@ groups:
       - alert: OncegateUnknownRecordExpiring
         expr: max by (job, route) (oncegate_unknown_expiring_records) > 0
         labels:
-          severity: page
+          severity: ticket
         annotations:
           summary: "Unknown records that expire soon on route {{ $labels.route }}: {{ $value }}"
-          description: "Less than a quarter of the retention is left. After it ends, a retry executes again. Run `oncegate keys list --state unknown` and resolve the records now."
+          description: "Less than a quarter of the retention is left. After it ends, a retry executes again. Run `oncegate keys list --state unknown` and resolve the records."
           runbook: docs/troubleshooting.md#outcome-unknown
 
       - alert: OncegateUnknownCountIncomplete
@@ -97,7 +108,8 @@ groups:
           runbook: docs/troubleshooting.md#a-probe-fails-its-checks
 
       - alert: OncegateServerErrorReplayed
-        expr: sum by (job, route) (increase(oncegate_replayed_server_errors_total[10m])) > 0
+        expr: sum by (job, route) (increase(oncegate_replayed_server_errors_total[5m])) > 0
+        for: 15m
         labels:
           severity: page
         annotations:

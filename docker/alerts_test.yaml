@@ -14,7 +14,32 @@ tests:
         values: '0+60x31 0'
       - series: 'oncegate_unknown_oldest_age_seconds{job="oncegate",instance="proxy-2",route="pay"}'
         values: '0+60x31 0'
+      # Retries are refused in minutes 2 and 18.
+      - series: 'oncegate_requests_total{job="oncegate",instance="proxy-2",route="pay",outcome="unknown_blocked"}'
+        values: '0 0 1+0x15 2+0x14'
+      - series: 'oncegate_requests_total{job="oncegate",instance="proxy-2",route="refund",outcome="unknown_blocked"}'
+        values: '0+1x32'
     alert_rule_test:
+      - eval_time: 5m
+        alertname: OncegateClientBlocked
+        exp_alerts: []
+      - eval_time: 17m
+        alertname: OncegateClientBlocked
+        exp_alerts: []
+      - eval_time: 18m
+        alertname: OncegateClientBlocked
+        exp_alerts:
+          - exp_labels:
+              job: oncegate
+              route: pay
+              severity: page
+            exp_annotations:
+              summary: "Unknown outcomes block clients on route pay"
+              description: "Retries get 409, and the oldest unknown record is over 15 minutes old. Run `oncegate keys list --state unknown` and follow docs/guides/unknown-outcomes.md."
+              runbook: docs/troubleshooting.md#outcome-unknown
+      - eval_time: 29m
+        alertname: OncegateClientBlocked
+        exp_alerts: []
       - eval_time: 15m
         alertname: OncegateOutcomeUnknown
         exp_alerts: []
@@ -24,7 +49,7 @@ tests:
           - exp_labels:
               job: oncegate
               route: pay
-              severity: page
+              severity: ticket
             exp_annotations:
               summary: "Requests with an unknown outcome on route pay: 50"
               description: "The API may or may not have executed it. By default, retries get 409 until the record is resolved or expires. Run `oncegate keys list --state unknown` and follow docs/guides/unknown-outcomes.md."
@@ -49,10 +74,10 @@ tests:
           - exp_labels:
               job: oncegate
               route: pay
-              severity: page
+              severity: ticket
             exp_annotations:
               summary: "Unknown records that expire soon on route pay: 2"
-              description: "Less than a quarter of the retention is left. After it ends, a retry executes again. Run `oncegate keys list --state unknown` and resolve the records now."
+              description: "Less than a quarter of the retention is left. After it ends, a retry executes again. Run `oncegate keys list --state unknown` and resolve the records."
               runbook: docs/troubleshooting.md#outcome-unknown
       - eval_time: 2m
         alertname: OncegateUnknownRecordExpiring
@@ -273,12 +298,14 @@ tests:
   - interval: 1m
     input_series:
       - series: 'oncegate_replayed_server_errors_total{job="oncegate",instance="proxy-1",route="pay"}'
-        values: '0 0 1+0x18'
+        values: '0+1x20 20+0x10'
+      - series: 'oncegate_replayed_server_errors_total{job="oncegate",instance="proxy-1",route="refund"}'
+        values: '0+1x8 8+0x22'
     alert_rule_test:
-      - eval_time: 0m
+      - eval_time: 15m
         alertname: OncegateServerErrorReplayed
         exp_alerts: []
-      - eval_time: 5m
+      - eval_time: 16m
         alertname: OncegateServerErrorReplayed
         exp_alerts:
           - exp_labels:
@@ -289,7 +316,7 @@ tests:
               summary: "Retries on route pay get a stored server error"
               description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys purge --route 'pay' --status 5xx --newer-than 1h --dry-run`, and purge only those that had no effect (docs/guides/server-errors.md)."
               runbook: docs/troubleshooting.md#other-responses
-      - eval_time: 20m
+      - eval_time: 26m
         alertname: OncegateServerErrorReplayed
         exp_alerts: []
 

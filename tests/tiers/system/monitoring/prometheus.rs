@@ -294,12 +294,14 @@ fn dashboard_and_alert_queries_match_real_series() {
         prometheus.wait_for(&query);
     }
 
-    // This alert would fire once the unknown outcomes are old enough.
-    let (_, unknown) = alerts()
-        .into_iter()
-        .find(|(name, _)| name == "OncegateOutcomeUnknown")
-        .unwrap();
-    prometheus.wait_for(&unknown.replace("> 900", "> 0"));
+    // These alerts would fire once the unknown outcomes are old enough.
+    for alert in ["OncegateOutcomeUnknown", "OncegateClientBlocked"] {
+        let (_, query) = alerts()
+            .into_iter()
+            .find(|(name, _)| name == alert)
+            .unwrap();
+        prometheus.wait_for(&query.replace("> 900", "> 0"));
+    }
 }
 
 fn firing(alert: &str, proxy: &Proxy) -> String {
