@@ -1,12 +1,13 @@
 //! Forwards unprotected requests. Bodies stream in both directions, and the request is cancelled if
 //! the client disconnects.
 
+mod event_stream;
 mod sender;
 mod upload_progress;
 
 use std::sync::Arc;
 
-use http::{HeaderValue, Request, Response, StatusCode, Version, header, request::Parts};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header, request::Parts};
 use http_body_util::BodyExt;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
@@ -103,6 +104,7 @@ pub(super) async fn forward(
     };
 
     access.outcome = RequestOutcome::Passthrough;
+    let is_get = head.method == Method::GET;
 
     // The call is boxed, so that its state does not enlarge the future of every request.
     let calling = call_upstream(context, head, body, OnDisconnect::Cancel, access);
@@ -114,11 +116,16 @@ pub(super) async fn forward(
         let upstream_upgrade = hyper::upgrade::on(&mut result.response);
         spawn_tunnel(&context.proxy, client_upgrade, upstream_upgrade);
     }
+
+    // With another method, the stream is the result of an operation that may be unsafe to repeat.
+    if is_get {
+        event_stream::abort_on_drain(&mut result.response, &context.proxy.shutdown);
+    }
     result
 }
 
-/// Copies bytes between client and upstream after an upgrade. Shutdown treats the tunnel as a
-/// running request.
+/// Copies bytes between client and upstream after an upgrade. The tunnel closes with the listener,
+/// because it might never end by itself, and would delay a restart by `server.shutdown_grace`.
 fn spawn_tunnel(proxy: &Arc<Proxy>, client: OnUpgrade, upstream: OnUpgrade) {
     let tunnel = run_tunnel(Arc::clone(proxy), client, upstream);
     tokio::spawn(proxy.requests.track_future(tunnel));
@@ -137,7 +144,7 @@ async fn run_tunnel(proxy: Arc<Proxy>, client: OnUpgrade, upstream: OnUpgrade) {
     let mut upstream = TokioIo::new(upstream);
     tokio::select! {
         _ = tokio::io::copy_bidirectional(&mut client, &mut upstream) => {}
-        () = proxy.shutdown.reached(shutdown::Phase::GraceExpired) => {}
+        () = proxy.shutdown.reached(shutdown::Phase::Draining) => {}
     }
 }
 

@@ -174,7 +174,7 @@ fn sigint_and_admin_drain_shut_down_gracefully() {
 }
 
 #[test]
-fn websocket_is_closed_after_grace() {
+fn websocket_is_closed_with_the_listener() {
     let upstream = Upstream::start(Script::on_request(|exchange| {
         exchange.send(
             b"HTTP/1.1 101 Switching Protocols\r\n\
@@ -183,7 +183,7 @@ fn websocket_is_closed_after_grace() {
         exchange.echo();
     }));
     let mut proxy = Proxy::builder(&upstream)
-        .set("server", "shutdown_grace = \"300ms\"")
+        .set("server", "shutdown_grace = \"10m\"")
         .start();
     let request = Req::get("/chat")
         .header("Connection", "Upgrade")
@@ -197,6 +197,50 @@ fn websocket_is_closed_after_grace() {
     proxy.sigterm();
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
     client.expect_closed();
+}
+
+#[test]
+fn only_event_streams_of_unprotected_gets_end_with_the_listener() {
+    let latch = Latch::new();
+    let held = latch.clone();
+    let upstream = Upstream::start(Script::on_request(move |exchange| {
+        let content_type = match exchange.request.target.as_str() {
+            "/download" => "text/plain",
+            _ => "Text/Event-Stream; charset=utf-8",
+        };
+        exchange.chunked(200, &[("Content-Type", content_type)]);
+        exchange.chunk(b"first");
+        held.wait();
+        exchange.last_chunk(&[]);
+    }));
+    let mut proxy = Proxy::builder(&upstream)
+        .set("server", "shutdown_grace = '10m'")
+        .start();
+
+    let open = |request: Req| {
+        let mut client = request.begin(proxy.address());
+        client.read_until(b"first");
+        client
+    };
+    let mut events = open(Req::get("/events"));
+    let others = [Req::get("/download"), Req::post("/events"), Req::pay("k")].map(open);
+
+    let mut h2 = H2Client::connect(proxy.address());
+    let h2_events = h2.start(H2Client::request("GET", "/events"), true);
+    let h2_download = h2.start(H2Client::request("GET", "/download"), true);
+    latch.wait_for_waiters(6);
+
+    proxy.sigterm();
+    assert!(!events.read_to_end().0.ends_with(b"0\r\n\r\n"));
+    assert!(h2.finish(h2_events).is_err());
+
+    latch.open();
+    for mut client in others {
+        client.read_until(b"0\r\n\r\n");
+    }
+    assert_eq!(h2.finish(h2_download).unwrap().body, b"first");
+    assert_eq!(proxy.wait_exit(DEADLINE), 0);
+    assert_eq!(upstream.requests().len(), 6);
 }
 
 #[test]
