@@ -56,7 +56,8 @@ pub(crate) struct RouteReport {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Requests {
     pub(crate) executed: u64,
-    pub(crate) prevented: u64,
+    pub(crate) replayed: u64,
+    pub(crate) released: u64,
     pub(crate) unknown: u64,
     pub(crate) cancelled: u64,
     /// Counts by problem type.

@@ -113,8 +113,8 @@ fn route_text(route: &RouteReport) -> String {
 
 fn counts_text(counts: &Requests) -> String {
     let mut text = format!(
-        "  executed: {}, duplicates prevented: {}, unknown: {}, without a key: {}\n",
-        counts.executed, counts.prevented, counts.unknown, counts.without_key
+        "  executed: {}, replayed: {}, released: {}, unknown: {}, without a key: {}\n",
+        counts.executed, counts.replayed, counts.released, counts.unknown, counts.without_key
     );
     if counts.cancelled > 0 {
         text += &format!("  cancelled: {}\n", counts.cancelled);

@@ -21,7 +21,7 @@ use super::{
     request::{InboundHead, RequestContext, client, is_trusted},
 };
 use crate::telemetry::{
-    metrics::{RequestOutcome, RouteMetrics},
+    metrics::{AnswerKind, RequestOutcome, RouteMetrics},
     otlp::{RequestInfo, RequestSpan, ResponseInfo},
     trace_context::{TraceContext, TraceId},
 };
@@ -171,8 +171,42 @@ impl AccessLog {
         self.problem = Some(problem.into());
     }
 
-    pub(super) fn problem_type(&self) -> Option<&'static str> {
-        self.problem
+    /// Counts the answer for the report, once its outcome and `Idempotency-Status` are set.
+    pub(super) fn count_answer(&self, config: &ConfigSnapshot, route: &Route) {
+        let Some(kind) = self.answer_kind() else {
+            return;
+        };
+
+        self.route_metrics.answers.get(kind).inc();
+        if kind == AnswerKind::Rejected
+            && let Some(problem_type) = self.problem
+        {
+            config.observations(route).record_rejection(problem_type);
+        }
+    }
+
+    fn answer_kind(&self) -> Option<AnswerKind> {
+        if self.outcome == RequestOutcome::Abandoned {
+            return None;
+        }
+
+        match self.idempotency_status {
+            Some(IdempotencyStatus::Executed) => Some(AnswerKind::Executed),
+            Some(IdempotencyStatus::Replayed) => Some(AnswerKind::Replayed),
+            Some(IdempotencyStatus::Released) => Some(AnswerKind::Released),
+            // Cancellations, and executions whose outcome is unknown, have counts of their own.
+            Some(IdempotencyStatus::Cancelled) => None,
+            Some(IdempotencyStatus::Unknown) if self.outcome == RequestOutcome::Executed => None,
+            Some(
+                IdempotencyStatus::Unknown
+                | IdempotencyStatus::InProgress
+                | IdempotencyStatus::Mismatch
+                | IdempotencyStatus::Unrecorded
+                | IdempotencyStatus::Unprotected
+                | IdempotencyStatus::NotExecuted,
+            )
+            | None => self.problem.is_some().then_some(AnswerKind::Rejected),
+        }
     }
 
     /// Records the duration of an unprotected request's upstream call. A protected request does not

@@ -185,6 +185,7 @@ pub(crate) async fn respond(
             let upload = Resumed::new(buffered, upload).boxed_unsync();
             let ForwardResult { response, .. } =
                 passthrough::forward(&mut context, upload, upgrade, access).await;
+            access.count_answer(&context.config, &route);
             return response;
         }
     };
@@ -193,19 +194,12 @@ pub(crate) async fn respond(
         Ok(reply) => reply,
         Err(error) => Box::pin(error.into_reply(&context, &route, &mut upload, access)).await,
     };
-    if let Some(problem_type) = access.problem_type()
-        && reply.outcome.is_rejection()
-    {
-        context
-            .config
-            .observations(&route)
-            .record_rejection(problem_type);
-    }
 
     access.outcome = reply.outcome;
     if needs_idempotency_status {
         add_idempotency_status(&mut reply, &context.inbound.parts, access);
     }
+    access.count_answer(&context.config, &route);
     reply.response
 }
 

@@ -27,7 +27,7 @@ pub(crate) use self::{
     label_values::{
         Limit, ProbeVerdict, RequestOutcome, ResolvedBy, StoreErrorKind, StoreOp, UpstreamPhase,
     },
-    route::{RouteEvent, RouteMetrics, RouteTotals},
+    route::{AnswerKind, RouteEvent, RouteMetrics, RouteTotals},
     series::{GaugeGuard, Sample},
     store::StoreMetrics,
 };
@@ -331,7 +331,7 @@ mod tests {
         }
         assert_has(
             &text,
-            "oncegate_duplicates_prevented_total{route=\"pay\"} 0",
+            "oncegate_suspected_duplicates_total{route=\"pay\"} 0",
         );
         assert_has(
             &text,
@@ -348,10 +348,10 @@ mod tests {
             .record_outcome(RequestOutcome::Replayed, Duration::from_micros(70));
         metrics
             .route(&"pay".into(), Mode::Enforce)
-            .record_outcome(RequestOutcome::Waited, Duration::from_micros(70));
+            .record_outcome(RequestOutcome::Replayed, Duration::from_micros(70));
         assert_has(
             &scrape(&metrics),
-            "oncegate_duplicates_prevented_total{route=\"pay\"} 2",
+            "oncegate_requests_total{route=\"pay\",mode=\"enforce\",outcome=\"replayed\"} 2",
         );
     }
 

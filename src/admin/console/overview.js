@@ -10,7 +10,7 @@ const TIMELINE_SECONDS = 300;
 const BAR_WIDTH_RATIO = 0.8;
 
 /** The counts that a timeline shows. Each is also the CSS class that gives it a color. */
-const SERIES_NAMES = ["executed", "prevented", "rejected", "unknown", "cancelled"];
+const SERIES_NAMES = ["executed", "replayed", "released", "rejected", "unknown", "cancelled"];
 
 /** Recent `/overview` responses, oldest first, each with its arrival `time` in seconds. */
 let samples = [];
@@ -87,8 +87,8 @@ function showInstance({ ready, reasons, version, since, routes, configuration: {
   byId("store").textContent = storeDetails.filter(Boolean).join(" · ");
   byId("since").replaceChildren("on this instance, which started ", relativeTime(since));
 
-  const prevented = Object.values(routes).reduce((sum, totals) => sum + totals.prevented, 0);
-  showFigure("prevented", prevented.toLocaleString(), prevented ? "success" : "neutral");
+  const replayed = Object.values(routes).reduce((sum, totals) => sum + totals.replayed, 0);
+  showFigure("replayed", replayed.toLocaleString(), "neutral");
 }
 
 function showRoutes(routes, configured) {
@@ -127,7 +127,8 @@ function counts({ requests, shadow }) {
   if (requests) {
     return [
       row("Executed", "executed", requests.executed),
-      row("Duplicates prevented", "prevented", requests.prevented),
+      row("Replayed", "replayed", requests.replayed),
+      row("Released", "released", requests.released),
       row("Unknown", "unknown", requests.unknown),
       row("Cancelled", "cancelled", requests.cancelled),
       ...rows("Rejected", "rejected", requests.rejected),
@@ -137,8 +138,8 @@ function counts({ requests, shadow }) {
   if (shadow) {
     return [
       row("Would execute", "executed", shadow.would_execute),
-      row("Would replay", "prevented", shadow.would_replay),
-      row("Would block", "prevented", shadow.would_block),
+      row("Would replay", "replayed", shadow.would_replay),
+      row("Would block", "replayed", shadow.would_block),
       ...rows("Would reject", "rejected", shadow.would_reject),
       ...rows("Reached the API again", "error", shadow.duplicates),
       row("Not observed", "neutral", shadow.not_observed),

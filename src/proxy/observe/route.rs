@@ -161,7 +161,8 @@ impl RouteObservations {
                 let rejected = state.rejected.iter();
                 report.requests = Some(Requests {
                     executed: totals.executed,
-                    prevented: totals.prevented,
+                    replayed: totals.replayed,
+                    released: totals.released,
                     unknown: totals.unknown,
                     cancelled: totals.cancelled,
                     rejected: rejected

@@ -81,46 +81,6 @@ impl RequestOutcome {
             Rejection::Draining => Self::Draining,
         }
     }
-
-    /// Returns whether the request got an error instead of being forwarded, and was neither a
-    /// prevented duplicate nor cancelled.
-    pub fn is_rejection(self) -> bool {
-        match self {
-            Self::Mismatch
-            | Self::KeyMissing
-            | Self::Invalid
-            | Self::Denied
-            | Self::RejectedOverload
-            | Self::RejectedStore
-            | Self::RejectedIdentity
-            | Self::RejectedLimit
-            | Self::Unreachable
-            | Self::Draining => true,
-            Self::Executed
-            | Self::Cancelled
-            | Self::Passthrough
-            | Self::Bypassed
-            | Self::Abandoned
-            | Self::Replayed
-            | Self::Waited
-            | Self::Conflict
-            | Self::UnknownBlocked
-            | Self::NotStored
-            | Self::CallerChanged => false,
-        }
-    }
-
-    /// Returns whether the request was a retry that would have reached the upstream without
-    /// oncegate.
-    pub fn is_prevented_duplicate(self) -> bool {
-        use RequestOutcome::{
-            CallerChanged, Conflict, NotStored, Replayed, UnknownBlocked, Waited,
-        };
-        matches!(
-            self,
-            Replayed | Waited | Conflict | UnknownBlocked | NotStored | CallerChanged
-        )
-    }
 }
 
 /// How an unknown outcome was resolved (label `by`).
@@ -315,25 +275,5 @@ mod tests {
         assert_unique::<StoreOp>();
         assert_unique::<StoreErrorKind>();
         assert_unique::<Limit>();
-    }
-
-    #[test]
-    fn replays_and_conflicts_count_as_prevented_duplicates() {
-        let prevented: Vec<_> = RequestOutcome::VARIANTS
-            .iter()
-            .filter(|outcome| outcome.is_prevented_duplicate())
-            .map(<&str>::from)
-            .collect();
-        assert_eq!(
-            prevented,
-            [
-                "replayed",
-                "waited",
-                "conflict",
-                "unknown_blocked",
-                "not_stored",
-                "caller_changed"
-            ]
-        );
     }
 }

@@ -22,9 +22,6 @@ use super::{
 /// counter's help text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, EnumMessage, IntoStaticStr, VariantArray)]
 pub enum RouteEvent {
-    /// Retries that were replayed or blocked instead of forwarded
-    #[strum(serialize = "oncegate_duplicates_prevented")]
-    PreventedDuplicate,
     /// Requests that executed again with the same key and fingerprint, under another credential
     #[strum(serialize = "oncegate_suspected_duplicates")]
     SuspectedDuplicate,
@@ -160,14 +157,22 @@ impl LazyHistogram {
     }
 }
 
+/// The answers that [`RouteTotals`] counts. The first three are values of `Idempotency-Status`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, VariantArray)]
+pub(crate) enum AnswerKind {
+    Executed,
+    Replayed,
+    Released,
+    /// An error of oncegate's that no other total includes.
+    Rejected,
+}
+
 /// A summary of one route's counters since startup, for the admin API.
 #[derive(Debug, serde::Serialize)]
 pub struct RouteTotals {
-    /// Requests that claimed their key and were sent to the upstream, whatever the result.
     pub(crate) executed: u64,
-    /// Retries that were replayed or blocked.
-    pub(crate) prevented: u64,
-    /// Other requests that got an error instead of being forwarded.
+    pub(crate) replayed: u64,
+    pub(crate) released: u64,
     rejected: u64,
     /// Executions with an unknown outcome.
     pub(crate) unknown: u64,
@@ -182,6 +187,8 @@ pub struct RouteTotals {
 pub struct RouteMetrics {
     requests: PerLabel<RequestOutcome, Counter>,
     events: PerLabel<RouteEvent, Counter>,
+    /// These are for the admin API, and are not exported to Prometheus.
+    pub(crate) answers: PerLabel<AnswerKind, Counter>,
     pub(crate) durations: PerLabel<RequestOutcome, LazyHistogram>,
     overheads: PerLabel<RequestOutcome, LazyHistogram>,
     pub(crate) upstream: PerLabel<CodeClass, LazyHistogram>,
@@ -205,6 +212,7 @@ impl RouteMetrics {
                 )
             }),
             events: PerLabel::from_variants(|event| series(families.events.get(event), &[route])),
+            answers: PerLabel::from_variants(|_| Counter::default()),
             durations: PerLabel::new(|outcome| {
                 LazyHistogram::new(&families.durations, &[route, ("outcome", outcome)])
             }),
@@ -227,28 +235,22 @@ impl RouteMetrics {
     }
 
     pub(crate) fn totals(&self) -> RouteTotals {
-        let count = |outcome| self.requests.get(outcome).get();
-        let outcomes = RequestOutcome::VARIANTS.iter().copied();
+        let count = |kind| self.answers.get(kind).get();
         let reasons = UnknownReasonKind::VARIANTS.iter();
 
         RouteTotals {
-            executed: count(RequestOutcome::Executed),
-            prevented: self.count(RouteEvent::PreventedDuplicate),
-            rejected: outcomes
-                .filter(|outcome| outcome.is_rejection())
-                .map(count)
-                .sum(),
+            executed: count(AnswerKind::Executed),
+            replayed: count(AnswerKind::Replayed),
+            released: count(AnswerKind::Released),
+            rejected: count(AnswerKind::Rejected),
             unknown: reasons.map(|reason| self.unknown.get(*reason).get()).sum(),
-            cancelled: count(RequestOutcome::Cancelled),
+            cancelled: self.requests.get(RequestOutcome::Cancelled).get(),
         }
     }
 
     /// Counts a request once its outcome is decided. `overhead` is the latency added by oncegate.
     pub fn record_outcome(&self, outcome: RequestOutcome, overhead: Duration) {
         self.requests.get(outcome).inc();
-        if outcome.is_prevented_duplicate() {
-            self.record(RouteEvent::PreventedDuplicate);
-        }
         self.overheads.get(outcome).observe(overhead);
     }
 

@@ -180,14 +180,14 @@ const scenarios = {
 
     const page = await open(browser);
     await signIn(page);
-    await waitForText(page, "Executed1Duplicates prevented1Unknown1");
+    await waitForText(page, "Unknown1Rejected: outcome-unknown1");
     assert.equal(await page.locator(".timeline").count(), 0);
 
     // `lost` was first used with another body.
     for (const key of [..."abcdefgh", ..."abc", "lost", "lost"]) await send("/pay", "a", key);
-    await waitForText(page, "Executed9Duplicates prevented4Unknown1Rejected: key-reused2");
-    await waitForFigure(page, "prevented", "4");
-    await page.locator(".timeline rect.prevented").first().waitFor();
+    await waitForText(page, "Executed8Replayed3Unknown1Rejected: key-reused2Rejected: outcome-unknown1");
+    await waitForFigure(page, "replayed", "3");
+    await page.locator(".timeline rect.replayed").first().waitFor();
     await waitForText(page, "an operator decides");
     await waitForText(page, "Without a key1Requests without a key had the header x-idempotency-key");
     const titles = await page.locator("#overview-page h3").allTextContents();

@@ -75,7 +75,8 @@ fn overview_counts_protected_requests() {
         overview["routes"],
         json!({
             "_defaults": {
-                "executed": 2, "prevented": 3, "rejected": 4, "unknown": 1, "cancelled": 0
+                "executed": 1, "replayed": 3, "released": 0,
+                "rejected": 4, "unknown": 1, "cancelled": 0
             }
         })
     );

@@ -51,10 +51,6 @@ fn each_request_is_counted_once_by_outcome() {
     );
     after.expect("_defaults", &[("passthrough", 1)]);
     assert_eq!(
-        after.get("oncegate_duplicates_prevented_total{route=\"pay\"}"),
-        3.0
-    );
-    assert_eq!(
         after.get("oncegate_overhead_seconds_count{route=\"pay\",outcome=\"replayed\"}"),
         3.0
     );
@@ -146,10 +142,6 @@ fn blocked_and_waiting_duplicates_are_counted_separately() {
         "pay",
         &[("executed", 2), ("unknown_blocked", 1), ("waited", 1)],
     );
-    assert_eq!(
-        scrape.get("oncegate_duplicates_prevented_total{route=\"pay\"}"),
-        2.0
-    );
     assert_eq!(scrape.get("oncegate_waiters{route=\"pay\"}"), 0.0);
 }
 
@@ -170,10 +162,6 @@ fn unreachable_upstream_is_counted_as_connect_failure() {
     assert_eq!(
         scrape.get("oncegate_upstream_failures_total{upstream=\"default\",phase=\"connect\"}"),
         2.0
-    );
-    assert_eq!(
-        scrape.get("oncegate_duplicates_prevented_total{route=\"_defaults\"}"),
-        0.0
     );
 }
 
@@ -275,7 +263,7 @@ fn reload_preserves_route_counters_and_reports_its_result() {
     scrape.expect("pay", &[("executed", 1), ("replayed", 1)]);
     scrape.expect("refund", &[]);
     assert_eq!(
-        scrape.get("oncegate_duplicates_prevented_total{route=\"refund\"}"),
+        scrape.get("oncegate_suspected_duplicates_total{route=\"refund\"}"),
         0.0
     );
     assert_eq!(scrape.get("oncegate_config_last_reload_successful"), 1.0);
@@ -318,10 +306,6 @@ fn shadow_requests_are_counted_by_verdict() {
         scrape
             .get("oncegate_requests_total{route=\"pay\",mode=\"shadow\",outcome=\"passthrough\"}"),
         2.0
-    );
-    assert_eq!(
-        scrape.get("oncegate_duplicates_prevented_total{route=\"pay\"}"),
-        0.0
     );
 }
 

@@ -219,8 +219,8 @@ fn block_h2_connections(
     proxy
         .send(&request(target, "unread"))
         .expect(201, "", "executed");
-    let replays =
-        || Scrape::fetch(proxy).get("oncegate_duplicates_prevented_total{route=\"_defaults\"}");
+    let series = r#"oncegate_requests_total{route="_defaults",mode="enforce",outcome="replayed"}"#;
+    let replays = || Scrape::fetch(proxy).get(series);
     let block = |number: u32| {
         let mut client = H2Client::connect_without_reading(proxy.address(), window);
         let streams = (0..100)

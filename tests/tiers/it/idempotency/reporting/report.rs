@@ -41,7 +41,7 @@ fn every_route_is_listed_with_its_requests_and_guarantee() {
     assert_eq!(upstream.executions_total(), 5);
 
     let expected = json!({
-        "executed": 1, "prevented": 1, "unknown": 0, "cancelled": 0, "without_key": 1,
+        "executed": 1, "replayed": 1, "released": 0, "unknown": 0, "cancelled": 0, "without_key": 1,
         "rejected": { "key-invalid": 1, "key-missing": 1 }
     });
     assert_eq!(route(&proxy, "pay")["requests"], expected);
@@ -61,11 +61,34 @@ fn every_route_is_listed_with_its_requests_and_guarantee() {
     let expected = "No problems found
 
 pay (enforce)
-  executed: 1, duplicates prevented: 1, unknown: 0, without a key: 1
+  executed: 1, replayed: 1, released: 0, unknown: 0, without a key: 1
   rejected with key-invalid: 1
   rejected with key-missing: 1
   after a lost response: an operator";
     assert!(text.contains(expected), "{text}");
+}
+
+#[test]
+fn outage_counts_as_neither_executed_nor_replayed() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        match exchange.request.target[1..].parse() {
+            Ok(status) => exchange.respond(status, &[], b""),
+            Err(_) => exchange.close(),
+        }
+    }));
+    let proxy = Proxy::builder(&upstream).start();
+
+    for path in ["/401", "/503", "/close"].repeat(3) {
+        proxy.send(&Req::post(path).auth("a").key(path));
+    }
+    proxy.send(&Req::post("/close"));
+    assert_eq!(upstream.requests().len(), 6);
+
+    let expected = json!({
+        "executed": 0, "replayed": 0, "released": 3, "unknown": 2, "cancelled": 0, "without_key": 1,
+        "rejected": { "outcome-unknown": 4, "upstream-unreachable": 1 }
+    });
+    assert_eq!(route(&proxy, "_defaults")["requests"], expected);
 }
 
 #[test]

@@ -650,8 +650,9 @@ fn operators_see_cancellations_and_no_execution() {
     assert_eq!(report["routes"][0]["requests"]["cancelled"], 2);
 
     let totals = &get(&proxy, "/overview").json()["routes"]["_defaults"];
-    let expected =
-        json!({ "executed": 0, "prevented": 0, "rejected": 1, "unknown": 0, "cancelled": 2 });
+    let expected = json!({
+        "executed": 0, "replayed": 0, "released": 0, "rejected": 1, "unknown": 0, "cancelled": 2
+    });
     assert_eq!(*totals, expected);
 
     let id = id_of(&single_record(&proxy, ""));
