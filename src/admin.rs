@@ -330,6 +330,7 @@ async fn report(State(admin): State<Arc<Admin>>) -> Json<Report> {
     ];
 
     let mut report = (admin.report)();
+    report.unknown_records = admin.unknown.current_number(&admin.store).await;
     report
         .problems
         .splice(..0, store_problems.into_iter().flatten());

@@ -22,6 +22,8 @@ pub(crate) struct Report {
     pub(crate) since: String,
     /// The store's random ID, once it has one.
     pub(crate) store_id: Option<String>,
+    /// The number of unknown outcomes in the store, including those of other instances.
+    pub(crate) unknown_records: u32,
     pub(crate) problems: Vec<Finding>,
     pub(crate) notes: Vec<Finding>,
     pub(crate) routes: Vec<RouteReport>,

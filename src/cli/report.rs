@@ -43,7 +43,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     };
 
     if args.check && report.problem_count() > 0 {
-        return Err(CliError::failed(summary(&report)));
+        return Err(CliError::failed(problems_text(&report)));
     }
     Ok(printed)
 }
@@ -68,6 +68,16 @@ fn render(report: &Report) -> String {
 }
 
 fn summary(report: &Report) -> String {
+    let unknown = output::pluralize(report.unknown_records as usize, "unknown outcome");
+
+    match (report.problem_count(), report.unknown_records) {
+        (_, 0) => problems_text(report),
+        (0, _) => format!("{unknown} to resolve"),
+        (_, _) => format!("{}, and {unknown} to resolve", problems_text(report)),
+    }
+}
+
+fn problems_text(report: &Report) -> String {
     match report.problem_count() {
         0 => "No problems found".to_owned(),
         1 => "1 problem found".to_owned(),

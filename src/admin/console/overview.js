@@ -63,14 +63,17 @@ function showFigure(id, text, tone) {
 }
 
 /** Shows the problems of the instance and of all routes, and then the instance's notes. */
-function showFindings({ problems, notes, routes }, { ready }) {
+function showFindings({ problems, notes, routes, unknown_records: unknown }, { ready }) {
   const nodes = problems.map((problem) => finding("Problem", "notice error", problem));
   for (const route of routes) {
     const label = `Problem in ${routeLabel(route.name)}`;
     nodes.push(...route.problems.map((problem) => finding(label, "notice error", problem)));
   }
 
-  if (!nodes.length) {
+  if (unknown) {
+    const text = `${unknown.toLocaleString()} unknown outcome${unknown === 1 ? "" : "s"} to resolve`;
+    nodes.push(element("strong", { class: "notice warning" }, text));
+  } else if (!nodes.length) {
     // Green would distract from a note such as an unreachable API.
     const tone = ready && !notes.length ? "success" : "neutral";
     nodes.push(element("strong", { class: `notice ${tone}` }, "No problems found"));

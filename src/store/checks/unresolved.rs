@@ -10,7 +10,7 @@ use arc_swap::ArcSwap;
 use oncegate_core::idempotency::{
     RecordId, RecordSummary, RouteName, StateKind, UnknownReason, WallMillis,
 };
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::{
     runtime::shutdown::{Phase, Shutdown},
@@ -226,6 +226,23 @@ pub(crate) struct LatestCount(Arc<ArcSwap<Gauges>>);
 impl LatestCount {
     pub(crate) fn get(&self) -> UnknownCount {
         self.0.load().count
+    }
+
+    /// Returns the number of unknown records. It counts them again if that is cheap, so that the
+    /// first ones show at once.
+    pub(crate) async fn current_number(&self, store: &Store) -> u32 {
+        const MAX_WAIT: Duration = Duration::from_secs(1);
+
+        let latest = self.get().totals.count;
+        if latest as usize >= PAGE_SIZE {
+            return latest;
+        }
+
+        match timeout(MAX_WAIT, count(store)).await {
+            Ok(current) if current.is_complete => current.totals.count,
+            Ok(partial) => partial.totals.count.max(latest),
+            Err(_) => latest,
+        }
     }
 }
 

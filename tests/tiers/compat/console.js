@@ -181,6 +181,8 @@ const scenarios = {
     const page = await open(browser);
     await signIn(page);
     await waitForText(page, "Unknown1Rejected: outcome-unknown1");
+    await page.locator("#findings .warning", { hasText: "1 unknown outcome to resolve" }).waitFor();
+    assert.equal(await page.getByText("No problems found").count(), 0);
     assert.equal(await page.locator(".timeline").count(), 0);
 
     // `lost` was first used with another body.

@@ -92,6 +92,21 @@ fn outage_counts_as_neither_executed_nor_replayed() {
 }
 
 #[test]
+fn unknown_outcomes_replace_the_line_that_finds_no_problem() {
+    let upstream = Upstream::start(Script::on_request(|exchange| exchange.close()));
+    let proxy = Proxy::builder(&upstream).start();
+    for key in ["k1", "k2"] {
+        proxy
+            .send(&Req::pay(key))
+            .expect(502, "outcome-unknown", "unknown");
+    }
+
+    let text = report::report(&proxy, &["--check"]);
+    assert!(text.contains("\n2 unknown outcomes to resolve\n"), "{text}");
+    assert!(!text.contains("No problems"), "{text}");
+}
+
+#[test]
 fn header_that_looks_like_a_key_is_named() {
     let upstream = Upstream::payments();
     for mode in ["enforce", "shadow"] {
