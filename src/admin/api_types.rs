@@ -197,9 +197,7 @@ pub(crate) struct PurgePage {
     pub(crate) scanned: usize,
     /// The number of records by route that were deleted, or that a dry run would delete.
     pub(crate) purged: BTreeMap<String, usize>,
-    /// For a dry run, the first [`MAX_PURGE_SAMPLE`] of those records.
+    /// For a dry run, those records.
     pub(crate) records: Vec<RecordInfo>,
     pub(crate) cursor: Option<String>,
 }
-
-pub(crate) const MAX_PURGE_SAMPLE: usize = 100;

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     admin::{
-        api_types::{MAX_PURGE_SAMPLE, PurgePage, PurgeRequest, RecordInfo},
+        api_types::{PurgePage, PurgeRequest, RecordInfo},
         audit,
         error::ApiError,
     },
@@ -99,7 +99,9 @@ async fn scan(
     progress: &mut PurgePage,
 ) -> Result<Option<Cursor>, ApiError> {
     let started = Instant::now();
-    while started.elapsed() < TIME_BUDGET {
+
+    // A dry run returns each record, so it also stops to keep its response small.
+    while started.elapsed() < TIME_BUDGET && progress.records.len() < PAGE_SIZE {
         let Some(page) = store.list(Selection::All, &cursor, PAGE_SIZE).await? else {
             return Err(invalid_cursor());
         };
@@ -148,7 +150,7 @@ fn count_purged(request: &PurgeRequest, record: RecordInfo, progress: &mut Purge
     let route = record.route.clone().unwrap_or_default();
     *progress.purged.entry(route).or_default() += 1;
 
-    if request.dry_run && progress.records.len() < MAX_PURGE_SAMPLE {
+    if request.dry_run {
         progress.records.push(record);
     }
 }

@@ -170,6 +170,10 @@ fn table_row([id, state, since, route, reason, request]: [&str; 6]) -> String {
     format!("{}\n", row.trim_end())
 }
 
+pub(super) fn status_cell(status: Option<u16>) -> String {
+    status.map_or_else(|| "-".to_owned(), |status| status.to_string())
+}
+
 /// Formats the method, path, references, stamp, request ID and trace ID. Values are quoted, so that
 /// one cannot imitate another.
 pub(super) fn describe_request(record: &RecordInfo) -> String {

@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 
 use serde_json::json;
 
-use super::{AdminArgs, CliError, Exit, list::describe_request};
+use super::{
+    AdminArgs, CliError, Exit,
+    list::{describe_request, status_cell},
+};
 use crate::{
-    admin::api_types::{MAX_PURGE_SAMPLE, PurgePage, PurgeRequest, RecordInfo},
+    admin::api_types::{PurgePage, PurgeRequest, RecordInfo},
     cli::{
         admin_client::AdminClient,
         output::{self, pluralize},
@@ -45,7 +48,7 @@ pub(super) struct Args {
     #[arg(long, group = "age")]
     all_ages: bool,
 
-    /// Count the matching records and list up to 100 of them, without deleting any
+    /// List the matching records, without deleting any
     #[arg(long)]
     dry_run: bool,
 
@@ -112,8 +115,8 @@ struct Totals {
     includes_cancellations: bool,
     scanned: usize,
     purged_by_route: BTreeMap<String, usize>,
-    /// The first records that a dry run has selected.
-    sample: Vec<RecordInfo>,
+    /// A line for each record that a dry run has selected.
+    rows: String,
 }
 
 impl Totals {
@@ -123,8 +126,7 @@ impl Totals {
             *self.purged_by_route.entry(route).or_default() += count;
         }
 
-        self.sample.extend(page.records);
-        self.sample.truncate(MAX_PURGE_SAMPLE);
+        self.rows.extend(page.records.iter().map(record_row));
     }
 
     fn purged(&self) -> usize {
@@ -147,8 +149,9 @@ impl Totals {
             text += &format!("  {route}: {count}\n");
         }
 
-        if !self.sample.is_empty() {
-            text += &table(&self.sample, self.purged());
+        if !self.rows.is_empty() {
+            text += &table_row(["RECORD_ID", "STATUS", "COMPLETED", "ROUTE", "REFERENCES"]);
+            text += &self.rows;
         }
         if !self.purged_by_route.is_empty() {
             text += "Purged keys can execute again if a client retries them.\n";
@@ -161,24 +164,12 @@ impl Totals {
     }
 }
 
-/// Formats a `sample` of the `total` records that a dry run has selected.
-fn table(sample: &[RecordInfo], total: usize) -> String {
-    let mut text = table_row(["RECORD_ID", "STATUS", "COMPLETED", "ROUTE", "REFERENCES"]);
-
-    for record in sample {
-        let status = record
-            .status
-            .map_or_else(|| "-".to_owned(), |status| status.to_string());
-        let completed = record.changed_at.as_deref().unwrap_or("-");
-        let route = record.route.as_deref().unwrap_or("-");
-        let references = describe_request(record);
-        text += &table_row([&record.id, &status, completed, route, &references]);
-    }
-
-    if total > sample.len() {
-        text += &format!("and {} more\n", total - sample.len());
-    }
-    text
+fn record_row(record: &RecordInfo) -> String {
+    let status = status_cell(record.status);
+    let completed = record.changed_at.as_deref().unwrap_or("-");
+    let route = record.route.as_deref().unwrap_or("-");
+    let references = describe_request(record);
+    table_row([&record.id, &status, completed, route, &references])
 }
 
 fn table_row([id, status, completed, route, references]: [&str; 5]) -> String {

@@ -14,7 +14,7 @@ use crate::support::{
 each_store! {
     only_matching_completed_records_are_purged => purge_by_filter;
     invalid_purge_deletes_nothing => invalid_purge;
-    dry_run_lists_up_to_100_records => dry_run_listing;
+    dry_run_lists_every_record => dry_run_listing;
 }
 
 fn purge_by_filter(backend: &Backend) {
@@ -109,7 +109,7 @@ fn dry_run_listing(backend: &Backend) {
         .proxy(&upstream)
         .defaults("reference = ['key']")
         .start();
-    for number in 0..102 {
+    for number in 0..140 {
         proxy
             .send(&Req::pay(&format!("order-{number}")))
             .expect(201, "", "executed");
@@ -118,12 +118,9 @@ fn dry_run_listing(backend: &Backend) {
     let rows = output
         .lines()
         .filter(|line| line.contains("  201  ") && line.contains("key=\"order-"));
-    assert!(
-        rows.count() == 100 && output.contains("\nand 2 more\n"),
-        "{output}"
-    );
+    assert_eq!(rows.count(), 140, "{output}");
     proxy.send(&Req::pay("order-0")).expect(201, "", "replayed");
-    assert_eq!(upstream.executions_total(), 102);
+    assert_eq!(upstream.executions_total(), 140);
 }
 
 fn invalid_purge(backend: &Backend) {
