@@ -25,6 +25,8 @@ pub(crate) struct ListQuery {
     pub(crate) state: Option<RecordState>,
     pub(crate) route: Option<String>,
     pub(crate) search: Option<String>,
+    /// Whether completed records get [`RecordInfo::upstream_status`], which costs a read of each.
+    pub(crate) upstream_status: Option<bool>,
     pub(crate) cursor: Option<String>,
     pub(crate) limit: Option<usize>,
 }

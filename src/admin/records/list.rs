@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use oncegate_core::idempotency::{WallMillis, record::details::RequestDetails};
 use tokio::time::Instant;
 
@@ -24,13 +25,22 @@ const DEFAULT_LIMIT: usize = 100;
 /// the client gets a short page and a cursor to continue from.
 const MAX_STORE_PAGES: usize = 8;
 
+/// How many records are read at once. A read loads the stored response, which competes with replays
+/// for memory.
+pub(super) const CONCURRENT_RECORDS: usize = 16;
+
 /// A list request fetches no further pages after this time.
 const TIME_BUDGET: Duration = Duration::from_secs(1);
 
 /// Returns the next records that match `query`. The page can be short even if more records follow.
 pub(super) async fn page(store: &Store, query: &ListQuery) -> Result<RecordPage, ApiError> {
     let mut cursor = parse_cursor(query.cursor.as_deref())?;
-    let limit = check_limit(query.limit)?;
+    let mut limit = check_limit(query.limit)?;
+    if query.upstream_status == Some(true) {
+        // Reading more responses, if they are large, could outlast the client's timeout.
+        limit = limit.min(DEFAULT_LIMIT);
+    }
+
     let started = Instant::now();
     let now = timestamp::now();
 
@@ -45,10 +55,13 @@ pub(super) async fn page(store: &Store, query: &ListQuery) -> Result<RecordPage,
             Err(_) => break,
         };
 
-        for entry in &page.records {
-            if matches_query(query, entry) {
-                records.push(describe(entry, now));
-            }
+        let mut matching = page.records;
+        matching.retain(|entry| matches_query(query, entry));
+        for entries in matching.chunks(CONCURRENT_RECORDS) {
+            let described = entries
+                .iter()
+                .map(|entry| describe(store, query, entry, now));
+            records.extend(join_all(described).await);
         }
 
         let Some(next) = page.next else {
@@ -104,10 +117,34 @@ async fn read_page(
     Ok(Some(page))
 }
 
-fn describe(entry: &ListedRecord, now: WallMillis) -> RecordInfo {
-    match &entry.summary {
-        Ok(summary) => view::info(&entry.id, summary, now),
-        Err(error) => view::unreadable(&entry.id, *error),
+async fn describe(
+    store: &Store,
+    query: &ListQuery,
+    entry: &ListedRecord,
+    now: WallMillis,
+) -> RecordInfo {
+    let summary = match &entry.summary {
+        Ok(summary) => summary,
+        Err(error) => return view::unreadable(&entry.id, *error),
+    };
+
+    let mut info = view::info(&entry.id, summary, now);
+    if query.upstream_status != Some(true) || info.state != RecordState::Completed {
+        return info;
+    }
+
+    // A summary lacks the status, because that is compressed or encrypted with the response.
+    match store.read(&entry.id).await {
+        Ok(Some(stored)) if stored.record.token == summary.token => {
+            view::info_with_status(&entry.id, &stored, now)
+        }
+        // The record has expired or been replaced since it was listed.
+        Ok(_) => info,
+        Err(error) => {
+            info.problem
+                .get_or_insert_with(|| format!("the status cannot be read: {error}"));
+            info
+        }
     }
 }
 

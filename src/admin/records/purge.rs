@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::{
     change::check_reason,
-    list::{invalid_cursor, parse_cursor},
+    list::{CONCURRENT_RECORDS, invalid_cursor, parse_cursor},
     view,
 };
 use crate::{
@@ -25,10 +25,6 @@ use crate::{
 };
 
 const PAGE_SIZE: usize = 128;
-
-/// How many records are read at once. A read loads the stored response, which competes with replays
-/// for memory.
-const CONCURRENT_RECORDS: usize = 16;
 
 /// A request starts no further page after this time.
 const TIME_BUDGET: Duration = Duration::from_secs(1);

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use oncegate_core::idempotency::{
-    RecordId, RecordSummary, StateKind, StoredBody, StoredRecord, StoredResponse, UnknownReason,
-    WallMillis,
+    RecordId, RecordSummary, State, StateKind, StoredBody, StoredRecord, StoredResponse,
+    UnknownReason, WallMillis,
     protocol::claim::Attempt,
     record::{
         Resolver,
@@ -26,7 +26,7 @@ pub(super) fn details(id: &RecordId, stored: &StoredRecord, now: WallMillis) -> 
     let resolver = record.token.resolver();
 
     RecordDetails {
-        info: info(id, &RecordSummary::from(stored), now),
+        info: info_with_status(id, stored, now),
         lease_seconds: record.lease.as_secs_f64(),
         retention_seconds: record.retention.as_secs_f64(),
         response: record.state.response().map(response_info),
@@ -34,6 +34,24 @@ pub(super) fn details(id: &RecordId, stored: &StoredRecord, now: WallMillis) -> 
         resolved_by_operator: resolver == Some(Resolver::Operator),
         resolved_by_probe: resolver == Some(Resolver::Probe),
     }
+}
+
+/// Like [`info`], but a completed record has its `upstream_status` too.
+pub(super) fn info_with_status(
+    id: &RecordId,
+    stored: &StoredRecord,
+    now: WallMillis,
+) -> RecordInfo {
+    let mut info = info(id, &RecordSummary::from(stored), now);
+
+    // After a cancellation or a verdict, the stored status is not the API's answer to the request.
+    if let State::Completed(response) = &stored.record.state
+        && !response.is_cancellation()
+        && stored.record.token.resolver().is_none()
+    {
+        info.upstream_status = response.status.map(u16::from);
+    }
+    info
 }
 
 /// Returns the members shared by the list and detail views.

@@ -61,6 +61,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         state: args.state,
         route: args.route.clone(),
         search: args.search.clone(),
+        upstream_status: Some(true),
         ..ListQuery::default()
     };
 
@@ -145,7 +146,15 @@ impl Listing {
     }
 }
 
-const TABLE_HEADER: [&str; 6] = ["RECORD_ID", "STATE", "SINCE", "ROUTE", "REASON", "REQUEST"];
+const TABLE_HEADER: [&str; 7] = [
+    "RECORD_ID",
+    "STATE",
+    "SINCE",
+    "ROUTE",
+    "UPSTREAM_STATUS",
+    "REASON",
+    "REQUEST",
+];
 
 fn table_rows(records: &[RecordInfo]) -> String {
     let mut text = String::new();
@@ -153,6 +162,7 @@ fn table_rows(records: &[RecordInfo]) -> String {
         let state = record.state.as_ref();
         let since = record.since.as_deref().unwrap_or("-");
         let route = record.route.as_deref().unwrap_or("-");
+        let status = status_cell(record.upstream_status);
         // This column says why the outcome is unknown, or else why the record cannot be read.
         let reason = match &record.unknown_reason {
             Some(reason) => reason,
@@ -160,13 +170,15 @@ fn table_rows(records: &[RecordInfo]) -> String {
         };
         let request = describe_request(record);
 
-        text += &table_row([&record.id, state, since, route, reason, &request]);
+        text += &table_row([&record.id, state, since, route, &status, reason, &request]);
     }
     text
 }
 
-fn table_row([id, state, since, route, reason, request]: [&str; 6]) -> String {
-    let row = format!("{id:<64}  {state:<10}  {since:<24}  {route:<20}  {reason:<16}  {request}");
+fn table_row([id, state, since, route, status, reason, request]: [&str; 7]) -> String {
+    let row = format!(
+        "{id:<64}  {state:<10}  {since:<24}  {route:<20}  {status:<15}  {reason:<16}  {request}"
+    );
     format!("{}\n", row.trim_end())
 }
 
@@ -204,7 +216,7 @@ pub(super) fn describe_request(record: &RecordInfo) -> String {
 /// the operator.
 const FIRST_COLUMNS: [&str; 3] = ["id", "attempt", "verdict"];
 
-const LAST_COLUMNS: [&str; 13] = [
+const LAST_COLUMNS: [&str; 14] = [
     "state",
     "route",
     "method",
@@ -212,6 +224,7 @@ const LAST_COLUMNS: [&str; 13] = [
     "since",
     "expires_at",
     "unknown_reason",
+    "upstream_status",
     "request_id",
     "trace_id",
     "status",
@@ -259,7 +272,8 @@ fn to_csv(records: &[RecordInfo]) -> Result<String, csv::Error> {
     for record in records {
         // Cells are looked up by column name in the JSON form of the record. A missing member, such
         // as `verdict`, gives an empty cell.
-        let object = json!(record);
+        let mut object = json!(record);
+        object["upstream_status"] = json!(record.upstream_status.map(|status| status.to_string()));
         let member = |name: &str| object[name].as_str().unwrap_or_default();
         let reference = |source: &str| object["references"][source].as_str().unwrap_or_default();
 

@@ -12,6 +12,7 @@ use crate::support::{
 
 each_store! {
     unknown_outcome_is_listed_shown_and_resolved => list_show_resolve;
+    every_format_lists_the_upstream_status => list_statuses;
 }
 
 fn list_show_resolve(backend: &Backend) {
@@ -160,4 +161,31 @@ fn list_show_resolve(backend: &Backend) {
         "404",
     );
     expect_failure(&keys(&proxy, &["show", &record_ids[0]]), 1, "404");
+}
+
+fn list_statuses(backend: &Backend) {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        let status = exchange.request.target[1..].parse().unwrap();
+        // A body of this size is compressed together with its status.
+        exchange.respond(status, &[], &[b'x'; 8000]);
+    }));
+    let proxy = backend
+        .proxy(&upstream)
+        .defaults("reference = ['key']")
+        .start();
+
+    for status in [201, 500, 503] {
+        let key = format!("key-{status}");
+        proxy.send(&Req::post(&format!("/{status}")).auth("a").key(&key));
+
+        for (format, expected) in [
+            ("text", format!("  {status}  ")),
+            ("json", format!("\"upstream_status\": {status}")),
+            ("csv", format!(",{status},,,,,,\n")),
+        ] {
+            let args = ["list", "--search", &key, "--format", format];
+            let output = expect_success(keys(&proxy, &args));
+            assert!(output.contains(&expected), "{output}");
+        }
+    }
 }
