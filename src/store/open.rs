@@ -19,7 +19,7 @@ use super::{
         postgres::{self, PostgresBackend},
         redis::{self, RedisBackend},
     },
-    checks::address::AddressCheck,
+    checks::address::{self, AddressCheck},
 };
 use crate::{BoxError, runtime::memory_budget::MemoryBudget};
 
@@ -201,7 +201,7 @@ pub async fn inspect_address(settings: &Settings) -> Option<Finding> {
             return None;
         }
     };
-    comparison.diagnose().await
+    address::diagnose(&comparison).await
 }
 
 /// Logs in to each primary with the credentials in `settings`, without falling back to earlier

@@ -13,6 +13,7 @@
 //! The SQL functions return the requested number of a record's first bytes in the column `head`,
 //! even if that is the whole record.
 
+mod address;
 mod batch;
 mod capacity;
 mod connect;
@@ -88,8 +89,7 @@ impl PostgresBackend {
         address_check: Option<Arc<AddressCheck>>,
     ) -> Result<Self, OpenError> {
         let connector = Connector::new(settings, address, address_check.clone());
-        let connector = Arc::new(connector.map_err(open_error)?);
-        let pool = Pool::new(Arc::clone(&connector));
+        let pool = Pool::new(connector.map_err(open_error)?);
 
         let connected = pool.connect().await;
         if let Err(error) = connected
@@ -101,7 +101,7 @@ impl PostgresBackend {
         let address_watch = match address_check {
             Some(check) => Some(
                 check
-                    .start(Comparison::new(connector, settings.timeout))
+                    .start(Comparison::new(pool.clone(), settings.timeout))
                     .await?,
             ),
             None => None,
@@ -141,9 +141,10 @@ impl PostgresBackend {
         let server = Server::decode(&reply)?;
         // A pooler can change the server of an open connection.
         if !server.is_read_only {
-            session.report(&server.id);
+            self.pool.connector().report(&server.id);
         }
         drop(session);
+        self.pool.close_superseded();
 
         let assume_durable = self.pool.connector().assume_durable;
         let refusal = server

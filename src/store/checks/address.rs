@@ -1,90 +1,83 @@
 //! Detects *two stores*: two servers behind one address that both accept writes, and do not share
 //! them. A retry that reaches the other server would execute again.
 //!
-//! A backend reports the server process of each new connection before it uses that connection. The
-//! first server, and each change of server, suspends claims until a [`Comparison`] has ruled out
-//! two stores. No claim is therefore used between a suspicion and its confirmation.
+//! A backend reports the server process of each new connection before it uses that connection, and
+//! drops its connections to any other. The first server, and each change of server, suspends claims
+//! until a [`Comparison`] has ruled out two stores.
 //!
-//! A restart or a failover changes the server too, but leaves only one that accepts writes. The
-//! suspension then lasts only as long as it takes to open [`SAMPLE_SIZE`] connections.
+//! One comparison suffices if it does not contradict the report, as after a restart or a failover.
+//! Otherwise [`CONFIRMATIONS`] must agree, because a single one can miss a server by chance.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    sync::Arc,
-    time::Duration,
-};
+mod comparison;
 
-use async_trait::async_trait;
-use parking_lot::Mutex;
+use std::{sync::Arc, time::Duration};
+
 use tokio::{
-    sync::Notify,
-    time::{Instant, sleep, timeout},
+    sync::watch,
+    time::{Instant, sleep, sleep_until},
 };
 use tokio_util::task::AbortOnDropHandle;
 
+use self::comparison::Verdict;
+pub(in crate::store) use self::comparison::{
+    Address, Comparison, Target, TestConnection, TestReply, VALUE_TTL_SECONDS,
+};
 use super::{
-    identity::{Identity, Validity, random_id},
+    identity::Validity,
     suspension::{SuspendReason, Suspensions},
 };
 use crate::store::{OpenError, backend::finding::Finding};
 
-/// How many connections look for a second server. An even balancer hides it once in 2,048 samples.
-const SAMPLE_SIZE: u32 = 12;
+/// How many comparisons in a row must find the same store, once one has found another.
+const CONFIRMATIONS: u32 = 3;
 
-/// How long a test value may take to reach the other server, or a failover to stop the old primary.
-const SETTLE_TIME: Duration = Duration::from_secs(5);
+/// The least time between the starts of two such comparisons.
+const CONFIRMATION_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long keyed requests are refused after two stores were last seen. Clients may still be
-/// retrying keys that only the other server knows.
-const REFUSAL_TIME: Duration = Duration::from_mins(5);
-
-/// The least time that a test write gets, so that a slow server is not taken for a stopped one.
-const MIN_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// How long a server keeps a test value, in seconds.
-pub(in crate::store) const VALUE_TTL_SECONDS: u32 = 60;
+/// How often a new connection tests whether the address has moved to another server.
+const MOVE_INTERVAL: Duration = Duration::from_mins(1);
 
 const CAUSE: &str = "there are two stores behind one address: store.url has reached two servers \
      that both accept writes and do not share them, so retries would execute again";
 const REMEDY: &str = "run a single primary; see docs/reference/two-stores.md";
 
-/// The address in `store.url`.
-#[async_trait]
-pub(crate) trait Address: Send + Sync {
-    /// Opens a connection, and returns it with the ID of its server process. Returns `None` if it
-    /// fails or does not lead to a primary.
-    async fn open(&self) -> Option<(String, Arc<dyn TestConnection>)>;
+/// Returns the finding of `oncegate doctor`, if there are two stores.
+pub(in crate::store) async fn diagnose(comparison: &Comparison) -> Option<Finding> {
+    let verdict = comparison.run().await;
+    (verdict == Verdict::TwoStores).then(|| Finding::error("store address", CAUSE, REMEDY))
 }
 
-/// A connection on which test values are written.
-#[async_trait]
-pub(crate) trait TestConnection: Send + Sync {
-    /// Stores the test value `new`, and looks for the `earlier` ones. Returns `None` if that fails,
-    /// or if the server lacks the replicas that a claim needs.
-    async fn write(&self, new: &str, earlier: &[String]) -> Option<TestReply>;
+#[derive(Default)]
+struct State {
+    /// The ID of the only server process that the backend may use.
+    server: Option<String>,
+    /// Whether a suspicion has arisen since the latest comparison started.
+    has_new_suspicion: bool,
+    missing_confirmations: u32,
 }
 
-/// The result of [`TestConnection::write`].
-pub(crate) struct TestReply {
-    /// The ID of the server process. Behind a pooler, it can differ for each write.
-    pub(crate) server: String,
-    /// The stored ID settings.
-    pub(crate) settings: Option<Vec<u8>>,
-    /// How many of the earlier values the server has.
-    pub(crate) found: usize,
-}
+impl State {
+    fn needs_comparison(&self) -> bool {
+        self.has_new_suspicion || self.missing_confirmations > 0
+    }
 
-/// At most one connection for each ID of a server process.
-pub(in crate::store) type Connections = BTreeMap<String, Arc<dyn TestConnection>>;
+    fn is_superseded(&self, server: &str) -> bool {
+        self.server.as_deref() != Some(server)
+    }
+
+    fn discard_confirmations(&mut self) {
+        if self.missing_confirmations > 0 {
+            self.missing_confirmations = CONFIRMATIONS;
+        }
+    }
+}
 
 /// Collects a backend's reports, and suspends claims accordingly.
 pub(crate) struct AddressCheck {
     suspensions: Arc<Suspensions>,
     unmarked_until: Arc<Validity>,
-    latest_server: Mutex<Option<String>>,
-    /// The connections that the next comparison must include.
-    suspects: Mutex<Connections>,
-    wake: Notify,
+    /// Claims are suspended and resumed under this lock, so no verdict overrides a newer report.
+    state: watch::Sender<State>,
 }
 
 impl AddressCheck {
@@ -95,37 +88,54 @@ impl AddressCheck {
         Arc::new(Self {
             suspensions: Arc::clone(suspensions),
             unmarked_until: Arc::clone(unmarked_until),
-            latest_server: Mutex::default(),
-            suspects: Mutex::default(),
-            wake: Notify::new(),
+            state: watch::Sender::default(),
         })
     }
 
-    /// Reports that a connection has reached the primary `server`. `open` returns the backend's
-    /// connections, including that one.
-    pub(in crate::store) fn reached(&self, server: &str, open: impl FnOnce() -> Connections) {
-        let mut latest = self.latest_server.lock();
-        if latest.as_deref() != Some(server) {
-            // This server may be marked as moved, although the previous one was not.
-            if latest.is_some() {
-                self.unmarked_until.revoke();
+    /// Reports that the backend is about to use the primary `server`.
+    pub(in crate::store) fn reached(&self, server: &str) {
+        self.state.send_modify(|state| {
+            if state.is_superseded(server) {
+                self.change_server(state, server);
+                state.has_new_suspicion = true;
+                state.discard_confirmations();
             }
-            *latest = Some(server.to_owned());
-            self.suspect(open());
-        }
+        });
     }
 
-    pub(in crate::store) fn is_latest(&self, server: &str) -> bool {
-        self.latest_server.lock().as_deref() == Some(server)
+    /// Reports that the backend's new connections have reached different primaries.
+    pub(in crate::store) fn suspect(&self) {
+        self.state.send_modify(|state| {
+            self.suspensions
+                .suspend_silently(SuspendReason::AddressUnverified);
+            state.has_new_suspicion = true;
+            state.discard_confirmations();
+        });
     }
 
-    /// Suspends claims until the servers of `connections` have been compared.
-    pub(in crate::store) fn suspect(&self, connections: Connections) {
-        let mut suspects = self.suspects.lock();
-        suspects.extend(connections);
+    fn change_server(&self, state: &mut State, server: &str) {
         self.suspensions
             .suspend_silently(SuspendReason::AddressUnverified);
-        self.wake.notify_one();
+        // This server may be marked as moved, although the previous one was not.
+        if state.server.is_some() {
+            self.unmarked_until.revoke();
+        }
+        state.server = Some(server.to_owned());
+    }
+
+    /// Returns whether another server has been reached since `server`. Its connections must not be
+    /// used again, or claims could alternate between the two without a report.
+    pub(in crate::store) fn is_superseded(&self, server: &str) -> bool {
+        self.state.borrow().is_superseded(server)
+    }
+
+    pub(in crate::store) async fn wait_until_superseded(&self, server: &str) {
+        self.wait_for(|state| state.is_superseded(server)).await;
+    }
+
+    async fn wait_for(&self, condition: impl FnMut(&State) -> bool) {
+        // The channel cannot close while `self` exists.
+        let _ = self.state.subscribe().wait_for(condition).await;
     }
 
     /// Examines the reports so far, and then later ones until the returned task is dropped.
@@ -134,169 +144,86 @@ impl AddressCheck {
     /// Fails if there are two stores.
     pub(in crate::store) async fn start(
         self: Arc<Self>,
-        mut comparison: Comparison,
+        comparison: Comparison,
     ) -> Result<AbortOnDropHandle<()>, OpenError> {
-        if self.has_suspects() {
-            let has_two_stores = self.examine(&mut comparison).await;
-            if has_two_stores {
+        // If these comparisons do not agree, the instance starts with its claims suspended.
+        for _ in 0..CONFIRMATIONS {
+            if !self.state.borrow().needs_comparison() {
+                break;
+            }
+            let verdict = self.examine(&comparison).await;
+            if verdict == Verdict::TwoStores {
                 return Err(OpenError::Unusable(format!("{CAUSE}; {REMEDY}")));
             }
         }
+
         Ok(AbortOnDropHandle::new(tokio::spawn(self.watch(comparison))))
     }
 
-    async fn watch(self: Arc<Self>, mut comparison: Comparison) {
+    async fn watch(self: Arc<Self>, comparison: Comparison) {
         loop {
-            self.suspensions.resume(SuspendReason::TwoStores);
-            while !self.has_suspects() {
-                self.wake.notified().await;
+            tokio::select! {
+                () = self.wait_for(State::needs_comparison) => {}
+                // Claims go on until the verdict, because they still use the same server.
+                () = self.wait_for_move(&*comparison.address) => {}
             }
+            self.examine(&comparison).await;
+        }
+    }
 
-            let mut refuse_until = Instant::now();
-            loop {
-                let has_two_stores = self.examine(&mut comparison).await;
-                if has_two_stores {
-                    refuse_until = Instant::now() + REFUSAL_TIME;
-                } else if Instant::now() >= refuse_until {
-                    break;
-                }
-                sleep(SETTLE_TIME).await;
+    /// Returns once a new connection reaches another primary than the one in use.
+    async fn wait_for_move(&self, address: &dyn Address) {
+        loop {
+            sleep(MOVE_INTERVAL).await;
+            let opened = address.open(None).await;
+            if opened.is_some_and(|(server, _)| self.is_superseded(&server)) {
+                return;
             }
         }
     }
 
-    /// Runs `comparison` with the suspects, and returns whether there are two stores.
-    async fn examine(&self, comparison: &mut Comparison) -> bool {
-        comparison.connections.append(&mut self.suspects.lock());
-        let has_two_stores = comparison.finds_two_stores().await;
-        if has_two_stores {
-            self.suspensions
-                .suspend(SuspendReason::TwoStores, &format!("{CAUSE}; {REMEDY}"));
-        } else {
-            comparison.connections.clear();
+    /// Runs `comparison` and applies its verdict. If that needs a confirmation, this then waits
+    /// until one is due.
+    async fn examine(&self, comparison: &Comparison) -> Verdict {
+        let started = Instant::now();
+        self.state
+            .send_modify(|state| state.has_new_suspicion = false);
+
+        let verdict = comparison.run().await;
+        self.state.send_modify(|state| self.apply(&verdict, state));
+
+        if self.state.borrow().missing_confirmations > 0 {
+            sleep_until(started + CONFIRMATION_INTERVAL).await;
+            comparison.address.close_idle();
+        }
+        verdict
+    }
+
+    fn apply(&self, verdict: &Verdict, state: &mut State) {
+        match verdict {
+            Verdict::TwoStores => {
+                self.suspensions
+                    .suspend(SuspendReason::TwoStores, &format!("{CAUSE}; {REMEDY}"));
+                state.missing_confirmations = CONFIRMATIONS;
+            }
+            // The verdict may be out of date.
+            Verdict::OneServer(_) | Verdict::SharedWrites if state.has_new_suspicion => {}
+            Verdict::OneServer(server) if state.is_superseded(server) => {
+                tracing::warn!("store.url now leads to another server; reconnecting");
+                self.change_server(state, server);
+                state.missing_confirmations = CONFIRMATIONS - 1;
+            }
+            Verdict::OneServer(_) | Verdict::SharedWrites => {
+                state.missing_confirmations = state.missing_confirmations.saturating_sub(1);
+            }
+            // This contradicts no report, because the server may allow no further connection.
+            Verdict::NoServer => state.discard_confirmations(),
         }
 
-        // The lock keeps this from ending the suspension of a newer report.
-        let suspects = self.suspects.lock();
-        if suspects.is_empty() {
+        if !state.needs_comparison() {
+            self.suspensions.resume(SuspendReason::TwoStores);
             self.suspensions.resume(SuspendReason::AddressUnverified);
         }
-        has_two_stores
-    }
-
-    fn has_suspects(&self) -> bool {
-        !self.suspects.lock().is_empty()
-    }
-}
-
-/// Tests whether the servers behind an address share their writes.
-pub(in crate::store) struct Comparison {
-    address: Arc<dyn Address>,
-    /// `store.timeout`.
-    timeout: Duration,
-    /// They stay open while they show two stores, because new ones may all reach the same server.
-    connections: Connections,
-}
-
-/// A test value, and the reply of the server that stored it.
-struct TestWrite {
-    value: String,
-    reply: TestReply,
-}
-
-impl Comparison {
-    pub(in crate::store) fn new(address: Arc<dyn Address>, timeout: Duration) -> Self {
-        Self {
-            address,
-            timeout,
-            connections: Connections::new(),
-        }
-    }
-
-    /// Returns the finding of `oncegate doctor`, if there are two stores.
-    pub(in crate::store) async fn diagnose(mut self) -> Option<Finding> {
-        let has_two_stores = self.finds_two_stores().await;
-        has_two_stores.then(|| Finding::error("store address", CAUSE, REMEDY))
-    }
-
-    async fn finds_two_stores(&mut self) -> bool {
-        let Some(writes) = self.write_to_two_servers(&[]).await else {
-            return false;
-        };
-        let values = writes.map(|write| write.value);
-
-        for delay in [Duration::ZERO, SETTLE_TIME] {
-            sleep(delay).await;
-            let Some(writes) = self.write_to_two_servers(&values).await else {
-                return false;
-            };
-            if writes.iter().all(|write| write.reply.found == values.len()) {
-                return false;
-            }
-        }
-        true
-    }
-
-    /// Writes a test value to each of two servers that are not marked as moved. Returns `None` if
-    /// neither the open connections nor a sample of new ones lead to two.
-    async fn write_to_two_servers(&mut self, earlier: &[String]) -> Option<[TestWrite; 2]> {
-        let writes = self.write_on_open_connections(earlier).await;
-        if writes.is_some() {
-            return writes;
-        }
-
-        // The connections are opened in turn, and each replaces the one before it to the same
-        // server, so that a low connection limit suffices.
-        let mut time_left = self.timeout * SAMPLE_SIZE;
-        for _ in 0..SAMPLE_SIZE {
-            let started = Instant::now();
-            let Ok(opened) = timeout(time_left, self.address.open()).await else {
-                break;
-            };
-            time_left = time_left.saturating_sub(started.elapsed());
-
-            let known_servers = self.connections.len();
-            self.connections.extend(opened);
-            if self.connections.len() > known_servers {
-                let writes = self.write_on_open_connections(earlier).await;
-                if writes.is_some() {
-                    return writes;
-                }
-            }
-        }
-        self.write_on_open_connections(earlier).await
-    }
-
-    async fn write_on_open_connections(&self, earlier: &[String]) -> Option<[TestWrite; 2]> {
-        let limit = self.timeout.max(MIN_WRITE_TIMEOUT);
-        let mut usable: VecDeque<_> = self.connections.values().cloned().collect();
-        let mut previous: Option<TestWrite> = None;
-
-        // The connections take several turns, because a pooler chooses a server for each write.
-        for _ in 0..SAMPLE_SIZE {
-            if usable.len() < 2 {
-                break;
-            }
-            let connection = usable.pop_front()?;
-            let value = random_id();
-            let Ok(Some(reply)) = timeout(limit, connection.write(&value, earlier)).await else {
-                continue;
-            };
-            let identity = Identity::of(reply.settings.as_deref()).unwrap_or_default();
-            if identity.moved.is_some() {
-                continue;
-            }
-
-            let write = TestWrite { value, reply };
-            if let Some(other) = previous
-                && other.reply.server != write.reply.server
-            {
-                return Some([other, write]);
-            }
-            previous = Some(write);
-            usable.push_back(connection);
-        }
-        None
     }
 }
 
@@ -304,22 +231,18 @@ impl Comparison {
 mod tests {
     use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
-    use super::*;
+    use async_trait::async_trait;
+    use parking_lot::Mutex;
 
-    const MOMENT: Duration = Duration::from_millis(1);
+    use super::{comparison::SETTLE_TIME, *};
+
+    const MOMENT: Duration = Duration::from_millis(100);
 
     #[derive(Clone, Default)]
     struct Server {
         id: &'static str,
         values: Arc<Mutex<Vec<String>>>,
         is_stopped: Arc<AtomicBool>,
-    }
-
-    #[async_trait]
-    impl Address for Server {
-        async fn open(&self) -> Option<(String, Arc<dyn TestConnection>)> {
-            Some((self.id.to_owned(), Arc::new(self.clone())))
-        }
     }
 
     #[async_trait]
@@ -342,56 +265,134 @@ mod tests {
         }
     }
 
-    /// Starts a check whose address leads to the first server, and has once reached the second.
-    async fn suspicion() -> (Arc<Suspensions>, [Server; 2]) {
-        let [usual, other] = ["usual", "other"].map(|id| Server {
-            id,
-            ..Server::default()
-        });
-        let suspensions = Arc::default();
-        let check = AddressCheck::new(&suspensions, &Arc::new(Validity::unlimited()));
-        let connection = other.open().await;
-        check.reached(other.id, || Connections::from_iter(connection));
+    /// Leads to its servers in turn.
+    type Balancer = Arc<Mutex<Vec<Server>>>;
 
-        let comparison = Comparison::new(Arc::new(usual.clone()), MOMENT);
-        tokio::spawn(check.watch(comparison));
-        sleep(MOMENT).await;
-        assert_eq!(suspensions.reason(), Some(SuspendReason::AddressUnverified));
-        (suspensions, [usual, other])
+    #[async_trait]
+    impl Address for Balancer {
+        fn hosts(&self) -> Vec<(String, u16)> {
+            vec![("127.0.0.1".to_owned(), 1)]
+        }
+
+        async fn open(&self, _: Option<Target<'_>>) -> Option<(String, Box<dyn TestConnection>)> {
+            let mut servers = self.lock();
+            let server = servers.first()?.clone();
+            servers.rotate_left(1);
+            Some((server.id.to_owned(), Box::new(server)))
+        }
+    }
+
+    struct Fixture {
+        check: Arc<AddressCheck>,
+        balancer: Balancer,
+        old: Server,
+        new: Server,
+    }
+
+    impl Fixture {
+        /// Starts a check that has verified the old server.
+        async fn start() -> Self {
+            let [old, new] = ["old", "new"].map(|id| Server {
+                id,
+                ..Server::default()
+            });
+            let balancer = Arc::new(Mutex::new(vec![old.clone()]));
+            let check = AddressCheck::new(&Arc::default(), &Arc::new(Validity::unlimited()));
+            check.reached(old.id);
+
+            let comparison = Comparison::new(Arc::clone(&balancer), MOMENT);
+            tokio::spawn(Arc::clone(&check).watch(comparison));
+            let fixture = Self {
+                check,
+                balancer,
+                old,
+                new,
+            };
+            fixture.expect_after(MOMENT, None).await;
+            fixture
+        }
+
+        /// Starts a check that is comparing both servers.
+        async fn comparing() -> Self {
+            let fixture = Self::start().await;
+            fixture.lead_to(&[&fixture.old, &fixture.new]);
+            fixture.check.reached(fixture.new.id);
+            fixture.expect_after(MOMENT, UNVERIFIED).await;
+            fixture
+        }
+
+        fn lead_to(&self, servers: &[&Server]) {
+            *self.balancer.lock() = servers.iter().copied().cloned().collect();
+        }
+
+        async fn expect_after(&self, delay: Duration, reason: Option<SuspendReason>) {
+            sleep(delay).await;
+            assert_eq!(self.check.suspensions.reason(), reason);
+        }
+    }
+
+    const UNVERIFIED: Option<SuspendReason> = Some(SuspendReason::AddressUnverified);
+    const REFUSED: Option<SuspendReason> = Some(SuspendReason::TwoStores);
+
+    #[tokio::test(start_paused = true)]
+    async fn refusal_ends_within_15_seconds_although_the_other_server_stays_up() {
+        let fixture = Fixture::comparing().await;
+        fixture.expect_after(SETTLE_TIME, REFUSED).await;
+
+        fixture.lead_to(&[&fixture.old]);
+        fixture.expect_after(Duration::from_secs(15), None).await;
+        assert!(fixture.check.is_superseded("new"));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn refusal_lasts_until_five_minutes_after_one_server_stops() {
-        let (suspensions, [_, other]) = suspicion().await;
-        sleep(Duration::from_hours(1) + SETTLE_TIME).await;
-        other.is_stopped.store(true, SeqCst);
+    async fn three_comparisons_in_a_row_must_find_the_same_server() {
+        let fixture = Fixture::comparing().await;
+        let (old, new) = (&[&fixture.old][..], &[&fixture.new][..]);
+        fixture.lead_to(new);
+        fixture.expect_after(SETTLE_TIME, REFUSED).await;
 
-        sleep(Duration::from_secs(299)).await;
-        assert_eq!(suspensions.reason(), Some(SuspendReason::TwoStores));
-        sleep(3 * SETTLE_TIME).await;
-        assert_eq!(suspensions.reason(), None);
+        for servers in [new, old, old, &[], old, old] {
+            fixture.lead_to(servers);
+            fixture.expect_after(CONFIRMATION_INTERVAL, REFUSED).await;
+        }
+
+        fixture.check.suspect();
+        for reason in [REFUSED, REFUSED, None] {
+            fixture.expect_after(CONFIRMATION_INTERVAL, reason).await;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn moved_address_is_followed_within_75_seconds() {
+        let fixture = Fixture::start().await;
+        fixture.lead_to(&[]);
+        fixture.expect_after(MOVE_INTERVAL, None).await;
+        assert!(!fixture.check.is_superseded("old"));
+
+        fixture.lead_to(&[&fixture.new]);
+        fixture.expect_after(Duration::from_secs(75), None).await;
+        assert!(fixture.check.is_superseded("old"));
     }
 
     #[tokio::test(start_paused = true)]
     async fn old_primary_may_stop_a_little_late() {
-        let (suspensions, [_, other]) = suspicion().await;
-        other.is_stopped.store(true, SeqCst);
+        let fixture = Fixture::comparing().await;
+        fixture.old.is_stopped.store(true, SeqCst);
 
-        sleep(SETTLE_TIME).await;
-        assert_eq!(suspensions.reason(), None);
+        fixture.expect_after(SETTLE_TIME, None).await;
     }
 
     #[tokio::test(start_paused = true)]
     async fn writes_must_arrive_in_both_directions() {
-        for (is_mutual, expected) in [(true, None), (false, Some(SuspendReason::TwoStores))] {
-            let (suspensions, [usual, other]) = suspicion().await;
-            other.values.lock().extend_from_slice(&usual.values.lock());
+        for (is_mutual, expected) in [(true, None), (false, REFUSED)] {
+            let fixture = Fixture::comparing().await;
+            let Fixture { old, new, .. } = &fixture;
+            new.values.lock().extend_from_slice(&old.values.lock());
             if is_mutual {
-                usual.values.lock().extend_from_slice(&other.values.lock());
+                old.values.lock().extend_from_slice(&new.values.lock());
             }
 
-            sleep(SETTLE_TIME).await;
-            assert_eq!(suspensions.reason(), expected);
+            fixture.expect_after(SETTLE_TIME, expected).await;
         }
     }
 }

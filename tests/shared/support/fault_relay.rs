@@ -89,7 +89,11 @@ pub const SWAP_SCRIPT: &[u8] = b"\r\n$17\r\nI";
 impl FaultRelay {
     /// Starts a relay to `target` on a free port.
     pub fn start(target: Address) -> Self {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        Self::start_on((Ipv4Addr::LOCALHOST, 0).into(), target)
+    }
+
+    pub fn start_on(address: SocketAddr, target: Address) -> Self {
+        let listener = TcpListener::bind(address).unwrap();
         let address = listener.local_addr().unwrap();
         let shared = Arc::new(Shared {
             state: Watched::new(State {

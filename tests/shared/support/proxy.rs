@@ -727,6 +727,16 @@ fn address_of(event: &serde_json::Value) -> Address {
     }
 }
 
+/// Returns a command that runs `program` as root, through sudo if necessary.
+pub fn as_root(program: &str) -> Command {
+    if rustix::process::geteuid().is_root() {
+        return Command::new(program);
+    }
+    let mut sudo = Command::new("sudo");
+    sudo.args(["--non-interactive", program]);
+    sudo
+}
+
 /// The exit code and output of a command.
 #[derive(Clone, Debug)]
 pub struct CliOutput {

@@ -7,18 +7,16 @@
 //! 2. Check the server's version and settings.
 //! 3. Create the schema if it is missing, and check it. Diagnostics skip this step.
 
-mod address;
 mod login;
 
 use std::{
     sync::{
-        Arc, Weak,
+        Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
 
-use parking_lot::Mutex;
 use tokio::time::timeout;
 use tokio_postgres::Client;
 
@@ -30,7 +28,8 @@ use super::{
 };
 use crate::{
     store::{
-        CredentialSource, Credentials, PostgresAddress, Settings, checks::address::AddressCheck,
+        CredentialSource, Credentials, PostgresAddress, Settings,
+        checks::address::{AddressCheck, Target},
     },
     telemetry::log::with_sources,
 };
@@ -49,8 +48,7 @@ pub(super) enum Schema {
 
 /// A connection that has passed the checks.
 pub(super) struct Connection {
-    /// The address check shares this while it compares two servers.
-    pub(super) login: Arc<Login>,
+    pub(super) login: Login,
     /// The version, settings and schema that the server had when the connection was opened.
     pub(super) server: Server,
 }
@@ -70,10 +68,8 @@ pub(super) struct Connector {
     pub(super) timeout: Duration,
     pub(super) assume_durable: bool,
     credentials: CredentialSource,
-    namespace: String,
+    pub(super) namespace: String,
     address_check: Option<Arc<AddressCheck>>,
-    /// The pool's connections, each with the ID of a server that it has reached.
-    logins: Mutex<Vec<(String, Weak<Login>)>>,
     /// Whether a connection has found the schema. If it is missing after that, records were lost,
     /// so it is not created again.
     has_seen_schema: AtomicBool,
@@ -96,20 +92,12 @@ impl Connector {
             credentials: settings.rotation.url.clone(),
             namespace: settings.namespace.clone(),
             address_check,
-            logins: Mutex::default(),
             has_seen_schema: AtomicBool::new(false),
             last_working_host: AtomicUsize::new(0),
         })
     }
 
     pub(super) async fn connect(&self, schema: Schema) -> Result<Connection, ConnectError> {
-        let candidates = self
-            .credentials
-            .candidates(&self.address.credentials, self.timeout)
-            .await;
-        let default_timeout = CONNECT_TIMEOUT.max(self.timeout);
-        let limit = self.address.connect_timeout.unwrap_or(default_timeout);
-
         let hosts = &self.address.hosts;
         let first = self.last_working_host.load(Relaxed);
         let mut messages = Vec::new();
@@ -117,17 +105,18 @@ impl Connector {
         for offset in 0..hosts.len() {
             let index = (first + offset) % hosts.len();
             let (host, port) = &hosts[index];
+            let target = Target {
+                host,
+                port: *port,
+                ip: None,
+            };
 
-            let attempt = timeout(limit, self.connect_to(host, *port, &candidates, schema)).await;
-            let error = match attempt {
-                Ok(Ok(connection)) => {
+            let error = match self.connect_to(target, schema).await {
+                Ok(connection) => {
                     self.last_working_host.store(index, Relaxed);
                     return Ok(connection);
                 }
-                Ok(Err(error)) => error,
-                Err(_) => {
-                    ConnectError::new(Cause::Unreachable, format!("no reply within {limit:?}"))
-                }
+                Err(error) => error,
             };
             messages.push(format!("PostgreSQL at {host} port {port}: {error}"));
             causes.push(error.cause);
@@ -139,19 +128,52 @@ impl Connector {
         Err(ConnectError::new(cause, messages.join(". ")))
     }
 
-    async fn connect_to(
+    /// Connects to one host, within `connect_timeout`.
+    pub(super) async fn connect_to(
         &self,
-        host: &str,
-        port: u16,
+        target: Target<'_>,
+        schema: Schema,
+    ) -> Result<Connection, ConnectError> {
+        let candidates = self
+            .credentials
+            .candidates(&self.address.credentials, self.timeout)
+            .await;
+        let default_timeout = CONNECT_TIMEOUT.max(self.timeout);
+        let limit = self.address.connect_timeout.unwrap_or(default_timeout);
+
+        timeout(limit, self.log_in_and_check(target, &candidates, schema))
+            .await
+            .map_err(|_| {
+                ConnectError::new(Cause::Unreachable, format!("no reply within {limit:?}"))
+            })?
+    }
+
+    /// Tells the address check that a connection has reached the primary `server`.
+    pub(super) fn report(&self, server: &str) {
+        if let Some(check) = &self.address_check {
+            check.reached(server);
+        }
+    }
+
+    /// See [`AddressCheck::is_superseded`].
+    pub(super) fn is_superseded(&self, server: &str) -> bool {
+        self.address_check
+            .as_ref()
+            .is_some_and(|check| check.is_superseded(server))
+    }
+
+    async fn log_in_and_check(
+        &self,
+        target: Target<'_>,
         candidates: &[Credentials],
         schema: Schema,
     ) -> Result<Connection, ConnectError> {
-        let login = Arc::new(self.log_in_with_any(host, port, candidates).await?);
+        let login = self.log_in_with_any(target, candidates).await?;
 
         let mut server = describe_server(&login.client).await?;
         self.check_server(&server)?;
         if schema == Schema::Create {
-            self.report(&server.id, &login);
+            self.report(&server.id);
             server = self.prepare_schema(&login.client, server).await?;
         }
 
@@ -160,13 +182,12 @@ impl Connector {
 
     async fn log_in_with_any(
         &self,
-        host: &str,
-        port: u16,
+        target: Target<'_>,
         candidates: &[Credentials],
     ) -> Result<Login, ConnectError> {
         let mut rejection = ConnectError::new(Cause::Rejected, "no credentials".to_owned());
         for credentials in candidates {
-            match self.log_in(host, port, credentials).await {
+            match self.log_in(target, credentials).await {
                 Ok(login) => {
                     let preferred = &candidates[0];
                     self.credentials.record_accepted(credentials, preferred);
@@ -214,7 +235,7 @@ impl Connector {
     }
 }
 
-async fn describe_server(client: &Client) -> Result<Server, ConnectError> {
+pub(super) async fn describe_server(client: &Client) -> Result<Server, ConnectError> {
     let reply = client
         .simple_query(server::QUERY)
         .await

@@ -3,7 +3,6 @@
 
 use std::{
     net::IpAddr,
-    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -11,6 +10,7 @@ use super::{
     connect::{Connection, Connector, Schema},
     connect_error::ConnectError,
     open_error,
+    pool::Pool,
     server::{FAILOVER_REMEDY, FAILOVER_RISK, GUIDE, Server},
 };
 use crate::{
@@ -52,7 +52,7 @@ pub(in crate::store) fn comparison(
     address: &PostgresAddress,
 ) -> Option<Comparison> {
     let connector = Connector::new(settings, address, None).ok()?;
-    Some(Comparison::new(Arc::new(connector), settings.timeout))
+    Some(Comparison::new(Pool::new(connector), settings.timeout))
 }
 
 pub(in crate::store) async fn check_credentials(

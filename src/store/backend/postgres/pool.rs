@@ -3,10 +3,7 @@
 mod session;
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::Duration,
 };
 
@@ -72,7 +69,7 @@ impl Problems {
 
 /// Also holds the state that all clones of a [`Pool`] share.
 struct Manager {
-    connector: Arc<Connector>,
+    connector: Connector,
     /// Limits the number of connections that [`Pool::limited_read`] uses.
     readers: Semaphore,
     /// [`Pool::close_connections`] raises this number. Connections that were opened under an
@@ -91,7 +88,8 @@ impl managed::Manager for Manager {
     type Error = ConnectError;
 
     async fn create(&self) -> Result<PooledConnection, ConnectError> {
-        let connected = self.connector.connect(Schema::Create).await;
+        // The future is boxed, so that it does not enlarge that of every checkout.
+        let connected = Box::pin(self.connector.connect(Schema::Create)).await;
 
         let mut problems = self.problems.lock();
         problems.record_connect(connected.as_ref().err());
@@ -133,7 +131,7 @@ pub(super) struct Pool {
 }
 
 impl Pool {
-    pub(super) fn new(connector: Arc<Connector>) -> Self {
+    pub(super) fn new(connector: Connector) -> Self {
         let max_connections = connector.address.max_connections;
         let wait_timeout = connector.timeout;
         let manager = Manager {
@@ -260,6 +258,15 @@ impl Pool {
     pub(super) fn close_connections(&self) {
         self.manager().generation.fetch_add(1, Relaxed);
         drop(self.connections.retain(|_, _| false));
+    }
+
+    /// Closes the idle connections to servers that are no longer in use.
+    pub(super) fn close_superseded(&self) {
+        let connector = self.connector();
+        drop(
+            self.connections
+                .retain(|pooled, _| !connector.is_superseded(&pooled.connection.server.id)),
+        );
     }
 
     pub(super) fn connector(&self) -> &Connector {

@@ -131,7 +131,7 @@ impl NodeConnections {
 
         let server = Identified::new(&small.connection, options).await?;
         server
-            .expect_same_server(&large.connection, options, &mut drivers)
+            .expect_same_server(&large.connection, options)
             .await?;
 
         let per_worker = connect_workers(endpoint, options, &server, &mut drivers).await;
@@ -144,9 +144,7 @@ impl NodeConnections {
         let mut replicas = None;
         if options.wait_replicas > 0 {
             let connection = open(endpoint, options, &mut drivers).await?;
-            server
-                .expect_same_server(&connection, options, &mut drivers)
-                .await?;
+            server.expect_same_server(&connection, options).await?;
 
             let replication_id = info_field(&server.info, "master_replid").unwrap_or_default();
             let (queue, task) =

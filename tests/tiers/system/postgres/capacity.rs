@@ -3,7 +3,6 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::Command,
 };
 
 use super::{expect_unavailable, proxy};
@@ -12,7 +11,7 @@ use crate::support::{
     keys::purge,
     metrics::Scrape,
     postgres::PostgresServer,
-    proxy::Proxy,
+    proxy::{Proxy, as_root},
     upstream::{Script, Upstream, incompressible_bytes},
 };
 
@@ -99,15 +98,6 @@ impl Drop for SmallDisk {
     fn drop(&mut self) {
         let _ = as_root("umount").arg("--lazy").arg(&self.0).status();
     }
-}
-
-fn as_root(program: &str) -> Command {
-    if rustix::process::geteuid().is_root() {
-        return Command::new(program);
-    }
-    let mut sudo = Command::new("sudo");
-    sudo.args(["--non-interactive", program]);
-    sudo
 }
 
 #[test]

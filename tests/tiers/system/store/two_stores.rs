@@ -1,6 +1,11 @@
 //! Two servers behind one address, and the setups that must not be taken for that.
 
-use std::{thread, time::Duration};
+use std::{
+    fs,
+    net::SocketAddr,
+    thread,
+    time::{Duration, Instant},
+};
 
 use serde_json::json;
 
@@ -11,8 +16,8 @@ use crate::{
         client::{Req, parallel},
         doctor::{check_status, doctor},
         fault_relay::FaultRelay,
-        postgres::{PgBouncer, PostgresServer},
-        proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder},
+        postgres::{self, PgBouncer, PostgresServer},
+        proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder, as_root, binary, without_settings},
         redis::RedisServer,
         redis_topology::wait_for,
         repo::read_repo_file,
@@ -210,23 +215,159 @@ fn new_servers_are_found_with_the_least_privileges() {
     });
 }
 
-#[test]
-fn pooled_connection_shows_a_server_that_new_ones_no_longer_reach() {
-    let (old, new) = (PostgresServer::start(), postgres());
-    let upstream = Upstream::payments();
-    new.proxy(&upstream).start();
-    let (relay, config) = behind_relay(&new, &upstream);
-    relay.balance(&[old.address()]);
-    let url = format!("{}?pool_max_conns=32", new.url_through(&relay));
-    let proxy = config.store(&url).start();
-    expect_service(&proxy, &upstream, "known");
+/// Returns whether anything but this test is connected to `server`.
+fn has_clients(server: &Backend) -> bool {
+    match server {
+        Backend::Postgres(server) => {
+            server.sql("SELECT count(*) FROM pg_stat_activity WHERE usename = 'app'") != "0"
+        }
+        Backend::Redis(server) => !server.command(&["INFO"]).contains("connected_clients:1\r"),
+        Backend::Memory | Backend::Embedded => unreachable!(),
+    }
+}
 
-    relay.balance(&[new.address()]);
+/// An instance that has executed the key `known` on the old server, of which the new one is a
+/// promoted copy. The old server still accepts writes, and the relay still leads to it.
+struct Failover {
+    proxy: Proxy,
+    upstream: Upstream,
+    relay: FaultRelay,
+    old: Backend,
+    new: Backend,
+}
+
+impl Failover {
+    fn start(old: Backend, mut new: Backend) -> Self {
+        let upstream = Upstream::payments();
+        let (relay, mut config) = behind_relay(&old, &upstream);
+        if let Backend::Postgres(_) = old {
+            config = config.store(&format!("{}?pool_max_conns=32", old.url_through(&relay)));
+        }
+        let proxy = config.start();
+        expect_service(&proxy, &upstream, "known");
+
+        follow(&mut new, &old);
+        promote(&new);
+        Self {
+            proxy,
+            upstream,
+            relay,
+            old,
+            new,
+        }
+    }
+
+    fn expect_service_on_new_server(&self) {
+        let Self {
+            proxy, upstream, ..
+        } = self;
+        proxy.wait_until("the old server has no clients", || !has_clients(&self.old));
+
+        let second = self.new.proxy(upstream).start();
+        for instance in [proxy, &second] {
+            expect_service(instance, upstream, "known");
+            expect_service(instance, upstream, "new");
+        }
+    }
+}
+
+#[test]
+fn old_primary_that_new_connections_no_longer_reach_does_not_count() {
+    let failover = Failover::start(postgres(), postgres());
+    let Failover { proxy, new, .. } = &failover;
+
+    failover.relay.balance(&[new.address()]);
     proxy.wait_until("a connection reaches the new server", || {
-        grow_pool(&proxy);
-        proxy.admin_get("/readyz").status == 503
+        grow_pool(proxy);
+        has_clients(new)
     });
-    expect_refusal(&proxy, &upstream, "known");
+
+    failover.expect_service_on_new_server();
+    assert_eq!(proxy.log_count(CAUSE), 0);
+}
+
+#[test]
+fn refusal_ends_once_only_one_server_is_reached() {
+    with_two_servers(|old, new| {
+        let failover = Failover::start(old, new);
+        let Failover {
+            relay, old, new, ..
+        } = &failover;
+        relay.switch_to(&[old.address(), new.address()]);
+        expect_refusal(&failover.proxy, &failover.upstream, "known");
+
+        relay.balance(&[new.address()]);
+        wait_for("the end of the refusal", || {
+            thread::sleep(PACE);
+            (failover.proxy.admin_get("/readyz").status == 200).then_some(())
+        });
+        failover.expect_service_on_new_server();
+    });
+}
+
+#[test]
+fn idle_instance_follows_a_moved_address() {
+    with_two_servers(|old, new| {
+        let failover = Failover::start(old, new);
+        failover.relay.balance(&[failover.new.address()]);
+
+        // The first attempt must succeed. The unit tests check its time on a simulated clock.
+        let deadline = Instant::now() + Duration::from_secs(110);
+        while has_clients(&failover.old) {
+            assert!(Instant::now() < deadline, "{}", failover.proxy.log_text());
+            thread::sleep(10 * PACE);
+        }
+
+        failover.expect_service_on_new_server();
+        assert_eq!(failover.proxy.log_count(CAUSE), 0);
+    });
+}
+
+#[test]
+fn each_host_of_the_url_is_compared() {
+    let (primary, upstream) = (PostgresServer::start(), Upstream::payments());
+    let standby = primary.start_standby();
+    let unreachable = FaultRelay::start(primary.address());
+    unreachable.cut();
+    let ports = [primary.port(), unreachable.address().port(), standby.port()];
+    let config = Proxy::builder(&upstream).store(&postgres::url(&ports));
+    expect_service(&config.start(), &upstream, "known");
+
+    standby.promote();
+    expect_exit(&config);
+    expect_failed_check(&config);
+}
+
+#[test]
+fn each_dns_address_is_compared() {
+    with_two_servers(|first, second| {
+        let upstream = Upstream::payments();
+        let (relay, config) = behind_relay(&first, &upstream);
+        let same_port = SocketAddr::from(([127, 0, 0, 2], relay.address().port()));
+        let _second_relay = FaultRelay::start_on(same_port, second.address());
+
+        let url = first.url_through(&relay).replace("127.0.0.1", "store.test");
+        let config = config.store(&url);
+        config.write();
+        let hosts = "127.0.0.1 store.test\n127.0.0.2 store.test\n127.0.0.3 store.test\n";
+        fs::write(config.dir().join("hosts"), hosts).unwrap();
+
+        // Only the command sees these names, because it has its own mount namespace.
+        let script = r#"mount --bind hosts /etc/hosts && RESOLV_MULTI=on exec timeout 60 "$@""#;
+        for command in ["run", "doctor"] {
+            let output = without_settings(&mut as_root("unshare"))
+                .args(["--mount", "sh", "-c", script, "sh"])
+                .arg(binary())
+                .args([command, "--config"])
+                .arg(config.file())
+                .current_dir(config.dir())
+                .output()
+                .unwrap();
+
+            let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+            assert!(!output.status.success() && text.contains(CAUSE), "{text}");
+        }
+    });
 }
 
 #[test]

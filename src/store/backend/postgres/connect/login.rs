@@ -15,6 +15,7 @@ use crate::{
     store::{
         ChannelBinding, Credentials, SslMode,
         backend::postgres::connect_error::{ConnectError, classify},
+        checks::address::Target,
     },
     tls,
 };
@@ -76,12 +77,11 @@ impl Connector {
     /// transport if TLS fails, or if the server's `pg_hba.conf` rejects their first choice.
     pub(super) async fn log_in(
         &self,
-        host: &str,
-        port: u16,
+        target: Target<'_>,
         credentials: &Credentials,
     ) -> Result<Login, ConnectError> {
-        let transports = Transports::new(host, self.address.ssl_mode);
-        let mut config = self.config(host, port, credentials);
+        let transports = Transports::new(target.host, self.address.ssl_mode);
+        let mut config = self.config(target, credentials);
 
         config.ssl_mode(transports.first);
         let first_error = match self.open(&config).await {
@@ -110,13 +110,16 @@ impl Connector {
         Err(classify(&second_error))
     }
 
-    fn config(&self, host: &str, port: u16, credentials: &Credentials) -> Config {
+    fn config(&self, target: Target<'_>, credentials: &Credentials) -> Config {
         let mut config = Config::new();
         config
-            .host(host)
-            .port(port)
+            .host(target.host)
+            .port(target.port)
             .application_name(&self.address.application_name)
             .keepalives_idle(KEEPALIVE_IDLE);
+        if let Some(ip) = target.ip {
+            config.hostaddr(ip);
+        }
 
         let channel_binding = match self.address.channel_binding {
             ChannelBinding::Disable => config::ChannelBinding::Disable,

@@ -136,13 +136,6 @@ impl Session {
         StoreError::Indeterminate(message.into())
     }
 
-    /// Tells the address check that a statement has reached the primary `server`.
-    pub(crate) fn report(&self, server: &str) {
-        self.pool
-            .connector()
-            .report(server, &self.connection().login);
-    }
-
     pub(crate) fn client(&self) -> &Client {
         &self.connection().login.client
     }

@@ -1,7 +1,5 @@
 //! The Redis side of the [check for two stores](crate::store::checks::address).
 
-use std::{mem, sync::Arc};
-
 use async_trait::async_trait;
 use redis::{ErrorKind, RedisError, aio::MultiplexedConnection, cmd, pipe};
 
@@ -9,15 +7,12 @@ use super::connect::{ConnectOptions, Drivers, open, query};
 use crate::store::{
     RedisAddress, RedisEndpoint, Settings,
     backend::redis::info::{info_field, info_number},
-    checks::address::{
-        Address, Comparison, Connections, TestConnection, TestReply, VALUE_TTL_SECONDS,
-    },
+    checks::address::{Address, Comparison, Target, TestConnection, TestReply, VALUE_TTL_SECONDS},
 };
 
-/// A connection, and the `INFO` of the server process that it has reached.
+/// The `INFO` of the server process that a connection has reached.
 #[derive(Clone)]
 pub(super) struct Identified {
-    connection: MultiplexedConnection,
     pub(super) info: String,
 }
 
@@ -27,7 +22,6 @@ impl Identified {
         options: &ConnectOptions,
     ) -> Result<Self, RedisError> {
         Ok(Self {
-            connection: connection.clone(),
             info: query(connection, &cmd("INFO"), options).await?,
         })
     }
@@ -41,13 +35,12 @@ impl Identified {
         info_field(&self.info, "role").is_none_or(|role| role == "master")
     }
 
-    /// Fails unless `connection` leads to the same process. If both are primaries, the address
-    /// check then takes over `drivers`, to keep the connections open.
+    /// Fails unless `connection` leads to the same process. Two primaries are reported to the
+    /// address check.
     pub(super) async fn expect_same_server(
         &self,
         connection: &MultiplexedConnection,
         options: &ConnectOptions,
-        drivers: &mut Drivers,
     ) -> Result<(), RedisError> {
         let other = Self::new(connection, options).await?;
         if other.run_id() == self.run_id() {
@@ -58,11 +51,7 @@ impl Identified {
             && self.is_primary()
             && other.is_primary()
         {
-            let drivers = Arc::new(mem::take(drivers));
-            check.suspect(Connections::from([
-                self.keep(options, Arc::clone(&drivers)),
-                other.keep(options, drivers),
-            ]));
+            check.suspect();
         }
 
         let text = "connections to this address reached different Redis processes";
@@ -79,36 +68,20 @@ impl Identified {
         if let Some(check) = &options.address_check
             && self.is_primary()
         {
-            check.reached(self.run_id(), || {
-                Connections::from([self.keep(options, Arc::default())])
-            });
+            check.reached(self.run_id());
         }
-    }
-
-    fn keep(
-        &self,
-        options: &ConnectOptions,
-        drivers: Arc<Drivers>,
-    ) -> (String, Arc<dyn TestConnection>) {
-        let kept = Kept {
-            connection: self.connection.clone(),
-            namespace: options.namespace.clone(),
-            wait_replicas: options.wait_replicas,
-            _drivers: drivers,
-        };
-        (self.run_id().to_owned(), Arc::new(kept))
     }
 }
 
-struct Kept {
+struct Tester {
     connection: MultiplexedConnection,
     namespace: String,
     wait_replicas: u32,
-    _drivers: Arc<Drivers>,
+    _drivers: Drivers,
 }
 
 #[async_trait]
-impl TestConnection for Kept {
+impl TestConnection for Tester {
     async fn write(&self, new: &str, earlier: &[String]) -> Option<TestReply> {
         let key = |value: &str| format!("{}:address-test:{value}", self.namespace);
         let mut reads = vec![format!("{}:settings", self.namespace)];
@@ -146,15 +119,35 @@ struct Standalone {
 
 #[async_trait]
 impl Address for Standalone {
-    async fn open(&self) -> Option<(String, Arc<dyn TestConnection>)> {
-        let Self { endpoint, options } = self;
-        let mut drivers = Drivers::new();
-        let connection = open(endpoint, options, &mut drivers).await.ok()?;
+    fn hosts(&self) -> Vec<(String, u16)> {
+        match &self.endpoint {
+            RedisEndpoint::Tcp(host, port) | RedisEndpoint::Tls(host, port) => {
+                vec![(host.clone(), *port)]
+            }
+            RedisEndpoint::Unix(path) => vec![(path.display().to_string(), 0)],
+        }
+    }
 
-        let server = Identified::new(&connection, options).await.ok()?;
-        server
-            .is_primary()
-            .then(|| server.keep(options, Arc::new(drivers)))
+    async fn open(&self, target: Option<Target<'_>>) -> Option<(String, Box<dyn TestConnection>)> {
+        let options = ConnectOptions {
+            ip: target.and_then(|target| target.ip),
+            ..self.options.clone()
+        };
+        let mut drivers = Drivers::new();
+        let connection = open(&self.endpoint, &options, &mut drivers).await.ok()?;
+
+        let server = Identified::new(&connection, &options).await.ok()?;
+        if !server.is_primary() {
+            return None;
+        }
+
+        let tester = Tester {
+            connection,
+            namespace: options.namespace,
+            wait_replicas: options.wait_replicas,
+            _drivers: drivers,
+        };
+        Some((server.run_id().to_owned(), Box::new(tester)))
     }
 }
 
@@ -163,5 +156,5 @@ pub(in crate::store) fn comparison(settings: &Settings, address: &RedisAddress) 
         endpoint: address.endpoint.clone(),
         options: ConnectOptions::for_redis(settings),
     };
-    Comparison::new(Arc::new(standalone), settings.timeout)
+    Comparison::new(standalone, settings.timeout)
 }

@@ -3,7 +3,7 @@
 //! The socket is opened here instead of by the `redis` crate, to control socket options and to
 //! detect a closed connection immediately.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
 use redis::{
     AsyncConnectionConfig, Cmd, FromRedisValue, RedisConnectionInfo, RedisError,
@@ -60,6 +60,8 @@ pub(crate) struct ConnectOptions {
     pub(crate) workers: Arc<[Handle]>,
     /// Set only for an instance on a standalone server.
     pub(crate) address_check: Option<Arc<AddressCheck>>,
+    /// The address to use instead of resolving the host.
+    pub(crate) ip: Option<IpAddr>,
 }
 
 impl ConnectOptions {
@@ -88,6 +90,7 @@ impl ConnectOptions {
             assume_noeviction: settings.assume_noeviction,
             workers: Arc::default(),
             address_check: None,
+            ip: None,
         }
     }
 
@@ -219,7 +222,10 @@ async fn dial(
         }
     };
 
-    let stream = with_timeout(options.timeout, TcpStream::connect((host, port))).await?;
+    let stream = match options.ip {
+        Some(ip) => with_timeout(options.timeout, TcpStream::connect((ip, port))).await?,
+        None => with_timeout(options.timeout, TcpStream::connect((host, port))).await?,
+    };
     set_socket_options(&stream)?;
     let Some(tls) = &options.tls else {
         return Ok(Box::new(stream));

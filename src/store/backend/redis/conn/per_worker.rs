@@ -99,7 +99,7 @@ impl WorkerConnection {
         let mut drivers = Drivers::new();
         let batched = BatchedConnection::open(&endpoint, &options, &mut drivers).await?;
         server
-            .expect_same_server(&batched.connection, &options, &mut drivers)
+            .expect_same_server(&batched.connection, &options)
             .await?;
 
         // This task exits if the connection hangs, so that the node's connections are replaced.

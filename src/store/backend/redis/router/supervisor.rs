@@ -302,7 +302,7 @@ impl Supervisor {
     /// Sends heartbeats and repeats the preflight checks until the connections must be replaced.
     /// Returns the cause, which is one of these:
     ///
-    /// - The Sentinels report another primary.
+    /// - The Sentinels report another primary, or the address check has found one.
     /// - A connection has closed.
     /// - The preflight checks find the node unusable.
     /// - A [`Check`] fails [`MAX_MISSED_HEARTBEATS`] times in a row for a transient reason.
@@ -326,6 +326,7 @@ impl Supervisor {
         loop {
             let check = tokio::select! {
                 failure = self.target.wait_for_new_address(&conns.endpoint) => return failure,
+                failure = self.wait_until_superseded(conns) => return failure,
                 _ = drivers.join_next() => {
                     return NodeError::Unreachable("the connection was closed".to_owned());
                 }
@@ -357,6 +358,15 @@ impl Supervisor {
                 return failure;
             }
         }
+    }
+
+    async fn wait_until_superseded(&self, conns: &NodeConnections) -> NodeError {
+        let Some(check) = &self.options.address_check else {
+            return std::future::pending().await;
+        };
+
+        check.wait_until_superseded(&conns.run_id).await;
+        NodeError::Unreachable("its address now leads to another server".to_owned())
     }
 
     fn choose_heartbeat_check(&self, number: u32, conns: &NodeConnections) -> Check {
