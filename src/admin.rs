@@ -22,7 +22,7 @@ use std::{net::SocketAddr, sync::Arc};
 use arc_swap::ArcSwap;
 use axum::{
     Extension, Router,
-    extract::State,
+    extract::{Query, State, rejection::QueryRejection},
     middleware,
     response::IntoResponse,
     routing::{get, post},
@@ -36,7 +36,7 @@ use tokio::{
 };
 
 use self::{
-    api_types::Reloaded,
+    api_types::{ReloadQuery, Reloaded},
     auth::Auth,
     error::ApiError,
     extract::Json,
@@ -89,9 +89,13 @@ impl Settings {
     }
 }
 
-/// The channel on which a `POST /reload` waits for its answer: what has changed, or the reason why
-/// the previous configuration stays in use.
-pub(crate) type ReloadRequest = oneshot::Sender<Result<Reloaded, String>>;
+/// A `POST /reload` that waits for its answer.
+pub(crate) struct ReloadRequest {
+    /// Whether this reload may change record IDs.
+    pub(crate) accept_config_change: bool,
+    /// Takes what has changed, or the reason why the previous configuration stays in use.
+    pub(crate) reply: oneshot::Sender<Result<Reloaded, String>>,
+}
 
 pub(crate) struct Admin {
     auth: Arc<Auth>,
@@ -284,12 +288,18 @@ async fn drain(
 async fn reload(
     State(admin): State<Arc<Admin>>,
     Extension(peer): Extension<SocketAddr>,
+    query: Result<Query<ReloadQuery>, QueryRejection>,
 ) -> Result<Json<Reloaded>, ApiError> {
+    let Query(query) = query?;
     audit::requested(peer, "reload", "reload requested");
 
     // `request` is dropped unanswered if the reload is skipped or interrupted, or if the send fails
     // because this instance never reloads. `reply` then yields an error.
-    let (request, reply) = oneshot::channel();
+    let (sender, reply) = oneshot::channel();
+    let request = ReloadRequest {
+        accept_config_change: query.accept_config_change,
+        reply: sender,
+    };
     let _ = admin.reloads.send(request).await;
 
     let Ok(result) = reply.await else {

@@ -100,7 +100,7 @@ enum Command {
     ///
     /// Exits with 0 if the instance has reloaded, 78 if it keeps its previous configuration, and 69
     /// if the admin API is unreachable or rejects the token.
-    Reload(AdminArgs),
+    Reload(control::ReloadArgs),
     /// Gracefully shut down a running instance
     ///
     /// Works like SIGTERM, through the admin API. The instance reports not ready and keeps serving

@@ -8,6 +8,14 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use crate::store::backend::listing::MAX_PAGE_SIZE;
 
+/// The query string of `POST /reload`.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ReloadQuery {
+    #[serde(default)]
+    pub(crate) accept_config_change: bool,
+}
+
 /// The response to `POST /reload`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Reloaded {

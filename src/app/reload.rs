@@ -32,7 +32,10 @@ impl App {
         id_check: &mut IdCheck,
         request: Option<ReloadRequest>,
     ) {
-        let result = self.try_reload(source, log, id_check).await;
+        let accept_change = request
+            .as_ref()
+            .is_some_and(|request| request.accept_config_change);
+        let result = self.try_reload(source, log, id_check, accept_change).await;
 
         if let Err(ReloadError::Invalid(Diagnostics(diagnostics))) = &result {
             log_diagnostics(diagnostics);
@@ -46,7 +49,7 @@ impl App {
         if let Some(request) = request {
             let reply = result.map_err(|error| error.with_diagnostics());
             // The send fails only if nothing waits for the reply any more.
-            let _ = request.send(reply);
+            let _ = request.reply.send(reply);
         }
     }
 
@@ -55,6 +58,7 @@ impl App {
         source: &ConfigSource,
         log: &Log,
         id_check: &mut IdCheck,
+        accept_change: bool,
     ) -> Result<Reloaded, ReloadError> {
         let loaded = load_config(source.clone()).await?;
         // In a container or in Kubernetes, `store.url` must be set explicitly.
@@ -70,10 +74,12 @@ impl App {
         self.try_store_login(new).await?;
 
         // This can write to the store, so it comes after every other step that can fail.
-        self.adopt_id_settings(new, id_check).await?;
+        let id_warning = self.adopt_id_settings(new, id_check, accept_change).await?;
 
         // This neither fails nor awaits, so a reload is applied completely or not at all.
-        Ok(self.apply_config(loaded, verifier, source, log))
+        let mut reloaded = self.apply_config(loaded, verifier, source, log);
+        reloaded.warnings.extend(id_warning);
+        Ok(reloaded)
     }
 
     /// Checks the leases in `new` against the `store.timeout` in use. The file was validated
@@ -145,14 +151,13 @@ impl App {
     /// only the routes, so `new` is checked twice: as it runs after the reload, and as it would
     /// start. Otherwise a reload could accept a file with which the next start fails.
     ///
-    /// # Errors
-    /// Fails if record IDs would change, or if that cannot be ruled out. For example, they change
-    /// with the `scope` of a route that enforces.
+    /// See [`IdCheck::reload`] for the result.
     async fn adopt_id_settings(
         &self,
         new: &Settings,
         id_check: &mut IdCheck,
-    ) -> Result<(), ReloadError> {
+        accept_change: bool,
+    ) -> Result<Option<String>, ReloadError> {
         let in_use = &self.settings.store;
 
         // A start compares its ID settings with those in the store. Where it would find none to
@@ -174,7 +179,7 @@ impl App {
         let after_reload = IdSettings::new(&new.routes, &in_use.namespace, &in_use.hash_key);
 
         id_check
-            .reload(after_reload, &after_restart)
+            .reload(after_reload, &after_restart, accept_change)
             .await
             .map_err(ReloadError::Rejected)
     }

@@ -18,9 +18,23 @@ pub(super) fn drain(connection: &AdminArgs) -> Result<Exit, CliError> {
     Ok(output::print(&text))
 }
 
-pub(super) fn reload(connection: &AdminArgs) -> Result<Exit, CliError> {
-    let client = connection.client()?;
-    let reloaded: Reloaded = client.post("/reload", None)?;
+#[derive(clap::Args)]
+pub(super) struct ReloadArgs {
+    /// Let this reload change record IDs
+    ///
+    /// A retry of a request whose record ID changes can execute again. The store records the new
+    /// settings, so a restart needs no flag. A change of `store.hash_key` or `store.namespace` is
+    /// never accepted.
+    #[arg(long)]
+    accept_config_change: bool,
+    #[command(flatten)]
+    connection: AdminArgs,
+}
+
+pub(super) fn reload(args: &ReloadArgs) -> Result<Exit, CliError> {
+    let client = args.connection.client()?;
+    let path = format!("/reload?accept_config_change={}", args.accept_config_change);
+    let reloaded: Reloaded = client.post(&path, None)?;
 
     for warning in &reloaded.warnings {
         output::print_stderr(&format!("warning: {warning}\n"));

@@ -254,6 +254,11 @@ impl IdSettings {
         formerly_unprotected.any(|name| !self.unprotected.contains_key(name))
     }
 
+    /// Returns whether `store.namespace` and `store.hash_key` are those of `other`.
+    pub fn has_same_store(&self, other: &Self) -> bool {
+        compare("[store]", &other.store, &self.store).is_empty()
+    }
+
     /// Returns whether `old` has a `store.hash_key` and these settings have none.
     pub fn drops_hash_key(&self, old: &Self) -> bool {
         old.has_hash_key() && !self.has_hash_key()

@@ -24,7 +24,7 @@ pub(in crate::store) use self::stored::{check_migration, encode_first};
 pub(crate) use self::verdict::{ChangePermission, Mismatch};
 use self::{
     stored::{Comparison, compare},
-    verdict::{NEW_STORE, NEW_STORE_REMEDY, Verdict, decide},
+    verdict::{NEW_STORE, NEW_STORE_REMEDY, Verdict, accepted, decide},
 };
 use super::{
     identity::{Identity, random_id},
@@ -115,7 +115,10 @@ impl IdCheck {
 
         let suspensions = self.store.suspensions();
         match self.check_and_save(&self.own, permission).await {
-            Ok(()) => {
+            Ok(warning) => {
+                if let Some(warning) = warning {
+                    tracing::warn!("{warning}");
+                }
                 self.startup = StartupCheck::Passed;
                 suspensions.resume(SuspendReason::ConfigUnverified);
             }
@@ -139,33 +142,61 @@ impl IdCheck {
     /// - `after_reload` has the namespace and hash key with which this instance is running.
     /// - `after_restart` has the namespace and hash key in the file.
     ///
+    /// Logs and returns any warning, such as the change that `accept_change` has allowed.
+    ///
     /// # Errors
-    /// Returns the reason if either set changes record IDs, or if that cannot be ruled out.
+    /// Returns the reason if either set changes record IDs, or if that cannot be ruled out. With
+    /// `accept_change`, the routes may change them, but the store must record that.
     pub(crate) async fn reload(
         &mut self,
         after_reload: IdSettings,
         after_restart: &IdSettings,
-    ) -> Result<(), String> {
-        // The reload itself must not change any record ID of the running instance.
-        let mut changes = after_reload.changes_from(&self.own);
-        // The next restart must not change any either. Otherwise the reload would accept a file
+        accept_change: bool,
+    ) -> Result<Option<String>, String> {
+        // The next restart must not change any record ID. Otherwise the reload would accept a file
         // with which oncegate may then refuse to start.
-        changes.extend(after_restart.changes_from(&after_reload));
-        if !changes.is_empty() {
-            return Err(Mismatch::of_changes(&changes).reload_error());
+        if let Some(mismatch) = Mismatch::between(&after_reload, after_restart) {
+            return Err(mismatch.reload_error());
         }
 
-        // The settings can still differ, for example by a new route in shadow mode. They are saved
-        // so that the store knows that this route has protected nothing. It can then start to
-        // enforce with its own `scope`, without --accept-config-change.
-        if after_reload != self.own {
-            self.check_and_save_reloaded(&after_reload).await?;
+        let mismatch = Mismatch::between(&self.own, &after_reload);
+        let warning = if accept_change {
+            // The store sees no change if another instance has already saved these settings.
+            let of_store = self.save_accepted(&after_reload).await?;
+            of_store.or(mismatch.as_ref().map(accepted))
+        } else if let Some(mismatch) = mismatch {
+            return Err(mismatch.reload_error());
+        } else if after_reload != self.own {
+            // The settings can still differ, for example by a new route in shadow mode. They are
+            // saved so that the store knows that this route has protected nothing. It can then
+            // start to enforce with its own `scope`, without --accept-config-change.
+            self.check_and_save_reloaded(&after_reload).await?
+        } else {
+            None
+        };
+
+        if let Some(warning) = &warning {
+            tracing::warn!("{warning}");
         }
         self.own = after_reload;
-        Ok(())
+        Ok(warning)
     }
 
-    async fn check_and_save_reloaded(&self, after_reload: &IdSettings) -> Result<(), String> {
+    async fn save_accepted(&self, settings: &IdSettings) -> Result<Option<String>, String> {
+        let saved = self.check_and_save(settings, ChangePermission::RoutesOnly);
+        saved.await.map_err(|error| match error {
+            CheckError::Mismatch(mismatch) => mismatch.reload_error(),
+            CheckError::Store(error) => format!(
+                "cannot record the new settings in the store: {}. Try again when it is available",
+                with_sources(&error)
+            ),
+        })
+    }
+
+    async fn check_and_save_reloaded(
+        &self,
+        after_reload: &IdSettings,
+    ) -> Result<Option<String>, String> {
         // This is true if a route that did not enforce starts to, or is removed. The requests of a
         // removed route go to another one, which may enforce.
         let may_protect_more = after_reload.may_protect_more_than(&self.own);
@@ -182,7 +213,7 @@ impl IdCheck {
         };
 
         match self.check_and_save(after_reload, permission).await {
-            Ok(()) => Ok(()),
+            Ok(warning) => Ok(warning),
             Err(CheckError::Mismatch(mismatch)) => Err(mismatch.reload_error()),
             Err(CheckError::Store(error)) if may_protect_more => Err(format!(
                 "cannot compare the settings for record IDs with the store's: {}",
@@ -190,19 +221,19 @@ impl IdCheck {
             )),
             // A reload that protects no additional requests is applied even while the store is
             // down. Its settings are then not saved.
-            Err(CheckError::Store(_)) => Ok(()),
+            Err(CheckError::Store(_)) => Ok(None),
         }
     }
 
     /// Compares `settings` with the stored ones, and saves them if they pass. Does nothing if no
-    /// route enforces, because there are then no record IDs to compare.
+    /// route enforces, because there are then no record IDs to compare. Returns the warning to log.
     async fn check_and_save(
         &self,
         settings: &IdSettings,
         permission: ChangePermission,
-    ) -> Result<(), CheckError> {
+    ) -> Result<Option<String>, CheckError> {
         if !settings.is_enforcing() {
-            return Ok(());
+            return Ok(None);
         }
 
         // If the stored value was lost, this writes back the instance's copy, so that the store is
@@ -222,10 +253,7 @@ impl IdCheck {
             // If another instance wrote first, the next attempt compares with its value.
             let is_saved = stored == Some(value);
             if is_saved {
-                if let Some(warning) = warning {
-                    tracing::warn!("{warning}");
-                }
-                return Ok(());
+                return Ok(warning);
             }
         }
         Err(StoreError::Busy.into())

@@ -577,6 +577,19 @@ impl Proxy {
         }
     }
 
+    /// Overwrites the config file with `toml`, and runs `oncegate reload` with `flags`.
+    pub fn reload_command(&self, toml: &str, flags: &[&str]) -> CliOutput {
+        std::fs::write(self.config.file(), toml).unwrap();
+        let admin = self.admin_address();
+        run_cli(
+            &[
+                &["reload", "--admin", &admin, "--token", ADMIN_TOKEN],
+                flags,
+            ]
+            .concat(),
+        )
+    }
+
     /// Sends SIGSTOP and waits until the process has stopped.
     pub fn sigstop(&self) {
         self.signal(Signal::STOP);

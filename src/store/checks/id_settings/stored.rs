@@ -65,20 +65,17 @@ impl Stored {
 
         match serde_json::from_slice::<Self>(value) {
             Ok(stored) if stored.minimum_reader == FORMAT_VERSION => Ok(stored),
-            Ok(_) | Err(_) => Err(Mismatch::Changed(
+            Ok(_) | Err(_) => Err(Mismatch::StoreChanged(
                 "the settings in the store are damaged".to_owned(),
             )),
         }
     }
 
     fn verdict(&self, own: &IdSettings) -> Verdict {
-        // `changes_from` describes each difference that can change a record ID, and ignores others.
-        let changes = own.changes_from(&self.accepted);
-        if changes.is_empty() {
+        let Some(mismatch) = Mismatch::between(&self.accepted, own) else {
             return Verdict::Same;
-        }
+        };
 
-        let mismatch = Mismatch::of_changes(&changes);
         let is_previous = self
             .previous
             .as_ref()

@@ -1,5 +1,7 @@
 //! Decides whether an instance may use its ID settings, given how they relate to the stored ones.
 
+use oncegate_core::routes::id_settings::IdSettings;
+
 use crate::store::checks::identity::Mark;
 
 const CONSEQUENCE: &str = "A retry of an earlier request whose record ID changes can execute again";
@@ -21,17 +23,22 @@ pub(crate) enum ChangePermission {
     Denied,
     /// It may use the previous settings. This applies to a normal start, and to any other reload.
     RevertOnly,
-    /// It may use any settings, because the operator has passed `--accept-config-change`.
+    /// It may use any routes and `[defaults]`. This applies to `reload --accept-config-change`.
+    RoutesOnly,
+    /// It may use any settings. This applies to `run --accept-config-change`.
     Allowed,
 }
 
 /// Why this instance's settings cannot be used with those in the store.
 #[derive(Debug, thiserror::Error)]
 pub enum Mismatch {
-    /// The settings derive different record IDs, or the stored ones are damaged. The text lists the
-    /// differences, or reports the damage.
+    /// The routes or `[defaults]` derive different record IDs. The text lists the differences.
     #[error("the configuration changes record IDs: {0}. {CONSEQUENCE}")]
-    Changed(String),
+    RoutesChanged(String),
+    /// `[store]` derives different record IDs, or may do so because the stored settings are
+    /// damaged. The text lists all differences, or reports the damage.
+    #[error("the configuration changes record IDs: {0}. {CONSEQUENCE}")]
+    StoreChanged(String),
     /// The stored settings need a newer release of oncegate. `--accept-config-change` does not
     /// override this, because the running release may derive other record IDs from the same
     /// configuration.
@@ -60,7 +67,7 @@ impl Mismatch {
     /// Returns what an operator can do about the mismatch.
     pub fn remedy(&self) -> &'static str {
         match self {
-            Self::Changed(_) => {
+            Self::RoutesChanged(_) | Self::StoreChanged(_) => {
                 "restore these settings, or start once with `oncegate run --accept-config-change`"
             }
             Self::NewerRelease { .. } => "run the release that last used this store",
@@ -72,13 +79,22 @@ impl Mismatch {
         }
     }
 
-    pub(super) fn of_changes(changes: &[String]) -> Self {
-        Self::Changed(changes.join("; "))
+    /// Returns how `new` can change the record IDs of `old`, if it can.
+    pub(super) fn between(old: &IdSettings, new: &IdSettings) -> Option<Self> {
+        let changes = new.changes_from(old).join("; ");
+        if changes.is_empty() {
+            None
+        } else if new.has_same_store(old) {
+            Some(Self::RoutesChanged(changes))
+        } else {
+            Some(Self::StoreChanged(changes))
+        }
     }
 
     pub(super) fn reload_error(&self) -> String {
         let remedy = match self {
-            Self::Changed(_) => "restart with --accept-config-change",
+            Self::RoutesChanged(_) => "run `oncegate reload --accept-config-change`",
+            Self::StoreChanged(_) => "restart with --accept-config-change",
             Self::NewerRelease { .. } | Self::Moving | Self::Moved => self.remedy(),
         };
         format!("{self}. To apply the change, {remedy}")
@@ -116,15 +132,22 @@ pub(super) fn decide(
     verdict: Verdict,
     permission: ChangePermission,
 ) -> Result<Option<String>, Mismatch> {
-    use ChangePermission::{Allowed, Denied, RevertOnly};
+    use ChangePermission::{Allowed, Denied, RevertOnly, RoutesOnly};
 
     let warning = match (verdict, permission) {
-        (Verdict::New, Denied | RevertOnly | Allowed) => {
+        (Verdict::New, Denied | RevertOnly | RoutesOnly | Allowed) => {
             format!("initialising a {NEW_STORE}; {NEW_STORE_REMEDY}")
         }
 
-        (Verdict::Same, Denied | RevertOnly) => return Ok(None),
+        (Verdict::Same, Denied | RevertOnly | RoutesOnly) => return Ok(None),
         (Verdict::Same, Allowed) => NEEDLESS_FLAG.to_owned(),
+
+        (Verdict::Revert(mismatch) | Verdict::Incompatible(mismatch), RoutesOnly) => {
+            let Mismatch::RoutesChanged(_) = mismatch else {
+                return Err(mismatch);
+            };
+            accepted(&mismatch)
+        }
 
         (Verdict::Revert(mismatch), Denied) => return Err(mismatch),
         (Verdict::Revert(mismatch), RevertOnly | Allowed) => {
@@ -135,9 +158,12 @@ pub(super) fn decide(
         (Verdict::Incompatible(mismatch @ Mismatch::NewerRelease { .. }), Allowed) => {
             return Err(mismatch);
         }
-        (Verdict::Incompatible(mismatch), Allowed) => {
-            format!("accepted by --accept-config-change: {mismatch}")
-        }
+        (Verdict::Incompatible(mismatch), Allowed) => accepted(&mismatch),
     };
     Ok(Some(warning))
+}
+
+/// Returns the warning about a change that the operator has accepted.
+pub(super) fn accepted(mismatch: &Mismatch) -> String {
+    format!("accepted by --accept-config-change: {mismatch}")
 }

@@ -105,6 +105,62 @@ fn refused_reload_applies_nothing() {
 }
 
 #[test]
+fn flag_accepts_one_reload_and_a_restart_needs_none() {
+    let upstream = Upstream::payments();
+    let builder = Backend::Embedded.proxy(&upstream);
+    let proxy = builder.start();
+    proxy.send(&Req::pay("old")).expect(201, "", "executed");
+    let webhook = orders(&builder, &["outcome = 'webhook'"]);
+
+    let refused = proxy.reload_command(&webhook.toml(), &[]);
+    assert_eq!(refused.code, 78);
+    assert!(refused.stderr.contains("reload --accept-config-change"));
+
+    let accepted = proxy.reload_command(&webhook.toml(), &[ACCEPT_FLAG]);
+    assert_eq!(accepted.code, 0, "{accepted:?}");
+    assert!(accepted.stderr.contains("route `orders`: `key.per_path`"));
+    proxy.wait_event("reloaded");
+    proxy.send(&order("new")).expect(201, "", "executed");
+
+    let next = orders(&builder, &[PARTNER]);
+    proxy.reload(&next).unwrap_err();
+    assert_eq!(proxy.reload_command(&next.toml(), &[]).code, 78);
+    drop(proxy);
+
+    let proxy = webhook.start();
+    assert_eq!(proxy.log_count("record IDs"), 0);
+    proxy.send(&Req::pay("old")).expect(201, "", "replayed");
+    proxy.send(&order("new")).expect(201, "", "replayed");
+    assert_eq!(upstream.executions_total(), 2);
+}
+
+#[test]
+fn flag_of_a_reload_never_accepts_store_settings() {
+    let upstream = Upstream::payments();
+    let builder = Backend::Embedded.proxy(&upstream);
+    builder
+        .start()
+        .send(&order("k"))
+        .expect(201, "", "executed");
+
+    for line in [&format!("hash_key = {OTHER:?}"), "namespace = 'two'"] {
+        let changed = builder.clone().set("store", line).defaults(PARTNER);
+        // The instance in shadow mode already runs with the setting, so only the store differs.
+        for running in [builder.clone(), changed.clone().defaults(SHADOW)] {
+            let output = running
+                .start()
+                .reload_command(&changed.toml(), &[ACCEPT_FLAG]);
+            assert_eq!(output.code, 78, "{output:?}");
+            assert!(output.stderr.contains("restart with"), "{output:?}");
+        }
+    }
+
+    let proxy = builder.start();
+    assert_eq!(proxy.log_count("record IDs"), 0);
+    proxy.send(&order("k")).expect(201, "", "replayed");
+}
+
+#[test]
 fn only_routes_that_change_an_id_count_as_a_change() {
     let upstream = Upstream::payments();
     let base = Backend::Embedded.proxy(&upstream);

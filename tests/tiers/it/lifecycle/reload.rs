@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::support::{
     client::Req,
-    proxy::{ADMIN_TOKEN, CliOutput, Proxy, ProxyBuilder, run_cli},
+    proxy::{ADMIN_TOKEN, CliOutput, Proxy, ProxyBuilder},
     sync::Latch,
     upstream::{Script, Upstream},
 };
@@ -261,18 +261,6 @@ fn lease_is_validated_against_active_store_timeout() {
     proxy.wait_event("reloaded");
 }
 
-/// Overwrites the config file and runs `oncegate reload`.
-fn reload_command(proxy: &Proxy, config: &str) -> CliOutput {
-    std::fs::write(proxy.config.file(), config).unwrap();
-    run_cli(&[
-        "reload",
-        "--admin",
-        &proxy.admin_address(),
-        "--token",
-        ADMIN_TOKEN,
-    ])
-}
-
 #[test]
 fn reload_command_prints_what_changed() {
     let upstream = Upstream::payments();
@@ -289,7 +277,7 @@ fn reload_command_prints_what_changed() {
         .set("server", "idle_timeout = '9s'")
         .route("name = 'b'\npath = '/b'\nmode = 'off'")
         .route(&format!("{pay}\nkey.required = true"));
-    let output = reload_command(&proxy, &changed.toml());
+    let output = proxy.reload_command(&changed.toml(), &[]);
     assert_eq!(output.code, 0, "{output:?}");
     let expected = [
         &format!("reloaded {}", proxy.config.file().display()),
@@ -324,20 +312,21 @@ fn reload_command_prints_the_errors_of_the_instance() {
         ("retension = '1h'", "did you mean `retention`?"),
         ("scope = []", "changes record IDs"),
     ] {
-        let output = reload_command(&proxy, &proxy.config.clone().defaults(line).toml());
+        let output = proxy.reload_command(&proxy.config.clone().defaults(line).toml(), &[]);
         assert!(
             output.code == 78 && output.stderr.contains(expected) && output.stdout.is_empty(),
             "{output:?}"
         );
     }
     assert!(
-        reload_command(&proxy, &proxy.config.toml())
+        proxy
+            .reload_command(&proxy.config.toml(), &[])
             .stdout
             .contains("is unchanged")
     );
     proxy.sigterm();
     proxy.wait_not_ready();
-    let output = reload_command(&proxy, &proxy.config.toml());
+    let output = proxy.reload_command(&proxy.config.toml(), &[]);
     assert!(
         output.code == 1 && output.stderr.contains("shutting down"),
         "{output:?}"
@@ -350,7 +339,7 @@ fn reload_of_an_unchanged_file_says_so_and_rereads_secrets() {
     std::fs::write(config.dir().join("token"), ADMIN_TOKEN).unwrap();
     let proxy = config.start();
     std::fs::write(config.dir().join("token"), "rotated").unwrap();
-    let CliOutput { code, stdout, .. } = reload_command(&proxy, &config.toml());
+    let CliOutput { code, stdout, .. } = proxy.reload_command(&config.toml(), &[]);
     assert!(
         code == 0 && stdout.contains("oncegate.toml is unchanged") && !stdout.contains("rotated"),
         "{stdout}"

@@ -146,3 +146,34 @@ fn only_one_of_two_configurations_initialises_a_store() {
     assert_eq!(refused.len(), 1, "{results:?}");
     assert_eq!(proxies[refused[0]].wait_exit(DEADLINE), 78);
 }
+
+#[test]
+fn reload_accepts_a_change_only_if_the_store_records_it() {
+    let (mut redis, upstream) = (RedisServer::start(), Upstream::payments());
+    let builder = || Proxy::builder(&upstream).store(&redis.url());
+    let instances = [builder().start(), builder().start()];
+    let changed = builder().defaults(OTHER_SCOPE);
+    let request = tenant_request("k1");
+    instances[0].send(&request).expect(201, "", "executed");
+
+    redis.kill();
+    let refused = instances[0].reload_command(&changed.toml(), &[ACCEPT_FLAG]);
+    assert!(
+        refused.code == 78 && refused.stderr.contains("cannot record"),
+        "{refused:?}"
+    );
+    redis.restart();
+
+    for proxy in &instances {
+        proxy
+            .send_until_settled(&request)
+            .expect(201, "", "replayed");
+        let output = proxy.reload_command(&changed.toml(), &[ACCEPT_FLAG]);
+        assert!(
+            output.code == 0 && output.stderr.contains("[defaults]: `scope`"),
+            "{output:?}"
+        );
+    }
+    assert_eq!(changed.start().log_count("record IDs"), 0);
+    assert_eq!(upstream.executions("k1"), 1);
+}
