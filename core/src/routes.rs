@@ -18,6 +18,7 @@
 
 mod host;
 pub mod id_settings;
+mod lost_protection;
 mod path;
 mod route;
 pub mod samples;
@@ -28,6 +29,7 @@ use std::{cell::OnceCell, sync::Arc};
 
 pub use host::HostPattern;
 use http::Method;
+pub use lost_protection::LostProtection;
 pub use path::canonical;
 pub use route::{Matcher, OwnFields, Route};
 use template::Case;

@@ -3,6 +3,8 @@
 
 use std::collections::BTreeSet;
 
+use oncegate_core::{idempotency::policy::Mode, routes::LostProtection};
+
 use crate::config::{Key, Settings};
 
 /// Returns one line per change. `old` and `new` are the settings in use before and after the
@@ -25,6 +27,24 @@ pub(super) fn describe(old: &Settings, new: &Settings, mut keys: BTreeSet<Key>) 
         }
     }
     lines
+}
+
+/// Returns the warning about requests that a reload has stopped protecting.
+pub(super) fn describe_loss(loss: &LostProtection<'_>) -> String {
+    let methods: Vec<_> = loss.methods.iter().map(|method| method.as_str()).collect();
+    let cause = if loss.to.policy.mode == Mode::Enforce {
+        "does not list the method".to_owned()
+    } else {
+        format!("is in {} mode", loss.to.policy.mode.as_str())
+    };
+
+    format!(
+        "{} requests of route `{}` lose their protection if they now go to route `{}`, which \
+         {cause}. Their retries execute again",
+        methods.join(", "),
+        loss.from.name,
+        loss.to.name
+    )
 }
 
 /// Returns whether only a restart applies `key`. A reload does apply the store's credentials, which

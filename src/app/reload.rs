@@ -205,6 +205,12 @@ impl App {
             );
         }
 
+        let losses = self.settings.routes.lost_protection(&old_settings.routes);
+        let losses: Vec<_> = losses.iter().map(changes::describe_loss).collect();
+        for loss in &losses {
+            tracing::warn!("{loss}");
+        }
+
         let changed_keys = old_revision.changed_keys(&self.revision);
         let warnings = loaded
             .warnings
@@ -215,7 +221,7 @@ impl App {
             file_changed: !self.revision.has_same_file(&old_revision),
             changes: changes::describe(&old_settings, &self.settings, changed_keys),
             needs_restart: needs_restart.into_iter().map(str::to_owned).collect(),
-            warnings: warnings.map(ToString::to_string).collect(),
+            warnings: warnings.map(ToString::to_string).chain(losses).collect(),
         }
     }
 

@@ -84,9 +84,6 @@ impl Matcher {
     }
 
     /// Returns whether `self` matches every request that `other` does.
-    ///
-    /// The result is `false` if `self` has a broader path template, such as `/orders/{id}` against
-    /// `/orders/new`. Such a route is tried later, so it cannot hide `other` anyway.
     pub(super) fn covers(&self, other: &Self) -> bool {
         let covers_hosts = match (&self.host, &other.host) {
             (None, _) => true,
@@ -97,7 +94,7 @@ impl Matcher {
         // If `other` ignores case, `self` must too, or it would miss some of the paths that `other`
         // matches.
         let covers_case = self.ignore_case || !other.ignore_case;
-        let covers_paths = covers_case && self.path.is_equivalent(&other.path, self.case());
+        let covers_paths = covers_case && self.path.covers(&other.path, self.case());
 
         let is_implied = |ours| other.when.iter().any(|theirs| theirs.implies(ours));
         let covers_conditions = self.when.iter().all(is_implied);
@@ -105,7 +102,7 @@ impl Matcher {
         covers_hosts && covers_paths && covers_conditions
     }
 
-    fn overlaps(&self, other: &Self) -> bool {
+    pub(super) fn overlaps(&self, other: &Self) -> bool {
         let hosts_overlap = match (&self.host, &other.host) {
             (Some(ours), Some(theirs)) => ours.covers(theirs) || theirs.covers(ours),
             (None, _) | (_, None) => true,

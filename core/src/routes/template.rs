@@ -123,17 +123,15 @@ impl Segment {
         }
     }
 
-    /// Returns whether both match the same segments. The names of parameters do not matter.
-    fn is_equivalent(&self, other: &Self, case: Case) -> bool {
+    /// Returns whether `self` matches every segment that `other` does.
+    fn covers(&self, other: &Self, case: Case) -> bool {
         match (self, other) {
-            (Self::Literal(ours), Self::Literal(theirs)) => ours.get(case) == theirs.get(case),
+            (_, Self::Literal(theirs)) => self.matches(theirs.get(case), case),
             (Self::Parameter(ours), Self::Parameter(theirs)) => {
-                ours.prefix.get(case) == theirs.prefix.get(case)
-                    && ours.suffix.get(case) == theirs.suffix.get(case)
+                theirs.prefix.get(case).starts_with(ours.prefix.get(case))
+                    && theirs.suffix.get(case).ends_with(ours.suffix.get(case))
             }
-            (Self::Literal(_), Self::Parameter(_)) | (Self::Parameter(_), Self::Literal(_)) => {
-                false
-            }
+            (Self::Literal(_), Self::Parameter(_)) => false,
         }
     }
 }
@@ -358,13 +356,16 @@ impl PathTemplate {
         lengths_fit && pairs.all(|(ours, theirs)| ours.overlaps(theirs))
     }
 
-    pub(super) fn is_equivalent(&self, other: &Self, case: Case) -> bool {
-        if self.has_rest != other.has_rest || self.segments.len() != other.segments.len() {
-            return false;
-        }
+    /// Returns whether `self` matches every path that `other` does.
+    pub(super) fn covers(&self, other: &Self, case: Case) -> bool {
+        let lengths_fit = if self.has_rest {
+            self.segments.len() <= other.segments.len()
+        } else {
+            !other.has_rest && self.segments.len() == other.segments.len()
+        };
 
         let mut pairs = iter::zip(&self.segments, &other.segments);
-        pairs.all(|(ours, theirs)| ours.is_equivalent(theirs, case))
+        lengths_fit && pairs.all(|(ours, theirs)| ours.covers(theirs, case))
     }
 }
 
@@ -489,7 +490,7 @@ mod tests {
             for (one, other) in [(&issue, &template), (&template, &issue)] {
                 assert_eq!(one.overlaps(other), overlaps, "{text}");
                 assert_eq!(
-                    one.is_equivalent(other, Case::Sensitive),
+                    one.covers(other, Case::Sensitive) && other.covers(one, Case::Sensitive),
                     is_equivalent,
                     "{text}"
                 );

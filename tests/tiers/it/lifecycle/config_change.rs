@@ -161,6 +161,37 @@ fn flag_of_a_reload_never_accepts_store_settings() {
 }
 
 #[test]
+fn reload_warns_when_requests_lose_their_protection() {
+    const WARNING: &str = "lose their protection";
+    let builder = Proxy::builder(&Upstream::payments());
+    let proxy = builder.start();
+
+    let in_shadow = Some("route `orders`, which is in shadow mode");
+    for (config, cause) in [
+        (orders(&builder, &[SHADOW]), in_shadow),
+        (orders(&builder, &[SHADOW]), None),
+        (orders(&builder, &[]), None),
+        (orders(&builder, &[SHADOW]), in_shadow),
+        (orders(&builder, &["methods = ['PUT']"]), None),
+        (builder.clone(), Some("PUT requests of route `orders`")),
+        (builder.defaults("mode = 'off'"), Some("in off mode")),
+    ] {
+        let output = proxy.reload_command(&config.toml(), &[]);
+
+        assert_eq!(output.code, 0, "{output:?}");
+        assert_eq!(
+            output.stderr.contains(WARNING),
+            cause.is_some(),
+            "{output:?}"
+        );
+        if let Some(cause) = cause {
+            assert!(output.stderr.contains(cause), "{output:?}");
+            proxy.wait_log_text(cause);
+        }
+    }
+}
+
+#[test]
 fn only_routes_that_change_an_id_count_as_a_change() {
     let upstream = Upstream::payments();
     let base = Backend::Embedded.proxy(&upstream);

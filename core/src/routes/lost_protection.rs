@@ -1,0 +1,106 @@
+//! Finds the requests that one route table protects, and its successor does not.
+
+use http::Method;
+
+use super::{Route, RouteTable};
+
+/// Requests that went to a route that enforced, and now go to one that does not protect them.
+#[derive(Debug)]
+pub struct LostProtection<'t> {
+    /// Their route in the old table.
+    pub from: &'t Route,
+    /// Their route in the new table.
+    pub to: &'t Route,
+    /// Their methods.
+    pub methods: Vec<&'t Method>,
+}
+
+impl RouteTable {
+    /// Returns the requests that lose their protection if this table replaces `old`.
+    ///
+    /// Routes are compared in pairs, so a loss is also reported if it takes several other routes
+    /// together to prevent it.
+    pub fn lost_protection<'t>(&'t self, old: &'t Self) -> Vec<LostProtection<'t>> {
+        let mut losses = Vec::new();
+        for from in old.enforcing() {
+            for to in self.all().filter(|to| to.matcher.overlaps(&from.matcher)) {
+                let is_lost = |method: &&Method| {
+                    to.leaves_unprotected(method)
+                        && old.may_select(from, method, to)
+                        && self.may_select(to, method, from)
+                };
+
+                let methods: Vec<_> = from.policy.methods.iter().filter(is_lost).collect();
+                if !methods.is_empty() {
+                    losses.push(LostProtection { from, to, methods });
+                }
+            }
+        }
+        losses
+    }
+
+    /// Returns `false` if an earlier route takes all requests with `method` that match both this
+    /// table's `route` and `other`.
+    fn may_select(&self, route: &Route, method: &Method, other: &Route) -> bool {
+        !self.routes.iter().any(|earlier| {
+            earlier.precedes(route)
+                && earlier.policy.has_method(method)
+                && (earlier.matcher.covers(&route.matcher)
+                    || earlier.matcher.covers(&other.matcher))
+        })
+    }
+}
+
+impl Route {
+    fn leaves_unprotected(&self, method: &Method) -> bool {
+        if self.policy.has_method(method) {
+            return !self.is_enforcing();
+        }
+        // Only `[defaults]` receives methods that it does not list.
+        self.template().is_none()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{idempotency::policy::Mode, routes::samples};
+
+    /// Returns routes for PUT, which the defaults do not protect. A `~` marks shadow mode.
+    fn table(paths: &str) -> RouteTable {
+        let routes = paths.split_whitespace().map(|name| {
+            let mut route = samples::route(name, name.trim_start_matches('~'), &[Method::PUT]);
+            if name.starts_with('~') {
+                route.policy.mode = Mode::Shadow;
+            }
+            route
+        });
+        samples::table(routes.collect())
+    }
+
+    #[test]
+    fn only_requests_that_were_protected_and_no_longer_are_count() {
+        for (old, new, expected) in [
+            ("/a", "~/a", Some("/a")),
+            ("/a /b", "/a", Some("/b")),
+            ("/a", "/a/b", Some("/a")),
+            ("/a/{id}", "/a/b", Some("/a/{id}")),
+            ("/a/{id}", "/a/{id}.json", Some("/a/{id}")),
+            ("/a/{*rest}", "/a", Some("/a/{*rest}")),
+            ("/a/{id}", "/a/{id} ~/a/b", Some("/a/{id}")),
+            ("/a", "/a ~/b", None),
+            ("/a/b", "/a/{*rest}", None),
+            ("/a/v{id}.json", "/a/{id}", None),
+            ("/a/b", "/a/b ~/a/{id}", None),
+            ("/a/{id} ~/{id}/b", "/a/{id} ~/{id}/b", None),
+            ("/{*rest} ~/a/{id}", "/{*rest} ~/a/b", None),
+        ] {
+            let (before, after) = (table(old), table(new));
+
+            let losses = after.lost_protection(&before);
+
+            let names: Vec<_> = losses.iter().map(|loss| &*loss.from.name.0).collect();
+            assert_eq!(names, expected.as_slice(), "{old} -> {new}");
+        }
+    }
+}
