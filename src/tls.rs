@@ -16,7 +16,10 @@ use oncegate_core::idempotency::identity::caller::ClientCertificate;
 use rustls::{
     RootCertStore,
     crypto::CryptoProvider,
-    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+    pki_types::{
+        CertificateDer, PrivateKeyDer,
+        pem::{self, PemObject},
+    },
 };
 
 pub(crate) use self::{
@@ -28,6 +31,10 @@ pub(crate) use self::{
 
 pub(crate) const ALPN_H2: &[u8] = b"h2";
 pub(crate) const ALPN_H1: &[u8] = b"http/1.1";
+
+/// Replaces the parser's errors, which quote their input. Even a certificate's PEM may hold a key.
+const INVALID_PEM: &str = "invalid PEM: expected Base64 between `-----BEGIN …-----` and \
+     `-----END …-----`, each on its own line";
 
 /// An invalid value in [`ClientSettings`] or [`server::ServerSettings`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -101,7 +108,7 @@ fn roots(ca: &[u8]) -> Result<RootCertStore, SettingsError> {
 fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let certificates: Vec<_> = CertificateDer::pem_slice_iter(pem)
         .collect::<Result<_, _>>()
-        .map_err(|error| format!("invalid PEM: {error}"))?;
+        .map_err(|_| INVALID_PEM.to_owned())?;
     if certificates.is_empty() {
         return Err("no PEM certificate found".to_owned());
     }
@@ -116,7 +123,8 @@ fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     match PrivateKeyDer::from_pem_slice(pem) {
         Ok(key) => Ok(key),
         Err(_) if memmem::find(pem, b"ENCRYPTED").is_some() => Err(ENCRYPTED.to_owned()),
-        Err(error) => Err(format!("no PEM private key found: {error}")),
+        Err(pem::Error::NoItemsFound) => Err("no PEM private key found".to_owned()),
+        Err(_) => Err(INVALID_PEM.to_owned()),
     }
 }
 

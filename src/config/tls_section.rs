@@ -372,17 +372,25 @@ impl<'a> PemSetting<'a> {
     }
 
     fn read_file(&self, path: &Path, sink: &mut Sink) -> Result<Vec<u8>, Reported> {
-        let path = self.base_dir.join(path);
-        match std::fs::read(&path) {
-            Ok(bytes) => Ok(bytes),
-            Err(error) => {
-                let Self { section, name, .. } = self;
-                let path = path.display();
-                let message = format!("`{section}.{name}`: cannot read the file {path}: {error}");
-                sink.error(self.pem.span.clone(), message);
-                Err(Reported)
-            }
-        }
+        let file = self.base_dir.join(path);
+        let error = match std::fs::read(&file) {
+            Ok(bytes) => return Ok(bytes),
+            Err(error) => error,
+        };
+
+        // A value that names no file may be an encoded key. Base64 and hex have no dot.
+        let span = self.pem.span.clone();
+        let shown = match span.as_ref().and_then(|span| sink.expanded.get(span)) {
+            Some(reference) => format!("named by `{reference}`"),
+            None if self.is_private_key && path.extension().is_none() => "that it names".to_owned(),
+            None => file.display().to_string(),
+        };
+
+        let Self { section, name, .. } = self;
+        let message = format!("`{section}.{name}`: cannot read the file {shown}: {error}");
+        let hint = "use the path of a readable file, or PEM text that is not encoded again";
+        sink.error(span, message).hint(hint);
+        Err(Reported)
     }
 
     /// Fails if the PEM text of a private key is written in the configuration file itself. Text

@@ -51,6 +51,15 @@ pub(super) fn parse_unix(rest: &str) -> Result<RedisAddress, ParseError> {
     if path.is_empty() {
         return Err(ParseError::new("`redis+unix:` requires a socket path"));
     }
+
+    // Errors show the path, so it must not hold a password.
+    let hint = "use `redis+unix:PATH?db=0&user=USER&pass=PASSWORD`";
+    let has_login = path
+        .rsplit_once('@')
+        .is_some_and(|(login, _)| login.contains(':'));
+    if has_login || path.contains("pass=") {
+        return Err(ParseError::new("the socket path contains a password").hint(hint));
+    }
     let socket_path = parse_socket_path(path)?;
 
     let mut credentials = Credentials::default();
@@ -61,7 +70,6 @@ pub(super) fn parse_unix(rest: &str) -> Result<RedisAddress, ParseError> {
             Some(("user", user)) => credentials.username = Some(percent_decode(user)?),
             Some(("pass", password)) => credentials.password = Some(percent_decode(password)?),
             Some(_) | None => {
-                let hint = "use `redis+unix:PATH?db=0&user=USER&pass=PASSWORD`";
                 return Err(ParseError::new("invalid query parameter in the URL").hint(hint));
             }
         }

@@ -1,15 +1,90 @@
-//! Command output must not reveal the encryption key, and requests must not be able to forge log
-//! lines.
+//! Command output must not reveal secrets, and requests must not be able to forge log lines.
 
 use std::{fs, process::Command};
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 
 use crate::support::{
     client::Req,
     encryption::CANARY_KEY,
     http1::{DEADLINE, find},
-    proxy::{Proxy, binary},
+    proxy::{Proxy, binary, run_cli_with_env},
+    tls::TestCa,
     upstream::Upstream,
 };
+
+/// Runs `command` on a file with `settings`, where `${K}` is `value`. Asserts that it fails, and
+/// prints no part of `secret` as text or as a list of bytes.
+#[track_caller]
+fn expect_hidden(ca: &TestCa, command: &str, settings: &str, value: &str, secret: &str) {
+    let file = format!("upstream.url = 'https://127.0.0.1:9'\n{settings}\n");
+    fs::write(ca.path("oncegate.toml"), file).unwrap();
+
+    let output = run_cli_with_env(&ca.path(""), &[command], &[("K", value)]);
+
+    let text = output.stdout + &output.stderr;
+    assert!(output.code != 0 && !text.contains("invalid TOML"), "{text}");
+    for part in secret.as_bytes().chunks_exact(12) {
+        let list = format!("{part:?}");
+        for form in [part, list.trim_matches(['[', ']']).as_bytes()] {
+            assert_eq!(find(text.as_bytes(), form), None, "{settings}: {text}");
+        }
+    }
+}
+
+#[test]
+fn errors_never_print_a_malformed_private_key() {
+    let ca = TestCa::new();
+    ca.issue("a", "localhost");
+    let pem = fs::read_to_string(ca.path("a.key")).unwrap();
+    let body: String = pem.lines().filter(|line| !line.contains('-')).collect();
+    let encoded = BASE64_STANDARD.encode(&pem);
+
+    for (value, secret) in [
+        (&encoded, &encoded),
+        (&body, &body),
+        (&pem.replace('\n', " "), &body),
+        (&pem.replace('\n', ""), &body),
+        (&pem.replace('\n', "\\n"), &body),
+    ] {
+        fs::write(ca.path("bad.key"), value).unwrap();
+        for table in [
+            "{ cert = 'a.crt', key = '${K}' }",
+            "{ cert = '${K}', key = '${K}' }",
+            "{ cert = 'a.crt', key = '${file:bad.key}' }",
+            "{ cert = 'a.crt', key = 'bad.key' }",
+            &format!("{{ cert = 'a.crt', key = '{value}' }}"),
+        ] {
+            let tables =
+                ["server", "upstream", "store"].map(|name| format!("{name}.tls = {table}"));
+            let settings = format!("store.url = 'rediss://127.0.0.1:9'\n{}", tables.join("\n"));
+            expect_hidden(&ca, "run", &settings, value, secret);
+        }
+    }
+}
+
+#[test]
+fn errors_never_print_other_expanded_secrets() {
+    const SECRET: &str = "CanaryCanaryCanaryCanary";
+    let ca = TestCa::new();
+
+    for settings in [
+        "admin.token = '${K} ${K}'",
+        "admin.token = ['${K}']",
+        "store.encryption_key = ['${K}']",
+        "store.hash_key = '${K}'",
+        "store.password = '${K}'",
+        "store.sentinel_auth = '${K}'",
+        "store.tls = '${K}'",
+        "store.url = '${K}'",
+        "store.url = 'redis://app:${K}'",
+        "store.url = 'redis+unix://app:${K}@/absent.sock'",
+        "store.url = 'redis+unix:/absent.sock&pass=${K}'",
+        "store.url = 'postgres://app:${K}/${K}@127.0.0.1:9'",
+    ] {
+        expect_hidden(&ca, "doctor", settings, SECRET, SECRET);
+    }
+}
 
 #[test]
 fn check_and_explain_never_print_the_encryption_key() {
