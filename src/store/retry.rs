@@ -13,6 +13,9 @@ const TIMEOUT_FACTOR: u32 = 4;
 /// The pause between two attempts, which avoids a busy loop when they fail immediately.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
+/// The longest pause between the background attempts to end a claim, after its request gave up.
+pub(crate) const MAX_BACKGROUND_DELAY: Duration = Duration::from_secs(5);
+
 #[derive(Debug)]
 pub(crate) struct RetriedSwap {
     /// The result of the last attempt.

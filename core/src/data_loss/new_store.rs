@@ -7,29 +7,30 @@
 
 use std::time::Duration;
 
-/// The length of the grace period. Other instances need up to two seconds to reconnect, and one
-/// more to check their epochs. The fourth second is a margin.
-const EMPTY_STORE_GRACE: Duration = Duration::from_secs(4);
+/// The longest delay between two attempts of an instance to reconnect to Redis.
+pub const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(2);
+/// The time between an instance's health polls, each of which checks its epochs.
+pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The grace period lets other instances reconnect and poll, and has a margin.
+const EMPTY_STORE_GRACE: Duration = MAX_RECONNECT_DELAY
+    .saturating_add(POLL_INTERVAL)
+    .saturating_add(Duration::from_secs(1));
 /// A first contact later than this after startup suggests an outage, in which the store may have
 /// lost data.
 const LATE_CONNECT_THRESHOLD: Duration = Duration::from_secs(1);
-/// An instance opens up to this many connections to a primary, besides [`Clients::own_extra`].
-const BASE_CONNECTIONS: u64 = 3;
 
 /// The clients of one primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Clients {
     /// The number of connections, or `None` if `INFO` omits it.
     pub connected: Option<u64>,
-    /// The number of this instance's optional connections: one for each worker thread that has its
-    /// own, and in a cluster one that polls the slot map.
-    pub own_extra: u64,
+    /// How many of them can belong to this instance.
+    pub own: u64,
 }
 
 impl Clients {
     fn suggest_another_instance(&self) -> bool {
-        let own = BASE_CONNECTIONS + self.own_extra;
-        self.connected.is_some_and(|connected| connected > own)
+        self.connected.is_some_and(|connected| connected > self.own)
     }
 }
 
@@ -68,20 +69,17 @@ mod tests {
     fn claims_wait_if_any_primary_has_other_clients() {
         let unshared = Clients {
             connected: Some(2),
-            own_extra: 0,
+            own: 3,
         };
 
-        for (connected, own_extra, expected_secs) in [
-            (None, 0, 0),
-            (Some(3), 0, 0),
-            (Some(4), 0, 4),
-            (Some(5), 2, 0),
-            (Some(6), 2, 4),
+        for (connected, own, expected_secs) in [
+            (None, 3, 0),
+            (Some(3), 3, 0),
+            (Some(4), 3, 4),
+            (Some(5), 5, 0),
+            (Some(6), 5, 4),
         ] {
-            let clients = Clients {
-                connected,
-                own_extra,
-            };
+            let clients = Clients { connected, own };
 
             let wait = grace_period(Duration::ZERO, &[unshared, clients]);
 

@@ -5,14 +5,13 @@
 
 use std::time::Duration;
 
+use oncegate_core::data_loss::new_store::POLL_INTERVAL;
 use tokio::time::Instant;
 
 use super::{
     suspension::{SuspendReason, Suspensions},
     usage::Space,
 };
-
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The result of [`Backend::health`](crate::store::Backend::health).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -7,8 +7,9 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
-use oncegate_core::idempotency::{
-    RecordId, RecordSummary, RouteName, StateKind, UnknownReason, WallMillis,
+use oncegate_core::{
+    data_loss::new_store::MAX_RECONNECT_DELAY,
+    idempotency::{RecordId, RecordSummary, RouteName, StateKind, UnknownReason, WallMillis},
 };
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -17,6 +18,7 @@ use crate::{
     store::{
         Cursor, Store, StoreError,
         backend::{Selection, listing::IndexProgress},
+        retry::MAX_BACKGROUND_DELAY,
     },
     telemetry::{
         LogLimiter,
@@ -44,8 +46,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(15);
 const REBUILD_SLOWDOWN: u32 = 4;
 
 /// How long instances need after an outage to store the outcomes whose writes failed during it.
-/// They retry those writes at least every 5 seconds.
-const RECOVERY_TIME: Duration = Duration::from_secs(7);
+const RECOVERY_TIME: Duration = MAX_RECONNECT_DELAY.saturating_add(MAX_BACKGROUND_DELAY);
 
 /// The most log events of one count. More could overflow the log queue.
 const MAX_EVENTS_PER_COUNT: usize = 1024;

@@ -14,15 +14,14 @@ use super::lease::RENEWALS_PER_LEASE;
 use crate::{
     proxy::Proxy,
     runtime::shutdown::Phase,
-    store::{Store, StoreError},
+    store::{Store, StoreError, retry::MAX_BACKGROUND_DELAY},
     telemetry::{log::AUDIT_TARGET, metrics::GaugeGuard},
 };
 
 const MIN_DELAY: Duration = Duration::from_millis(50);
 
 const MAX_OUTCOME_DELAY: Duration = Duration::from_secs(1);
-
-const MAX_RELEASE_DELAY: Duration = Duration::from_secs(5);
+const _: () = assert!(MAX_OUTCOME_DELAY.as_millis() <= MAX_BACKGROUND_DELAY.as_millis());
 
 /// Spawns a task that runs [`retry_write`] until that returns or the shutdown grace period expires.
 ///
@@ -295,7 +294,7 @@ impl PendingRelease {
             }
 
             tokio::time::sleep(delay).await;
-            delay = (delay * 2).min(MAX_RELEASE_DELAY);
+            delay = (delay * 2).min(MAX_BACKGROUND_DELAY);
         }
     }
 

@@ -194,8 +194,22 @@ impl NodeConnections {
         self.per_worker.get(index)?.as_ref()
     }
 
-    pub(super) fn worker_connections(&self) -> u64 {
-        self.per_worker.iter().flatten().count() as u64
+    /// Returns how many connections these are, counting the one for `WAIT` even if it is absent.
+    pub(super) fn max_count(&self) -> u64 {
+        // The pattern names every field, so that a new connection cannot be left out.
+        let Self {
+            small,
+            large,
+            per_worker,
+            replicas: _,
+            id: _,
+            endpoint: _,
+            run_id: _,
+            write_error: _,
+        } = self;
+
+        let batched = per_worker.iter().flatten().chain([small, large]);
+        batched.count() as u64 + 1
     }
 
     /// Returns the small connection, regardless of the current thread.

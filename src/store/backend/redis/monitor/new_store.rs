@@ -77,13 +77,9 @@ impl Monitor {
 
         // In a cluster, one more connection to each node polls the slot map.
         let discovery_connections = u64::from(self.router.is_sharded());
-        let worker_connections = replies.conns.worker_connections();
-
-        // `grace_period` assumes that up to three connections, plus `own_extra`, belong to this
-        // instance. Any others belong to other clients.
         Ok(Clients {
             connected: info_number(&info, "connected_clients"),
-            own_extra: discovery_connections + worker_connections,
+            own: discovery_connections + replies.conns.max_count(),
         })
     }
 

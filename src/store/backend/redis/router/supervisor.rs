@@ -27,6 +27,7 @@ use std::{
     time::Duration,
 };
 
+use oncegate_core::data_loss::new_store::MAX_RECONNECT_DELAY;
 use redis::RedisError;
 use tokio::{
     sync::watch,
@@ -53,11 +54,9 @@ use crate::{
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 
-/// The longest reconnect delay for a standalone server.
-const MAX_BACKOFF: Duration = Duration::from_secs(2);
-
 /// The longest delay for Sentinel and Cluster, where a replica may be promoted at any time.
 const MAX_FAILOVER_BACKOFF: Duration = Duration::from_millis(250);
+const _: () = assert!(MAX_FAILOVER_BACKOFF.as_millis() <= MAX_RECONNECT_DELAY.as_millis());
 
 /// One heartbeat in this many runs the preflight checks instead of a ping.
 const HEARTBEATS_PER_PREFLIGHT: u32 = 10;
@@ -238,7 +237,7 @@ impl Supervisor {
 
     async fn connect_with_backoff(&mut self) -> (NodeConnections, Drivers) {
         let max_backoff = match self.options.kind {
-            TopologyKind::Standalone => MAX_BACKOFF,
+            TopologyKind::Standalone => MAX_RECONNECT_DELAY,
             TopologyKind::Sentinel | TopologyKind::Cluster => MAX_FAILOVER_BACKOFF,
         };
 
