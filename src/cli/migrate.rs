@@ -17,7 +17,8 @@ use crate::{
 /// stores. First marks the old store as moved: its instances then answer protected requests with
 /// 503, and none starts on it. Start instances on the new store only after exit code 0.
 ///
-/// After a failure or an interruption the mark stays. Run the command again, or use --abort.
+/// After a failure or an interruption the mark stays. Run the command again, or use --abort unless
+/// the mark is final.
 ///
 /// Exits with 1 if a check refuses the move, a store changes during the copy, the destination is
 /// full, or two records with the same ID differ. Exits with 69 if a store is unavailable, and 73 if

@@ -41,6 +41,9 @@ const MIN_TIMEOUT: Duration = Duration::from_secs(10);
 const STILL_MARKED: &str = "the source stays marked as moved, so its instances answer protected \
      requests with 503. Run this again to finish, or add --abort to resume on the source";
 
+const MAY_BE_FINAL: &str = "the source stays marked as moved, and its mark may already be final. \
+     Run this again to finish or confirm the move";
+
 /// Where a migration sends the messages that precede its result.
 #[derive(Clone, Copy)]
 pub(crate) struct Messages<'a> {
@@ -115,7 +118,14 @@ impl<'a> Migration<'a> {
         let has_lost_mark = matches!(result, Err(MigrateError::MarkLost(_)));
         let is_marked_by_this_run = checked.source.has_own_mark;
         if is_marked_by_this_run && !is_finished && !has_lost_mark {
-            (self.messages.warning)(STILL_MARKED);
+            // A final mark cannot be removed, and the source may have stored one without a reply.
+            let current = checked.source.read_settings().await;
+            let can_abort = current.is_ok_and(|current| current == checked.source.settings);
+            (self.messages.warning)(if can_abort {
+                STILL_MARKED
+            } else {
+                MAY_BE_FINAL
+            });
         }
         result
     }

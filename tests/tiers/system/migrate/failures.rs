@@ -213,3 +213,20 @@ fn only_the_later_of_two_runs_succeeds() {
     expect_failure(&earlier.join().unwrap(), 1, "has taken over the source");
     expect_copied(later.join().unwrap(), 2, 0);
 }
+
+#[test]
+fn abort_is_not_suggested_after_a_final_mark() {
+    let (source, upstream) = (Backend::redis(), Upstream::payments());
+    let old = source.proxy(&upstream);
+    seed(&old, &["paid"]);
+    let new = Backend::Embedded.proxy(&upstream);
+    let relay = FaultRelay::start(source.address());
+    relay.lose_reply_to(br#""state":"final""#);
+
+    let output = migrate(&source.url_through(&relay), &new, &[]);
+
+    expect_failure(&output, 69, "may already be final");
+    assert!(!output.stderr.contains("--abort"), "{output:?}");
+    assert_eq!(mark_of(&source, &old).as_deref(), Some("final"));
+    expect_copied(migrate(&source.url(), &new, &[]), 0, 1);
+}
