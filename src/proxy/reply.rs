@@ -53,7 +53,7 @@ pub enum IdempotencyStatus {
     Replayed,
     /// The operation is still running.
     InProgress,
-    /// The key was already used for a different request.
+    /// The key was already used for a different request, or with different credentials.
     Mismatch,
     /// The operation may or may not have been executed.
     Unknown,

@@ -183,7 +183,9 @@ impl Problem {
             }
             Rejection::CallerChanged => {
                 let detail = detail::caller_changed(policy, headers);
-                Self::new(ProblemType::CallerChanged, detail).with_status(policy.conflict_status)
+                Self::new(ProblemType::CallerChanged, detail)
+                    .with_status(policy.conflict_status)
+                    .with_idempotency_status(IdempotencyStatus::Mismatch)
             }
             Rejection::RequestInvalid(reason) => {
                 Self::request_invalid(detail::invalid_request(*reason))

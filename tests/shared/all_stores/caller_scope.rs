@@ -43,7 +43,7 @@ fn caller_changed(backend: &Backend) {
     let mut first = Req::pay("k1").auth(&old).begin(proxy.address());
     upstream.wait_requests(1);
     let rejected = proxy.send(&Req::pay("k1").auth(&new));
-    rejected.expect(409, "caller-changed", "not-executed");
+    rejected.expect(409, "caller-changed", "mismatch");
     assert!(
         rejected.json()["detail"]
             .as_str()
@@ -56,12 +56,12 @@ fn caller_changed(backend: &Backend) {
     first.response().expect(201, "", "executed");
     proxy
         .send(&Req::pay("k1").auth(&new))
-        .expect(409, "caller-changed", "not-executed");
+        .expect(409, "caller-changed", "mismatch");
     // Credentials are checked before the fingerprint, so the response reveals nothing about the
     // original request.
     proxy
         .send(&Req::pay("k1").auth(&new).body("{}"))
-        .expect(409, "caller-changed", "not-executed");
+        .expect(409, "caller-changed", "mismatch");
     proxy
         .send(&Req::pay("k1").auth(&old))
         .expect(201, "", "replayed");
@@ -76,7 +76,7 @@ fn caller_changed(backend: &Backend) {
         .expect(502, "outcome-unknown", "unknown");
     proxy
         .send(&Req::pay("k2").auth(&new))
-        .expect(409, "caller-changed", "not-executed");
+        .expect(409, "caller-changed", "mismatch");
     // The new token can use new keys.
     upstream.set_script(Script::pay());
     proxy

@@ -27,11 +27,9 @@ fn a_refreshed_simplejwt_token_does_not_execute_again() {
     proxy
         .send(&payment("Bearer", &tokens["access"]))
         .expect(201, "", "executed");
-    proxy.send(&payment("Bearer", &refreshed["access"])).expect(
-        409,
-        "caller-changed",
-        "not-executed",
-    );
+    proxy
+        .send(&payment("Bearer", &refreshed["access"]))
+        .expect(409, "caller-changed", "mismatch");
     assert_eq!(shop.executions(), 1);
     proxy
         .send(&payment("Bearer", &shop.log_in("bob")["access"]))

@@ -299,3 +299,49 @@ fn documented_function_retries_the_errors_of_a_load_balancer() {
     let call = json!({ "url": balancer.url(), "token": "a", "amount": 1, "recipe": recipe("js") });
     assert_eq!(Client::node("Node.js").pay(&call), "pay_1");
 }
+
+#[test]
+fn documented_function_returns_no_refusal_after_an_attempt_that_may_have_executed() {
+    const UNKNOWN: &str = "Error: outcome unknown";
+    let client = Client::node("Node.js");
+
+    for (first, later, expected) in [
+        (None, (401, Some("not-executed")), UNKNOWN),
+        (Some((500, None)), (401, Some("released")), UNKNOWN),
+        (Some((409, Some("in-progress"))), (403, None), UNKNOWN),
+        (
+            Some((503, Some("not-executed"))),
+            (401, Some("released")),
+            "401 denied",
+        ),
+    ] {
+        let attempts = AtomicUsize::new(0);
+        let server = Upstream::start(Script::on_request(move |exchange| {
+            let answer = match attempts.fetch_add(1, Ordering::SeqCst) {
+                0 => first,
+                _ => Some(later),
+            };
+            let Some((status, mark)) = answer else {
+                return exchange.close();
+            };
+
+            let header = mark.map(|mark| ("Idempotency-Status", mark));
+            exchange.respond(status, header.as_slice(), br#"{"error":{"code":"denied"}}"#);
+        }));
+
+        let call = json!({ "url": server.url(), "amount": 1, "recipe": recipe("js") });
+        assert_eq!(client.pay(&call), expected, "{first:?}");
+    }
+}
+
+#[test]
+fn documented_function_sends_nothing_without_a_key() {
+    let upstream = Upstream::payments();
+    let without_key = format!("(url) => ({})(url, 'a', {{}})", recipe("js"));
+
+    let call = json!({ "url": upstream.url(), "recipe": without_key });
+    let result = Client::node("Node.js").pay(&call);
+
+    assert_eq!(result, "TypeError: postOnce needs the operation's key");
+    assert_eq!(upstream.executions_total(), 0);
+}

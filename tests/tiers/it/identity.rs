@@ -28,7 +28,7 @@ fn assert_compared(proxy: &Proxy, request: &Req, name: &str) {
     for other in [with("secret-B"), with(""), with("A").header(name, "B")] {
         let text = proxy
             .send(&other)
-            .expect(409, "caller-changed", "not-executed")
+            .expect(409, "caller-changed", "mismatch")
             .text();
         assert!(
             text.contains(&name.to_lowercase()) && !text.contains("secret-B"),
@@ -37,7 +37,7 @@ fn assert_compared(proxy: &Proxy, request: &Req, name: &str) {
     }
     let text = proxy
         .send(request)
-        .expect(409, "caller-changed", "not-executed")
+        .expect(409, "caller-changed", "mismatch")
         .text();
     assert!(
         text.contains("caller_headers") && text.contains("`scope`"),

@@ -68,8 +68,8 @@ const CLIENTS = {
   "stripe-node": stripeNode,
   axios,
   "Apollo Client": (call) => require("../apollo/client")(call),
-  "Node.js": documentedFetch,
-  Chromium: (call) => inPage(documentedFetch, call),
+  "Node.js": (call) => documentedFetch({ key: randomUUID(), ...call }),
+  Chromium: (call) => inPage(documentedFetch, { key: randomUUID(), ...call }),
   fetch: (call) => inPage(singleFetch, call),
 };
 

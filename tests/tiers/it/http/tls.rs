@@ -270,7 +270,7 @@ fn client_certificate_identifies_caller_across_renewals() {
     );
     assert_eq!(
         summary(&issue("a2", Some("spiffe://test/a"), "new")),
-        expected(409, "caller-changed", "not-executed")
+        expected(409, "caller-changed", "mismatch")
     );
     assert_eq!(
         summary(&issue("b", Some("spiffe://test/b"), "old")),

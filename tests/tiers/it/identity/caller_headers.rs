@@ -18,7 +18,7 @@ fn problem_has_the_id_of_the_existing_record() {
     let other = Req::pay("k1").header("X-Tenant-Id", "B");
     let problem = proxy
         .send(&other)
-        .expect(409, "caller-changed", "not-executed")
+        .expect(409, "caller-changed", "mismatch")
         .json();
     assert_eq!(
         problem["record_id"],
@@ -79,7 +79,7 @@ fn tenant_on_another_forwarded_host_gets_no_replay() {
             proxy.send(&with(first)).expect(201, "", "executed");
             proxy
                 .send(&with(other))
-                .expect(409, "caller-changed", "not-executed");
+                .expect(409, "caller-changed", "mismatch");
             proxy.send(&with(first).header("Connection", name)).expect(
                 400,
                 "request-invalid",
@@ -181,7 +181,7 @@ fn other_tenant_cannot_wait_for_the_response() {
     upstream.wait_requests(1);
     proxy
         .send(&Req::pay("k1").header("Stripe-Account", "B"))
-        .expect(409, "caller-changed", "not-executed");
+        .expect(409, "caller-changed", "mismatch");
     latch.open();
     first.response().expect(201, "", "executed");
     assert_eq!(upstream.executions_total(), 1);

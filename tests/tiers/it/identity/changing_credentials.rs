@@ -21,7 +21,7 @@ fn assert_stable_caller(
             proxy.send(&authenticate(Req::post("/pay").key(&key), &credential))
         };
         send("7", "1").expect(201, "", "executed");
-        send("7", "2").expect(409, "caller-changed", "not-executed");
+        send("7", "2").expect(409, "caller-changed", "mismatch");
         send("7", "1").expect(201, "", "replayed");
         assert_eq!(upstream.executions(&key), 1);
         send("8", "1").expect(201, "", "executed");
@@ -77,7 +77,7 @@ fn jwt_without_known_claim_is_not_executed_again() {
         .expect(201, "", "executed");
     proxy
         .send(&Req::pay("k1").auth(&jwt(r#"{"x":"a","y":2}"#, "c2ln")))
-        .expect(409, "caller-changed", "not-executed");
+        .expect(409, "caller-changed", "mismatch");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -146,7 +146,7 @@ fn global_key_belongs_to_its_first_credential() {
         let response = proxy.send(&other);
         assert!(
             response
-                .expect(409, "caller-changed", "not-executed")
+                .expect(409, "caller-changed", "mismatch")
                 .text()
                 .contains("key.uniqueness")
         );
@@ -184,7 +184,7 @@ fn negotiate_callers_share_their_keys() {
     };
     send("k1", "Negotiate YIIA").expect(201, "", "executed");
     for credential in ["Negotiate YIIB", "negotiate  YIIC==", "Kerberos YIID"] {
-        send("k1", credential).expect(409, "caller-changed", "not-executed");
+        send("k1", credential).expect(409, "caller-changed", "mismatch");
     }
     send("k1", "Negotiate YIIA").expect(201, "", "replayed");
     send("k2", "Negotiate YIIB").expect(201, "", "executed");

@@ -29,7 +29,7 @@ fn only_a_certificate_with_the_same_names_gets_the_replay() {
     let bmp = |text: &str| Some(DnValue::BmpString(text.try_into().unwrap()));
     let executed = (201, "", "executed");
     let replayed = (201, "", "replayed");
-    let changed = (409, "caller-changed", "not-executed");
+    let changed = (409, "caller-changed", "mismatch");
 
     for (issuer, common_name, hosts, (status, problem, idempotency_status)) in [
         (&ca, utf8("me"), ["a", "b"], executed),

@@ -48,7 +48,7 @@ fn assert_handshake(proxy: &Proxy, first: &Req) {
     assert_challenged(first);
     proxy
         .send(&answer("fresh2"))
-        .expect(409, "caller-changed", "not-executed");
+        .expect(409, "caller-changed", "mismatch");
 }
 
 #[test]

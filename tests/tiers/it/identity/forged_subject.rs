@@ -57,7 +57,7 @@ fn expect_paid(
 fn default_scope_lets_a_forgery_block_a_predictable_key() {
     let ([forgery, payment, _], executions) = attack(|builder| builder, GUESSED_KEY);
     forgery.expect(400, "", "executed");
-    payment.expect(409, "caller-changed", "not-executed");
+    payment.expect(409, "caller-changed", "mismatch");
     assert_eq!(executions, 0);
 }
 

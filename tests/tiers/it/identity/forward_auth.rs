@@ -60,7 +60,7 @@ fn untrusted_peer_cannot_name_the_host_of_a_tenant() {
         proxy.reload(&untrusting).unwrap();
         proxy
             .send(&request)
-            .expect(409, "caller-changed", "not-executed");
+            .expect(409, "caller-changed", "mismatch");
         assert_eq!(upstream.executions_total(), 1);
     }
 }

@@ -68,7 +68,7 @@ fn refreshed_token_is_caller_changed_under_default_scope() {
         .expect(201, "", "executed");
     proxy
         .send(&Req::pay("k1").auth(&signer.token(&claims("alice"))))
-        .expect(409, "caller-changed", "not-executed");
+        .expect(409, "caller-changed", "mismatch");
     assert_eq!(upstream.executions("k1"), 1);
 }
 

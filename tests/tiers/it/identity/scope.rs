@@ -26,19 +26,17 @@ fn issuer_and_subject_identify_jwt_caller() {
     let refreshed = token(r#"{"sub":"alice","iss":"x","exp":9}"#);
     proxy
         .send(&Req::pay("k1").auth(&refreshed))
-        .expect(409, "caller-changed", "not-executed");
+        .expect(409, "caller-changed", "mismatch");
     // The `Bearer` scheme is recognized case-insensitively.
     let lower = Req::pay("k1")
         .without("authorization")
         .header("Authorization", &format!("bearer {refreshed}"));
-    proxy
-        .send(&lower)
-        .expect(409, "caller-changed", "not-executed");
+    proxy.send(&lower).expect(409, "caller-changed", "mismatch");
     // A missing issuer equals an empty one.
     let empty = token(r#"{"iss":"","sub":"alice"}"#);
     proxy
         .send(&Req::pay("k1").auth(&empty))
-        .expect(409, "caller-changed", "not-executed");
+        .expect(409, "caller-changed", "mismatch");
     assert_eq!(upstream.executions("k1"), 4);
 }
 

@@ -105,7 +105,7 @@ fn forged_token_for_same_subject_gets_no_replay() {
         format!("{head}.{audience}.{}", part("signature")),
     ] {
         let response = proxy.send(&Req::pay("k1").auth(&forged));
-        response.expect(409, "caller-changed", "not-executed");
+        response.expect(409, "caller-changed", "mismatch");
         assert!(
             !response.text().contains("victims") && !response.has_header("x-account"),
             "{response:?}"

@@ -321,7 +321,7 @@ fn mismatch_or_changed_caller_does_not_probe() {
         .expect(502, "outcome-unknown", "unknown");
     proxy
         .send(&request.clone().auth(&token("BBBB")))
-        .expect(409, "caller-changed", "not-executed");
+        .expect(409, "caller-changed", "mismatch");
     proxy
         .send(&request.clone().body("{}"))
         .expect(422, "key-reused", "mismatch");
@@ -329,7 +329,7 @@ fn mismatch_or_changed_caller_does_not_probe() {
     proxy.send(&request).expect(200, "", "replayed");
     proxy
         .send(&request.auth(&token("BBBB")))
-        .expect(409, "caller-changed", "not-executed");
+        .expect(409, "caller-changed", "mismatch");
     assert_eq!((probe_count(&upstream), upstream.executions("k1")), (1, 1));
 }
 

@@ -297,7 +297,7 @@ fn request_hash_is_not_replayed_to_other_cookies() {
         assert!(
             proxy
                 .send(&other)
-                .expect(409, "caller-changed", "not-executed")
+                .expect(409, "caller-changed", "mismatch")
                 .text()
                 .contains("cookies")
         );

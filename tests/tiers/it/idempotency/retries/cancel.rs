@@ -263,9 +263,7 @@ fn cancellation_affects_only_its_own_caller() {
         cancel(request("/global", "k2", "bob")),
         cancel(request("/global", "k3", "bob")),
     ] {
-        proxy
-            .send(&other)
-            .expect(409, "caller-changed", "not-executed");
+        proxy.send(&other).expect(409, "caller-changed", "mismatch");
     }
     assert_eq!(upstream.executions_total(), 2);
 }
@@ -411,9 +409,9 @@ fn cancellation_that_cannot_be_honoured_is_refused_and_never_forwarded() {
 
 #[test]
 fn changed_second_entry_of_the_scope_never_gives_cancelled() {
-    for (uniqueness, status, problem) in [
-        ("caller", 400, "cancel-unsupported"),
-        ("global", 409, "caller-changed"),
+    for (uniqueness, status, problem, mark) in [
+        ("caller", 400, "cancel-unsupported", "not-executed"),
+        ("global", 409, "caller-changed", "mismatch"),
     ] {
         let upstream = Upstream::payments();
         let proxy = builder(&upstream)
@@ -424,9 +422,7 @@ fn changed_second_entry_of_the_scope_never_gives_cancelled() {
         proxy.send(&with("old")).expect(201, "", "executed");
 
         for changed in [with("new"), payment("k1")] {
-            proxy
-                .send(&cancel(changed))
-                .expect(status, problem, "not-executed");
+            proxy.send(&cancel(changed)).expect(status, problem, mark);
         }
         if uniqueness == "global" {
             expect_cancelled(&proxy.send(&cancel(payment("k2"))));

@@ -38,7 +38,7 @@ fn only_the_conflicts_of_the_route_become_504() {
         (Req::pay("slow"), 504, "in-progress", "in-progress"),
         (Req::pay("lost"), 504, "outcome-unknown", "unknown"),
         (Req::pay("large"), 504, "response-not-stored", "executed"),
-        (other_tenant, 504, "caller-changed", "not-executed"),
+        (other_tenant, 504, "caller-changed", "mismatch"),
         (Req::pay("large").body("{}"), 409, "key-reused", "mismatch"),
         (Req::pay("refused"), 409, "", "released"),
         (other_route, 409, "outcome-unknown", "unknown"),
