@@ -240,7 +240,7 @@ pub struct Proxy {
     /// Tasks that still have to store an outcome or release a claim. Shutdown gives them a short
     /// time beyond the grace period.
     pub(crate) outcome_tasks: TaskTracker,
-    /// This process's name in the `Via` header. A request that arrives with it has looped. The name
+    /// This process's name in `CDN-Loop`. A request that arrives with it has looped. The name
     /// is random, so that a chain of two instances is not mistaken for a loop.
     pseudonym: Pseudonym,
 }

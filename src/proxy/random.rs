@@ -1,4 +1,4 @@
-//! The proxy's random values: the tokens that identify claims, and its name in `Via`.
+//! The proxy's random values: the tokens that identify claims, and its name in `CDN-Loop`.
 
 use oncegate_core::idempotency::{ClaimToken, record::Resolver};
 
@@ -22,7 +22,7 @@ pub(super) fn resolution_token(resolver: Resolver) -> ClaimToken {
     ClaimToken::for_resolver(resolver, random)
 }
 
-/// Returns a random name for this process in the `Via` header (RFC 9110 §7.6.3).
+/// Returns a random name for this process in the `CDN-Loop` header (RFC 8586).
 pub(super) fn random_pseudonym() -> Pseudonym {
     const RANDOM_BYTES: usize = 6;
 

@@ -28,7 +28,7 @@ use oncegate_core::idempotency::{
 
 use self::trailers::TrailerFilter;
 pub(crate) use self::{
-    forwarded::{Pseudonym, is_forwarding},
+    forwarded::{CDN_LOOP, Pseudonym, is_forwarding},
     trailers::exclude_from_trailers,
 };
 use super::{HostPolicy, Settings};
@@ -210,7 +210,7 @@ fn upgrade_header(
 /// - The target becomes origin-form with the same path and query bytes, or `*` for a server-wide
 ///   `OPTIONS`.
 /// - `Host` follows [`Settings::host`].
-/// - Hop-by-hop headers and `Idempotency-Record-Id` are removed, and `Via` and the forwarding
+/// - Hop-by-hop headers and `Idempotency-Record-Id` are removed, and `CDN-Loop` and the forwarding
 ///   headers are added.
 /// - `Max-Forwards` is decremented for `OPTIONS`.
 ///
@@ -395,7 +395,7 @@ pub(crate) fn insert_record_id(headers: &mut HeaderMap, id: &RecordId) -> Option
 ///
 /// - Hop-by-hop headers are removed, except that a 101 keeps `Upgrade` and `Connection: Upgrade`.
 /// - A `Content-Length` that `Transfer-Encoding` overrides is removed (RFC 9112 §6.3).
-/// - `Trailer`, the reason phrase and header case are preserved, and `Via` is not added.
+/// - `Trailer`, the reason phrase and header case are preserved.
 /// - The version becomes HTTP/1.1, because a truncated HTTP/1.0 response can appear complete.
 #[must_use]
 pub(super) fn rewrite_response(head: &mut response::Parts) -> TrailerFilter {

@@ -65,7 +65,8 @@ impl FromText for AuthorizeRequest {
 
 /// Framing, routing and hop-by-hop headers (RFC 9110 §7.6.1). Proxies may change them, so the
 /// configuration cannot refer to them.
-const FORBIDDEN_HEADERS: [&str; 11] = [
+const FORBIDDEN_HEADERS: [&str; 12] = [
+    "cdn-loop",
     "connection",
     "content-length",
     "expect",

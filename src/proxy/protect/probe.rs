@@ -280,13 +280,13 @@ pub(crate) async fn run_for_operator(
     trace: &mut Vec<String>,
 ) -> Result<Proof, Failure> {
     // `trusted` keeps the forwarding headers in `head`, such as `X-Forwarded-For`.
-    let via_name = random_pseudonym();
+    let pseudonym = random_pseudonym();
     let hop = ClientHop {
         peer: None,
         trusted: true,
         scheme: "http",
         authority,
-        pseudonym: &via_name,
+        pseudonym: &pseudonym,
         version: head.version,
     };
     let rewrite = &|head| headers::rewrite_request(head, &hop, RequestKind::Protected, api).ok();

@@ -6,7 +6,7 @@ use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Version, header, request::Parts, uri::Authority,
 };
 
-use crate::upstream::headers::list;
+use crate::upstream::headers::{CDN_LOOP, list};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ValidatedHead {
@@ -29,11 +29,11 @@ pub(crate) enum ProtocolError {
     MethodNotAllowed { close: bool },
     /// 501: a transfer coding other than `chunked`.
     UnsupportedCoding,
-    /// 508: `Via` shows that the request has already passed through this process.
+    /// 508: `CDN-Loop` shows that the request has already passed through this process.
     Loop,
 }
 
-/// Validates a request head. `pseudonym` is this process's name in `Via`.
+/// Validates a request head. `pseudonym` is this process's name in `CDN-Loop`.
 ///
 /// # Errors
 /// Returns the first violation found.
@@ -58,7 +58,7 @@ pub(crate) fn validate_head(
 
     let authority = effective_authority(parts)?;
     check_target(parts)?;
-    if present.via && via_contains(&parts.headers, pseudonym) {
+    if present.cdn_loop && has_looped(&parts.headers, pseudonym) {
         return Err(ProtocolError::Loop);
     }
 
@@ -74,7 +74,7 @@ pub(crate) fn validate_head(
 #[derive(Default)]
 struct RareHeaders {
     transfer_encoding: bool,
-    via: bool,
+    cdn_loop: bool,
 }
 
 impl RareHeaders {
@@ -83,7 +83,7 @@ impl RareHeaders {
         for name in headers.keys() {
             match *name {
                 header::TRANSFER_ENCODING => present.transfer_encoding = true,
-                header::VIA => present.via = true,
+                _ if name.as_str() == CDN_LOOP => present.cdn_loop = true,
                 _ => {}
             }
         }
@@ -258,20 +258,11 @@ fn check_target(parts: &Parts) -> Result<(), ProtocolError> {
     }
 }
 
-fn via_contains(headers: &HeaderMap, pseudonym: &str) -> bool {
-    list(headers, header::VIA)
-        .filter_map(received_by)
-        .any(|name| name.eq_ignore_ascii_case(pseudonym.as_bytes()))
-}
-
-/// Returns the name in a `Via` member, which has the form `PROTOCOL NAME [COMMENT]`
-/// (RFC 9110 §7.6.3).
-fn received_by(member: &[u8]) -> Option<&[u8]> {
-    let mut words = member
-        .split(u8::is_ascii_whitespace)
-        .filter(|word| !word.is_empty());
-    let _protocol = words.next()?;
-    words.next()
+/// Looks for `pseudonym` in `CDN-Loop`, whose members are `NAME[; PARAMETER]...` (RFC 8586 §2).
+fn has_looped(headers: &HeaderMap, pseudonym: &str) -> bool {
+    list(headers, HeaderName::from_static(CDN_LOOP))
+        .filter_map(|member| member.split(|&byte| byte == b';').next())
+        .any(|name| name.trim_ascii().eq_ignore_ascii_case(pseudonym.as_bytes()))
 }
 
 fn is_final_recipient(parts: &Parts) -> Result<bool, ProtocolError> {
@@ -473,16 +464,14 @@ mod tests {
     }
 
     #[test]
-    fn only_own_pseudonym_in_via_is_a_loop() {
-        let with_via = |via: &str| validate_http1("GET", "/p", &[HOST, ("via", via)]);
+    fn only_own_pseudonym_in_cdn_loop_is_a_loop() {
+        let validate = |hops: &str| validate_http1("GET", "/p", &[HOST, ("cdn-loop", hops)]);
 
-        assert!(with_via("1.1 oncegate-ffffffffffff, 1.1 proxy").is_ok());
+        assert!(validate(&format!("{PSEUDONYM}0, cdn; next={PSEUDONYM}")).is_ok());
 
-        let with_comment = format!("1.1 front, 1.1 {PSEUDONYM} (comment)");
-        assert_eq!(with_via(&with_comment), Err(ProtocolError::Loop));
-
-        let in_uppercase = format!("1.1\t{}", PSEUDONYM.to_uppercase());
-        assert_eq!(with_via(&in_uppercase), Err(ProtocolError::Loop));
+        for hops in [format!("cdn, {PSEUDONYM} ; a=1"), PSEUDONYM.to_uppercase()] {
+            assert_eq!(validate(&hops), Err(ProtocolError::Loop), "{hops}");
+        }
     }
 
     #[test]

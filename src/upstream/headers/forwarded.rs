@@ -1,4 +1,4 @@
-//! Builds the `Via`, `Forwarded` and `X-Forwarded-*` request headers.
+//! Builds the `CDN-Loop`, `Forwarded` and `X-Forwarded-*` request headers.
 //!
 //! Forwarding headers from an untrusted peer are removed. Spellings with underscores are always
 //! removed, because some servers treat them as the real headers.
@@ -6,55 +6,41 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use http::{
-    HeaderMap, HeaderName, HeaderValue, Version,
+    HeaderMap, HeaderName, HeaderValue,
     header::{self, Entry},
 };
 use oncegate_core::idempotency::message::request::is_same_name;
 
-use super::{ClientHop, RewriteError, entry, header_value, join_lines};
+use super::{ClientHop, RewriteError, entry, header_value, join_lines, list_members};
 use crate::upstream::ForwardedStyle;
+
+pub(crate) const CDN_LOOP: &str = "cdn-loop";
 
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
-/// This process's name in `Via` (RFC 9110 §7.6.3). Each request gets a `Via` member such as
-/// `1.1 NAME`, which depends only on the client's HTTP version. The three possible members are
-/// built in advance.
+/// This process's name in `CDN-Loop` (RFC 8586), by which it recognizes a request that has looped.
+///
+/// `Via` could do the same, but nginx does not compress its response to a request that has one.
 #[derive(Debug)]
 pub(crate) struct Pseudonym {
     name: String,
-    via_http_10: HeaderValue,
-    via_http_11: HeaderValue,
-    via_http_2: HeaderValue,
+    member: HeaderValue,
 }
 
 impl Pseudonym {
     /// # Panics
     /// Panics if `name` contains control characters.
     pub(crate) fn new(name: &str) -> Self {
-        let member = |version| {
-            HeaderValue::try_from(format!("{version} {name}"))
-                .expect("a pseudonym has no control characters")
-        };
         Self {
             name: name.to_owned(),
-            via_http_10: member("1.0"),
-            via_http_11: member("1.1"),
-            via_http_2: member("2.0"),
+            member: HeaderValue::try_from(name).expect("a pseudonym has no control characters"),
         }
     }
 
     pub(crate) fn as_str(&self) -> &str {
         &self.name
-    }
-
-    fn via_member(&self, version: Version) -> HeaderValue {
-        match version {
-            Version::HTTP_10 => self.via_http_10.clone(),
-            Version::HTTP_2 => self.via_http_2.clone(),
-            _ => self.via_http_11.clone(),
-        }
     }
 }
 
@@ -80,14 +66,15 @@ pub(super) fn is_spoofed(name: &HeaderName, hop: &ClientHop<'_>) -> bool {
     is_forwarding(name) && (!hop.trusted || name.as_str().contains('_'))
 }
 
-/// Adds this hop to `Via` (RFC 9110 §7.6.3), and to the forwarding headers that `style` requires.
+/// Adds this hop to `CDN-Loop`, and to the forwarding headers that `style` requires.
 /// The values that a trusted peer has sent are preserved.
 pub(super) fn add_hop(
     headers: &mut HeaderMap,
     hop: &ClientHop<'_>,
     style: ForwardedStyle,
 ) -> Result<(), RewriteError> {
-    append_member(headers, header::VIA, hop.pseudonym.via_member(hop.version))?;
+    let cdn_loop = const { HeaderName::from_static(CDN_LOOP) };
+    append_member(headers, cdn_loop, hop.pseudonym.member.clone())?;
 
     match style {
         ForwardedStyle::XForwarded => add_x_forwarded(headers, hop),
@@ -101,16 +88,22 @@ pub(super) fn add_hop(
 }
 
 fn add_x_forwarded(headers: &mut HeaderMap, hop: &ClientHop<'_>) -> Result<(), RewriteError> {
+    // These headers describe the original request, so existing values are kept. Only a trusted
+    // peer's are still present here. If that peer were appended, an API that trusts one proxy would
+    // take it for the client.
     if let Some(peer) = hop.peer {
-        let address = match peer.to_canonical() {
-            IpAddr::V4(address) => format_ipv4(address),
-            IpAddr::V6(address) => address.to_string(),
-        };
-        append_member(headers, X_FORWARDED_FOR, header_value(address.into())?)?;
+        match entry(headers, X_FORWARDED_FOR)? {
+            Entry::Vacant(absent) => {
+                absent.try_insert(format_address(peer)?)?;
+            }
+            Entry::Occupied(mut received) => {
+                if received.iter().flat_map(list_members).next().is_none() {
+                    received.insert(format_address(peer)?);
+                }
+            }
+        }
     }
 
-    // The host and protocol describe the original request, so existing values are kept. Only a
-    // trusted peer's are still present here.
     if !hop.authority.is_empty()
         && let Entry::Vacant(host) = entry(headers, X_FORWARDED_HOST)?
     {
@@ -122,25 +115,31 @@ fn add_x_forwarded(headers: &mut HeaderMap, hop: &ClientHop<'_>) -> Result<(), R
     Ok(())
 }
 
+fn format_address(address: IpAddr) -> Result<HeaderValue, RewriteError> {
+    match address.to_canonical() {
+        IpAddr::V4(address) => format_ipv4(address),
+        IpAddr::V6(address) => header_value(address.to_string().into()),
+    }
+}
+
 /// Formats `address` in dotted decimal. `to_string` gives the same text, but would account for more
 /// than 1% of the CPU instructions of a request.
-fn format_ipv4(address: Ipv4Addr) -> String {
-    let digit = |value: u8| char::from(b'0' + value % 10);
-
-    let mut text = String::with_capacity("255.255.255.255".len());
+fn format_ipv4(address: Ipv4Addr) -> Result<HeaderValue, RewriteError> {
+    let mut text = [b'.'; "255.255.255.255".len()];
+    let mut position = 0;
     for octet in address.octets() {
-        if !text.is_empty() {
-            text.push('.');
+        for place in [100, 10, 1] {
+            if octet >= place || place == 1 {
+                text[position] = b'0' + octet / place % 10;
+                position += 1;
+            }
         }
-        if octet >= 100 {
-            text.push(digit(octet / 100));
-        }
-        if octet >= 10 {
-            text.push(digit(octet / 10));
-        }
-        text.push(digit(octet));
+        // This leaves a dot in place.
+        position += 1;
     }
-    text
+
+    // A vector with spare capacity would need a second allocation to become a header value.
+    header_value(text[..position - 1].to_vec())
 }
 
 fn add_forwarded(headers: &mut HeaderMap, hop: &ClientHop<'_>) -> Result<(), RewriteError> {
@@ -199,7 +198,7 @@ mod tests {
     fn ipv4_address_is_formatted_as_by_the_standard_library() {
         for octet in 0..=u8::MAX {
             let address = Ipv4Addr::new(octet, 0, u8::MAX - octet, octet);
-            assert_eq!(format_ipv4(address), address.to_string());
+            assert_eq!(format_ipv4(address).unwrap(), address.to_string());
         }
     }
 }

@@ -102,10 +102,10 @@ impl Case {
         self.try_rewrite(lines).unwrap()
     }
 
-    /// Returns the rewritten header lines, without the default `Host` and `Via`.
+    /// Returns the rewritten header lines, without the default `Host` and `CDN-Loop`.
     fn lines(&self, lines: &[&str]) -> Vec<String> {
         let mut sent = header_lines(&self.rewrite(lines).headers);
-        sent.retain(|line| line != "host: api.test" && line != "via: 1.1 proxy");
+        sent.retain(|line| line != "host: api.test" && line != "cdn-loop: proxy");
         sent
     }
 }
@@ -163,20 +163,19 @@ fn server_wide_options_uses_asterisk_form() {
 }
 
 #[test]
-fn version_is_http11_and_via_records_client_version() {
-    let lines = ["via: 1.0 fred", "via: 1.1 p.example.net (Apache)", "a: b"];
-    for (version, number) in [
-        (Version::HTTP_10, "1.0"),
-        (Version::HTTP_11, "1.1"),
-        (Version::HTTP_2, "2.0"),
-    ] {
+fn version_is_http11_and_cdn_loop_is_extended_instead_of_via() {
+    let lines = ["cdn-loop: a", "cdn-loop: b; c=1", "via: 1.0 fred"];
+    for version in [Version::HTTP_10, Version::HTTP_11, Version::HTTP_2] {
         let sent = Case::of_version(version).rewrite(&lines);
 
-        let via = format!("via: 1.0 fred, 1.1 p.example.net (Apache), {number} proxy");
         assert_eq!(sent.version, Version::HTTP_11);
         assert_eq!(
             header_lines(&sent.headers),
-            ["host: api.test", &via, "a: b"]
+            [
+                "host: api.test",
+                "cdn-loop: a, b; c=1, proxy",
+                "via: 1.0 fred"
+            ]
         );
     }
 }
@@ -186,13 +185,13 @@ fn host_keeps_its_position() {
     let replaced = Case::new().rewrite(&["a: 1", "host: wrong", "b: 2"]);
     assert_eq!(
         header_lines(&replaced.headers),
-        ["a: 1", "host: api.test", "b: 2", "via: 1.1 proxy"]
+        ["a: 1", "host: api.test", "b: 2", "cdn-loop: proxy"]
     );
 
     let added = Case::new().rewrite(&["a: 1"]);
     assert_eq!(
         header_lines(&added.headers),
-        ["host: api.test", "a: 1", "via: 1.1 proxy"]
+        ["host: api.test", "a: 1", "cdn-loop: proxy"]
     );
 }
 
@@ -201,7 +200,7 @@ fn only_one_host_is_forwarded() {
     let sent = Case::new().rewrite(&["host: api.test", "host: other.test"]);
     assert_eq!(
         header_lines(&sent.headers),
-        ["host: api.test", "via: 1.1 proxy"]
+        ["host: api.test", "cdn-loop: proxy"]
     );
 }
 
@@ -348,7 +347,7 @@ fn http2_cookies_are_joined_and_values_trimmed() {
             "cookie: a=1; b=2",
             "x: y",
             "set-cookie: c",
-            "via: 2.0 proxy"
+            "cdn-loop: proxy"
         ]
     );
     assert_eq!(
@@ -439,39 +438,19 @@ fn untrusted_forwarding_headers_are_removed() {
 }
 
 #[test]
-fn trusted_forwarding_headers_are_extended() {
-    let preserved = [
-        "x-forwarded-host: shop.test",
-        "x-forwarded-proto: https",
-        "x-forwarded-prefix: /shop",
-        "forwarded: for=198.51.100.1",
-        "x-real-ip: 198.51.100.1",
-        "x-forwarding: kept",
-    ];
-
-    let mut none = vec![
-        "x-forwarded-for: 198.51.100.1",
-        "x-forwarded-for: 198.51.100.2",
-    ];
-    none.extend(preserved);
-    assert_eq!(
-        Case::trusted(ForwardedStyle::None).lines(&FORWARDING_HEADERS),
-        none
-    );
-
-    let mut x_forwarded = vec!["x-forwarded-for: 198.51.100.1, 198.51.100.2, 192.0.2.1"];
-    x_forwarded.extend(preserved);
-    assert_eq!(
-        Case::trusted(ForwardedStyle::XForwarded).lines(&FORWARDING_HEADERS),
-        x_forwarded
-    );
+fn trusted_forwarding_headers_are_preserved_and_only_forwarded_is_extended() {
+    let mut preserved = FORWARDING_HEADERS.to_vec();
+    preserved.retain(|line| !line.contains('_'));
+    for style in [ForwardedStyle::None, ForwardedStyle::XForwarded] {
+        assert_eq!(Case::trusted(style).lines(&FORWARDING_HEADERS), preserved);
+    }
 
     let both = Case::trusted(ForwardedStyle::Both)
         .rewrite(&FORWARDING_HEADERS)
         .headers;
     assert_eq!(
-        both["x-forwarded-for"],
-        "198.51.100.1, 198.51.100.2, 192.0.2.1"
+        Vec::from_iter(both.get_all("x-forwarded-for")),
+        ["198.51.100.1", "198.51.100.2"]
     );
     assert_eq!(
         both["forwarded"],
@@ -481,7 +460,7 @@ fn trusted_forwarding_headers_are_extended() {
 
 #[test]
 fn nominated_forwarding_header_is_replaced() {
-    let mut lines = vec!["connection: x-forwarded-for, via", "via: 1.1 other"];
+    let mut lines = vec!["connection: x-forwarded-for, cdn-loop", "cdn-loop: other"];
     lines.extend(FORWARDING_HEADERS);
 
     let sent = Case::trusted(ForwardedStyle::XForwarded)
@@ -489,7 +468,7 @@ fn nominated_forwarding_header_is_replaced() {
         .headers;
 
     assert_eq!(sent["x-forwarded-for"], "192.0.2.1");
-    assert_eq!(sent["via"], "1.1 proxy");
+    assert_eq!(sent["cdn-loop"], "proxy");
 }
 
 #[test]

@@ -16,7 +16,7 @@ use super::{FRAMING, NominatedHeaders, forwarded, is_hop_by_hop, is_one_of, is_r
 
 /// Some upstreams merge trailers into the headers. These names would then override headers that the
 /// proxy has checked.
-const FORBIDDEN_REQUEST_TRAILERS: [&str; 19] = [
+const FORBIDDEN_REQUEST_TRAILERS: [&str; 20] = [
     "authorization",
     "cookie",
     "set-cookie",
@@ -35,6 +35,7 @@ const FORBIDDEN_REQUEST_TRAILERS: [&str; 19] = [
     "if-none-match",
     "trailer",
     "via",
+    "cdn-loop",
     "origin",
 ];
 

@@ -113,7 +113,7 @@ async fn request_header_order_and_case_are_preserved() {
         X-Twice: b\r\n\
         Accept: */*\r\n\
         X-Empty:\r\n\
-        Via: 1.1 proxy\r\n\
+        Cdn-Loop: proxy\r\n\
         \r\n";
 
     assert_eq!(head_at_upstream(STREAMED, request).await, expected);
@@ -141,7 +141,7 @@ async fn hop_by_hop_headers_are_not_forwarded() {
         GET / HTTP/1.1\r\n\
         Host: api.test\r\n\
         X-Kept: 3\r\n\
-        Via: 1.1 proxy\r\n\
+        Cdn-Loop: proxy\r\n\
         \r\n";
 
     assert_eq!(head_at_upstream(STREAMED, request).await, expected);
@@ -158,7 +158,7 @@ async fn unknown_length_body_is_chunked_for_any_method() {
 
         client.write(&request).await;
 
-        let expected_head = format!("{method} / HTTP/1.1\r\n{headers}Via: 1.1 proxy\r\n\r\n");
+        let expected_head = format!("{method} / HTTP/1.1\r\n{headers}Cdn-Loop: proxy\r\n\r\n");
         let mut peer = fixture.accept().await;
         assert_eq!(peer.read_head().await, expected_head);
         assert_eq!(peer.read_until(LAST_CHUNK).await, body);
@@ -185,7 +185,7 @@ async fn buffered_chunked_body_is_sent_with_content_length() {
         Host: a\r\n\
         Content-Length: 5\r\n\
         X-Last: 1\r\n\
-        Via: 1.1 proxy\r\n\
+        Cdn-Loop: proxy\r\n\
         \r\n\
         hello";
 
@@ -231,7 +231,7 @@ async fn response_trailers_reach_client_that_accepts_them() {
     let request = "GET / HTTP/1.1\r\nHost: a\r\nTE: trailers\r\nConnection: TE\r\n\r\n";
     assert_eq!(
         head_at_upstream(STREAMED, request).await,
-        "GET / HTTP/1.1\r\nHost: a\r\nTE: trailers\r\nConnection: TE\r\nVia: 1.1 proxy\r\n\r\n"
+        "GET / HTTP/1.1\r\nHost: a\r\nTE: trailers\r\nConnection: TE\r\nCdn-Loop: proxy\r\n\r\n"
     );
 
     let response = "\

@@ -14,6 +14,7 @@ mod clients;
 mod console;
 mod cors;
 mod credentials;
+mod express;
 mod give_up;
 mod matrix;
 mod mcp;

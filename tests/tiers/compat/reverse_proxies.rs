@@ -19,10 +19,10 @@ use crate::{
 
 const GUIDE: &str = "docs/guides/reverse-proxies.md";
 
-struct ReverseProxy {
+pub(crate) struct ReverseProxy {
     _server: Server,
     _dir: TempDir,
-    port: ReservedPort,
+    pub(crate) port: ReservedPort,
 }
 
 impl ReverseProxy {
@@ -59,7 +59,7 @@ impl ReverseProxy {
     }
 
     /// Runs the shipped configuration with the servers at `urls`.
-    fn nginx(urls: &[String]) -> Self {
+    pub(crate) fn nginx(urls: &[String]) -> Self {
         Self::start(|dir, address| {
             let servers: Vec<_> = urls
                 .iter()
@@ -69,6 +69,13 @@ impl ReverseProxy {
                 .replace("127.0.0.1:9000", &address.to_string())
                 .replace("server 127.0.0.1:8000", &servers.join("; "));
             tools::nginx(dir, &site)
+        })
+    }
+
+    /// Runs nginx with only `location` in its `server` block.
+    pub(crate) fn nginx_location(location: &str) -> Self {
+        Self::start(|dir, address| {
+            tools::nginx(dir, &format!("server {{ listen {address}; {location} }}"))
         })
     }
 
@@ -136,7 +143,7 @@ impl ReverseProxy {
         })
     }
 
-    fn oncegate(&self) -> ProxyBuilder {
+    pub(crate) fn oncegate(&self) -> ProxyBuilder {
         ProxyBuilder::new(&format!("http://{}", self.port.address))
     }
 }
@@ -434,9 +441,7 @@ fn nginx_in_front_of_the_socket_keeps_the_host_that_a_route_matches() {
     let location = code_blocks("docs/guides/systemd.md", "nginx")
         .concat()
         .replace("unix:/run/oncegate/oncegate.sock", &socket);
-    let nginx = ReverseProxy::start(|dir, address| {
-        tools::nginx(dir, &format!("server {{ listen {address}; {location} }}"))
-    });
+    let nginx = ReverseProxy::nginx_location(&location);
 
     let front = Address::Tcp(nginx.port.address);
     let payment = Req::pay("k").host("shop.test");

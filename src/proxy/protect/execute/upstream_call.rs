@@ -630,7 +630,7 @@ mod tests {
         let full = head_full_of_headers();
 
         // A first try has a prepared head, and adds only the record ID. A second one rebuilds
-        // the head, and adds `Via` too.
+        // the head, and adds `CDN-Loop` too.
         for prepared_head in [Some(Box::new(full.clone())), None] {
             let fixture = Fixture::new(full.clone()).await;
             let guard = registered(&fixture).await;

@@ -394,26 +394,30 @@ fn max_forwards_counts_down_on_options() {
 }
 
 #[test]
-fn loop_is_detected_from_via_header() {
+fn loop_is_detected_from_cdn_loop_header() {
     let (upstream, proxy) = start();
+    let through = |hops: &str| Req::get("/").header("CDN-Loop", hops);
+
     proxy.send(&Req::get("/"));
-    let via = upstream.last_request().headers("via").join(", ");
-    assert!(via.starts_with("1.1 "), "{via}");
-    let looped = proxy.send(&Req::get("/").header("Via", &format!("1.1 other, {via}")));
+    let name = upstream.last_request().headers("cdn-loop").join(", ");
+    assert!(name.starts_with("oncegate-"), "{name}");
+    assert_eq!(upstream.last_request().header("via"), None);
+
+    let hops = format!("other, {name}");
+    proxy.send(&through("other"));
+    assert_eq!(upstream.last_request().headers("cdn-loop"), [&hops]);
+
+    let looped = proxy.send(&through(&hops));
     assert_eq!(
         (looped.status, looped.problem_type().as_str()),
         (508, "loop-detected")
     );
-    proxy.send(&Req::get("/").header("Via", "1.0 other"));
-    assert_eq!(
-        upstream.last_request().headers("via").join(", "),
-        format!("1.0 other, {via}")
-    );
     assert_eq!(upstream.requests().len(), 2);
-    // The `Via` pseudonym is random per process, so chained instances are not a loop.
+
+    // The name is random per process, so chained instances are not a loop.
     let other = Proxy::builder(&upstream).start();
-    assert_eq!(other.send(&Req::get("/").header("Via", &via)).status, 200);
-    assert!(!via.contains(&proxy.port().to_string()));
+    assert_eq!(other.send(&through(&name)).status, 200);
+    assert!(!name.contains(&proxy.port().to_string()));
 }
 
 #[test]
@@ -761,10 +765,6 @@ fn h2_cookies_and_bodies_are_translated_to_http_1() {
             request.headers("transfer-encoding")
         ),
         (vec!["2"], vec![])
-    );
-    assert_eq!(
-        request.headers("via").join("").split(' ').next(),
-        Some("2.0")
     );
 }
 

@@ -47,7 +47,7 @@ fn request_header_case_and_order_are_preserved() {
             sent.extend(["IDEMPOTENCY-Key", "Idempotency-Record-Id"]);
         }
         let added = [
-            "via",
+            "cdn-loop",
             "x-forwarded-for",
             "x-forwarded-host",
             "x-forwarded-proto",
@@ -372,7 +372,7 @@ fn forwarding_headers_from_untrusted_peer_are_replaced() {
 }
 
 #[test]
-fn forwarding_headers_from_trusted_peer_are_extended() {
+fn forwarding_headers_from_trusted_peer_are_preserved() {
     let upstream = Upstream::start(Script::on_request(|exchange| {
         exchange.respond(200, &[], b"ok")
     }));
@@ -385,12 +385,16 @@ fn forwarding_headers_from_trusted_peer_are_extended() {
         .header("X-Forwarded-Host", "public.test");
     proxy.send(&request);
     let received = upstream.last_request();
-    assert_eq!(
-        received.headers("x-forwarded-for").join(", "),
-        "9.9.9.9, 127.0.0.1"
-    );
+    assert_eq!(received.headers("x-forwarded-for").join(", "), "9.9.9.9");
     assert_eq!(received.headers("x-forwarded-proto"), ["https"]);
     assert_eq!(received.headers("x-forwarded-host"), ["public.test"]);
+
+    let with_clients = |clients| Req::get("/").header("X-Forwarded-For", clients);
+    for request in [Req::get("/"), with_clients(""), with_clients(",")] {
+        proxy.send(&request);
+        let received = upstream.last_request();
+        assert_eq!(received.headers("x-forwarded-for"), ["127.0.0.1"]);
+    }
 }
 
 #[test]

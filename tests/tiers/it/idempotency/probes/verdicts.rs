@@ -112,7 +112,7 @@ fn probe_carries_only_credentials_and_forwarding_headers() {
             .header("X-HTTP-Method-Override", "DELETE")
             .header("If-None-Match", "*")
             .header("X-Forwarded-For", "6.6.6.6")
-            .header("Via", "1.1 other")
+            .header("CDN-Loop", "other")
     };
     let probe_for = |request: Req| {
         proxy
@@ -132,13 +132,13 @@ fn probe_carries_only_credentials_and_forwarding_headers() {
             .iter()
             .map(|(name, value)| (lower(name), (*value).to_owned()))
             .collect();
-        let via = headers
+        let cdn_loop = headers
             .iter()
-            .position(|(name, _)| name == "via")
-            .expect("the probe should have a Via header");
+            .position(|(name, _)| name == "cdn-loop")
+            .expect("the probe should have a CDN-Loop header");
         assert!(
-            headers.remove(via).1.starts_with("1.1 oncegate-"),
-            "Via should list only oncegate"
+            headers.remove(cdn_loop).1.starts_with("oncegate-"),
+            "CDN-Loop should list only oncegate"
         );
         headers.sort();
         let mut expected: Vec<(String, String)> =

@@ -2,10 +2,7 @@
 
 use std::{cell::RefCell, collections::VecDeque, net::SocketAddr};
 
-use http::{
-    HeaderMap, HeaderName, HeaderValue, Request, Response,
-    header::{CONNECTION, VIA},
-};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header::CONNECTION};
 use hyper::{
     body::Incoming,
     client::conn::http1::{SendRequest, handshake},
@@ -15,6 +12,7 @@ use tokio::{net::TcpStream, task::spawn_local};
 
 use crate::{Body, Result};
 
+const CDN_LOOP: HeaderName = HeaderName::from_static("cdn-loop");
 const FORWARDED: HeaderName = HeaderName::from_static("x-forwarded-for");
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 
@@ -35,7 +33,7 @@ impl Upstream {
     pub(crate) async fn send(&self, mut request: Request<Body>) -> Result<Response<Incoming>> {
         let headers = request.headers_mut();
         remove_hop_by_hop(headers);
-        headers.insert(VIA, HeaderValue::from_static("1.1 proxy"));
+        headers.insert(CDN_LOOP, HeaderValue::from_static("proxy"));
         headers.insert(FORWARDED, HeaderValue::from_static("127.0.0.1"));
         let pooled = self.take();
         let mut sender = match pooled {
