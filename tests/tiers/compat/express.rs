@@ -3,7 +3,9 @@
 use crate::{
     reverse_proxies::ReverseProxy,
     server::Server,
-    support::{client::Req, http1::Address, port::ReservedPort, proxy::ProxyBuilder},
+    support::{
+        client::Req, http1::Address, port::ReservedPort, proxy::ProxyBuilder, repo::code_blocks,
+    },
     tools,
 };
 
@@ -64,4 +66,24 @@ fn nginx_behind_oncegate_still_compresses() {
         assert_eq!(proxied.header("Content-Encoding"), Some("gzip"));
         assert_eq!(proxied.body, direct.body);
     }
+}
+
+/// Applies the guide's recipe for Stripe.
+fn stripe_recipe(builder: ProxyBuilder) -> ProxyBuilder {
+    let file = &code_blocks("docs/guides/webhooks.md", "toml")[0];
+    builder.route(file.split_once("[[route]]").unwrap().1)
+}
+
+#[test]
+fn webhook_is_held_if_its_handler_books_and_drops_the_connection_to_nginx() {
+    let port = ReservedPort::new();
+    let _express = start_express(&port);
+    let nginx = ReverseProxy::nginx(&[format!("http://{}", port.address)]);
+    let proxy = stripe_recipe(nginx.oncegate()).start();
+
+    let event = Req::post("/webhooks/stripe").body(r#"{"id": "evt_drop"}"#);
+    proxy.send(&event).expect(502, "", "unknown");
+    proxy.send(&event).expect(409, "outcome-unknown", "unknown");
+
+    assert_eq!(proxy.send(&Req::get("/bookings")).text(), "1");
 }

@@ -67,7 +67,8 @@ pub enum Preset {
     Stripe,
     /// 2xx and 3xx are stored, 4xx except 408 releases the key, and all others are unknown.
     SuccessOnly,
-    /// 2xx is stored, and every other status releases the key.
+    /// 2xx is stored, a gateway's report that it got no answer is unknown, and every other status
+    /// releases the key.
     Webhook,
 }
 
@@ -82,6 +83,8 @@ impl Preset {
             (Self::SuccessOnly, _) => StatusClass::Unknown,
 
             (Self::Webhook, 200..=299) => StatusClass::Store,
+            // 503 is missing, because handlers send it themselves to ask for a redelivery.
+            (Self::Webhook, 502 | 504 | 520 | 522 | 524) => StatusClass::Unknown,
             (Self::Webhook, _) => StatusClass::Release,
         }
     }
@@ -514,6 +517,7 @@ mod tests {
         for status in 100..=999 {
             let expected = match status {
                 200..=299 => Store,
+                502 | 504 | 520 | 522 | 524 => Unknown,
                 _ => Release,
             };
             assert_eq!(class(&classes, status), expected, "{status}");

@@ -12,4 +12,15 @@ app.post("/limited", rateLimit({ limit: 1, windowMs: 3_600_000, message: "limite
 
 app.all("/page", (request, response) => response.send("<p>An order</p>".repeat(1000)));
 
+let bookings = 0;
+app.get("/bookings", (request, response) => response.json(bookings));
+app.post("/webhooks/stripe", express.json(), (request, response) => {
+  bookings++;
+  if (request.body.id === "evt_drop") {
+    request.socket.destroy();
+  } else {
+    response.send("booked");
+  }
+});
+
 app.listen(Number(process.argv[2]), "127.0.0.1");

@@ -60,10 +60,15 @@ pub fn on_outcome(policy: &Policy, request: &RequestHead<'_>, outcome: Outcome<'
             match classify_response(policy, request, status, fields) {
                 StatusClass::Store => Disposition::Complete(response),
                 StatusClass::Release => Disposition::Release,
-                StatusClass::Unknown => Disposition::Unknown {
-                    reason: UnknownReason::UpstreamStatus(status),
-                    response: Some(response),
-                },
+                StatusClass::Unknown => {
+                    // A response in a webhook's record blocks every different delivery. A gateway's
+                    // error must not, because a forgery that crashes the handler can cause it.
+                    let is_no_answer = policy.outcome.is_webhook() && !status.is_success();
+                    Disposition::Unknown {
+                        reason: UnknownReason::UpstreamStatus(status),
+                        response: (!is_no_answer).then_some(response),
+                    }
+                }
             }
         }
     }

@@ -146,7 +146,7 @@ fn event_is_handled_once_after_failures_and_forgeries() {
     for sender in SENDERS {
         let (upstream, proxy) = sender.start();
         proxy.send(&sender.forgery()).expect(400, "", "released");
-        for status in [302, 404, 422, 500, 502, 503, 504] {
+        for status in [302, 404, 408, 422, 500, 503, 521] {
             upstream.set_script(Script::on_request(move |exchange| {
                 exchange.respond(status, &[], b"failed")
             }));
@@ -220,6 +220,31 @@ fn forgery_that_crashes_the_handler_does_not_block_a_retrying_route() {
     upstream.set_script(sender.handler());
     proxy.send(&sender.delivery(1)).expect(201, "", "executed");
     assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn gateway_error_is_like_no_answer() {
+    for status in [502, 504, 520, 522, 524] {
+        let gateway_error =
+            || Script::on_request(move |exchange| exchange.respond(status, &[], b"no answer"));
+
+        // This recipe holds unknown outcomes, and its `release_if` matches the error.
+        let upstream = Upstream::start(gateway_error());
+        let proxy = Proxy::builder(&upstream).route(&recipe("alipay")).start();
+        let event = alipay_event("1");
+        proxy.send(&event).expect(status, "", "unknown");
+        proxy.send(&event).expect(409, "outcome-unknown", "unknown");
+        assert_eq!(upstream.requests().len(), 1);
+
+        // This one retries them, even if the first delivery was forged.
+        let sender = Sender::GitHub;
+        let (upstream, proxy) = sender.start();
+        upstream.set_script(gateway_error());
+        proxy.send(&sender.forgery()).expect(status, "", "unknown");
+        upstream.set_script(sender.handler());
+        proxy.send(&sender.delivery(1)).expect(201, "", "executed");
+        assert_eq!(upstream.executions_total(), 1);
+    }
 }
 
 #[test]
