@@ -7,12 +7,13 @@ use oncegate_core::{
     idempotency::{FieldSource, Policy, protocol::cancel},
     routes::{Route, RouteTable},
 };
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::{
     additions::{self, CANCEL_HEADER},
     document::{
-        Declaration, Document, Location, OperationNode, Parameter, Server, names_are_similar,
+        BUNDLE_HINT, Declaration, Document, Location, OperationNode, Parameter, Server,
+        names_are_similar,
     },
     humanize, yaml,
 };
@@ -20,6 +21,7 @@ use super::{
 /// The component name of the schema shared by the added error responses.
 const SCHEMA_NAME: &str = "IdempotencyProblem";
 const STATUS_HEADER: &str = "Idempotency-Status";
+const HAS_REFERENCE: &str = "cannot extend a map that is a `$ref`";
 
 /// An OpenAPI document updated by [`augment()`], with a summary of the changes.
 #[derive(Clone, Debug)]
@@ -38,8 +40,14 @@ enum Protection {
     Unprotected,
 }
 
-/// A member of the document is not the map or list that OpenAPI requires.
-struct WrongStructure;
+/// Why a member of the document cannot be extended.
+enum EditError {
+    /// It is not the map or list that OpenAPI requires.
+    WrongStructure,
+    /// It is a `$ref`. A bundler would drop what is added beside it, or let that replace a part of
+    /// its target.
+    Reference,
+}
 
 struct OperationEditor<'a> {
     document: &'a Document,
@@ -99,10 +107,13 @@ pub(super) fn augment(
         };
         editor
             .extend(copy, &choice.route)
-            .map_err(|WrongStructure| {
-                let message = "`parameters` or `responses` has the wrong structure";
-                let hint = "check the document with an OpenAPI validator";
-                document.message(pointer, message, hint)
+            .map_err(|error| match error {
+                EditError::WrongStructure => {
+                    let message = "`parameters` or `responses` has the wrong structure";
+                    let hint = "check the document with an OpenAPI validator";
+                    document.message(pointer, message, hint)
+                }
+                EditError::Reference => document.message(pointer, HAS_REFERENCE, BUNDLE_HINT),
             })?;
         if copy != operation.value {
             changed += 1;
@@ -110,9 +121,12 @@ pub(super) fn augment(
     }
 
     if changed > 0 {
-        add_components(&mut new_root).map_err(|WrongStructure| {
-            let hint = "remove empty members";
-            document.message("/components", "expected a map of maps", hint)
+        add_components(&mut new_root).map_err(|error| match error {
+            EditError::WrongStructure => {
+                let hint = "remove empty members";
+                document.message("/components", "expected a map of maps", hint)
+            }
+            EditError::Reference => document.message("/components", HAS_REFERENCE, BUNDLE_HINT),
         })?;
     }
 
@@ -154,7 +168,7 @@ impl<'a> OperationEditor<'a> {
 
     /// Adds the key parameters, error responses and `Idempotency-Status` header to `copy`, which is
     /// the operation in the new document.
-    fn extend(&mut self, copy: &mut Value, route: &Route) -> Result<(), WrongStructure> {
+    fn extend(&mut self, copy: &mut Value, route: &Route) -> Result<(), EditError> {
         let policy = &route.policy;
 
         for field in policy.key.fields() {
@@ -176,7 +190,7 @@ impl<'a> OperationEditor<'a> {
         copy: &mut Value,
         route: &Route,
         field: &FieldSource,
-    ) -> Result<(), WrongStructure> {
+    ) -> Result<(), EditError> {
         let (location, name) = match field {
             FieldSource::Header(name) => (Location::Header, humanize::header(name)),
             FieldSource::Query(name) => (Location::Query, name.clone()),
@@ -259,11 +273,7 @@ impl<'a> OperationEditor<'a> {
     }
 
     /// Adds the error responses that `copy` lacks, and the status header to all of its responses.
-    fn extend_responses(
-        &mut self,
-        copy: &mut Value,
-        policy: &Policy,
-    ) -> Result<(), WrongStructure> {
+    fn extend_responses(&mut self, copy: &mut Value, policy: &Policy) -> Result<(), EditError> {
         let mut error_statuses = Vec::new();
         for (status, description) in additions::error_descriptions(policy) {
             let status = status.to_string();
@@ -272,7 +282,9 @@ impl<'a> OperationEditor<'a> {
             error_statuses.push(status);
         }
 
-        let responses = copy["responses"].as_object_mut().ok_or(WrongStructure)?;
+        let responses = copy["responses"]
+            .as_object_mut()
+            .ok_or(EditError::WrongStructure)?;
         for (status, response) in responses {
             let is_extension = status.starts_with("x-");
             if is_extension {
@@ -313,17 +325,17 @@ impl<'a> OperationEditor<'a> {
     }
 }
 
-fn add_parameter(operation: &mut Value, parameter: Value) -> Result<(), WrongStructure> {
+fn add_parameter(operation: &mut Value, parameter: Value) -> Result<(), EditError> {
     let parameters = get_or_insert(operation, &["parameters"], json!([]))?;
     parameters
         .as_array_mut()
-        .ok_or(WrongStructure)?
+        .ok_or(EditError::WrongStructure)?
         .push(parameter);
     Ok(())
 }
 
 /// Makes oncegate's problem document a valid body of `response`, beside any that the API declares.
-fn allow_problem_body(response: &mut Value) -> Result<(), WrongStructure> {
+fn allow_problem_body(response: &mut Value) -> Result<(), EditError> {
     let problem = json!({ "$ref": format!("#/components/schemas/{SCHEMA_NAME}") });
     let path = ["content", "application/problem+json", "schema"];
     let schema = get_or_insert(response, &path, problem.clone())?;
@@ -340,7 +352,7 @@ fn allow_problem_body(response: &mut Value) -> Result<(), WrongStructure> {
 }
 
 /// Adds the schema and the header that the extended responses refer to.
-fn add_components(root: &mut Value) -> Result<(), WrongStructure> {
+fn add_components(root: &mut Value) -> Result<(), EditError> {
     let schema = additions::problem_schema();
     get_or_insert(root, &["components", "schemas", SCHEMA_NAME], schema)?;
 
@@ -350,20 +362,27 @@ fn add_components(root: &mut Value) -> Result<(), WrongStructure> {
 }
 
 /// Returns the value at `path` below `value`. If it is missing, inserts `default` there, along with
-/// any missing parent maps. Fails if a parent is not a map.
+/// any missing parent maps. Fails if a parent is not a map, or is a `$ref`.
 fn get_or_insert<'v>(
     value: &'v mut Value,
     path: &[&str],
     default: Value,
-) -> Result<&'v mut Value, WrongStructure> {
-    let (last, parents) = path.split_last().ok_or(WrongStructure)?;
+) -> Result<&'v mut Value, EditError> {
+    let (last, parents) = path.split_last().ok_or(EditError::WrongStructure)?;
 
-    let mut map = value.as_object_mut().ok_or(WrongStructure)?;
+    let mut map = editable_map(value)?;
     for name in parents {
         let child = map.entry(*name).or_insert_with(|| json!({}));
-        map = child.as_object_mut().ok_or(WrongStructure)?;
+        map = editable_map(child)?;
     }
     Ok(map.entry(*last).or_insert(default))
+}
+
+fn editable_map(value: &mut Value) -> Result<&mut Map<String, Value>, EditError> {
+    if value.get("$ref").is_some() {
+        return Err(EditError::Reference);
+    }
+    value.as_object_mut().ok_or(EditError::WrongStructure)
 }
 
 struct RouteChoice {

@@ -79,6 +79,9 @@ impl Location {
 /// A longer chain of `$ref`s is assumed to be circular.
 const MAX_REF_DEPTH: usize = 8;
 
+pub(super) const BUNDLE_HINT: &str =
+    "bundle the document into one file first, for example with `npx @redocly/cli bundle`";
+
 /// The keys of a Path Item Object that define operations.
 const METHODS: [&str; 8] = [
     "get", "put", "post", "delete", "options", "head", "patch", "trace",
@@ -185,6 +188,12 @@ impl Document {
 
     /// Returns every operation under `paths`, regardless of method.
     pub(super) fn operation_nodes(&self) -> Result<Vec<OperationNode<'_>>, String> {
+        let unresolved =
+            |pointer: &str| self.message(pointer, "cannot resolve this `$ref`", BUNDLE_HINT);
+        if self.root["paths"].get("$ref").is_some() {
+            return Err(unresolved("/paths"));
+        }
+
         let mut operations = Vec::new();
         for (path, entry) in members(&self.root["paths"]) {
             // The other members are extensions, such as `x-internal`.
@@ -193,22 +202,23 @@ impl Document {
             }
 
             let entry_pointer = format!("/paths/{}", escape_for_pointer(path));
-            let Some(item) = self.resolve(entry) else {
-                let hint = "bundle the document into one file first, for example with \
-                            `npx @redocly/cli bundle`";
-                return Err(self.message(&entry_pointer, "cannot resolve this `$ref`", hint));
-            };
+            let item = self
+                .resolve(entry)
+                .ok_or_else(|| unresolved(&entry_pointer))?;
             let item_pointer = item.pointer.unwrap_or(&entry_pointer);
 
             for name in METHODS {
-                let value = &item.value[name];
+                let member_pointer = format!("{item_pointer}/{name}");
+                let Resolved { value, pointer } = self
+                    .resolve(&item.value[name])
+                    .ok_or_else(|| unresolved(&member_pointer))?;
                 if value.is_object() {
                     operations.push(OperationNode {
                         path,
                         item: item.value,
                         method: name.to_uppercase().parse().expect("the names are methods"),
                         value,
-                        pointer: format!("{item_pointer}/{name}"),
+                        pointer: pointer.map_or(member_pointer, str::to_owned),
                     });
                 }
             }

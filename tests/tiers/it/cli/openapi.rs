@@ -397,6 +397,33 @@ fn unsupported_construct_is_reported_with_its_location() {
 }
 
 #[test]
+fn reference_that_would_have_to_be_extended_is_refused() {
+    for (rest, pointer) in [
+        ("paths: {/a: {post: {$ref: op.json}}}", "/paths/~1a/post"),
+        (
+            "paths: {/a: {post: {responses: {$ref: a.json}}}}",
+            "/paths/~1a/post",
+        ),
+        ("paths: {$ref: paths.json}", "/paths"),
+        (
+            "paths: {/a: {post: {}}}\ncomponents: {schemas: {$ref: a.json}}",
+            "/components",
+        ),
+    ] {
+        let config = "[upstream]\nurl = 'http://127.0.0.1:9000'";
+        let workspace = Workspace::new(config, "api.yaml", &format!("openapi: 3.0.0\n{rest}"));
+
+        let args = ["openapi", "--config", "c.toml", "api.yaml"];
+        let output = run_cli_in(workspace.path(), &args);
+
+        assert_eq!((output.code, output.stdout.as_str()), (1, ""), "{rest}");
+        for expected in [&format!("api.yaml#{pointer}: "), "hint: bundle"] {
+            assert!(output.stderr.contains(expected), "{output:?}");
+        }
+    }
+}
+
+#[test]
 fn invalid_document_is_reported_with_its_location() {
     for (name, text, location) in [
         ("new.yaml", "openapi: 4.0.0\n", "new.yaml#/openapi"),
