@@ -39,7 +39,7 @@ use crate::{
     upstream::Upstream,
 };
 pub(crate) use crate::{
-    proxy::rejection_status,
+    proxy::{rejection_status, simulated},
     runtime::workers,
     store::{checks::id_settings::ChangePermission, migrate},
 };

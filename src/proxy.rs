@@ -17,6 +17,7 @@ pub(crate) mod request;
 mod samples;
 pub(crate) mod service;
 mod shadow;
+pub(crate) mod simulated;
 
 use std::{
     collections::BTreeMap,

@@ -1,24 +1,37 @@
-//! `oncegate drill`: loses responses on purpose, and checks that a client's retries get replays.
+//! `oncegate drill`: withholds successful responses, and checks how a client handles that.
 
 mod fields;
 mod history;
 mod relay;
 
-use std::{ffi::OsString, io, net::SocketAddr, process::Command, sync::Arc, time::Duration};
+use std::{
+    ffi::OsString,
+    io::{self, IsTerminal},
+    net::SocketAddr,
+    os::unix::process::CommandExt,
+    process::Command,
+    sync::Arc,
+    time::Duration,
+};
 
 use oncegate_core::routes::PathTemplate;
-use rustix::process::{Pid, kill_process};
+use rustix::process::{Pid, kill_process, kill_process_group};
 use tokio::{
     net::TcpListener,
     signal::unix::{Signal, SignalKind, signal},
     time::{sleep, timeout},
 };
 
-use self::relay::{Relay, Target};
+use self::{
+    history::{CommandEnd, Fault},
+    relay::{Relay, Target},
+};
 use super::{Exit, blocking::block_on, error::CliError, output};
 
 /// Time that the command gets to end by itself once the relay refuses writes.
 const COMMAND_GRACE: Duration = Duration::from_secs(5);
+/// Time for which a client that keeps running after an unknown outcome is watched.
+const OBSERVATION_TIME: Duration = Duration::from_secs(30);
 const COMMAND_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time that the target gets to answer the writes that are still running at the end.
 const ANSWER_GRACE: Duration = Duration::from_secs(60);
@@ -31,7 +44,11 @@ const ANSWER_GRACE: Duration = Duration::from_secs(60);
 ///
 /// Exits with 0 if every successful write was executed or replayed, each method and path had a
 /// replay for each loss, exactly N responses were lost, and the command succeeded. Otherwise it
-/// exits with 1. At twice N losses, it stops forwarding writes.
+/// exits with 1, as it does if the target leaves the outcome of a write in doubt. At twice N
+/// executions, it stops forwarding writes.
+///
+/// With `--fault unknown`, the client is told that the outcome is unknown instead. It passes if
+/// there is exactly one execution, and the command fails or is still running 30 seconds later.
 ///
 /// Example: oncegate drill --target "$STAGING_URL" --operations 1 -- ./checkout-test
 #[derive(Debug, clap::Args)]
@@ -42,6 +59,9 @@ pub(super) struct Args {
     /// Number of successful operations that the client means to perform, without retries
     #[arg(long, value_name = "N")]
     operations: usize,
+    /// What the client gets in place of a success
+    #[arg(long, value_enum, default_value_t = Fault::LostResponse)]
+    fault: Fault,
     /// IP address and port to listen on, in plain HTTP. Port 0 selects a free one
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:0")]
     listen: SocketAddr,
@@ -57,6 +77,11 @@ pub(super) struct Args {
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
+    if args.fault == Fault::Unknown && (args.operations != 1 || args.command.is_empty()) {
+        return Err(CliError::usage(
+            "--fault unknown needs --operations 1, and the client's command after `--`",
+        ));
+    }
     if args.operations == 0 {
         return Err(CliError::failed(
             "wrong-count: a drill without a loss shows nothing; set --operations to at least 1",
@@ -81,35 +106,39 @@ impl Args {
         tokio::spawn(Arc::clone(&relay).listen(listener));
         output::print(&format!("relaying {url} to {}\n", self.target));
 
-        let command_result = if let Some((program, arguments)) = self.command.split_first() {
+        let command_end = if let Some((program, arguments)) = self.command.split_first() {
             let mut command = Command::new(program);
             command.args(arguments).env("ONCEGATE_DRILL_URL", &url);
-            run_command(command, &relay, &mut interrupts).await
+            run_command(command, &relay, &mut interrupts)
+                .await
+                .unwrap_or_else(|error| {
+                    CommandEnd::Aborted(format!("cannot run {}: {error}", program.display()))
+                })
         } else {
             output::print("point your client at the first URL, and press Ctrl-C when it is done\n");
             interrupts.next().await;
-            Ok(())
+            CommandEnd::Succeeded
         };
 
-        let is_complete = tokio::select! {
-            finished = timeout(ANSWER_GRACE, relay.finish()) => finished.is_ok(),
-            () = interrupts.next() => false,
-        };
+        tokio::select! {
+            _ = timeout(ANSWER_GRACE, relay.finish()) => {}
+            () = interrupts.next() => {}
+        }
 
         let history = relay.history.lock();
         output::print(&format!("\n{}\n", history.answers()));
-        if !is_complete {
-            return Err(CliError::failed(
-                "the target has not answered every write, so the drill has no result",
-            ));
-        }
 
-        let failures = history.failures(self.operations, command_result);
+        let mut failures = history.failures(self.fault, self.operations, relay.running.len());
+        failures.extend(command_end.failure(self.fault));
         if failures.is_empty() {
-            let losses = output::pluralize(self.operations, "response");
-            return Ok(output::print(&format!(
-                "passed: {losses} lost and replayed\n"
-            )));
+            let summary = match self.fault {
+                Fault::LostResponse => {
+                    let losses = output::pluralize(self.operations, "response");
+                    format!("{losses} lost and replayed")
+                }
+                Fault::Unknown => "1 execution, and the command reported no success".to_owned(),
+            };
+            return Ok(output::print(&format!("passed: {summary}\n")));
         }
 
         for failure in failures {
@@ -119,21 +148,28 @@ impl Args {
     }
 }
 
-/// Runs the client to its end. The error says how it failed.
+/// Runs the client until it ends or has to be stopped.
 async fn run_command(
     mut command: Command,
     relay: &Relay,
     interrupts: &mut Interrupts,
-) -> Result<(), String> {
-    let program = command.get_program().display().to_string();
-    let cannot_run = |error: io::Error| format!("cannot run {program}: {error}");
-    let mut child = command.spawn().map_err(cannot_run)?;
+) -> io::Result<CommandEnd> {
+    // A process group lets the drill stop the children of a script too, but only the foreground
+    // group may read from a terminal.
+    let has_own_group = !io::stdin().is_terminal();
+    if has_own_group {
+        command.process_group(0);
+    }
+    let mut child = command.spawn()?;
+    let program = command.get_program().display();
 
     let ended = async {
         loop {
-            match child.try_wait().map_err(cannot_run)? {
-                Some(status) if status.success() => return Ok(()),
-                Some(status) => return Err(format!("{program} ended with {status}")),
+            match child.try_wait()? {
+                Some(status) if status.success() => return Ok(CommandEnd::Succeeded),
+                Some(status) => {
+                    return Ok(CommandEnd::Failed(format!("{program} ended with {status}")));
+                }
                 None => sleep(COMMAND_POLL_INTERVAL).await,
             }
         }
@@ -143,14 +179,27 @@ async fn run_command(
         relay.stopped.cancelled().await;
         sleep(COMMAND_GRACE).await;
     };
-    tokio::select! {
-        result = ended => return result,
-        () = overdue => {}
-        () = interrupts.next() => {}
-    }
+    let observed = async {
+        relay.sent_unknown.cancelled().await;
+        sleep(OBSERVATION_TIME).await;
+    };
 
-    let _ = kill_process(Pid::from_child(&child), rustix::process::Signal::TERM);
-    Err(format!("{program} was stopped before it had ended"))
+    let aborted = CommandEnd::Aborted(format!("{program} was stopped before it had ended"));
+    let end = tokio::select! {
+        result = ended => return result,
+        () = observed => CommandEnd::StillRunning,
+        () = overdue => aborted,
+        () = interrupts.next() => aborted,
+    };
+
+    output::print(&format!("stopping {program}\n"));
+    let kill = if has_own_group {
+        kill_process_group
+    } else {
+        kill_process
+    };
+    let _ = kill(Pid::from_child(&child), rustix::process::Signal::TERM);
+    Ok(end)
 }
 
 /// Receives Ctrl-C and SIGTERM from the moment of its creation.

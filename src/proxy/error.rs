@@ -5,7 +5,8 @@ use std::time::Duration;
 use http::{HeaderMap, StatusCode, request::Parts};
 use oncegate_core::{
     idempotency::{
-        Overload, Policy, Rejection, UnknownReason, WallMillis, protocol::rejection::retry_after,
+        Overload, Policy, Rejection, UnknownReason, WallMillis, policy::OnUnknown,
+        protocol::rejection::retry_after,
     },
     routes::Route,
 };
@@ -133,7 +134,7 @@ impl ProxyError {
                  with the same idempotency key.",
             ),
             Self::StillRunning => still_running(policy),
-            Self::NoResponse(reason) => no_response(*reason, policy),
+            Self::NoResponse(reason) => no_response(*reason, &policy.unknown),
             Self::ResponseTruncated {
                 original_status,
                 idempotency_status,
@@ -165,7 +166,7 @@ fn still_running(policy: &Policy) -> Problem {
         .with_retry_after(retry_after(policy.response_timeout))
 }
 
-fn no_response(reason: UnknownReason, policy: &Policy) -> Problem {
+pub(super) fn no_response(reason: UnknownReason, on_unknown: &OnUnknown) -> Problem {
     let (status, cause) = match reason {
         UnknownReason::UpstreamTimeout | UnknownReason::Shutdown => (
             StatusCode::GATEWAY_TIMEOUT,
@@ -179,7 +180,7 @@ fn no_response(reason: UnknownReason, policy: &Policy) -> Problem {
             "The request was sent to the upstream server, but no response was received",
         ),
     };
-    let on_retry = detail::retry_behavior(policy);
+    let on_retry = detail::retry_behavior(on_unknown);
     let detail = format!("{cause}. The operation may or may not have been executed. {on_retry}.");
 
     Problem::new(ProblemType::OutcomeUnknown, detail)

@@ -11,6 +11,15 @@ use oncegate_core::idempotency::policy::STATUS_HEADER;
 use super::fields::Fields;
 use crate::cli::output::pluralize;
 
+/// What the client gets in place of a success.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum Fault {
+    /// A broken connection
+    LostResponse,
+    /// 504 `outcome-unknown`, and 409 for each retry. Needs --operations 1 and a command
+    Unknown,
+}
+
 /// A request that the drill judges: its method is not GET, HEAD or OPTIONS, and its path is not
 /// ignored.
 pub(super) struct Write {
@@ -25,12 +34,13 @@ pub(super) struct Answer {
     pub(super) text: String,
     /// `None` if the answer is not a success.
     pub(super) success: Option<Success>,
+    /// Whether the answer may hide an execution.
+    is_inconclusive: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Success {
-    /// It is marked `executed`, so the client does not get it.
-    Lost,
+    Executed,
     Replayed,
     NoRecord,
 }
@@ -45,19 +55,30 @@ impl Answer {
         let success = match mark {
             _ if !matches!(status, 200..=299 | 302 | 303) => None,
             Some("released" | "unknown") => None,
-            Some("executed") => Some(Success::Lost),
+            Some("executed") => Some(Success::Executed),
             Some("replayed") => Some(Success::Replayed),
             Some(_) | None => Some(Success::NoRecord),
         };
 
+        let is_inconclusive = match mark {
+            Some("unknown") => true,
+            Some("not-executed" | "released" | "in-progress" | "mismatch") => false,
+            Some(_) | None => response.status().is_server_error(),
+        };
+
         let text = format!("{status} {}", mark.unwrap_or("without Idempotency-Status"));
-        Self { text, success }
+        Self {
+            text,
+            success,
+            is_inconclusive,
+        }
     }
 
     pub(super) fn missing() -> Self {
         Self {
-            text: "no response".to_owned(),
+            text: "no answer".to_owned(),
             success: None,
+            is_inconclusive: true,
         }
     }
 }
@@ -71,8 +92,8 @@ impl History {
         self.0.push(write);
     }
 
-    pub(super) fn losses(&self) -> usize {
-        self.successes(Success::Lost).count()
+    pub(super) fn executions(&self) -> usize {
+        self.successes(Success::Executed).count()
     }
 
     /// Returns the successes of one kind, with their positions.
@@ -100,18 +121,31 @@ impl History {
         lines
     }
 
-    /// Returns the rules that do not hold. The drill passes if there are none.
-    pub(super) fn failures(&self, operations: usize, command: Result<(), String>) -> Vec<Failure> {
+    /// Returns the rules about writes that do not hold. `running` is the number of further writes,
+    /// which the target has not answered yet.
+    pub(super) fn failures(&self, fault: Fault, operations: usize, running: usize) -> Vec<Failure> {
+        let describe = |write: &Write| format!("{} got {}", write.endpoint, write.answer.text);
+
+        let inconclusive = self.0.iter().filter(|write| write.answer.is_inconclusive);
+        let unanswered = (running > 0)
+            .then(|| format!("{} had no answer at the end", pluralize(running, "write")));
+
         let no_record = self
             .successes(Success::NoRecord)
-            .map(|(_, write)| format!("{} got {}", write.endpoint, write.answer.text));
+            .map(|(_, write)| describe(write));
 
-        let wrong_count = (self.losses() != operations).then(|| {
-            let losses = pluralize(self.losses(), "response");
-            format!("{losses} lost, but --operations is {operations}")
+        let wrong_count = (self.executions() != operations).then(|| {
+            let executions = pluralize(self.executions(), "recorded execution");
+            format!("{executions}, but --operations is {operations}")
         });
 
         let mut failures = vec![
+            Failure {
+                name: "inconclusive",
+                findings: inconclusive.map(describe).chain(unanswered).collect(),
+                causes: "the target had a fault of its own, which may hide an execution",
+                next_step: "find the fault in the target's logs, and repeat the drill with new keys",
+            },
             Failure {
                 name: "no-record",
                 findings: no_record.collect(),
@@ -122,7 +156,10 @@ impl History {
             },
             Failure {
                 name: "not-replayed",
-                findings: self.missing_replays(),
+                findings: match fault {
+                    Fault::LostResponse => self.missing_replays(),
+                    Fault::Unknown => BTreeSet::new(),
+                },
                 causes: "the client does not retry, or changes its key, body or credentials; a hop \
                          adds a key of its own; instances have separate stores",
                 next_step: "make the client retry with the same request; if it already does, check \
@@ -131,20 +168,15 @@ impl History {
             Failure {
                 name: "wrong-count",
                 findings: wrong_count.into_iter().collect(),
-                causes: if self.losses() > operations {
-                    "a retry executed again; the client started another operation"
+                causes: if self.executions() > operations {
+                    "a retry executed again, for example with a new key after an error; the client \
+                     started another operation"
                 } else {
                     "an operation failed, has no record, or has the key of an earlier run; the \
                      client does not use the drill's URL"
                 },
                 next_step: "compare the answers above with what the client meant to do; `oncegate \
                             report` says why requests were rejected",
-            },
-            Failure {
-                name: "command-failed",
-                findings: command.err().into_iter().collect(),
-                causes: "the client gives up after a broken connection; it has another fault",
-                next_step: "read its output, and check that it succeeds without the drill",
             },
         ];
         failures.retain(|failure| !failure.findings.is_empty());
@@ -159,7 +191,7 @@ impl History {
         let mut paired = BTreeSet::new();
         for (replay_index, replay) in self.successes(Success::Replayed) {
             let loss = self
-                .successes(Success::Lost)
+                .successes(Success::Executed)
                 .filter(|(index, loss)| loss.endpoint == replay.endpoint && !paired.contains(index))
                 .min_by_key(|(_, loss)| loss.fields.differences(&replay.fields).len());
             if let Some((loss_index, _)) = loss {
@@ -167,7 +199,7 @@ impl History {
             }
         }
 
-        self.successes(Success::Lost)
+        self.successes(Success::Executed)
             .filter(|(index, _)| !paired.contains(index))
             .map(|(index, loss)| {
                 let comparison = self.compare_with_most_similar(index, &paired);
@@ -200,6 +232,41 @@ impl History {
                 "the most similar request got {answer}, and differs in {}",
                 names.join(", ")
             ),
+        }
+    }
+}
+
+/// How the client's command ended. The texts are for the user.
+pub(super) enum CommandEnd {
+    /// It exited with 0, or there is no command.
+    Succeeded,
+    Failed(String),
+    /// It outlasted the time for which the drill watches it after an unknown outcome.
+    StillRunning,
+    /// It could not be started or was stopped early, so it has no result.
+    Aborted(String),
+}
+
+impl CommandEnd {
+    pub(super) fn failure(self, fault: Fault) -> Option<Failure> {
+        match (self, fault) {
+            (Self::Succeeded, Fault::LostResponse)
+            | (Self::Failed(_), Fault::Unknown)
+            | (Self::StillRunning, _) => None,
+            (Self::Succeeded, Fault::Unknown) => Some(Failure {
+                name: "false-success",
+                findings: ["the command succeeded".to_owned()].into(),
+                causes: "the client reads 409 as \"already done\"; it executed the operation again; \
+                         the command ignores the client's error",
+                next_step: "make the command fail while the outcome is unknown; a client that \
+                            looks the result up by itself cannot use --fault unknown",
+            }),
+            (Self::Failed(how), Fault::LostResponse) | (Self::Aborted(how), _) => Some(Failure {
+                name: "command-failed",
+                findings: [how].into(),
+                causes: "the client gives up after a broken connection; it has another fault",
+                next_step: "read its output, and check that it succeeds without the drill",
+            }),
         }
     }
 }
@@ -239,7 +306,7 @@ mod tests {
     #[test]
     fn success_depends_on_the_status_and_the_mark() {
         for (status, mark, expected) in [
-            (302, "executed", Some(Success::Lost)),
+            (302, "executed", Some(Success::Executed)),
             (303, "replayed", Some(Success::Replayed)),
             (200, "unrecorded", Some(Success::NoRecord)),
             (200, "unprotected", Some(Success::NoRecord)),

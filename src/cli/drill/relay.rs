@@ -26,9 +26,10 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{
     Args,
     fields::Fields,
-    history::{Answer, History, Success, Write},
+    history::{Answer, Fault, History, Success, Write},
 };
 use crate::{
+    app::simulated,
     cli::{error::CliError, output},
     http_client::{self, RequestError},
     tls,
@@ -41,12 +42,15 @@ pub(super) struct Relay {
     target: Target,
     keep_host: bool,
     ignore: Vec<PathTemplate>,
-    max_losses: usize,
+    fault: Fault,
+    max_executions: usize,
     client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
     /// The writes that the target has not answered yet.
-    running: TaskTracker,
+    pub(super) running: TaskTracker,
     /// Once this is cancelled, the relay refuses writes.
     pub(super) stopped: CancellationToken,
+    /// This is cancelled when the relay first answers with an unknown outcome.
+    pub(super) sent_unknown: CancellationToken,
     pub(super) history: Mutex<History>,
 }
 
@@ -69,10 +73,12 @@ impl Relay {
             target: args.target.clone(),
             keep_host: args.keep_host,
             ignore: args.ignore.clone(),
-            max_losses: args.operations.saturating_mul(2),
+            fault: args.fault,
+            max_executions: args.operations.saturating_mul(2),
             client,
             running: TaskTracker::new(),
             stopped: CancellationToken::new(),
+            sent_unknown: CancellationToken::new(),
             history: Mutex::default(),
         })
     }
@@ -177,38 +183,63 @@ impl Relay {
             Ok(response) => (Answer::of(&response), response),
             Err(error) => (Answer::missing(), bad_gateway(error)),
         };
-        let is_lost = answer.success == Some(Success::Lost);
-        self.record(Write {
+        let substitute = self.record(Write {
             endpoint,
             fields,
             answer,
         });
         drop(running);
 
-        if is_lost {
-            // A slow response is stored only at its end, and an earlier retry would get a 409.
-            while let Some(Ok(_)) = response.frame().await {}
-            return Err(Loss);
+        let Some(substitute) = substitute else {
+            return Ok(response);
+        };
+
+        // A slow response is stored only at its end, and an earlier retry would get a 409.
+        while let Some(Ok(_)) = response.frame().await {}
+
+        let mut problem = match substitute {
+            Substitute::BrokenConnection => return Err(Loss),
+            Substitute::UnansweredRequest => simulated::unanswered_request(),
+            Substitute::HeldRetry => simulated::held_retry(),
+        };
+        // Without these headers, a script on another origin would see a network error.
+        for (name, value) in response.headers() {
+            if name.as_str().starts_with("access-control-") {
+                problem.headers_mut().append(name, value.clone());
+            }
         }
-        Ok(response)
+
+        self.sent_unknown.cancel();
+        Ok(problem.into_response())
     }
 
-    fn record(&self, write: Write) {
-        let event = match write.answer.success {
-            Some(Success::Lost) => Some("lost"),
-            Some(Success::Replayed) => Some("replayed"),
-            Some(Success::NoRecord) | None => None,
-        };
-        if let Some(event) = event {
-            output::print(&format!("{event:<8} {}\n", write.endpoint));
-        }
-
+    /// Adds `write` to the history. Returns `None` if the client gets the target's response.
+    fn record(&self, write: Write) -> Option<Substitute> {
         let mut history = self.history.lock();
+
+        let (event, substitute) = match (write.answer.success, self.fault) {
+            (Some(Success::Executed), Fault::LostResponse) => {
+                ("lost", Some(Substitute::BrokenConnection))
+            }
+            (Some(Success::Replayed), Fault::LostResponse) => ("replayed", None),
+            (Some(Success::Executed), Fault::Unknown) if history.executions() == 0 => {
+                ("unknown", Some(Substitute::UnansweredRequest))
+            }
+            (Some(Success::Executed), Fault::Unknown) => ("executed", None),
+            (Some(Success::Replayed), Fault::Unknown) => ("held", Some(Substitute::HeldRetry)),
+            (Some(Success::NoRecord) | None, _) => {
+                history.push(write);
+                return None;
+            }
+        };
+        output::print(&format!("{event:<8} {}\n", write.endpoint));
+
         history.push(write);
-        if history.losses() >= self.max_losses && !self.stopped.is_cancelled() {
+        if history.executions() >= self.max_executions && !self.stopped.is_cancelled() {
             self.stopped.cancel();
-            output::print("twice as many losses as --operations: no more writes are forwarded\n");
+            output::print("twice as many executions as --operations: refusing further writes\n");
         }
+        substitute
     }
 
     /// Sends a request to the target once, and returns the response as soon as its head arrives.
@@ -252,6 +283,14 @@ impl Relay {
         }
         Ok(response.into_response())
     }
+}
+
+/// What the client gets in place of the target's response.
+#[derive(Clone, Copy)]
+enum Substitute {
+    BrokenConnection,
+    UnansweredRequest,
+    HeldRetry,
 }
 
 /// Makes hyper give up a connection without writing a response.

@@ -11,7 +11,8 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use oncegate_core::idempotency::{
-    HeaderList, Overload, Policy, RecordId, Rejection, TokenRejection,
+    HeaderList, Overload, Policy, RecordId, Rejection, TokenRejection, WallMillis,
+    policy::OnUnknown,
     protocol::rejection::{SdkError, retry_after},
 };
 use serde_json::{Map, Value, json};
@@ -210,12 +211,7 @@ impl Problem {
                     .with_retry_after(retry_after(running_time))
             }
             Rejection::OutcomeUnknown { since } => {
-                let detail = detail::outcome_unknown(policy, *since);
-                let member = since.map(|time| json!(rfc3339_seconds(time)));
-                Self::new(ProblemType::OutcomeUnknown, detail)
-                    .with_status(policy.conflict_status)
-                    .with_idempotency_status(IdempotencyStatus::Unknown)
-                    .with_member("since", member)
+                Self::outcome_unknown(&policy.unknown, *since).with_status(policy.conflict_status)
             }
             Rejection::ResponseNotStored { original_status } => {
                 let detail = detail::response_not_stored(policy);
@@ -240,6 +236,15 @@ impl Problem {
                 Self::unavailable(ProblemType::Draining, detail::DRAINING).closing_connection()
             }
         }
+    }
+
+    /// Returns the 409 for a retry of an operation whose outcome is unknown.
+    pub(crate) fn outcome_unknown(on_unknown: &OnUnknown, since: Option<WallMillis>) -> Self {
+        let detail = detail::outcome_unknown(on_unknown, since);
+        let member = since.map(|time| json!(rfc3339_seconds(time)));
+        Self::new(ProblemType::OutcomeUnknown, detail)
+            .with_idempotency_status(IdempotencyStatus::Unknown)
+            .with_member("since", member)
     }
 
     /// Returns the 410 for a cancellation, and for every later request with its key.
@@ -334,8 +339,7 @@ impl Problem {
 #[cfg(test)]
 mod tests {
     use oncegate_core::idempotency::{
-        InvalidRequest, WallMillis, identity::key::KeyError, protocol::rejection::CancelRejection,
-        samples,
+        InvalidRequest, identity::key::KeyError, protocol::rejection::CancelRejection, samples,
     };
 
     use super::*;

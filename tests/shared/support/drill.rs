@@ -1,7 +1,7 @@
 //! Runs `oncegate drill` for a client that the test controls.
 
 use std::{
-    io::{BufRead, BufReader, Read},
+    io::{BufRead, BufReader, Read, Write},
     process::{Child, ChildStdout, Command, Stdio},
 };
 
@@ -25,6 +25,17 @@ impl Drill {
         Self::spawn(Self::command(&format!("http://{}", target.tcp()), operations).args(args))
     }
 
+    /// Starts a drill with `--fault unknown`, whose command runs until [`Self::end_command`].
+    pub fn start_unknown(target: &Address) -> Self {
+        let script = "read code; exit $code";
+        Self::start(target, 1, &["--fault=unknown", "--", "sh", "-c", script])
+    }
+
+    pub fn end_command(&mut self, exit_code: u8) -> &mut Self {
+        writeln!(self.child.stdin.as_ref().unwrap(), "{exit_code}").unwrap();
+        self
+    }
+
     pub fn command(target_url: &str, operations: usize) -> Command {
         let mut command = Command::new(binary());
         without_settings(&mut command)
@@ -34,7 +45,11 @@ impl Drill {
     }
 
     pub fn spawn(command: &mut Command) -> Self {
-        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+        let mut child = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
         let mut stdout = BufReader::new(child.stdout.take().unwrap());
 
         let mut banner = String::new();

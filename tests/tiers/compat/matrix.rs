@@ -77,6 +77,18 @@ impl Endpoint {
         result
     }
 
+    /// Pays through a drill with `--fault unknown`, which must pass.
+    fn unknown_drill(&self, client: &Client) -> String {
+        let mut drill = Drill::start_unknown(self.proxy.address());
+        let mut call = self.call.clone();
+        call["url"] = json!(drill.url);
+
+        let result = client.pay(&call);
+        let exit_code = u8::from(!result.starts_with("pay_"));
+        drill.end_command(exit_code).expect_failures(&[]);
+        result
+    }
+
     /// Breaks the client's connection during the payment, which then continues until the retry
     /// waits or gives up.
     fn duplicate_in_flight(&self, client: &Client, shop: &Shop) -> String {
@@ -144,6 +156,7 @@ fn check_row(name: &str, client: &Client, settings: &[&str], recipe: &str) {
         }),
     ];
     assert_eq!(cell(&shop, 1, || waiting.drill(client)), cells[0]);
+    assert_eq!(cell(&shop, 1, || waiting.unknown_drill(client)), cells[4]);
 
     let pay = || client.pay(&waiting.keyed_call("outage", 1));
     shop.stop();

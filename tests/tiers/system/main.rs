@@ -23,6 +23,7 @@ mod all_stores;
 #[path = "../../shared/conformance/mod.rs"]
 mod conformance;
 
+mod drill;
 mod http;
 mod load;
 mod log_overflow;

@@ -95,8 +95,8 @@ pub(super) fn key_invalid(policy: &Policy, error: KeyError) -> String {
 }
 
 /// Describes how the route handles a retry after an unknown outcome.
-pub(crate) fn retry_behavior(policy: &Policy) -> &'static str {
-    match &policy.unknown {
+pub(crate) fn retry_behavior(on_unknown: &OnUnknown) -> &'static str {
+    match on_unknown {
         OnUnknown::Hold => {
             "A retry with the same idempotency key will not execute it again; check the result \
              through the API before using a new key"
@@ -110,8 +110,8 @@ pub(crate) fn retry_behavior(policy: &Policy) -> &'static str {
 
 /// `since` is the time that the problem reports for the unknown outcome. It is `None` if the record
 /// is unreadable, in which case no probe can resolve it.
-pub(super) fn outcome_unknown(policy: &Policy, since: Option<WallMillis>) -> &'static str {
-    match (&policy.unknown, since) {
+pub(super) fn outcome_unknown(on_unknown: &OnUnknown, since: Option<WallMillis>) -> &'static str {
+    match (on_unknown, since) {
         (OnUnknown::Probe(_), Some(_)) => {
             "An earlier request with this idempotency key may or may not have been executed, and \
              the upstream server could not confirm the result yet. It will be executed again only \

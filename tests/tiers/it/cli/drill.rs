@@ -104,7 +104,7 @@ const CASES: &[Case] = &[
         name: "shadow mode",
         route: "mode = 'shadow'",
         failures: NO_RECORD,
-        prints: "0 responses lost, but --operations is 1",
+        prints: "0 recorded executions, but --operations is 1",
         ..CORRECT
     },
     Case {
@@ -131,7 +131,35 @@ const CASES: &[Case] = &[
         operations: 2,
         executions: 3,
         failures: &["wrong-count"],
-        prints: "3 responses lost, but --operations is 2",
+        prints: "3 recorded executions, but --operations is 2",
+        ..CORRECT
+    },
+    Case {
+        name: "two identical purchases with a hash of the body as their key",
+        client: |drill| {
+            retry(drill, |_| Req::pay("hash"));
+            retry(drill, |_| Req::pay("hash"));
+        },
+        operations: 2,
+        failures: &["wrong-count"],
+        ..CORRECT
+    },
+    Case {
+        name: "a new key after a real unknown outcome",
+        api: |exchange| match exchange.request.operation().as_str() {
+            "first" => {
+                exchange.execute();
+                exchange.close();
+            }
+            _ => exchange.pay(),
+        },
+        client: |drill| {
+            attempt(drill, &Req::pay("first"));
+            retry(drill, |_| Req::pay("second"));
+        },
+        executions: 2,
+        failures: &["inconclusive"],
+        prints: "POST /pay got 502 unknown",
         ..CORRECT
     },
     Case {
@@ -399,5 +427,124 @@ fn event_stream_is_relayed_before_it_ends() {
     Req::get("/events")
         .begin(&drill.address)
         .read_until(b"first");
+    latch.open();
+}
+
+#[test]
+fn unknown_outcome_passes_only_with_one_execution_and_no_success() {
+    // Each attempt is its key, and the status that it gets.
+    for (attempts, exit_code, executions, failures) in [
+        (&[("a", 504)][..], 1, 1, &[][..]),
+        (&[("a", 504), ("a", 409), ("a", 409)], 1, 1, &[]),
+        (&[("a", 504), ("a", 409)], 0, 1, &["false-success"]),
+        (
+            &[("a", 504), ("b", 201)],
+            0,
+            2,
+            &["wrong-count", "false-success"],
+        ),
+        (
+            &[("a", 504), ("a", 409), ("b", 201)],
+            1,
+            2,
+            &["wrong-count"],
+        ),
+        (&[("a", 504), ("", 201)], 1, 2, &["no-record"]),
+        (&[], 1, 0, &["wrong-count"]),
+    ] {
+        let upstream = Upstream::payments();
+        let proxy = Proxy::builder(&upstream).start();
+        let mut drill = Drill::start_unknown(proxy.address());
+
+        for &(key, status) in attempts {
+            let request = match key {
+                "" => keyless(),
+                key => Req::pay(key),
+            };
+            assert_eq!(request.send(&drill.address).status, status, "{attempts:?}");
+        }
+
+        drill.end_command(exit_code).expect_failures(failures);
+        assert_eq!(upstream.executions_total(), executions, "{attempts:?}");
+    }
+}
+
+#[test]
+fn unknown_outcome_is_oncegates_problem_and_an_interrupted_command_does_not_pass() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        let headers = [("Access-Control-Allow-Origin", "*"), ("Location", "/pay/1")];
+        exchange.respond(201, &headers, b"paid");
+    }));
+    let proxy = Proxy::builder(&upstream).start();
+    let mut drill = Drill::start_unknown(proxy.address());
+
+    for status in [504, 409] {
+        let response = Req::pay("k").send(&drill.address);
+
+        response.expect(status, "outcome-unknown", "unknown");
+        assert_eq!(response.header("Access-Control-Allow-Origin"), Some("*"));
+        assert!(!response.has_header("Location") && !response.is_replay());
+    }
+
+    drill.ctrl_c().expect_failures(&["command-failed"]);
+}
+
+#[test]
+fn unknown_outcome_needs_one_operation_and_a_command() {
+    let drill = ["drill", "--target=http://127.0.0.1", "--fault=unknown"];
+
+    for args in [&["--operations=1"][..], &["--operations=2", "--", "false"]] {
+        let output = run_cli(&[&drill, args].concat());
+
+        assert_eq!(output.code, 2, "{output:?}");
+        assert!(output.stderr.contains("needs --operations 1"), "{output:?}");
+    }
+}
+
+#[test]
+fn answer_that_may_hide_an_execution_is_inconclusive() {
+    const INCONCLUSIVE: &[&str] = &["inconclusive"];
+    let answering = |status, mark: Option<&'static str>| {
+        let header = mark.map(|mark| ("Idempotency-Status", mark));
+        Script::on_request(move |exchange| exchange.respond(status, header.as_slice(), b""))
+    };
+
+    for (script, failures) in [
+        (
+            Script::on_request(|exchange| exchange.close()),
+            INCONCLUSIVE,
+        ),
+        (answering(200, Some("unknown")), INCONCLUSIVE),
+        (answering(500, Some("executed")), INCONCLUSIVE),
+        (answering(502, None), INCONCLUSIVE),
+        (answering(429, None), &[]),
+        (answering(502, Some("not-executed")), &[]),
+        (answering(503, Some("released")), &[]),
+        (answering(504, Some("in-progress")), &[]),
+        (answering(504, Some("mismatch")), &[]),
+    ] {
+        let target = Upstream::start(script);
+        let mut drill = Drill::start_unknown(&Address::Tcp(target.address()));
+
+        attempt(&drill, &Req::pay("k"));
+        target.set_script(answering(201, Some("executed")));
+        attempt(&drill, &Req::pay("k"));
+
+        drill.end_command(1).expect_failures(failures);
+    }
+}
+
+#[test]
+fn write_that_is_unanswered_at_the_end_is_inconclusive() {
+    let (target, latch) = Upstream::with_latch();
+    let mut drill = Drill::start(&Address::Tcp(target.address()), 1, &[]);
+
+    let _client = Req::pay("k").begin(&drill.address);
+    target.wait_requests(1);
+    drill.ctrl_c().wait_for("waiting for the target");
+
+    drill
+        .ctrl_c()
+        .expect_failures(&["inconclusive", "wrong-count"]);
     latch.open();
 }
