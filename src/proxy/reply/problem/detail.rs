@@ -8,7 +8,7 @@ use oncegate_core::idempotency::{
         caller::{compared_headers, is_credential_header},
         key::KeyError,
     },
-    policy::{Anonymous, OnUnknown, Uniqueness},
+    policy::{Anonymous, OnUnknown, ScopeSource, Uniqueness},
     protocol::rejection::CancelRejection,
 };
 
@@ -174,12 +174,20 @@ pub(super) fn caller_unknown(policy: &Policy, headers: &HeaderMap) -> String {
 }
 
 fn remedy_without_credentials(policy: &Policy) -> &'static str {
+    let mut sources = policy.scope.sources.iter();
+    let lists_cookie = sources.any(|source| matches!(source, ScopeSource::Cookie(_)));
+
     match policy.scope.anonymous {
+        Anonymous::Reject if lists_cookie => "Sign in or start a session, and send its cookie.",
         Anonymous::Reject => {
             "Send credentials with the request. If they are in another place, the API operator \
              must add it to `scope` as `header:NAME`, `cookie:NAME` or `query:NAME`. If the API \
              has no authentication or uses Digest, its operator can set `anonymous = \"share\"` or \
              `scope = []`."
+        }
+        Anonymous::Share if lists_cookie => {
+            "Sign in or start a session, and send its cookie. `anonymous = \"share\"` applies only \
+             to requests without any cookie."
         }
         Anonymous::Share => {
             "The request has a Cookie header and may belong to a logged-in user, so `anonymous = \
