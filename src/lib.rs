@@ -1,8 +1,8 @@
 //! A reverse proxy that adds `Idempotency-Key` support to an unmodified HTTP API.
 //!
 //! When a request has an idempotency key, oncegate *claims* a record for that caller and key,
-//! forwards the request, stores the response, and replays it to every retry. If the response is
-//! lost or the process crashes, the outcome is *unknown*, and by default the request is not sent
+//! forwards the request, stores the response, and replays it to every retry. If the API gives no
+//! answer or the process crashes, the outcome is *unknown*, and by default the request is not sent
 //! again.
 //!
 //! This library is the implementation of the `oncegate` binary, which uses only [`Cli`]. Its

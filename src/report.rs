@@ -49,7 +49,7 @@ pub(crate) struct RouteReport {
     pub(crate) shadow: Option<ShadowStats>,
     /// Headers with `idempoten` in their name, of the latest requests without a key.
     pub(crate) key_like_headers: Vec<String>,
-    /// What happens to a retry after a lost response.
+    /// What happens to a retry after no answer from the API.
     pub(crate) lost_response: Finding,
     pub(crate) problems: Vec<Finding>,
     pub(crate) notes: Vec<Finding>,

@@ -15,9 +15,9 @@ use crate::report::{Finding, Report, Requests, RouteReport, requests};
 
 /// Show an instance's problems, and the counts of each route
 ///
-/// Covers one instance since its startup. For each route, also shows what happens after a lost
-/// response, and in shadow mode what enforcing would have done. With `log.path = true`, lists the
-/// busiest paths that matched no route.
+/// Covers one instance since its startup. For each route, also shows what happens after no answer
+/// from the API, and in shadow mode what enforcing would have done. With `log.path = true`, lists
+/// the busiest paths that matched no route.
 ///
 /// A report without problems does not show that retries are safe. Test that with `oncegate drill`.
 #[derive(Debug, clap::Args)]
@@ -113,7 +113,7 @@ fn route_text(route: &RouteReport) -> String {
     }
 
     text += &findings_text(
-        "after a lost response",
+        "after no answer from the API",
         slice::from_ref(&route.lost_response),
     );
     text += &findings_text("problem", &route.problems);

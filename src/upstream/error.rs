@@ -65,7 +65,7 @@ impl SendState {
             Self::NeverWritten => "request never written",
             Self::HeadIncomplete => "request head not completely written",
             Self::Refused => "request refused before processing",
-            Self::ResponseLost => "response lost",
+            Self::ResponseLost => "no answer",
         }
     }
 }

@@ -8,7 +8,7 @@
 //! Claimed  Renew        Claimed    the upstream is still working
 //! Claimed  Complete     Completed  the upstream responded; retries are replayed
 //! Claimed  Delete       absent     the request was provably not executed
-//! Claimed  MarkUnknown  Unknown    the response was lost or inconclusive, or the lease expired
+//! Claimed  MarkUnknown  Unknown    no answer or an inconclusive one, or the lease expired
 //! Unknown  Complete     Completed  a late response, a probe or an operator confirms execution
 //! Unknown  Delete       absent     the claim holder or an operator rules out execution
 //! Unknown  Claim        Claimed    takeover

@@ -117,7 +117,7 @@ function routeCard(route, { methods, host, path }) {
     ...countsChart(counts(route).filter(({ count }) => count > 0)),
     ...headers,
     ...timeline(route.name, samples.at(-1).time),
-    finding("After a lost response", "", route.lost_response),
+    finding("After no answer from the API", "", route.lost_response),
     ...route.notes.map(note),
   );
 }

@@ -3,7 +3,7 @@
 import { byId, element, routeLabel, untrusted } from "./dom.js";
 
 const CAUSES = {
-  response_lost: "Response lost",
+  response_lost: "No answer",
   upstream_timeout: "API timed out",
   lease_expired: "oncegate crashed or stalled",
   shutdown: "oncegate shut down",

@@ -111,7 +111,7 @@ pub(super) fn key_extension(policy: &Policy) -> Option<Value> {
 pub(super) fn error_descriptions(policy: &Policy) -> BTreeMap<u16, String> {
     const TOO_LARGE: &str =
         "The body is too large (request-too-large). This request was not executed.";
-    const BAD_GATEWAY: &str = "The API was unreachable or its response was lost. \
+    const BAD_GATEWAY: &str = "The API was unreachable or gave no answer. \
                                Idempotency-Status says whether it was executed.";
     const UNAVAILABLE: &str =
         "This request was not executed; retry with the same key after Retry-After.";

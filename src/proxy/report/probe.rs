@@ -1,6 +1,6 @@
 //! The report's findings about a route's probe.
 //!
-//! Recovery from a lost response is *automatic* if the probe's "not executed" lets the retry
+//! Recovery after no answer is *automatic* if the probe's "not executed" lets the retry
 //! execute. Otherwise the probe *only confirms* the operations that did execute.
 
 use oncegate_core::idempotency::{ProbePlan, policy::response_conditions::ReleaseCause};
@@ -41,7 +41,7 @@ impl Standing {
     }
 }
 
-/// Returns what happens after a lost response on a route with this probe.
+/// Returns what happens after no answer on a route with this probe.
 pub(super) fn lost_response(plan: &ProbePlan, history: &History, now: BootTime) -> Finding {
     match Standing::of(plan, history, now) {
         Standing::Failing => {

@@ -219,7 +219,7 @@ fn tutorial_enforces_every_route_with_its_final_hash_key() {
 }
 
 #[test]
-fn probe_guide_recovers_a_lost_response() {
+fn probe_guide_recovers_after_no_answer() {
     let guide = read_repo_file("docs/guides/probes.md");
     let (_, example) = guide.split_once("## Try it with the example API").unwrap();
     let mut terminal = Terminal::open();

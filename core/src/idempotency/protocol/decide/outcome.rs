@@ -1,6 +1,6 @@
 //! Decides how the result of an upstream call changes the record.
 //!
-//! A request that was not sent releases its key, and a lost response makes the outcome unknown. For
+//! A request that was not sent releases its key, and a missing answer makes the outcome unknown. For
 //! a response, the first of these rules that applies decides:
 //!
 //! 1. The route's `outcome` setting says that the status releases the key or is an unknown outcome.

@@ -64,7 +64,7 @@ pay (enforce)
   executed: 1, replayed: 1, released: 0, unknown: 0, without a key: 1
   rejected with key-invalid: 1
   rejected with key-missing: 1
-  after a lost response: an operator";
+  after no answer from the API: an operator";
     assert!(text.contains(expected), "{text}");
 }
 
