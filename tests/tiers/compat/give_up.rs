@@ -4,6 +4,8 @@
 use std::fs;
 
 use serde_json::json;
+use sha2::{Digest, Sha256};
+use uuid::Uuid;
 
 use crate::{
     clients::Client,
@@ -45,7 +47,8 @@ struct Step {
 
 impl Step {
     fn key(self) -> String {
-        format!("key-of-the-step-{}{}", self.method, self.path)
+        let hash = Sha256::digest(format!("{} {}", self.method, self.path));
+        Uuid::from_slice(&hash[..16]).unwrap().to_string()
     }
 
     fn request(self) -> Req {

@@ -7,11 +7,12 @@ use tempfile::TempDir;
 use crate::{
     server::Server,
     support::{
-        client::Req,
+        client::{HOST, Req},
         http1::Address,
         port::ReservedPort,
         proxy::ProxyBuilder,
         repo::{code_blocks, read_repo_file},
+        tls::{TestCa, TlsClient},
         upstream::{BlackHole, Script, Upstream},
     },
     tools,
@@ -448,4 +449,48 @@ fn nginx_in_front_of_the_socket_keeps_the_host_that_a_route_matches() {
     payment.send(&front).expect(201, "", "executed");
     payment.send(&front).expect(201, "", "replayed");
     assert_eq!(application.executions("k"), 1);
+}
+
+#[test]
+fn nginx_of_the_deployment_guide_replaces_forged_headers_and_skips_a_stopped_instance() {
+    let application = application();
+    let stopped = ReservedPort::new();
+    let proxy = ProxyBuilder::new(&application.url())
+        .set("server", "trusted_proxies = ['127.0.0.1/32']")
+        .start();
+
+    let ca = TestCa::new();
+    ca.issue("api", HOST);
+    let nginx = ReverseProxy::start(|dir, address| {
+        let site = code_blocks("docs/guides/deploy.md", "nginx")
+            .concat()
+            .replace("listen 443", &format!("listen {address}"))
+            .replace("oncegate1:8080", &stopped.address.to_string())
+            .replace("oncegate2:8080", &format!("127.0.0.1:{}", proxy.port()))
+            .replace("/etc/nginx/api", ca.path("api").to_str().unwrap());
+        tools::nginx(dir, &site)
+    });
+
+    let forwarded = [
+        ("x-forwarded-for", Some("127.0.0.1")),
+        ("x-forwarded-proto", Some("https")),
+        ("x-forwarded-host", Some("shop.test")),
+        ("x-real-ip", Some("127.0.0.1")),
+        ("forwarded", None),
+    ];
+    let mut payment = Req::pay("k").host("shop.test");
+    for (name, _) in forwarded {
+        payment = payment.header(name, "forged");
+    }
+
+    let (client, front) = (TlsClient::trusting(&ca), Address::Tcp(nginx.port.address));
+    client.send(&front, &payment).expect(201, "", "executed");
+    client.send(&front, &payment).expect(201, "", "replayed");
+    assert_eq!(application.executions("k"), 1);
+
+    let received = &application.requests()[0];
+    assert_eq!(received.header("host"), Some("shop.test"));
+    for (name, value) in forwarded {
+        assert_eq!(received.header(name), value, "{name}");
+    }
 }

@@ -1,5 +1,5 @@
-//! Types the commands of the tutorial and of the probe guide's example into a shell, changing only
-//! the ports.
+//! Types the commands of the pages that lead to production, and of the probe guide's example, into
+//! a shell, changing only the addresses.
 
 use std::{
     env, fs,
@@ -15,14 +15,28 @@ use crate::support::{
     example_api::{KillOnDrop, start_example_api},
     http1::DEADLINE,
     port::ReservedPort,
+    postgres::PostgresServer,
     proxy::{binary, without_settings},
-    repo::read_repo_file,
+    repo::{code_blocks, read_repo_file},
 };
 
 const END_OF_OUTPUT: &str = "end of the command's output";
 
-/// A Bash session in an empty directory, with the example API running. A command that fails ends
-/// it.
+/// Leaves only BusyBox's tools and the programs that the pages ask for on `PATH`.
+const SET_UP_SHELL: &str = r#"
+    set -e
+    trap 'jobs -p >jobs; kill -9 $(cat jobs) 2>/dev/null' EXIT
+    mkdir bin
+    "$(command -v busybox)" --install -s bin
+    for program in curl openssl oncegate; do ln -s "$(command -v $program)" bin; done
+    ln -s "$(python3 -c 'import sys; print(sys.executable)')" bin/python3
+    ln -sf "$(command -v dash)" bin/sh
+    PATH=$PWD/bin
+"#;
+
+const DEPLOYMENT_GUIDE: &str = "docs/guides/deploy.md";
+
+/// A dash session in a new directory, with the example API running. A command that fails ends it.
 struct Terminal {
     shell: Child,
     output: BufReader<ChildStdout>,
@@ -34,6 +48,15 @@ struct Terminal {
 }
 
 impl Terminal {
+    /// Follows the whole tutorial, which leaves oncegate stopped.
+    fn after_tutorial() -> Self {
+        let mut terminal = Self::open();
+        terminal.follow(&read_repo_file("docs/tutorial.md"));
+        // Two in shadow mode, one after enforcing, and one in the drill.
+        terminal.expect_payments(4);
+        terminal
+    }
+
     fn open() -> Self {
         let (api, api_url) = start_example_api();
         let (dir, proxy_port, admin_port) = (
@@ -41,7 +64,7 @@ impl Terminal {
             ReservedPort::new(),
             ReservedPort::new(),
         );
-        let mut shell = without_settings(&mut Command::new("bash"))
+        let mut shell = without_settings(&mut Command::new("dash"))
             .env(
                 "PATH",
                 format!(
@@ -67,7 +90,7 @@ impl Terminal {
             api_url,
             _api: api,
         };
-        terminal.run("set -e; trap 'kill -9 $(jobs -p) 2>/dev/null' EXIT");
+        terminal.run(SET_UP_SHELL);
         terminal
     }
 
@@ -160,8 +183,16 @@ impl Terminal {
         if config.contains("http://127.0.0.1:9000") {
             let config = config.replace("http://127.0.0.1:9000", &self.api_url);
             let config = format!("admin.listen = \"{}\"\n{config}", self.admin_port.address);
-            fs::write(self.dir.path().join("oncegate.toml"), config).unwrap();
+            self.write_config(&config);
         }
+    }
+
+    fn write_config(&self, config: &str) {
+        fs::write(self.dir.path().join("oncegate.toml"), config).unwrap();
+    }
+
+    fn start_oncegate(&mut self) {
+        self.follow("```sh\noncegate run >oncegate.log 2>&1 &\n```");
     }
 
     fn file(&self, name: &str) -> String {
@@ -198,10 +229,7 @@ fn has_lines(output: &str, expected: &str) -> bool {
 
 #[test]
 fn tutorial_enforces_every_route_with_its_final_hash_key() {
-    let mut terminal = Terminal::open();
-    terminal.follow(&read_repo_file("docs/tutorial.md"));
-    // Two in shadow mode, one after enforcing, and one in the drill.
-    terminal.expect_payments(4);
+    let mut terminal = Terminal::after_tutorial();
 
     let config = terminal.file("oncegate.toml");
     assert!(
@@ -213,9 +241,84 @@ fn tutorial_enforces_every_route_with_its_final_hash_key() {
         "{config}"
     );
     // The final file still finds the records that were written since it began to enforce.
-    terminal.follow("```sh\noncegate run >oncegate.log 2>&1 &\n```");
+    terminal.start_oncegate();
     terminal.expect("./pay alice $KEY A-2", "Idempotency-Status: replayed");
     terminal.expect_payments(4);
+}
+
+#[test]
+fn copy_of_the_route_needs_only_a_reload_and_refuses_predictable_keys() {
+    let mut terminal = Terminal::after_tutorial();
+    terminal.start_oncegate();
+
+    let config = terminal.file("oncegate.toml");
+    let mut sections = config.split("\n\n");
+    let route = sections.find(|section| section.starts_with("[[route]]"));
+    let copy = route
+        .unwrap()
+        .replace("create-payment", "copy")
+        .replace("/api/", "/");
+    terminal.write_config(&format!("{config}{copy}"));
+    terminal.run("oncegate reload; sed s,/api/,/, pay > pay-copy; KEY=$(uuid)");
+    terminal.expect("sh pay-copy alice $KEY A-4", "Idempotency-Status: executed");
+
+    terminal.run("kill $!; wait $!");
+    terminal.start_oncegate();
+    terminal.expect("sh pay-copy alice $KEY A-4", "Idempotency-Status: replayed");
+    terminal.expect(
+        "! sh pay-copy bob invoice-2026-12-000123 B-1",
+        "…key-invalid…",
+    );
+
+    let without_python = terminal.run(r#"! ./pay alice "$(PATH=; uuid)" A-5"#);
+    assert!(!without_python.contains("HTTP/"), "{without_python}");
+    terminal.expect_payments(5);
+}
+
+#[test]
+fn finished_file_runs_on_postgresql_with_the_printed_operator_commands() {
+    let postgres = PostgresServer::start();
+    let mut terminal = Terminal::after_tutorial();
+
+    let finished = code_blocks(DEPLOYMENT_GUIDE, "toml").concat();
+    let [tutorial, guide] = [&terminal.file("oncegate.toml"), &finished]
+        .map(|file| file.parse::<toml::Table>().unwrap());
+    assert_eq!(tutorial["defaults"], guide["defaults"]);
+    assert_eq!(tutorial["route"], guide["route"]);
+
+    let (_second_api, second_url) = start_example_api();
+    let store_url = guide["store"]["url"].as_str().unwrap();
+    let config = finished
+        .replace(store_url, &postgres.url())
+        .replace("0.0.0.0:9180", &terminal.admin_port.address.to_string())
+        .replace("http://app1:9000", &terminal.api_url)
+        .replace("http://app2:9000", &second_url);
+    terminal.write_config(&config);
+
+    let text = read_repo_file(DEPLOYMENT_GUIDE);
+    let cron_job = text
+        .lines()
+        .find_map(|line| line.strip_prefix("  */5 * * * * "));
+    terminal.expect(cron_job.unwrap(), "error: …");
+    terminal.start_oncegate();
+    assert_eq!(terminal.run(cron_job.unwrap()).trim(), END_OF_OUTPUT);
+
+    terminal.run(r#"oncegate doctor; sed 's/4200/4200, \\"drop_response\\": true/' pay > crash"#);
+    let output = terminal.run("KEY=$(uuid); ! sh crash alice $KEY A-1017");
+    let record_id = regex::Regex::new("[0-9a-f]{64}").unwrap().find(&output);
+    let record_id = record_id.expect(&output).as_str();
+    for command in code_blocks("docs/guides/unknown-outcomes.md", "sh")[0].lines() {
+        let command = command
+            .replace("KEY", "$KEY")
+            .replace("RECORD_ID", record_id);
+        terminal.expect(&command, &format!("…{record_id}…"));
+    }
+
+    let ledgers = format!(
+        "curl -s {}/payments {second_url}/payments",
+        terminal.api_url
+    );
+    assert_eq!(terminal.run(&ledgers).matches("A-1017").count(), 1);
 }
 
 #[test]

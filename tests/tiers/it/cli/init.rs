@@ -22,6 +22,7 @@ fn starter_config_is_valid_and_never_overwrites_a_file() {
         "other sections have addresses and paths"
     );
     assert!(printed.stdout.contains("\nin_flight = \"wait\"\n"));
+    assert!(!printed.stdout.contains("\nkey.uniqueness"));
     assert_eq!(
         std::fs::read_dir(dir.path()).unwrap().count(),
         0,
@@ -45,21 +46,31 @@ fn starter_config_is_valid_and_never_overwrites_a_file() {
 }
 
 #[test]
-fn starter_route_rejects_missing_and_short_keys_and_a_refreshed_token() {
+fn starter_route_rejects_missing_and_predictable_keys_and_a_refreshed_token() {
     let starter = run_cli(&["init"]).stdout.replace("\n# ", "\n");
     let (_, routes) = starter.split_once("[[route]]").unwrap();
     let (route, _) = routes.split_once("\n\n").unwrap();
+    let global_keys = starter
+        .lines()
+        .find(|line| line.starts_with("key.uniqueness"));
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).route(route).start();
+    let proxy = Proxy::builder(&upstream)
+        .defaults(global_keys.unwrap())
+        .route(route)
+        .start();
     let payment = |token| Req::post("/api/payments").auth(token);
 
     proxy
         .send(&payment("a"))
         .expect(400, "key-missing", "not-executed");
 
-    let short = proxy.send(&payment("a").key("order-1"));
-    short.expect(400, "key-invalid", "not-executed");
-    assert!(short.text().contains("`.{20,}`"), "{}", short.text());
+    let invoice = proxy.send(&payment("a").key("invoice-2026-12-000123"));
+    invoice.expect(400, "key-invalid", "not-executed");
+    assert!(
+        invoice.text().contains("`[0-9a-fA-F]{8}"),
+        "{}",
+        invoice.text()
+    );
 
     let key = "8e03978e-40d5-43e8-bc93-6894a57f9324";
     proxy

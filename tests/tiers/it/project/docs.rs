@@ -4,9 +4,9 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
-    path::Path,
 };
 
+use base64::{Engine, prelude::BASE64_STANDARD};
 use oncegate::internal::config;
 use serde_json::Value;
 
@@ -62,10 +62,15 @@ fn table_column(page: &str, heading: &str, column: usize) -> BTreeSet<String> {
 #[test]
 fn configurations_are_valid() {
     let env = |name: &str| (name == "ONCEGATE_ADMIN_TOKEN").then(|| "token".to_owned());
+    let dir = tempfile::tempdir().unwrap();
+    for (name, byte) in [("oncegate.key", 1), ("oncegate-hash.key", 2)] {
+        fs::write(dir.path().join(name), BASE64_STANDARD.encode([byte; 32])).unwrap();
+    }
+
     let mut checked = 0;
     for page in pages() {
         for block in code_blocks(&page, "toml") {
-            let warnings = config::parse(&block, &page, Path::new(""), &env)
+            let warnings = config::parse(&block, &page, dir.path(), &env)
                 .unwrap_or_else(|diagnostics| panic!("{}", diagnostics.render(false)))
                 .warnings;
             let expected = block.matches("# check warns").count();
@@ -79,6 +84,23 @@ fn configurations_are_valid() {
         }
     }
     assert!(checked >= 5, "found only {checked} configurations");
+}
+
+#[test]
+fn recipes_with_predictable_keys_do_not_inherit_global_ones() {
+    let mut recipes = code_blocks("docs/guides/key-sources.md", "toml");
+    recipes.retain(|recipe| recipe.contains("request-hash"));
+    recipes.extend(code_blocks("docs/guides/webhooks.md", "toml"));
+
+    for recipe in recipes {
+        assert!(recipe.contains("uniqueness = \"caller\""), "{recipe}");
+
+        let dir = tempfile::tempdir().unwrap();
+        let file = format!("{recipe}[defaults]\nkey.uniqueness = 'global'");
+        fs::write(dir.path().join("oncegate.toml"), file).unwrap();
+        let check = run_cli_in(dir.path(), &["check"]);
+        assert_eq!(check.code, 0, "{check:?}");
+    }
 }
 
 #[test]
