@@ -31,7 +31,6 @@ mod migrate;
 mod monitoring;
 mod openapi_validation;
 mod postgres;
-mod quick_start;
 mod races;
 mod redis;
 mod security;

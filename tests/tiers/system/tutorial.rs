@@ -17,7 +17,7 @@ use crate::support::{
     port::ReservedPort,
     postgres::PostgresServer,
     proxy::{binary, without_settings},
-    repo::{code_blocks, read_repo_file},
+    repo::{code_blocks, read_repo_file, repo_root},
 };
 
 const END_OF_OUTPUT: &str = "end of the command's output";
@@ -225,6 +225,19 @@ fn has_lines(output: &str, expected: &str) -> bool {
                 .unwrap()
                 .is_match(output)
         })
+}
+
+#[test]
+fn quick_start_prints_the_documented_output() {
+    let mut terminal = Terminal::open();
+    terminal.run(&format!(
+        "python3 '{}/tests/tiers/system/quick_start.py' {} {} {}",
+        repo_root().display(),
+        terminal.api_url,
+        terminal.proxy_port.address,
+        terminal.admin_port.address
+    ));
+    terminal.expect_payments(1);
 }
 
 #[test]

@@ -149,6 +149,17 @@ fn documented_commands_and_flags_exist() {
     }
 }
 
+/// The tests that run these commands cannot tell, because both work with BusyBox on Linux.
+#[test]
+fn commands_use_neither_proc_nor_sed_in_place() {
+    for page in pages() {
+        let commands = code_blocks(&page, "sh").concat() + &code_blocks(&page, "console").concat();
+        for unportable in ["/proc/", "sed -i"] {
+            assert!(!commands.contains(unportable), "{page}: {unportable}");
+        }
+    }
+}
+
 /// Converts a Markdown heading to the anchor that GitHub generates for it.
 fn anchor(heading: &str) -> String {
     let title = heading

@@ -1,0 +1,63 @@
+"""Runs the README's quick start in `sh`, and compares the output.
+
+Usage: quick_start.py API_URL PROXY_ADDRESS ADMIN_ADDRESS
+
+It needs a new example API, and `oncegate` on PATH. Unlike the Rust test helpers, it also runs on macOS.
+"""
+
+import re
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+API_URL, PROXY, ADMIN = sys.argv[1:]
+README = (Path(__file__).resolve().parents[3] / "README.md").read_text(encoding="utf-8")
+
+
+def blocks(language):
+    section = README.split("## Quick start")[1].split("\n## ")[0]
+    section = section.replace("http://127.0.0.1:9000", API_URL).replace("127.0.0.1:8080", PROXY)
+    return re.findall(f"```{language}\n(.*?)\n```", section, re.DOTALL)
+
+
+def sh(script):
+    return subprocess.run(["sh", "-c", script], capture_output=True, text=True, check=False)
+
+
+def wait_for(url):
+    result = sh(f"curl -sS --fail --max-time 5 --retry 60 --retry-delay 1 --retry-all-errors {url}")
+    assert result.returncode == 0, result
+
+
+def follow(set_key):
+    steps = [step.splitlines() for block in blocks("console") for step in block.split("$ ")[1:]]
+    assert len(steps) == 4, steps
+
+    # Without the tool that makes the key, no payment is sent. The last step counts them.
+    for command, *_ in steps[:-1]:
+        result = sh(f"tools=$PATH; PATH=; {set_key}; PATH=$tools; {command}")
+        assert result.returncode != 0, result
+
+    key = sh(f"{set_key}; printf %s $KEY").stdout
+    for command, *documented in steps:
+        result = sh(f"KEY={key}; {command}")
+        missing = set(documented) - {"", *result.stdout.splitlines()}
+        assert not missing, (missing, result)
+
+
+def main():
+    start, set_key = blocks("sh")
+    command = start.replace("cargo run --", "oncegate").split() + ["--listen", PROXY, "--admin", ADMIN]
+
+    wait_for(f"{API_URL}/api/payments")
+    with tempfile.TemporaryDirectory() as directory, subprocess.Popen(command, cwd=directory) as proxy:
+        try:
+            wait_for(f"http://{ADMIN}/readyz")
+            follow(set_key)
+        finally:
+            proxy.terminate()
+
+
+if __name__ == "__main__":
+    main()
