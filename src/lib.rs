@@ -38,6 +38,7 @@ mod report;
 mod runtime;
 mod server;
 mod store;
+mod sys;
 mod telemetry;
 mod tls;
 mod upstream;

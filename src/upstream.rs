@@ -44,7 +44,6 @@ pub(crate) use self::{
     http1::tracked_io::WriteProgress,
     permits::UpstreamPermit,
     settings::{ForwardedStyle, HostPolicy, HttpVersion, Settings, Target},
-    socket::limit_unsent_bytes,
 };
 use self::{
     endpoints::Endpoints,

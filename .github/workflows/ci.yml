@@ -48,6 +48,23 @@ jobs:
           key: ${{ matrix.part }}
       - run: .ci/run ${{ matrix.part }}
 
+  # The other tests need Linux.
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup default 1.95
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo run --locked -- demo
+      - name: Quick start
+        run: |
+          python3 docker/legacy_api.py &
+          trap 'kill $!' EXIT
+          export PATH="$PWD/target/debug:$PATH"
+          python3 tests/tiers/system/quick_start.py http://127.0.0.1:9000 127.0.0.1:8080 127.0.0.1:9180
+      - run: cargo test --locked --package oncegate-core
+
   site:
     runs-on: ubuntu-24.04
     steps:

@@ -17,18 +17,21 @@ const UPSTREAM_POOL_FDS: usize = 512;
 /// it, because that would also make health checks fail.
 pub(super) fn raise(settings: &Settings) {
     let limit = getrlimit(Resource::Nofile);
+    let needed = needed(settings);
+
+    // macOS has no hard limit, but can refuse an unlimited soft one.
+    let sufficient = limit.current.map(|current| current.max(needed));
     let raised = Rlimit {
-        current: limit.maximum,
+        current: limit.maximum.or(sufficient),
         maximum: limit.maximum,
     };
     let result = setrlimit(Resource::Nofile, raised);
 
     // A limit of `None` means that there is no limit.
     let allowed = match result {
-        Ok(()) => limit.maximum,
+        Ok(()) => raised.current,
         Err(_) => limit.current,
     };
-    let needed = needed(settings);
     if let Some(allowed) = allowed
         && allowed < needed
     {

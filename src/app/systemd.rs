@@ -4,12 +4,9 @@ use std::{
     env,
     ffi::{OsStr, OsString},
     io,
-    os::{
-        linux::net::SocketAddrExt,
-        unix::{
-            ffi::OsStrExt,
-            net::{SocketAddr, UnixDatagram},
-        },
+    os::unix::{
+        ffi::OsStrExt,
+        net::{SocketAddr, UnixDatagram},
     },
     process,
     time::Duration,
@@ -18,6 +15,8 @@ use std::{
 use rustix::net::SendFlags;
 use tokio::time::MissedTickBehavior;
 use tokio_util::task::AbortOnDropHandle;
+
+use crate::sys;
 
 /// Prevents a stalled systemd from blocking the proxy.
 const SEND_TIMEOUT: Duration = Duration::from_millis(200);
@@ -111,7 +110,7 @@ impl SystemdNotifier {
 /// Connects to an absolute socket path, or to an abstract socket written as `@name`.
 fn connect(name: &OsStr) -> io::Result<UnixDatagram> {
     let address = match name.as_bytes() {
-        [b'@', abstract_name @ ..] => SocketAddr::from_abstract_name(abstract_name)?,
+        [b'@', abstract_name @ ..] => sys::abstract_socket_address(abstract_name)?,
         [b'/', ..] => SocketAddr::from_pathname(name)?,
         _ => {
             return Err(io::Error::new(

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
-use rustix::time::{ClockId, clock_gettime};
+use rustix::time::clock_gettime;
 
-/// Returns `CLOCK_BOOTTIME`. It cannot be set and, unlike `Instant`, advances while the machine is
-/// suspended.
+use crate::sys;
+
+/// Returns the time since boot. It cannot be set and, unlike `Instant`, advances while the machine
+/// is suspended.
 pub(crate) fn since_boot() -> Duration {
-    let now = clock_gettime(ClockId::Boottime);
+    let now = clock_gettime(sys::BOOT_CLOCK);
     let seconds = u64::try_from(now.tv_sec).unwrap_or_default();
     let nanos = u32::try_from(now.tv_nsec).unwrap_or_default();
     Duration::new(seconds, nanos)

@@ -28,8 +28,8 @@ use super::{
 use crate::{
     proxy::ListenAddress,
     runtime::{shutdown::Phase, workers::Workers},
+    sys::limit_unsent_bytes,
     telemetry::LogLimiter,
-    upstream::limit_unsent_bytes,
 };
 
 /// The requested length of the accept queue. Linux caps it at `net.core.somaxconn`.

@@ -11,11 +11,8 @@ use tokio::{
     time::sleep,
 };
 
-use super::{
-    ConnectError, Endpoint, Settings, Target, local_ports,
-    socket::{Socket, limit_unsent_bytes},
-};
-use crate::tls;
+use super::{ConnectError, Endpoint, Settings, Target, local_ports, socket::Socket};
+use crate::{sys::limit_unsent_bytes, tls};
 
 /// Connecting to a Unix socket with a full backlog fails immediately instead of waiting, so it is
 /// retried after this delay.

@@ -25,6 +25,8 @@ use std::{
 use parking_lot::Mutex;
 use tokio::net::{TcpSocket, TcpStream};
 
+use crate::sys;
+
 /// How long Linux keeps a connection in `TIME_WAIT`.
 const TIME_WAIT: Duration = Duration::from_secs(60);
 
@@ -42,7 +44,7 @@ static RECENT_PORTS: Mutex<RecentPorts> = Mutex::new(RecentPorts::new());
 /// Fails if no socket can be created, or the address refuses the connection or is unreachable.
 pub(super) async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     // On loopback, Linux reuses the ports by default.
-    if address.ip().is_loopback() {
+    if address.ip().is_loopback() || !sys::CAN_REUSE_LOCAL_PORTS {
         return TcpStream::connect(address).await;
     }
 

@@ -1,5 +1,4 @@
-//! A TCP, Unix or TLS socket connected to the upstream, and a TCP option that the client listener
-//! also sets.
+//! A TCP, Unix or TLS socket connected to the upstream.
 
 use std::{fmt, os::fd::AsFd};
 
@@ -7,7 +6,6 @@ use rustix::{
     io::Errno,
     net::{RecvFlags, recv},
 };
-use socket2::SockRef;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpStream, UnixStream},
@@ -15,16 +13,6 @@ use tokio::{
 use tokio_rustls::{client::TlsStream, rustls::ClientConnection};
 
 use crate::BoxError;
-
-/// Sets `TCP_NOTSENT_LOWAT` so that write progress reflects how fast the peer reads.
-///
-/// By default the kernel buffers megabytes and reports the socket writable only after much of that
-/// has drained, so a slow but steady reader can appear stalled for minutes. Accepted connections
-/// inherit the option from their listener. Errors are ignored.
-pub(crate) fn limit_unsent_bytes(tcp: &impl AsFd) {
-    const MAX_UNSENT_BYTES: u32 = 128 * 1024;
-    let _ = SockRef::from(tcp).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
-}
 
 /// A connected socket.
 pub(super) trait Socket: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {

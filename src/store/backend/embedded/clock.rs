@@ -4,14 +4,11 @@
 //! therefore used only on the first start after a reboot. From then on, time advances with the boot
 //! clock, which includes system sleep, even across process restarts.
 
-use std::{
-    sync::LazyLock,
-    time::{Duration, SystemTime},
-};
+use std::time::{Duration, SystemTime};
 
 use oncegate_core::idempotency::StoreTime;
 
-use crate::runtime::boot_time::since_boot;
+use crate::{runtime::boot_time::since_boot, sys::boot_id};
 
 const SECONDS_PER_HOUR: u64 = 3600;
 
@@ -99,14 +96,4 @@ impl Clock {
             since_boot: since_boot(),
         }
     }
-}
-
-/// Returns the first 64 bits of the kernel's random boot ID.
-fn boot_id() -> Option<u64> {
-    static BOOT_ID: LazyLock<Option<u64>> = LazyLock::new(|| {
-        let uuid = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-        let hex_digits = uuid.replace('-', "");
-        u64::from_str_radix(hex_digits.get(..16)?, 16).ok()
-    });
-    *BOOT_ID
 }

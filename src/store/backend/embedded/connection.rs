@@ -8,6 +8,7 @@ use super::{
     error::FileError,
     files::{Files, is_missing_or_empty},
 };
+use crate::sys;
 
 const CONNECTION_SETTINGS: &str = "
     PRAGMA busy_timeout = 0;
@@ -17,6 +18,9 @@ const CONNECTION_SETTINGS: &str = "
 
     -- Every commit is synced before it returns.
     PRAGMA synchronous = FULL;
+
+    -- On macOS, a plain sync leaves the data in the drive's cache. Linux ignores this setting.
+    PRAGMA fullfsync = ON;
 
     -- Automatic checkpoints ignore I/O errors.
     PRAGMA wal_autocheckpoint = 0;
@@ -61,7 +65,7 @@ pub(super) fn connect(files: &Files) -> Result<Connection, FileError> {
     // SQLite gives some relative paths a special meaning, such as `:memory:`.
     let path = files.path.canonicalize()?;
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let connection = Connection::open_with_flags(path, flags)?;
+    let connection = Connection::open_with_flags_and_vfs(path, flags, sys::SQLITE_VFS)?;
 
     // The startup checks may still reject the store, and closing must then leave its files as they
     // were. So an existing WAL is kept, but an empty one, which this connection creates, is not.

@@ -10,6 +10,7 @@ use std::{
 use rustix::fs::{Access, access};
 
 use super::error::FileError;
+use crate::sys::{self, FileSystem};
 
 pub(super) fn is_missing_or_empty(path: &Path) -> io::Result<bool> {
     match fs::metadata(path) {
@@ -50,38 +51,22 @@ pub(super) fn check_no_orphan_wal(path: &Path) -> Result<(), FileError> {
 /// executions. Returns a warning for one that is not persistent or may not enforce locks between
 /// machines.
 pub(super) fn check_file_system(file: &File) -> Result<Option<&'static str>, FileError> {
-    // These are the magic numbers of the file systems in statfs(2).
-    const NFS: u64 = 0x6969;
-    const SMB: u64 = 0x517B;
-    const SMB2: u64 = 0xFE53_4D42;
-    const CIFS: u64 = 0xFF53_4D42;
-    const FUSE: u64 = 0x6573_5546;
-    const V9FS: u64 = 0x0102_1997;
-    const TMPFS: u64 = 0x0102_1994;
-    const RAMFS: u64 = 0x8584_58F6;
-    const OVERLAYFS: u64 = 0x794C_7630;
-
-    // The width and the sign of `f_type` depend on the platform, but the numbers have 32 bits.
-    let stats = rustix::fs::fstatfs(file).map_err(io::Error::from)?;
-    let magic_number = stats.f_type as u64 & 0xFFFF_FFFF;
-
-    match magic_number {
-        NFS | SMB | SMB2 | CIFS => Err(FileError::Location(
+    match sys::file_system(file)? {
+        FileSystem::Network => Err(FileError::Location(
             "the store is on a network file system, where locks and syncs are unreliable; use a \
              local disk or Redis (store.url = \"redis://…\")",
         )),
-        // This includes virtiofs, which reports itself as FUSE.
-        FUSE | V9FS => Ok(Some(
+        FileSystem::Shared => Ok(Some(
             "the store is on a shared file system that may not enforce locks between machines; \
              make sure that no other instance uses this file",
         )),
-        TMPFS | RAMFS => Ok(Some(
+        FileSystem::Memory => Ok(Some(
             "the store is on an in-memory file system, so a reboot loses all keys",
         )),
-        OVERLAYFS => Ok(Some(
+        FileSystem::Container => Ok(Some(
             "the store is inside the container and will be deleted with it; put it on a volume",
         )),
-        _ => Ok(None),
+        FileSystem::Local => Ok(None),
     }
 }
 
@@ -90,7 +75,7 @@ pub(super) fn check_file_system(file: &File) -> Result<Option<&'static str>, Fil
 /// Two locks protect the file. An `flock` on `database` keeps other oncegate processes out, and
 /// SQLite's own POSIX lock keeps other SQLite programs out. A process loses its POSIX locks when it
 /// closes any descriptor of the file. `database` must therefore stay open for as long as the SQLite
-/// connection does.
+/// connection does. macOS has only the first lock: see [`sys::SQLITE_VFS`].
 pub(super) struct Files {
     pub(super) path: PathBuf,
     pub(super) wal_path: PathBuf,

@@ -27,6 +27,7 @@ use super::{
 use crate::{
     BoxError,
     store::{backend::finding::Finding, checks::usage::format_mib},
+    sys,
 };
 
 const MIB: u64 = 1 << 20;
@@ -121,7 +122,7 @@ fn check_file(path: &Path, max_size: u64) -> Result<Finding, FileError> {
 }
 
 fn describe_whether_in_use(metadata: &fs::Metadata, wal_path: &Path) -> io::Result<String> {
-    let Some(is_in_use) = is_locked(metadata) else {
+    let Some(is_in_use) = sys::is_locked(metadata) else {
         return Ok("cannot determine whether it is in use".to_owned());
     };
 
@@ -135,17 +136,6 @@ fn describe_whether_in_use(metadata: &fs::Metadata, wal_path: &Path) -> io::Resu
             wal_path.display()
         ))
     }
-}
-
-/// Returns whether `/proc/locks` lists a lock on the file, or `None` if that list is unavailable.
-fn is_locked(metadata: &fs::Metadata) -> Option<bool> {
-    // The list identifies a file by its device and inode numbers.
-    let major = rustix::fs::major(metadata.dev());
-    let minor = rustix::fs::minor(metadata.dev());
-    let file_id = format!("{major:02x}:{minor:02x}:{}", metadata.ino());
-
-    let locks = fs::read_to_string("/proc/locks").ok()?;
-    Some(locks.split_whitespace().any(|column| column == file_id))
 }
 
 fn inspect_file_system(directory: &File) -> Finding {

@@ -11,7 +11,8 @@ use crate::support::repo::{list_files, read_repo_file, repo_root};
 /// Each top-level module, and the space-separated modules that it may import.
 const LAYERS: &[(&str, &str)] = &[
     ("idempotency", ""),
-    ("runtime", ""),
+    ("sys", ""),
+    ("runtime", "sys"),
     ("failpoint", "idempotency"),
     ("tls", "idempotency"),
     ("http_client", "tls"),
@@ -22,16 +23,19 @@ const LAYERS: &[(&str, &str)] = &[
     ("jwt", "idempotency tls http_client telemetry"),
     (
         "store",
-        "idempotency runtime failpoint tls routes data_loss telemetry",
+        "idempotency sys runtime failpoint tls routes data_loss telemetry",
     ),
-    ("upstream", "idempotency runtime failpoint tls telemetry"),
+    (
+        "upstream",
+        "idempotency sys runtime failpoint tls telemetry",
+    ),
     (
         "proxy",
         "idempotency runtime failpoint tls routes report telemetry jwt store upstream",
     ),
     (
         "server",
-        "idempotency runtime failpoint tls telemetry upstream proxy",
+        "idempotency sys runtime failpoint tls telemetry proxy",
     ),
     (
         "admin",
@@ -43,8 +47,8 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "app",
-        "idempotency runtime failpoint tls routes report telemetry jwt store upstream proxy server \
-         admin config",
+        "idempotency sys runtime failpoint tls routes report telemetry jwt store upstream proxy \
+         server admin config",
     ),
     (
         "cli",

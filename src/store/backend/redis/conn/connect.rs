@@ -9,7 +9,6 @@ use redis::{
     AsyncConnectionConfig, Cmd, FromRedisValue, RedisConnectionInfo, RedisError,
     aio::MultiplexedConnection, cmd,
 };
-use rustix::net::sockopt::set_tcp_user_timeout;
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader},
     net::{TcpStream, UnixStream},
@@ -27,7 +26,7 @@ use crate::{
         CredentialSource, Credentials, Location, RedisEndpoint, Settings,
         checks::address::AddressCheck,
     },
-    tls,
+    sys, tls,
 };
 
 const PIPELINE_BUFFER_SIZE: usize = 1024;
@@ -246,8 +245,7 @@ fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     // Closing then resets the connection, so buffered commands cannot arrive late.
     stream.set_zero_linger()?;
-    set_tcp_user_timeout(stream, TCP_USER_TIMEOUT.as_millis() as u32)?;
-    Ok(())
+    sys::set_tcp_user_timeout(stream, TCP_USER_TIMEOUT)
 }
 
 /// Exchanges a `PING` to surface TLS errors. A TLS 1.3 server rejects a client certificate only
