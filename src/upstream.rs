@@ -239,7 +239,7 @@ impl Upstream {
 
     /// Returns a pooled or new connection, within `connect_timeout`.
     ///
-    /// The addresses are chosen round-robin. One that is down is skipped, unless it is due for a
+    /// The addresses are chosen round-robin. One that fails is skipped, unless it is due for a
     /// recovery test. If the chosen address is unreachable, the others are tried. If every address
     /// is skipped, all of them are tried anyway.
     ///
@@ -259,10 +259,10 @@ impl Upstream {
                 reuse: self.reuse_for(freshness),
             };
 
-            // If the chosen address is down, this is a recovery test, which reuses nothing.
+            // If the chosen address is skipped, this is a recovery test, which reuses nothing.
             let chosen = self.endpoints.take_turn(requirements.started);
             if let Some(endpoint) = &chosen
-                && !endpoint.health.is_down()
+                && !endpoint.health.is_skipped()
                 && let Some(idle) = endpoint.take_idle(requirements, requirements.started)
             {
                 self.set_unreachable(false);
@@ -318,10 +318,10 @@ impl Upstream {
                 break;
             }
 
-            // Only a new connection shows whether an address that is down is reachable again.
+            // Only a new connection shows whether a skipped address is reachable again.
             let mut requirements = requirements;
             let is_chosen = index == 0 && chosen.is_some();
-            let is_recovery_test = is_chosen && endpoint.health.is_down();
+            let is_recovery_test = is_chosen && endpoint.health.is_skipped();
             if is_recovery_test {
                 requirements.reuse = Reuse::Forbidden;
             }
@@ -415,13 +415,14 @@ impl Upstream {
 /// Returns how long connecting to `endpoint` may take.
 ///
 /// Half of `time_left` is kept for the `next` address, if there is one. The exception is a `next`
-/// that is down while `endpoint` is up, because it is less likely to work.
+/// that is skipped while `endpoint` is up, because it is less likely to work.
 fn time_for_attempt(
     endpoint: &Endpoint,
     next: Option<&Arc<Endpoint>>,
     time_left: Duration,
 ) -> Duration {
-    let has_fallback = next.is_some_and(|next| !next.health.is_down() || endpoint.health.is_down());
+    let has_fallback =
+        next.is_some_and(|next| !next.health.is_skipped() || endpoint.health.is_skipped());
     if has_fallback {
         time_left / 2
     } else {
@@ -431,8 +432,8 @@ fn time_for_attempt(
 
 /// Records in the health of `endpoint` whether connecting to it succeeded.
 ///
-/// If the upstream has only one address, that does not go down, because no other could take its
-/// requests. It may already be down, from when DNS listed several. Its results are then recorded,
+/// If the upstream has only one address, that is not skipped, because no other could take its
+/// requests. It may already be skipped, from when DNS listed several. Its results are then recorded,
 /// so that it can come up again.
 fn record_reachability(
     endpoint: &Endpoint,
@@ -440,7 +441,7 @@ fn record_reachability(
     address_count: usize,
 ) {
     let is_only_address = address_count == 1;
-    if is_only_address && !endpoint.health.is_down() {
+    if is_only_address && !endpoint.health.is_skipped() {
         return;
     }
 

@@ -103,7 +103,7 @@ impl Endpoints {
     }
 
     /// Returns the next address in round-robin order that is up or due for a recovery test, if any.
-    /// If the upstream has only one address, it is returned even if it is down.
+    /// If the upstream has only one address, it is returned even if it fails.
     pub(super) fn take_turn(&self, now: Instant) -> Option<Arc<Endpoint>> {
         let endpoints = self.table.endpoints.load();
         if let [only] = endpoints.as_slice() {
@@ -113,7 +113,7 @@ impl Endpoints {
         for _ in 0..endpoints.len() {
             let turn = self.turn.fetch_add(1, Relaxed);
             let endpoint = &endpoints[turn % endpoints.len()];
-            let may_try = !endpoint.health.is_down() || endpoint.health.claim_recovery_test(now);
+            let may_try = !endpoint.health.is_skipped() || endpoint.health.claim_recovery_test(now);
             if may_try {
                 return Some(Arc::clone(endpoint));
             }

@@ -1,6 +1,6 @@
-//! Tracks whether an upstream address takes requests.
+//! Tracks what the results of requests show about an upstream address (passive health checks).
 //!
-//! An address that is *down* is skipped, except by an occasional request, the *recovery test*.
+//! An address that fails is *skipped*, except by an occasional request, the *recovery test*.
 //! There are two kinds of outage, and each has its own proof of recovery:
 //!
 //! | [`Health`] | It begins when | It ends with |
@@ -21,13 +21,12 @@ use parking_lot::Mutex;
 use super::ConnectError;
 
 /// The bounds of the delay between two recovery tests. The delay equals the time for which the
-/// address has been down, so it doubles: the tests come 1, 2, 4, 8 seconds and so on after the
+/// address has been skipped, so it doubles: the tests come 1, 2, 4, 8 seconds and so on after the
 /// outage began.
 const MIN_TEST_DELAY: Duration = Duration::from_secs(1);
 const MAX_TEST_DELAY: Duration = Duration::from_secs(30);
 
-/// Whether an address takes requests, from best to worst. One that is not `Up` is *down*, and is
-/// skipped.
+/// Whether an address takes requests, from best to worst. One that is not `Up` is skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Health {
     Up,
@@ -50,7 +49,7 @@ struct Outage {
 pub(super) struct HealthTracker {
     address: String,
     /// Whether `outage` is set, readable without the lock.
-    is_down: AtomicBool,
+    is_skipped: AtomicBool,
     outage: Mutex<Option<Outage>>,
     /// The number of consecutive requests that failed after they were sent.
     failures: AtomicU32,
@@ -60,14 +59,14 @@ impl HealthTracker {
     pub(super) fn new(address: String) -> Self {
         Self {
             address,
-            is_down: AtomicBool::new(false),
+            is_skipped: AtomicBool::new(false),
             outage: Mutex::default(),
             failures: AtomicU32::new(0),
         }
     }
 
-    pub(super) fn is_down(&self) -> bool {
-        self.is_down.load(Relaxed)
+    pub(super) fn is_skipped(&self) -> bool {
+        self.is_skipped.load(Relaxed)
     }
 
     pub(super) fn current(&self) -> Health {
@@ -77,8 +76,8 @@ impl HealthTracker {
         }
     }
 
-    /// Returns whether the caller should try this address although it is down. Only one caller gets
-    /// `true` per delay.
+    /// Returns whether the caller should try this address although it is skipped. Only one caller
+    /// gets `true` per delay.
     #[must_use]
     pub(super) fn claim_recovery_test(&self, now: Instant) -> bool {
         let mut guard = self.outage.lock();
@@ -89,8 +88,8 @@ impl HealthTracker {
             return false;
         }
 
-        let down_for = now.duration_since(outage.started);
-        outage.next_test = now + down_for.clamp(MIN_TEST_DELAY, MAX_TEST_DELAY);
+        let skipped_for = now.duration_since(outage.started);
+        outage.next_test = now + skipped_for.clamp(MIN_TEST_DELAY, MAX_TEST_DELAY);
         true
     }
 
@@ -112,7 +111,7 @@ impl HealthTracker {
     /// Records a response that shows that the application is running.
     pub(super) fn record_success(&self) {
         // Usually nothing changes. The check then avoids writes to memory that all workers share.
-        if self.failures.load(Relaxed) > 0 || self.is_down() {
+        if self.failures.load(Relaxed) > 0 || self.is_skipped() {
             self.failures.store(0, Relaxed);
             self.end_outage(Health::Failing);
         }
@@ -124,7 +123,7 @@ impl HealthTracker {
     }
 
     /// Starts to skip the address, and returns whether it was up until now. An address that is
-    /// already down keeps the `health` with which its outage began.
+    /// already skipped keeps the `health` with which its outage began.
     pub(super) fn begin_outage(&self, health: Health, now: Instant) -> bool {
         let mut outage = self.outage.lock();
         if outage.is_some() {
@@ -136,7 +135,7 @@ impl HealthTracker {
             started: now,
             next_test: now + MIN_TEST_DELAY,
         });
-        self.is_down.store(true, Relaxed);
+        self.is_skipped.store(true, Relaxed);
         true
     }
 
@@ -145,7 +144,7 @@ impl HealthTracker {
         let mut outage = self.outage.lock();
         let ended = outage.take_if(|outage| outage.health == health);
         if ended.is_some() {
-            self.is_down.store(false, Relaxed);
+            self.is_skipped.store(false, Relaxed);
             tracing::info!(address = %self.address, "an upstream address is reachable again");
         }
     }
