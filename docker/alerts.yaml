@@ -243,12 +243,14 @@ groups:
           runbook: docs/troubleshooting.md#overloaded
 
       - alert: OncegateUpstreamUnreachable
-        expr: sum by (job, instance) (rate(oncegate_upstream_failures_total{phase="connect"}[5m])) > 0
+        expr: |
+          sum by (job, instance) (rate(oncegate_upstream_failures_total{phase="connect"}[5m])) > 0
+          or sum by (job, instance) (oncegate_upstream_down) > 0
         for: 5m
         labels:
           severity: page
         annotations:
-          summary: "{{ $labels.instance }} cannot connect to the API"
+          summary: "{{ $labels.instance }} cannot connect to the API, or its health check fails"
           description: "Requests get 502 upstream-unreachable and are safe to retry. Check upstream.url and that the API is running."
           runbook: docs/troubleshooting.md#upstream-unreachable
 

@@ -681,24 +681,29 @@ tests:
         values: '0+3x12 36x20'
       - series: 'oncegate_upstream_failures_total{job="oncegate",instance="proxy-1",upstream="default",phase="headers"}'
         values: '0+3x30'
+      - series: 'oncegate_upstream_down{job="oncegate",instance="proxy-1"}'
+        values: '0x32 1x10'
     alert_rule_test:
       - eval_time: 0m
         alertname: OncegateUpstreamUnreachable
         exp_alerts: []
       - eval_time: 10m
         alertname: OncegateUpstreamUnreachable
-        exp_alerts:
+        exp_alerts: &unreachable
           - exp_labels:
               job: oncegate
               instance: proxy-1
               severity: page
             exp_annotations:
-              summary: "proxy-1 cannot connect to the API"
+              summary: "proxy-1 cannot connect to the API, or its health check fails"
               description: "Requests get 502 upstream-unreachable and are safe to retry. Check upstream.url and that the API is running."
               runbook: docs/troubleshooting.md#upstream-unreachable
       - eval_time: 30m
         alertname: OncegateUpstreamUnreachable
         exp_alerts: []
+      - eval_time: 40m
+        alertname: OncegateUpstreamUnreachable
+        exp_alerts: *unreachable
 
   - interval: 1m
     input_series:

@@ -36,7 +36,7 @@ use crate::{
         checks::{id_settings::IdCheck, unresolved},
     },
     telemetry::{log::with_sources, metrics::Metrics, otlp::Tracer},
-    upstream::Upstream,
+    upstream::{Monitor, Upstream},
 };
 pub(crate) use crate::{
     proxy::{rejection_status, simulated},
@@ -53,6 +53,8 @@ pub struct App {
     revision: Revision,
     store: Arc<Store>,
     upstream: Arc<Upstream>,
+    /// Runs the health checks of `upstream`.
+    monitor: Monitor,
     verifier: Option<Arc<Verifier>>,
     server: Arc<Server>,
     tracer: Tracer,
@@ -235,6 +237,7 @@ impl App {
         // Build the proxy.
         let shutdown = Shutdown::default();
         let upstream = Arc::new(Upstream::new(settings.upstream.clone()));
+        let monitor = upstream.monitor();
         let verifier = settings.jwt.clone().map(Verifier::new);
         let no_previous_tracer = Tracer::default();
         let tracer = Tracer::start(&settings.telemetry, &no_previous_tracer);
@@ -289,6 +292,7 @@ impl App {
             revision,
             store,
             upstream,
+            monitor,
             verifier,
             server,
             tracer,

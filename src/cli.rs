@@ -63,6 +63,7 @@ Signals (run):
 
 Environment (a flag overrides a variable, which overrides the file):
   ONCEGATE_UPSTREAM          upstream.url
+  ONCEGATE_HEALTH_URI        upstream.health_uri
   ONCEGATE_LISTEN            server.listen
   ONCEGATE_TRUSTED_PROXIES   server.trusted_proxies
   ONCEGATE_SHUTDOWN_DELAY    server.shutdown_delay

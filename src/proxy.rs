@@ -101,7 +101,7 @@ pub struct Settings {
     pub namespace: String,
     /// Maximum total size of buffered bodies, in bytes.
     pub body_memory: u64,
-    /// Maximum number of concurrent retries waiting for an execution to finish.
+    /// Maximum number of requests that wait for an execution to finish, or for the upstream.
     pub waiters: usize,
     /// Maximum number of waiting concurrent retries per key.
     pub waiters_per_key: usize,
@@ -326,8 +326,13 @@ impl Proxy {
             ),
             Sample::gauge(
                 "oncegate_waiters_limit",
-                "Maximum number of waiting retries (limits.waiters)",
+                "Maximum number of waiting requests (limits.waiters)",
                 config.settings.waiters as f64,
+            ),
+            Sample::gauge(
+                "oncegate_upstream_down",
+                "1 if no address is up according to upstream.health_uri, otherwise 0",
+                f64::from(config.upstream.is_down()),
             ),
             Sample::gauge(
                 "oncegate_jwks_refresh_failing",

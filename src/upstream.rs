@@ -8,7 +8,12 @@
 //! Each URL in `upstream.url` is a [`Target`]. Each address that it resolves to is an [`Endpoint`]
 //! with its own pools. [`headers`] rewrites messages for forwarding. The calling code is
 //! responsible for resending a request, and for all timeouts except `connect_timeout`.
+//!
+//! Two things keep requests from an address. Failed requests make the others *skip* it while there
+//! is an alternative (`health`). Only a health check can mark it *down*, which no protected request
+//! overrides (`availability`).
 
+mod availability;
 mod body;
 mod connect;
 mod endpoint;
@@ -16,9 +21,11 @@ mod endpoints;
 mod error;
 pub(crate) mod headers;
 mod health;
+mod health_check;
 mod http1;
 mod http2;
 mod local_ports;
+mod monitor;
 mod permits;
 mod settings;
 mod socket;
@@ -38,12 +45,15 @@ use oncegate_core::idempotency::{RouteName, policy::declares_not_executed};
 use tokio::time::{timeout, timeout_at};
 
 pub(crate) use self::{
+    availability::{Availability, Slot, SlotResult},
     body::{UpstreamBody, check_http2_end},
     endpoint::Endpoint,
     error::{ConnectError, SendError, SendState},
+    health_check::CheckResult,
     http1::tracked_io::WriteProgress,
+    monitor::Monitor,
     permits::UpstreamPermit,
-    settings::{ForwardedStyle, HostPolicy, HttpVersion, Settings, Target},
+    settings::{ForwardedStyle, HealthUri, HostPolicy, HttpVersion, Origin, Settings, Target},
 };
 use self::{
     endpoints::Endpoints,
@@ -82,6 +92,19 @@ pub enum Purpose {
     Unprotected,
     /// An unprotected `Upgrade` request. Uses HTTP/1.1 unless the configuration requires HTTP/2.
     Upgrade,
+}
+
+/// Which addresses a checkout may use.
+#[derive(Clone, Debug)]
+pub(crate) enum Destination {
+    /// All, but those that are up first.
+    Any,
+    /// Those that are up.
+    Up,
+    /// This one, if it is up.
+    Address(Arc<Endpoint>),
+    /// This one, although it is down.
+    Trial(Arc<Endpoint>),
 }
 
 /// Whether a checkout may use a connection that existed before it began. This is a [`Freshness`]
@@ -124,6 +147,13 @@ impl Connection {
             inner,
             is_reused: true,
             endpoint: Arc::clone(endpoint),
+        }
+    }
+
+    fn opened(inner: ConnectionKind, endpoint: &Arc<Endpoint>) -> Self {
+        Self {
+            is_reused: false,
+            ..Self::reused(inner, endpoint)
         }
     }
 
@@ -198,6 +228,7 @@ impl Connection {
 pub struct Upstream {
     settings: Settings,
     endpoints: Endpoints,
+    availability: Arc<Availability>,
     uploads: Arc<Uploads>,
     permits: Permits,
     is_unreachable: AtomicBool,
@@ -208,12 +239,44 @@ impl Upstream {
     /// current runtime.
     pub fn new(settings: Settings) -> Self {
         Self {
-            endpoints: Endpoints::new(&settings),
+            endpoints: Endpoints::new(&settings, &[]),
+            availability: Arc::default(),
             permits: Permits::new(settings.max_connections),
             uploads: Arc::default(),
             settings,
             is_unreachable: AtomicBool::new(false),
         }
+    }
+
+    /// Returns the client that replaces this one in a reload. It has new connections, but keeps the
+    /// waiters and what the health checks have found.
+    pub(crate) fn reconfigure(&self, settings: Settings) -> Self {
+        Self {
+            endpoints: Endpoints::new(&settings, &self.endpoints.all()),
+            availability: Arc::clone(&self.availability),
+            permits: Permits::new(settings.max_connections),
+            uploads: Arc::clone(&self.uploads),
+            settings,
+            is_unreachable: AtomicBool::new(false),
+        }
+    }
+
+    /// Returns the state of the health checks, or `None` without `health_uri`.
+    pub(crate) fn availability(&self) -> Option<&Arc<Availability>> {
+        self.settings
+            .health_uri
+            .as_ref()
+            .map(|_| &self.availability)
+    }
+
+    /// Returns whether there are health checks, and no address is up.
+    pub(crate) fn is_down(&self) -> bool {
+        self.availability().is_some_and(|checks| checks.is_outage())
+    }
+
+    fn is_up(&self, endpoint: &Endpoint) -> bool {
+        self.availability()
+            .is_none_or(|checks| checks.is_up(endpoint))
     }
 
     /// Returns the settings.
@@ -250,6 +313,17 @@ impl Upstream {
         freshness: Freshness,
         purpose: Purpose,
     ) -> Result<Connection, ConnectError> {
+        self.checkout_at(&Destination::Any, freshness, purpose)
+            .await
+    }
+
+    /// Like [`checkout`](Self::checkout), for only the addresses in `destination`.
+    pub(crate) async fn checkout_at(
+        &self,
+        destination: &Destination,
+        freshness: Freshness,
+        purpose: Purpose,
+    ) -> Result<Connection, ConnectError> {
         // Most requests reuse a connection, and should not pay for a large future. The block drops
         // its variables before the `await`, and the future that connects is boxed.
         let connecting = {
@@ -259,8 +333,14 @@ impl Upstream {
                 reuse: self.reuse_for(freshness),
             };
 
+            let chosen = match destination {
+                Destination::Any | Destination::Up => self
+                    .endpoints
+                    .take_turn(requirements.started, |endpoint| self.is_up(endpoint)),
+                Destination::Address(_) | Destination::Trial(_) => None,
+            };
+
             // If the chosen address is skipped, this is a recovery test, which reuses nothing.
-            let chosen = self.endpoints.take_turn(requirements.started);
             if let Some(endpoint) = &chosen
                 && !endpoint.health.is_skipped()
                 && let Some(idle) = endpoint.take_idle(requirements, requirements.started)
@@ -268,12 +348,18 @@ impl Upstream {
                 self.set_unreachable(false);
                 return Ok(Connection::reused(idle, endpoint));
             }
-            Box::pin(self.connect_to_any(chosen, requirements))
+            Box::pin(self.connect_to_any(destination, chosen, requirements))
         };
 
         let result = connecting.await;
         self.set_unreachable(result.is_err());
-        result
+
+        // The address may have gone down while this request was connecting.
+        let connection = result?;
+        if !self.may_use(&connection.endpoint, destination) {
+            return Err(ConnectError::Down);
+        }
+        Ok(connection)
     }
 
     /// Returns whether the latest [`checkout`](Self::checkout) failed.
@@ -297,17 +383,45 @@ impl Upstream {
         Reuse::Allowed { max_http2_idle }
     }
 
+    /// Returns the addresses of `destination`, in the order to try them.
+    async fn candidates(
+        &self,
+        destination: &Destination,
+        chosen: Option<&Arc<Endpoint>>,
+    ) -> Result<Vec<Arc<Endpoint>>, ConnectError> {
+        let mut candidates = match destination {
+            Destination::Any | Destination::Up => self.endpoints.candidates(chosen).await?,
+            Destination::Address(only) | Destination::Trial(only) => vec![Arc::clone(only)],
+        };
+
+        candidates.retain(|endpoint| self.may_use(endpoint, destination));
+        if candidates.is_empty() {
+            return Err(ConnectError::Down);
+        }
+
+        candidates.sort_by_cached_key(|endpoint| !self.is_up(endpoint));
+        Ok(candidates)
+    }
+
+    fn may_use(&self, endpoint: &Endpoint, destination: &Destination) -> bool {
+        match destination {
+            Destination::Any | Destination::Trial(_) => true,
+            Destination::Up | Destination::Address(_) => self.is_up(endpoint),
+        }
+    }
+
     /// Tries each address until one provides a pooled or a new connection. It starts with the
     /// address that the round-robin has `chosen`, if any, and continues with the healthiest.
     async fn connect_to_any(
         &self,
+        destination: &Destination,
         chosen: Option<Arc<Endpoint>>,
         requirements: Requirements,
     ) -> Result<Connection, ConnectError> {
         let started = tokio::time::Instant::from_std(requirements.started);
         let deadline = started + self.settings.connect_timeout;
         // This may have to wait for the first DNS lookup.
-        let candidates = timeout_at(deadline, self.endpoints.candidates(chosen.as_ref()))
+        let candidates = timeout_at(deadline, self.candidates(destination, chosen.as_ref()))
             .await
             .map_err(|_elapsed| ConnectError::ConnectTimeout)??;
 
@@ -346,23 +460,27 @@ impl Upstream {
         Err(failure.unwrap_or(ConnectError::ConnectTimeout))
     }
 
-    /// Connects to `endpoint` within `time_limit`. Does not record the result in its health.
+    /// Connects to `endpoint` within `time_limit`. A failure causes a health check, but does not
+    /// make requests skip the address.
     async fn connect_to(
         &self,
         endpoint: &Arc<Endpoint>,
         requirements: Requirements,
         time_limit: Duration,
     ) -> Result<Connection, ConnectError> {
-        let connecting = endpoint.connect(&self.settings, &self.uploads, requirements);
-        let inner = timeout(time_limit, connecting)
+        let connecting = endpoint.connect(&self.uploads, requirements);
+        let result = timeout(time_limit, connecting)
             .await
-            .map_err(|_elapsed| ConnectError::ConnectTimeout)??;
+            .unwrap_or(Err(ConnectError::ConnectTimeout));
 
-        Ok(Connection {
-            inner,
-            is_reused: false,
-            endpoint: Arc::clone(endpoint),
-        })
+        if result.is_err()
+            && let Some(availability) = self.availability()
+        {
+            availability.record_refusal(endpoint);
+            endpoint.check_requested.notify_one();
+        }
+
+        Ok(Connection::opened(result?, endpoint))
     }
 
     /// Opens a new connection to `endpoint`, and tries no other address. Use it to resend a request
@@ -394,6 +512,10 @@ impl Upstream {
         endpoint: &Endpoint,
         result: Result<&Response<UpstreamBody>, &SendError>,
     ) {
+        if result.map_or(true, |response| response.status().is_server_error()) {
+            endpoint.check_requested.notify_one();
+        }
+
         let has_failed = match result {
             Ok(response) => is_gateway_error(response),
             Err(error) => match error.state {

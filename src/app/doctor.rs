@@ -23,7 +23,7 @@ use crate::{
     },
     telemetry::timestamp,
     tls::{ExpiryStatus, Validity},
-    upstream::{self, ConnectError},
+    upstream::{self, ConnectError, Upstream},
 };
 
 /// The result of [`run_checks`].
@@ -38,6 +38,7 @@ pub(crate) async fn run_checks(settings: &Settings) -> CheckResults {
     // The checks run one after another, because they measure latency, and the store's disk sync
     // would distort concurrent measurements.
     let mut findings = vec![check_upstream(settings).await];
+    findings.extend(check_health_uri(&settings.upstream).await);
     findings.extend(check_forward_auth(settings).await);
     for (url, service) in &settings.proxy.lookup_services {
         findings.push(check_lookup_service(url, service).await);
@@ -76,10 +77,7 @@ async fn check_upstream(settings: &Settings) -> Finding {
     let started = Instant::now();
 
     for target in targets {
-        let single_target = upstream::Settings {
-            targets: vec![target.clone()],
-            ..settings.upstream.clone()
-        };
+        let single_target = settings.upstream.with_only(target);
         let Err(error) = upstream::check_connectivity(&single_target).await else {
             continue;
         };
@@ -96,6 +94,27 @@ async fn check_upstream(settings: &Settings) -> Finding {
 
     let millis = started.elapsed().as_secs_f64() * 1000.0;
     Finding::ok(check, format!("connected in {millis:.1} ms"))
+}
+
+/// Sends the health check to each address, and warns unless it gets a 2xx.
+async fn check_health_uri(settings: &upstream::Settings) -> Vec<Finding> {
+    let check = "health check";
+    let mut findings = Vec::new();
+
+    for target in &settings.targets {
+        let results = Upstream::new(settings.with_only(target)).check_once().await;
+
+        for result in &results {
+            let message = result.to_string();
+            if result.needs_attention(&results) {
+                findings.push(Finding::warning(check, message, result.answer.remedy()));
+            } else if result.answer.is_success() {
+                findings.push(Finding::ok(check, message));
+            }
+        }
+    }
+
+    findings
 }
 
 /// Asks each `forward-auth` endpoint once who holds an invented credential.
@@ -166,6 +185,7 @@ fn describe_lookup_error(error: &ConnectError) -> String {
             format!("cannot connect to the upstream (probe.upstream): {cause}")
         }
         ConnectError::ConnectTimeout
+        | ConnectError::Down
         | ConnectError::Handshake(_)
         | ConnectError::Tls(_)
         | ConnectError::NotHttp2 => error.to_string(),

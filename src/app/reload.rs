@@ -16,7 +16,6 @@ use crate::{
     store::{Location, checks::id_settings::IdCheck, open::check_credentials},
     telemetry::{log::Log, otlp::Tracer},
     tls,
-    upstream::Upstream,
 };
 
 /// Limits how long a reload waits for a hung file system.
@@ -241,7 +240,8 @@ impl App {
 
         // The pool and its open connections are kept if the upstream settings are unchanged.
         if new.upstream != self.settings.upstream {
-            self.upstream = Arc::new(Upstream::new(new.upstream.clone()));
+            self.upstream = Arc::new(self.upstream.reconfigure(new.upstream.clone()));
+            self.monitor = self.upstream.monitor();
         }
         // The old tracer exports its remaining spans and stops when its last request finishes.
         if new.telemetry != self.settings.telemetry {

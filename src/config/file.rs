@@ -35,7 +35,7 @@ use crate::{
     proxy::ListenAddress,
     store::{Credentials, Location},
     telemetry::log::Format,
-    upstream::{ForwardedStyle, HostPolicy, HttpVersion, Target},
+    upstream::{ForwardedStyle, HealthUri, HostPolicy, HttpVersion, Target},
 };
 
 /// The contents of a configuration file.
@@ -139,6 +139,14 @@ pub(super) struct Upstream {
     /// requests](configuration.md#load-balancing) over all URLs and their DNS addresses.
     #[schemars(required, transform = allow_string, transform = remove_defaults)]
     pub(super) url: Option<List<Target>>,
+    /// Path of the API's [health check](health-checks.md), such as `/health`. Protected requests
+    /// are not sent to an address whose check fails. In a URL, the host and scheme only set `Host`
+    /// and `X-Forwarded-Proto`.
+    pub(super) health_uri: Located<Option<HealthUri>>,
+    /// Time for which a protected request waits, from its arrival, if no address is up. It requires
+    /// `health_uri`. Keep it, plus the API's response time, below the clients' timeout.
+    #[schemars(extend("default" = "8s"))]
+    pub(super) try_duration: Located<BoundedDuration<0>>,
     /// oncegate uses this HTTP version: `auto`, `1.1` or `2`. `auto` negotiates the version over
     /// TLS, and uses 1.1 without TLS. `2` works with or without TLS.
     #[schemars(extend("default" = "auto"))]
@@ -273,8 +281,8 @@ pub(super) struct Limits {
     /// aborted.
     #[schemars(extend("default" = "256MiB"))]
     pub(super) body_memory: Located<BoundedSize<1024, UNLIMITED_SIZE>>,
-    /// At most this many concurrent retries wait for an original to finish. Further ones get
-    /// 409 immediately.
+    /// Maximum number of requests that wait for their original to finish, or for an upstream that
+    /// is down. Further ones get 409 or 502 immediately.
     #[schemars(extend("default" = 1024))]
     pub(super) waiters: Located<BoundedInt<1, 1_000_000>>,
     /// At most this many concurrent retries wait on the same idempotency key.

@@ -34,11 +34,12 @@ pub(crate) const FILE_VARIABLE: &str = "ONCEGATE_CONFIG";
 const DEFAULTS_VARIABLE: &str = "ONCEGATE_DEFAULTS";
 
 /// Each variable and the key that it sets.
-const VARIABLES: [(&str, &str); 12] = [
+const VARIABLES: [(&str, &str); 13] = [
     ("ONCEGATE_LISTEN", "server.listen"),
     ("ONCEGATE_TRUSTED_PROXIES", "server.trusted_proxies"),
     ("ONCEGATE_SHUTDOWN_DELAY", "server.shutdown_delay"),
     ("ONCEGATE_UPSTREAM", "upstream.url"),
+    ("ONCEGATE_HEALTH_URI", "upstream.health_uri"),
     ("ONCEGATE_STORE", "store.url"),
     ("ONCEGATE_STORE_PASSWORD", "store.password"),
     ("ONCEGATE_WAIT_REPLICAS", "store.wait_replicas"),

@@ -131,6 +131,16 @@ fn resolve_upstream(
     let span = span_or_fallback(&section.response_timeout, &section.max_execution);
     route_rules::check_response_timeout(response_timeout, span, section, sink);
 
+    let health_uri = &section.health_uri;
+    if let Some(span) = &section.try_duration.span
+        && health_uri.value.is_none()
+        && !sink.is_invalid(health_uri)
+    {
+        let message = "`upstream.try_duration` requires `upstream.health_uri`";
+        let hint = "remove it, or set `health_uri` to a path such as \"/health\"";
+        sink.error(Some(span.clone()), message).hint(hint);
+    }
+
     let urls = section.url.as_ref()?;
     if urls.value.is_empty() {
         let message = "`upstream.url` is empty";
@@ -167,6 +177,8 @@ fn resolve_upstream(
         max_connections: section.max_connections.value.as_usize(),
         host: section.host.value,
         forwarded: section.forwarded.value,
+        health_uri: health_uri.value.clone(),
+        try_duration: section.try_duration.value.0,
     })
 }
 
@@ -266,12 +278,13 @@ fn resolve_lookup_services(
             sink.error(setting.span.clone(), message).hint(hint);
         }
 
-        // `probe.upstream` cannot be an https URL, and the API's HTTP version does not apply to it.
+        // `probe.upstream` cannot be an https URL, and the API's HTTP version and health check do
+        // not apply to it.
         let settings = upstream::Settings {
-            targets: vec![target],
             http: HttpVersion::Http1,
             tls: None,
-            ..api.clone()
+            health_uri: None,
+            ..api.with_only(&target)
         };
         services.insert(service.0.to_string(), settings);
     }

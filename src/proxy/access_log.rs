@@ -38,7 +38,8 @@ const MAX_REQUEST_ID_LENGTH: usize = 128;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Timings {
     pub(super) upload: Duration,
-    /// Waiting for another request with the same key. It is logged as `waited_ms`.
+    /// Waiting for another request with the same key, or for an upstream that is down. It is logged
+    /// as `waited_ms`.
     pub(super) waited: Duration,
     pub(super) upstream: Duration,
     pub(super) store: Duration,
@@ -61,7 +62,7 @@ impl Timings {
 /// client disconnects.
 #[derive(Debug)]
 pub(crate) struct AccessLog {
-    started: Instant,
+    pub(super) started: Instant,
     method: Method,
     /// The start of the request's path, if `log.path` is set.
     path: Option<String>,

@@ -44,8 +44,6 @@ pub(super) enum ProxyError {
         /// What remains of `probe.settle`. The client is told to retry after this time.
         remaining: Duration,
     },
-    /// The request provably was not sent.
-    UpstreamUnreachable,
     /// `response_timeout` has passed. The execution continues in the background.
     StillRunning,
     /// The request may have been sent, and no response arrived.
@@ -100,7 +98,6 @@ impl ProxyError {
             }
             Self::Protocol(_) => RequestOutcome::Invalid,
             Self::ClientDisconnected { .. } => RequestOutcome::Abandoned,
-            Self::UpstreamUnreachable => RequestOutcome::Unreachable,
             Self::StillRunning | Self::NoResponse(_) | Self::ResponseTruncated { .. } => {
                 RequestOutcome::Executed
             }
@@ -128,11 +125,6 @@ impl ProxyError {
                 };
                 Problem::rejection(&in_progress, policy, headers)
             }
-            Self::UpstreamUnreachable => Problem::new(
-                ProblemType::UpstreamUnreachable,
-                "The upstream server could not be reached. This request was not executed; retry \
-                 with the same idempotency key.",
-            ),
             Self::StillRunning => still_running(policy),
             Self::NoResponse(reason) => no_response(*reason, &policy.unknown),
             Self::ResponseTruncated {

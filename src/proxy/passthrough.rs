@@ -32,7 +32,7 @@ use crate::{
         metrics::{RequestOutcome, UpstreamPhase},
         otlp::UpstreamSpan,
     },
-    upstream::{RequestBody, UpstreamBody, headers},
+    upstream::{Destination, RequestBody, UpstreamBody, headers},
 };
 
 /// The outcome of forwarding an unprotected request, as recorded in shadow mode.
@@ -253,6 +253,7 @@ async fn await_response(
 ) -> ForwardResult {
     let started = Instant::now();
     let sender = Sender {
+        destination: &Destination::Any,
         upstream: &context.config.upstream,
         // Unprotected client requests do not count towards `upstream.max_connections`.
         permit: None,

@@ -11,11 +11,15 @@ pub(super) mod operation;
 pub(super) mod parsed_body;
 pub(crate) mod probe;
 mod replay;
+mod upstream_wait;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use oncegate_core::{
-    idempotency::{Disposition, IdempotencyKey, Intent, Rejection, StoredResponse},
+    idempotency::{
+        CancelHeader, Disposition, IdempotencyKey, Intent, Rejection, StoredResponse,
+        protocol::acquire::Need,
+    },
     routes::Route,
 };
 use tokio::time::Instant;
@@ -26,7 +30,7 @@ use self::{
     claim::ClaimGuard,
     execute::{Executed, execute},
     identify::{Identified, identify},
-    operation::Operation,
+    operation::{Operation, read_body},
     parsed_body::ParsedBody,
     replay::replay,
 };
@@ -44,21 +48,27 @@ use crate::{telemetry::metrics::RequestOutcome, upstream::headers::RequestKind};
 /// `upload` is the client's request body. `parsed` is its content, if that was already read to
 /// find the route or the key. `access` collects the fields of the request's log line.
 ///
-/// A future is as large as the largest one that it awaits. The rare paths (`deny`, `bypass` and
-/// `cancel`) are therefore boxed, so that other requests do not reserve memory for them.
+/// A future is as large as the largest one that it awaits. The rare paths, such as `deny` and
+/// `cancel`, are therefore boxed, so that other requests do not reserve memory for them.
 pub(super) async fn protect(
     context: &RequestContext,
     route: &Arc<Route>,
     key: &IdempotencyKey,
     upload: &mut impl Upload,
-    parsed: Option<Box<ParsedBody>>,
+    mut parsed: Option<Box<ParsedBody>>,
     access: &mut AccessLog,
 ) -> Result<Reply, ProxyError> {
-    let identified = identify(context, route, access).await;
-    let caller = match identified.map_err(|cause| context.cancel.on_unidentified(cause))? {
-        Identified::Caller(caller) => caller,
-        Identified::Denied(response) => {
-            return Ok(Box::pin(deny(context, *response, upload)).await);
+    let caller = loop {
+        match identify(context, route, access).await {
+            Ok(Identified::Caller(caller)) => break caller,
+            Ok(Identified::Denied(response)) => {
+                return Ok(Box::pin(deny(context, *response, upload)).await);
+            }
+            Err(Rejection::UpstreamUnreachable) => {
+                let waiting = wait_to_identify(context, route, key, upload, &mut parsed, access);
+                Box::pin(waiting).await?;
+            }
+            Err(cause) => return Err(context.cancel.on_unidentified(cause).into()),
         }
     };
 
@@ -74,12 +84,48 @@ pub(super) async fn protect(
             }
             Acquired::Claim(guard) => match execute(&operation, guard, access).await? {
                 Executed::Reply(reply) => return Ok(*reply),
-                // The lease was too old to send the request, so the loop claims the key again.
-                // `acquire` limits the number of these restarts.
-                Executed::StaleLease => {}
+                // The loop claims the key again. `acquire` limits the number of these restarts, and
+                // first waits if the upstream is down.
+                Executed::Unsent => {}
             },
         }
     }
+}
+
+/// Waits until the `forward-auth` request can be sent.
+///
+/// The body is read first. Otherwise it could hide a disconnect, and a slow upload would later keep
+/// the request's slot from the other waiters.
+async fn wait_to_identify(
+    context: &RequestContext,
+    route: &Arc<Route>,
+    key: &IdempotencyKey,
+    upload: &mut impl Upload,
+    parsed: &mut Option<Box<ParsedBody>>,
+    access: &mut AccessLog,
+) -> Result<(), Rejection> {
+    if parsed.is_none() {
+        let body = read_body(context, route.policy.max_request_body, upload, access).await?;
+        *parsed = Some(Box::new(
+            ParsedBody::parse(context, route, key, body).await?,
+        ));
+    }
+
+    let need = match context.cancel {
+        CancelHeader::Absent => Need::UpOrTrial,
+        CancelHeader::Valid | CancelHeader::Invalid => Need::Up,
+    };
+    // The record cannot be read without the caller. That of a `request-hash` key lasts only for
+    // `key.window`, so it could expire unnoticed during a wait.
+    let max_wait = if key.is_request_hash() {
+        Duration::ZERO
+    } else {
+        Duration::MAX
+    };
+
+    context
+        .wait_for_upstream(route, need, max_wait, access)
+        .await
 }
 
 /// Passes on the 401 or 403 with which the upstream has answered the `forward-auth` request.

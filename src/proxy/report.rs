@@ -14,6 +14,7 @@ use crate::{
     report::{ALL_OFF, ALL_OFF_REMEDY, Finding, Report, RouteReport, requests},
     runtime::boot_time::BootTime,
     telemetry::timestamp,
+    upstream::Upstream,
 };
 
 impl Proxy {
@@ -36,13 +37,7 @@ impl Proxy {
     }
 
     fn general_notes(&self, config: &ConfigSnapshot) -> Vec<Finding> {
-        let mut notes = Vec::new();
-
-        if config.upstream.is_unreachable() {
-            let message = "the API was unreachable at the latest attempt to connect";
-            let remedy = "check the API and `upstream.url`, or run `oncegate doctor`";
-            notes.push(Finding::new("upstream-unreachable", message).remedy(remedy));
-        }
+        let mut notes = upstream_notes(&config.upstream);
 
         if config.routes.is_all_off() {
             notes.push(Finding::new("all-off", ALL_OFF).remedy(ALL_OFF_REMEDY));
@@ -111,4 +106,37 @@ impl Proxy {
             }
         };
     }
+}
+
+fn upstream_notes(upstream: &Upstream) -> Vec<Finding> {
+    let unreachable = |message| {
+        Finding::new("upstream-unreachable", message)
+            .remedy("check the API and `upstream.url`, or run `oncegate doctor`")
+    };
+    let mut notes = Vec::new();
+
+    let Some(availability) = upstream.availability() else {
+        if upstream.is_unreachable() {
+            notes.push(unreachable(
+                "the API was unreachable at the latest attempt to connect",
+            ));
+        }
+        return notes;
+    };
+
+    if availability.is_outage() {
+        notes.push(unreachable(
+            "the API is down, so protected requests wait or get 502",
+        ));
+    }
+
+    let results = availability.results();
+    for result in &results {
+        if result.needs_attention(&results) {
+            let note = Finding::new("health-check", result.to_string());
+            notes.push(note.remedy(result.answer.remedy()));
+        }
+    }
+
+    notes
 }

@@ -148,6 +148,10 @@ impl ClientConnection for ConnectedClient {
         None
     }
 
+    fn closed(&self) -> BoxFuture<'_, ()> {
+        self.disconnected()
+    }
+
     fn disconnected(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::pending())
     }

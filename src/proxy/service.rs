@@ -29,6 +29,7 @@ use super::{
         RequestContext,
         client::ClientConnection,
         is_trusted, path_and_query,
+        ticket::Ticket,
         validate::{self, ProtocolError},
     },
     shadow::{self, AdmittedKey},
@@ -159,6 +160,7 @@ pub(crate) async fn respond(
     let result = match admission {
         Admission::Reject(rejection) => Err(rejection.into()),
         Admission::Protect(key) => {
+            context.ticket = Ticket::new(&context.config.upstream, access.started);
             let protecting = protect(&context, &route, &key, &mut upload, parsed, access);
             Box::pin(protecting).await
         }

@@ -103,6 +103,17 @@ impl ClientConnection for Client {
         self.certificate.as_ref()
     }
 
+    fn closed(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            while let Ok(Input::Data) = self.peek_input().await
+                && let Ok(ready) = self.socket.ready(Interest::READABLE).await
+                && !ready.is_read_closed()
+            {
+                sleep(DISCONNECT_POLL_INTERVAL).await;
+            }
+        })
+    }
+
     /// Waits for a disconnect before the response starts. Completes on a reset, or
     /// [`HALF_CLOSE_GRACE`] after a half-close.
     ///

@@ -11,7 +11,7 @@ use tokio::{
     time::sleep,
 };
 
-use super::{ConnectError, Endpoint, Settings, Target, local_ports, socket::Socket};
+use super::{ConnectError, Endpoint, Target, local_ports, socket::Socket};
 use crate::{sys::limit_unsent_bytes, tls};
 
 /// Connecting to a Unix socket with a full backlog fails immediately instead of waiting, so it is
@@ -38,17 +38,13 @@ impl Dialed {
     }
 }
 
-pub(super) async fn dial(
-    endpoint: &Endpoint,
-    settings: &Settings,
-    alpn: &[&[u8]],
-) -> Result<Dialed, ConnectError> {
+pub(super) async fn dial(endpoint: &Endpoint, alpn: &[&[u8]]) -> Result<Dialed, ConnectError> {
     match &endpoint.target {
         Target::Unix(path) => connect_unix(path).await.map(Dialed::without_tls),
         Target::Tcp { .. } => connect_tcp(endpoint).await.map(Dialed::without_tls),
         Target::Tls { host, .. } => {
             let stream = connect_tcp(endpoint).await?;
-            start_tls(stream, host, settings, alpn).await
+            start_tls(stream, host, endpoint.tls.as_ref(), alpn).await
         }
     }
 }
@@ -70,11 +66,11 @@ async fn connect_tcp(endpoint: &Endpoint) -> Result<TcpStream, ConnectError> {
 async fn start_tls(
     stream: TcpStream,
     host: &str,
-    settings: &Settings,
+    client: Option<&tls::Client>,
     alpn: &[&[u8]],
 ) -> Result<Dialed, ConnectError> {
     // Configuration validation always sets `tls` for an https URL.
-    let Some(client) = &settings.tls else {
+    let Some(client) = client else {
         let reason = "upstream.tls is not configured".to_owned();
         return Err(ConnectError::Tls(reason));
     };

@@ -19,6 +19,7 @@ use std::{
 };
 
 use http::HeaderValue;
+use tokio::sync::Notify;
 
 use super::{
     ConnectError, ConnectionKind, HostPolicy, HttpVersion, Purpose, Requirements, Reuse, Settings,
@@ -36,11 +37,12 @@ pub struct Endpoint {
     pub(super) target: Target,
     /// `None` for a Unix socket.
     pub(super) address: Option<SocketAddr>,
-    /// A replacement for the request's `Host` header. It is set if `Host` must name the upstream,
-    /// and `upstream.url` has several entries. A request is built before its address is chosen, so
-    /// until then its `Host` names the first entry.
+    /// A replacement for the request's `Host` header. It is set if `Host` must name the upstream.
+    /// A request is built before its address is chosen, so until then its `Host` names the first
+    /// entry of `upstream.url`, as it was when the request arrived.
     pub(super) host_override: Option<HeaderValue>,
     http: HttpVersion,
+    pub(super) tls: Option<tls::Client>,
     /// The idle HTTP/1.1 connections. The pool also has the address as text, for log messages.
     pub(super) pool: Arc<Pool>,
     /// Protected requests get separate HTTP/2 connections. An upstream may close a connection after
@@ -52,34 +54,39 @@ pub struct Endpoint {
     /// version of the next connection, but does not change what is offered.
     prefers_http1: AtomicBool,
     pub(super) health: HealthTracker,
+    /// Brings the next health check forward.
+    pub(super) check_requested: Notify,
+}
+
+/// Endpoints are equal if they stand for the same address, also across a reload.
+impl PartialEq for Endpoint {
+    fn eq(&self, other: &Self) -> bool {
+        self.address == other.address && self.target == other.target
+    }
 }
 
 impl Endpoint {
-    pub(super) fn new(
-        target: &Target,
-        address: Option<SocketAddr>,
-        settings: &Settings,
-    ) -> Arc<Self> {
-        let has_own_host = settings.host == HostPolicy::Upstream && settings.targets.len() > 1;
-        let host_override = if has_own_host {
-            HeaderValue::try_from(target.authority()).ok()
-        } else {
-            None
+    pub(super) fn new(target: &Target, address: Option<SocketAddr>, settings: &Settings) -> Self {
+        let host_override = match settings.host {
+            HostPolicy::Upstream => HeaderValue::try_from(target.authority()).ok(),
+            HostPolicy::Preserve => None,
         };
 
         let pool = Arc::new(Pool::new(target, address, settings.idle_reuse));
         let health = HealthTracker::new(pool.address.clone());
-        Arc::new(Self {
+        Self {
             target: target.clone(),
             address,
             host_override,
             http: settings.http,
+            tls: settings.tls.clone(),
             pool,
             http2_protected: Http2Pool::default(),
             http2_unprotected: Http2Pool::default(),
             prefers_http1: AtomicBool::new(false),
             health,
-        })
+            check_requested: Notify::new(),
+        }
     }
 
     fn http2_pool(&self, purpose: Purpose) -> &Http2Pool {
@@ -142,7 +149,6 @@ impl Endpoint {
     /// applies the timeout. `uploads` tracks HTTP/1.1 request bodies that outlast their response.
     pub(super) async fn connect(
         &self,
-        settings: &Settings,
         uploads: &Arc<Uploads>,
         requirements: Requirements,
     ) -> Result<ConnectionKind, ConnectError> {
@@ -167,17 +173,16 @@ impl Endpoint {
             }
         }
 
-        self.open(settings, uploads, purpose).await
+        self.open(uploads, purpose).await
     }
 
     async fn open(
         &self,
-        settings: &Settings,
         uploads: &Arc<Uploads>,
         purpose: Purpose,
     ) -> Result<ConnectionKind, ConnectError> {
         let allows_http2 = self.allows_http2(purpose);
-        let dialed = connect::dial(self, settings, self.alpn_protocols(purpose)).await?;
+        let dialed = connect::dial(self, self.alpn_protocols(purpose)).await?;
 
         // Without TLS there is no negotiation, and HTTP/2 is allowed only if the configuration
         // requires it.

@@ -64,25 +64,28 @@ struct LastLookup {
 }
 
 impl Endpoints {
-    /// Starts a lookup task for each host name, which requires a runtime.
-    pub(super) fn new(settings: &Settings) -> Self {
-        let mut fixed = Vec::new();
+    /// Starts a lookup task for each host name, which requires a runtime. Until its first answer, a
+    /// name has the addresses that it has in `previous`, the endpoints from before a reload.
+    pub(super) fn new(settings: &Settings, previous: &[Arc<Endpoint>]) -> Self {
+        let mut known = Vec::new();
         let mut named = Vec::new();
         for target in &settings.targets {
+            let endpoint = |address| Arc::new(Endpoint::new(target, address, settings));
             match target {
-                Target::Unix(_) => fixed.push(Endpoint::new(target, None, settings)),
+                Target::Unix(_) => known.push(endpoint(None)),
                 Target::Tcp { host, port } | Target::Tls { host, port } => {
                     if let Ok(ip) = host.parse::<IpAddr>() {
-                        let address = SocketAddr::new(ip, *port);
-                        fixed.push(Endpoint::new(target, Some(address), settings));
+                        known.push(endpoint(Some(SocketAddr::new(ip, *port))));
                     } else {
+                        let resolved = previous.iter().filter(|old| old.target == *target);
+                        known.extend(resolved.map(|old| endpoint(old.address)));
                         named.push((target, host.clone(), *port));
                     }
                 }
             }
         }
         let table = Arc::new(Table {
-            endpoints: ArcSwap::from_pointee(fixed),
+            endpoints: ArcSwap::from_pointee(known),
             ..Table::default()
         });
 
@@ -102,17 +105,38 @@ impl Endpoints {
         }
     }
 
-    /// Returns the next address in round-robin order that is up or due for a recovery test, if any.
-    /// If the upstream has only one address, it is returned even if it fails.
-    pub(super) fn take_turn(&self, now: Instant) -> Option<Arc<Endpoint>> {
+    pub(super) fn all(&self) -> Arc<Vec<Arc<Endpoint>>> {
+        self.table.endpoints.load_full()
+    }
+
+    /// Returns a future that completes once a DNS lookup has ended after this call.
+    pub(super) fn next_lookup(&self) -> impl Future<Output = ()> {
+        let mut last_lookups = self.table.last_lookups.subscribe();
+        async move {
+            // The table holds the sender, so waiting cannot fail.
+            let _ = last_lookups.changed().await;
+        }
+    }
+
+    /// Returns the next address in round-robin order that `is_up`, if any. It must also be due for
+    /// a recovery test if it is skipped, unless the upstream has no other address.
+    pub(super) fn take_turn(
+        &self,
+        now: Instant,
+        is_up: impl Fn(&Endpoint) -> bool,
+    ) -> Option<Arc<Endpoint>> {
         let endpoints = self.table.endpoints.load();
         if let [only] = endpoints.as_slice() {
-            return Some(Arc::clone(only));
+            return is_up(only).then(|| Arc::clone(only));
         }
 
         for _ in 0..endpoints.len() {
             let turn = self.turn.fetch_add(1, Relaxed);
             let endpoint = &endpoints[turn % endpoints.len()];
+            if !is_up(endpoint) {
+                continue;
+            }
+
             let may_try = !endpoint.health.is_skipped() || endpoint.health.claim_recovery_test(now);
             if may_try {
                 return Some(Arc::clone(endpoint));
@@ -152,7 +176,7 @@ impl Endpoints {
         Ok(candidates)
     }
 
-    async fn wait_for_first_lookups(&self) {
+    pub(super) async fn wait_for_first_lookups(&self) {
         let name_count = self.lookup_tasks.len();
         let has_address = || !self.table.endpoints.load().is_empty();
 
@@ -263,7 +287,7 @@ impl Table {
                     .iter()
                     .any(|known| known.target == *target && known.address == Some(address));
                 if !is_known {
-                    endpoints.push(Endpoint::new(target, Some(address), settings));
+                    endpoints.push(Arc::new(Endpoint::new(target, Some(address), settings)));
                 }
             }
             endpoints
@@ -303,16 +327,17 @@ mod tests {
     }
 
     fn fixed(hosts: &[&str]) -> Endpoints {
-        Endpoints::new(&Settings {
+        let settings = Settings {
             targets: hosts.iter().map(|host| target(host)).collect(),
             ..settings(target(""))
-        })
+        };
+        Endpoints::new(&settings, &[])
     }
 
     /// Takes `count` turns, and returns the last digit of each address, or `-` for a turn without
     /// one. For example, "23" means 10.0.0.2 and then 10.0.0.3.
     fn turns(endpoints: &Endpoints, now: Instant, count: usize) -> String {
-        let next_digit = || match endpoints.take_turn(now) {
+        let next_digit = || match endpoints.take_turn(now, |_| true) {
             Some(endpoint) => endpoint.target.authority().pop().unwrap(),
             None => '-',
         };
@@ -323,7 +348,7 @@ mod tests {
     fn unreachable_address_is_skipped_with_growing_delays() {
         let endpoints = fixed(&["10.0.0.1", "10.0.0.2", "10.0.0.3"]);
         let start = Instant::now();
-        let first = endpoints.take_turn(start).unwrap();
+        let first = endpoints.take_turn(start, |_| true).unwrap();
 
         first
             .health

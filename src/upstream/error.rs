@@ -47,6 +47,9 @@ pub enum ConnectError {
     /// `connect_timeout` expired.
     #[error("timed out connecting to the upstream (upstream.connect_timeout)")]
     ConnectTimeout,
+    /// No address that the request may use is up.
+    #[error("the upstream is down according to its health check (upstream.health_uri)")]
+    Down,
     /// The HTTP handshake failed.
     #[error("HTTP handshake with the upstream failed: {0}")]
     Handshake(#[source] hyper::Error),

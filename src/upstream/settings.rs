@@ -2,6 +2,8 @@
 
 use std::{path::PathBuf, time::Duration};
 
+use http::uri::{Authority, PathAndQuery, Scheme};
+
 use crate::tls;
 
 /// The validated `[upstream]` configuration section.
@@ -33,6 +35,29 @@ pub struct Settings {
     pub host: HostPolicy,
     /// The forwarding headers to add.
     pub forwarded: ForwardedStyle,
+    /// The request of the active health check, if there is one.
+    pub health_uri: Option<HealthUri>,
+    /// How long a protected request waits for an address that is up, from its arrival. It applies
+    /// only with `health_uri`.
+    pub try_duration: Duration,
+}
+
+/// The value of `upstream.health_uri`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HealthUri {
+    /// The path and query to request.
+    pub target: PathAndQuery,
+    /// Set if the value is a URL. It does not affect where the check connects.
+    pub origin: Option<Origin>,
+}
+
+/// The start of a URL, as an API's clients see it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Origin {
+    /// The value of `X-Forwarded-Proto`.
+    pub scheme: Scheme,
+    /// The value of `Host`.
+    pub authority: Authority,
 }
 
 /// One entry of `upstream.url`.
@@ -60,6 +85,14 @@ pub enum Target {
 }
 
 impl Settings {
+    /// Returns these settings with `target` as the only URL.
+    pub(crate) fn with_only(&self, target: &Target) -> Self {
+        Self {
+            targets: vec![target.clone()],
+            ..self.clone()
+        }
+    }
+
     /// Returns the authority of the first URL. It is sent as the `Host` if a request has none, or
     /// if the policy is [`HostPolicy::Upstream`].
     pub fn authority(&self) -> String {

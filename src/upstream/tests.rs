@@ -37,6 +37,8 @@ pub(crate) fn settings(target: Target) -> Settings {
         max_connections: 4,
         host: HostPolicy::Preserve,
         forwarded: ForwardedStyle::None,
+        health_uri: None,
+        try_duration: Duration::from_secs(8),
     }
 }
 
@@ -312,7 +314,13 @@ async fn next_data(body: &mut UpstreamBody) -> Bytes {
 }
 
 fn pool(upstream: &Upstream) -> Arc<http1::pool::Pool> {
-    Arc::clone(&upstream.endpoints.take_turn(Instant::now()).unwrap().pool)
+    Arc::clone(
+        &upstream
+            .endpoints
+            .take_turn(Instant::now(), |_| true)
+            .unwrap()
+            .pool,
+    )
 }
 
 fn idle_count(upstream: &Upstream) -> usize {

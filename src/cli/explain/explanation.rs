@@ -639,6 +639,7 @@ fn rejection_reason(rejection: &Rejection) -> String {
         | Rejection::TooManyConflicts
         | Rejection::RecordDisappeared
         | Rejection::Overloaded(_)
+        | Rejection::UpstreamUnreachable
         | Rejection::Draining => rejection.label(),
     };
     reason.to_owned()

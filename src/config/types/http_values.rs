@@ -1,11 +1,17 @@
 //! Parses the values that are parts of HTTP: methods, requests, header names and statuses.
 
-use http::{HeaderName, Method, StatusCode, uri::PathAndQuery};
+use http::{
+    HeaderName, Method, StatusCode, Uri,
+    uri::{PathAndQuery, Scheme},
+};
 use oncegate_core::idempotency::policy::{AuthorizeRequest, ParseStatusError, StatusPattern};
 use schemars::{Schema, json_schema};
 
 use super::BoundedInt;
-use crate::config::value::{FromText, ParseError};
+use crate::{
+    config::value::{FromText, ParseError},
+    upstream::{HealthUri, Origin},
+};
 
 impl FromText for Method {
     const EXPECTED: &'static str = "a method like \"POST\"";
@@ -60,6 +66,39 @@ impl FromText for AuthorizeRequest {
 
         let message = "the request target must be a percent-encoded path starting with `/`";
         Err(invalid(message))
+    }
+}
+
+impl FromText for HealthUri {
+    const EXPECTED: &'static str = "a path like \"/health\", or a URL";
+    const PATTERN: &'static str = "^(/|https?://)";
+    const ERRORS_OMIT_INPUT: bool = true;
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        let invalid = |message: &str| {
+            ParseError::new(message).hint("for example `/health` or `https://example.com/health`")
+        };
+        let malformed = || invalid("expected a percent-encoded path starting with `/`, or a URL");
+
+        // The parser silently drops a fragment.
+        if text.contains('#') {
+            return Err(malformed());
+        }
+        let uri = text.parse::<Uri>().map_err(|_| malformed())?.into_parts();
+
+        let origin = match (uri.scheme, uri.authority) {
+            (None, None) if text.starts_with('/') => None,
+            (Some(_), Some(authority)) if authority.as_str().contains('@') => {
+                return Err(invalid("the health check cannot send credentials"));
+            }
+            (Some(scheme), Some(authority)) if [Scheme::HTTP, Scheme::HTTPS].contains(&scheme) => {
+                Some(Origin { scheme, authority })
+            }
+            (_, _) => return Err(malformed()),
+        };
+
+        let target = uri.path_and_query.ok_or_else(malformed)?;
+        Ok(Self { target, origin })
     }
 }
 

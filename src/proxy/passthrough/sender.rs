@@ -10,11 +10,11 @@ use http_body::Body as _;
 use super::upload_progress::UploadProgress;
 use crate::{
     BoxError,
-    proxy::body,
+    proxy::{body, request::ticket::Ticket},
     telemetry::metrics::UpstreamPhase,
     upstream::{
-        ConnectError, Connection, Endpoint, Freshness, Purpose, RequestBody, SendError, SendState,
-        Upstream, UpstreamBody, UpstreamPermit,
+        ConnectError, Connection, Destination, Endpoint, Freshness, Purpose, RequestBody,
+        SendError, SendState, SlotResult, Upstream, UpstreamBody, UpstreamPermit,
     },
 };
 
@@ -67,6 +67,7 @@ impl From<SendError> for ForwardError {
 
 pub(super) struct Sender<'a> {
     pub(super) upstream: &'a Upstream,
+    pub(super) destination: &'a Destination,
     pub(super) permit: Option<&'a UpstreamPermit>,
     pub(super) progress: &'a UploadProgress,
 }
@@ -104,7 +105,7 @@ impl Sender<'_> {
         } else {
             Purpose::Unprotected
         };
-        let connection = match self.upstream.checkout(freshness, purpose).await {
+        let connection = match self.checkout(freshness, purpose).await {
             Ok(connection) => self.attach_permit(connection),
             Err(error) => {
                 // Drain the body so that the client connection stays usable, unless reading it
@@ -146,7 +147,7 @@ impl Sender<'_> {
         // was not processed. `reconnect` uses the address of the first attempt.
         let connected = match first_state {
             SendState::NeverWritten | SendState::Refused => {
-                self.upstream.checkout(Freshness::New, purpose).await
+                self.checkout(Freshness::New, purpose).await
             }
             SendState::HeadIncomplete | SendState::ResponseLost => {
                 self.upstream.reconnect(first_endpoint, purpose).await
@@ -169,6 +170,15 @@ impl Sender<'_> {
         let result = connection.send(request).await;
         self.record_result(&endpoint, result.as_ref());
         result.map_err(ForwardError::from)
+    }
+
+    fn checkout(
+        &self,
+        freshness: Freshness,
+        purpose: Purpose,
+    ) -> impl Future<Output = Result<Connection, ConnectError>> {
+        self.upstream
+            .checkout_at(self.destination, freshness, purpose)
     }
 
     fn attach_permit(&self, connection: Connection) -> Connection {
@@ -225,17 +235,35 @@ fn clone_head(request: &Request<RequestBody>) -> Parts {
 /// Sends a request of the proxy's own, such as a probe, with the retry of [`Sender::send`].
 /// `permit`, if there is one, counts it towards `upstream.max_connections`.
 ///
+/// A `ticket` chooses the address, and learns the result. If the request cannot be sent, the
+/// ticket's owner has to wait for the upstream.
+///
 /// # Errors
 /// Fails if no response head arrives.
 pub(in crate::proxy) async fn send(
     upstream: &Upstream,
     permit: Option<&UpstreamPermit>,
+    ticket: Option<&Ticket>,
     request: Box<Request<RequestBody>>,
 ) -> Result<Response<UpstreamBody>, ForwardError> {
     let sender = Sender {
         upstream,
+        destination: &ticket.map_or(Destination::Any, Ticket::destination),
         permit,
         progress: &UploadProgress::start(),
     };
-    sender.send(request).await
+    let Some(ticket) = ticket else {
+        return sender.send(request).await;
+    };
+
+    // A timeout drops this future, so the failure is recorded in advance.
+    ticket.record(SlotResult::Failed);
+    let result = sender.send(request).await;
+
+    match &result {
+        Ok(response) if !response.status().is_server_error() => ticket.record(SlotResult::Unused),
+        Err(error) if error.is_unprocessed() => ticket.queue(),
+        Ok(_) | Err(_) => {}
+    }
+    result
 }

@@ -5,7 +5,7 @@ mod record_io;
 
 use oncegate_core::idempotency::{
     Overload, Rejection, StoredResponse,
-    protocol::acquire::{Acquire, Event, Situation, Step},
+    protocol::acquire::{Acquire, Event, Situation, Step, UpstreamAccess},
 };
 use tokio::time::Instant;
 
@@ -28,8 +28,8 @@ pub(super) enum Acquired {
 
 /// Drives the state machine for one request.
 ///
-/// [`Self::acquire`] can be called more than once. If too little of a claim's lease is left when
-/// the request is about to be sent, the claim is released and the request acquires another one.
+/// [`Self::acquire`] can be called more than once. If the request cannot be sent after all, its
+/// claim is released and it acquires another one.
 pub(super) struct Acquirer<'a> {
     operation: &'a Operation<'a>,
     machine: Acquire,
@@ -91,6 +91,9 @@ impl<'a> Acquirer<'a> {
                 Step::Read => io.read().await,
                 Step::Renew => Box::pin(io.renew_local_claim()).await,
                 Step::Wait(timeout) => Box::pin(io.register_or_wait(timeout, access)).await?,
+                Step::WaitForUpstream { need, max_wait } => {
+                    Box::pin(io.wait_for_upstream(need, max_wait, access)).await?
+                }
                 Step::MarkExpired(record) => Box::pin(io.mark_expired(&record)).await,
                 Step::Probe(attempt) => Box::pin(io.probe(attempt, access)).await,
                 Step::Resolve(record, response) => Box::pin(io.resolve(&record, response)).await,
@@ -116,6 +119,12 @@ impl<'a> Acquirer<'a> {
         let elapsed = now.since(self.last_transition);
         self.last_transition = now;
 
+        // Waiters are sent in quick succession, which says nothing about their caller's rate.
+        let upstream = self.operation.context.upstream_access();
+        if upstream == UpstreamAccess::Resumed {
+            self.key_quota = KeyQuota::Exempt;
+        }
+
         let request = &self.operation.claim_request;
         let in_flight = &self.operation.context.proxy.in_flight;
         let situation = Situation {
@@ -124,6 +133,7 @@ impl<'a> Acquirer<'a> {
             request,
             local: in_flight.local_execution(&request.id),
             exceeded_limit: self.exceeded_limit(),
+            upstream,
         };
 
         let step = self.machine.next(event, &situation);
@@ -147,7 +157,7 @@ impl<'a> Acquirer<'a> {
         let RequestContext { proxy, config, .. } = self.operation.context;
         let route = self.operation.route;
 
-        let max_executions = route.policy.max_executions;
+        let max_executions = self.operation.context.max_executions(route);
         if proxy.execution_limiter.is_full(&route.name, max_executions) {
             return Some(Overload::Executions);
         }

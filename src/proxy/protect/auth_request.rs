@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http::{HeaderName, Request, Response, StatusCode, header, request};
 use oncegate_core::idempotency::{
     NotStored, Policy, RouteName, identity::caller, message::request::filter_headers,
-    policy::AuthorizeRequest,
+    policy::AuthorizeRequest, protocol::acquire::UpstreamAccess,
 };
 use tokio::time::timeout;
 
@@ -36,6 +36,9 @@ pub(super) enum AuthError {
     TimedOut,
     #[error("the proxy is shutting down")]
     Draining,
+    /// The request can be repeated after a wait. This occurs only with `upstream.health_uri`.
+    #[error("the upstream is down")]
+    UpstreamDown,
     #[error("{0}")]
     Failed(BoxError),
 }
@@ -158,9 +161,14 @@ async fn call_upstream(
         .await
         .ok_or(AuthError::Overloaded)?;
 
-    let response = passthrough::send(upstream, Some(&permit), request)
+    let response = passthrough::send(upstream, Some(&permit), context.ticket.as_deref(), request)
         .await
-        .map_err(AuthError::failed)?;
+        .map_err(|error| match context.upstream_access() {
+            UpstreamAccess::Down => AuthError::UpstreamDown,
+            UpstreamAccess::Up | UpstreamAccess::Resumed | UpstreamAccess::Trial => {
+                AuthError::failed(error)
+            }
+        })?;
 
     let status = response.status();
     if status.is_informational() {

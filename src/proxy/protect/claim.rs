@@ -129,17 +129,14 @@ impl ClaimGuard {
         }
     }
 
-    pub(super) fn ensure_permit(&mut self, route: &Route) -> Result<(), Overload> {
-        if self.permit.is_some() {
-            return Ok(());
+    pub(super) fn ensure_permit(
+        &mut self,
+        context: &RequestContext,
+        route: &Route,
+    ) -> Result<(), Overload> {
+        if self.permit.is_none() {
+            self.permit = Some(context.route_permit(route)?);
         }
-
-        let permit = self
-            .proxy
-            .execution_limiter
-            .try_acquire(&route.name, route.policy.max_executions)
-            .ok_or(Overload::Executions)?;
-        self.permit = Some(permit);
         Ok(())
     }
 

@@ -35,7 +35,7 @@ use self::{
     outcome::Classified,
     recipient::{Answer, Recipient},
     upstream_call::{BufferedRequest, CallEnd, StampText, UpstreamCall},
-    upstream_result::UpstreamResult,
+    upstream_result::{NotSent, UpstreamResult},
 };
 use super::{
     claim::ClaimGuard,
@@ -51,22 +51,22 @@ use crate::{
         limits::{self, RoutePermit},
         observe::ObservedRequest,
         reply::{IdempotencyStatus, Reply, Trailers},
-        request::{InboundHead, client::HalfCloseGrace, key_forwarding},
+        request::{InboundHead, client::HalfCloseGrace, key_forwarding, ticket::Ticket},
     },
     telemetry::{
         metrics::{self, RouteEvent, RouteMetrics},
         otlp::SpanParent,
     },
-    upstream::{UpstreamPermit, headers::RequestKind},
+    upstream::{Destination, SlotResult, UpstreamPermit, headers::RequestKind},
 };
 
 #[must_use]
 pub(super) enum Executed {
     /// The upstream's response, whose body may still be streaming.
     Reply(Box<Reply>),
-    /// The request was not sent, because less than half of the claim's lease remained. The claim
-    /// was released, and the request can claim its key again.
-    StaleLease,
+    /// The request was not sent, because less than half of the claim's lease remained, or because
+    /// it must wait for the upstream. The claim was released, and the request can start over.
+    Unsent,
 }
 
 /// Counts an execution towards `max_executions` and the gauge of running executions until dropped.
@@ -120,7 +120,7 @@ pub(super) async fn execute(
 
     let mut reply = match result? {
         Executed::Reply(reply) => reply,
-        Executed::StaleLease => return Ok(Executed::StaleLease),
+        Executed::Unsent => return Ok(Executed::Unsent),
     };
 
     key_forwarding::warn_about_resending_proxy(operation.route, reply.response.headers());
@@ -167,6 +167,7 @@ struct Execution {
     parent_span: SpanParent,
     trailer_handling: Trailers,
     inbound: Arc<InboundHead>,
+    ticket: Option<Arc<Ticket>>,
     body_hash: Option<HeaderValue>,
     echo_hash: Option<HeaderValue>,
     observed: ObservedRequest,
@@ -188,6 +189,7 @@ impl Execution {
             parent_span: access.span.as_parent(),
             trailer_handling: operation.trailer_handling(),
             inbound: Arc::clone(&context.inbound),
+            ticket: context.ticket.clone(),
             body_hash: operation.body_hash.clone(),
             echo_hash: operation.echo_hash(),
             observed: context.proxy.observations.prepare(
@@ -215,6 +217,9 @@ impl Execution {
             _gauge: metrics::GaugeGuard::increment(&self.metrics().executing),
             _permit: guard.take_permit(),
         };
+        if let Some(ticket) = &self.ticket {
+            ticket.release_permit();
+        }
         let mut recipient = Recipient::Waiting(sender);
 
         let FinishedCall {
@@ -256,6 +261,7 @@ impl Execution {
         // The permit was held until now, so that responses cannot pile up in memory when the store
         // is slower than the upstream.
         drop(upstream_permit);
+        self.update_ticket(&result, status);
 
         self.parent_span
             .record_step("finish", write_started, status.as_str());
@@ -270,6 +276,36 @@ impl Execution {
             ..Timings::default()
         };
         self.respond(recipient, result, status, timings, running);
+    }
+
+    /// Tells the queue of waiters how the execution has ended.
+    fn update_ticket(&self, result: &UpstreamResult, status: IdempotencyStatus) {
+        let Some(ticket) = &self.ticket else {
+            return;
+        };
+
+        let slot_result = match result {
+            UpstreamResult::NotSent(NotSent::Unreachable) => {
+                ticket.record(SlotResult::Failed);
+                return ticket.queue();
+            }
+            UpstreamResult::NotSent(
+                NotSent::Overloaded | NotSent::StaleLease | NotSent::Draining,
+            ) => SlotResult::Unused,
+            UpstreamResult::Lost(_) | UpstreamResult::Truncated { .. } => SlotResult::Failed,
+            UpstreamResult::Complete { head, .. } | UpstreamResult::Streaming { head, .. } => {
+                if head.status.is_server_error() {
+                    SlotResult::Failed
+                } else if head.status.is_success() && status == IdempotencyStatus::Executed {
+                    SlotResult::Succeeded
+                } else {
+                    SlotResult::Answered
+                }
+            }
+        };
+
+        ticket.record(slot_result);
+        ticket.release_slot();
     }
 
     fn metrics(&self) -> &RouteMetrics {
@@ -296,6 +332,10 @@ impl Execution {
             config: &self.config,
             guard,
             outgoing,
+            destination: self
+                .ticket
+                .as_deref()
+                .map_or(Destination::Any, Ticket::destination),
             route: &self.route.name,
             policy: &self.route.policy,
             span: self.parent_span.start_upstream(method, address),
@@ -441,6 +481,7 @@ mod tests {
             parent_span: SpanParent::default(),
             trailer_handling: Trailers::Omit,
             inbound: Arc::clone(&context.inbound),
+            ticket: None,
             body_hash: None,
             echo_hash: None,
             observed: ObservedRequest::default(),

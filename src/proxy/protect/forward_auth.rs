@@ -13,6 +13,7 @@ use oncegate_core::{
             digest::Digest,
         },
         policy::{AuthorizeRequest, ForwardAuth},
+        protocol::acquire::UpstreamAccess,
     },
     routes::Route,
 };
@@ -47,12 +48,18 @@ pub(super) enum Lookup {
     Denied(Box<AuthResponse>),
 }
 
+/// # Errors
+/// `UpstreamUnreachable` means that the lookup can be repeated after a wait for the upstream.
 pub(super) async fn look_up(
     context: &RequestContext,
     route: &Route,
     settings: &ForwardAuth,
 ) -> Result<Lookup, Rejection> {
     let unavailable = |error: AuthError| {
+        if let AuthError::UpstreamDown = error {
+            return Rejection::UpstreamUnreachable;
+        }
+
         tracing::warn!(
             endpoint = %settings.request, %error,
             "forward_auth.request did not identify the caller"
@@ -70,6 +77,9 @@ pub(super) async fn look_up(
         return Ok(Lookup::Accepted(Some(identity)));
     }
 
+    if context.upstream_access() == UpstreamAccess::Down {
+        return Err(Rejection::UpstreamUnreachable);
+    }
     let _permit = context.route_permit(route).map_err(Rejection::Overloaded)?;
 
     let is_id_in_body = settings.identity.reads_body();
@@ -141,7 +151,7 @@ pub(crate) async fn look_up_stranger(
 
     let upstream = Upstream::new(api.clone());
     let exchange = async {
-        let response = passthrough::send(&upstream, None, request).await?;
+        let response = passthrough::send(&upstream, None, None, request).await?;
         let (head, body) = response.into_parts();
 
         let is_id_in_body = routes.iter().any(|settings| settings.identity.reads_body());

@@ -174,7 +174,7 @@ impl RecordEntry {
 #[derive(Debug, Default)]
 pub(crate) struct InFlightTable {
     records: Mutex<HashMap<RecordId, RecordEntry>>,
-    /// The number of waiters on all records. It is modified only while `records` is locked.
+    /// The number of waiters on all records, plus the requests that wait for the upstream.
     waiting: AtomicUsize,
 }
 
@@ -249,9 +249,7 @@ impl InFlightTable {
         max_total: usize,
     ) -> Option<Waiter<'_>> {
         let mut records = self.records.lock();
-        if self.waiting.load(Relaxed) >= max_total {
-            return None;
-        }
+        let counted = self.count_waiter(max_total)?;
 
         let entry = records.entry(record_id).or_default();
         if entry.waiting >= max_per_key {
@@ -263,7 +261,6 @@ impl InFlightTable {
         }
 
         entry.waiting += 1;
-        self.waiting.fetch_add(1, Relaxed);
 
         let wakeup = entry
             .wakeup
@@ -274,7 +271,17 @@ impl InFlightTable {
             record_id,
             wakeup,
             poll_interval: MIN_POLL_INTERVAL,
+            _counted: counted,
         })
+    }
+
+    /// Counts a request towards `limits.waiters`, or returns `None` if there are `max_total`.
+    pub(super) fn count_waiter(&self, max_total: usize) -> Option<CountedWaiter<'_>> {
+        let increment = |count| (count < max_total).then_some(count + 1);
+        self.waiting
+            .fetch_update(Relaxed, Relaxed, increment)
+            .ok()?;
+        Some(CountedWaiter(&self.waiting))
     }
 
     pub(crate) fn waiters(&self) -> usize {
@@ -331,6 +338,17 @@ impl Drop for InFlightGuard {
     }
 }
 
+/// Counts towards `limits.waiters` until dropped.
+#[derive(Debug)]
+#[must_use]
+pub(super) struct CountedWaiter<'a>(&'a AtomicUsize);
+
+impl Drop for CountedWaiter<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Relaxed);
+    }
+}
+
 /// A waiting concurrent retry. Counts towards the waiter limits until dropped.
 #[derive(Debug)]
 #[must_use]
@@ -339,6 +357,7 @@ pub(super) struct Waiter<'a> {
     record_id: RecordId,
     wakeup: watch::Receiver<()>,
     poll_interval: Duration,
+    _counted: CountedWaiter<'a>,
 }
 
 impl Waiter<'_> {
@@ -360,10 +379,8 @@ impl Waiter<'_> {
 
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
-        self.table.update(self.record_id, |entry| {
-            entry.waiting -= 1;
-            self.table.waiting.fetch_sub(1, Relaxed);
-        });
+        self.table
+            .update(self.record_id, |entry| entry.waiting -= 1);
     }
 }
 

@@ -39,7 +39,11 @@ use self::{lookup::Probe, requester::Requester, subject::read_subject, table::Tu
 pub(crate) use self::{subject::Subject, table::ProbeTable};
 use super::operation::Operation;
 use crate::{
-    proxy::{ConfigSnapshot, Proxy, random::random_pseudonym, request::InboundHead},
+    proxy::{
+        ConfigSnapshot, Proxy,
+        random::random_pseudonym,
+        request::{InboundHead, ticket::Ticket},
+    },
     runtime::{boot_time::BootTime, memory_budget::MemoryBudget, shutdown::Phase},
     upstream::{
         self, Upstream, UpstreamPermit,
@@ -156,7 +160,17 @@ async fn find_proof(
     };
 
     let inbound = &context.inbound;
-    let probed = run_for_client(proxy, config, inbound, route, subject, Some(&permit)).await;
+    let ticket = context.ticket.as_deref();
+    let probed = run_for_client(
+        proxy,
+        config,
+        inbound,
+        route,
+        subject,
+        Some(&permit),
+        ticket,
+    )
+    .await;
 
     // The control's verdict is kept only for the report and the metrics. If it was "executed",
     // `probed.outcome` is already a failure.
@@ -241,15 +255,19 @@ async fn run_for_client(
     route: &Arc<Route>,
     subject: Subject,
     permit: Option<&UpstreamPermit>,
+    ticket: Option<&Ticket>,
 ) -> Probed {
     let rewrite = &|head| {
         inbound
             .rewrite_for_upstream(proxy, config, head, RequestKind::Protected)
             .ok()
     };
+    let upstream = config.probe_upstream(route);
     let requester = Requester {
-        upstream: config.probe_upstream(route),
+        upstream,
         permit,
+        // The ticket does not apply to a lookup service, which has no health check.
+        ticket: ticket.filter(|_| upstream.availability().is_some()),
         memory: &proxy.memory,
         route,
         head: &inbound.parts,
@@ -296,6 +314,7 @@ pub(crate) async fn run_for_operator(
     let requester = Requester {
         upstream: &upstream,
         permit: None,
+        ticket: None,
         memory: &unlimited_memory,
         route,
         head,

@@ -4,10 +4,12 @@
 //! stored response. The check sends the caller's credentials to a configured endpoint first. Only a
 //! 2xx response allows the replay.
 
+use std::time::Duration;
+
 use http::StatusCode;
 use oncegate_core::{
     idempotency::{
-        Overload, Rejection, StoredResponse, policy::AuthorizeRequest,
+        Overload, Rejection, StoredResponse, policy::AuthorizeRequest, protocol::acquire::Need,
         record::response::BODY_HASH_HEADER,
     },
     routes::Route,
@@ -50,13 +52,7 @@ pub(super) async fn replay(
     let Operation { context, route, .. } = *operation;
 
     if let Some(endpoint) = &route.policy.replay.authorize {
-        let _permit = context.route_permit(route)?;
-
-        let started = Instant::now();
-        let authorization = Box::pin(authorize(context, route, endpoint)).await;
-        access.timings.upstream += started.elapsed();
-
-        match authorization? {
+        match Box::pin(authorize_when_up(context, route, endpoint, access)).await? {
             Authorization::Granted => {}
             Authorization::Denied(denial) => return Ok(denial),
         }
@@ -113,6 +109,31 @@ pub(super) async fn replay(
     })
 }
 
+async fn authorize_when_up(
+    context: &RequestContext,
+    route: &Route,
+    endpoint: &AuthorizeRequest,
+    access: &mut AccessLog,
+) -> Result<Authorization, ProxyError> {
+    loop {
+        while !context.upstream_access().meets(Need::Up) {
+            context
+                .wait_for_upstream(route, Need::Up, Duration::MAX, access)
+                .await?;
+        }
+        let _permit = context.route_permit(route)?;
+
+        let started = Instant::now();
+        let result = authorize(context, route, endpoint).await;
+        access.timings.upstream += started.elapsed();
+
+        match result {
+            Err(ProxyError::Rejected(Rejection::UpstreamUnreachable)) => {}
+            result => return result,
+        }
+    }
+}
+
 async fn authorize(
     context: &RequestContext,
     route: &Route,
@@ -134,12 +155,12 @@ async fn authorize(
     Ok(Authorization::Granted)
 }
 
-/// Returns the error for the client. Also logs the failure, unless its cause is in this instance:
-/// the connection limit, or a shutdown (`Draining`).
+/// Returns the error for the client. Also logs the failure, unless its cause is logged elsewhere.
 fn report_failure(endpoint: &AuthorizeRequest, error: &AuthError) -> ProxyError {
     let for_client = match error {
         AuthError::Overloaded => return Overload::UpstreamConnections.into(),
         AuthError::Draining => return Rejection::Draining.into(),
+        AuthError::UpstreamDown => return Rejection::UpstreamUnreachable.into(),
         AuthError::TimedOut => ProxyError::AuthorizationTimedOut,
         AuthError::Failed(_) => ProxyError::AuthorizationFailed,
     };

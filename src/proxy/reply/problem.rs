@@ -231,6 +231,10 @@ impl Problem {
             | Rejection::RecordDisappeared => {
                 Self::unavailable(ProblemType::StoreUnavailable, detail::STORE_UNAVAILABLE)
             }
+            Rejection::UpstreamUnreachable => Self::unavailable(
+                ProblemType::UpstreamUnreachable,
+                detail::UPSTREAM_UNREACHABLE,
+            ),
             Rejection::Overloaded(overload) => Self::overloaded(*overload),
             Rejection::Draining => {
                 Self::unavailable(ProblemType::Draining, detail::DRAINING).closing_connection()
@@ -373,6 +377,7 @@ mod tests {
             Rejection::TooManyConflicts,
             Rejection::RecordDisappeared,
             Rejection::Overloaded(Overload::Executions),
+            Rejection::UpstreamUnreachable,
             Rejection::Draining,
         ] {
             let problem = Problem::rejection(&rejection, &policy, &HeaderMap::new());

@@ -46,6 +46,9 @@ pub(crate) trait ClientConnection: Send + Sync {
     /// Returns the identity in the verified client certificate.
     fn certificate(&self) -> Option<&ClientCertificate>;
 
+    /// Waits until the connection is reset or half-closed, without a grace period.
+    fn closed(&self) -> BoxFuture<'_, ()>;
+
     /// Waits until the connection is reset, or has been half-closed for two seconds.
     fn disconnected(&self) -> BoxFuture<'_, ()>;
 

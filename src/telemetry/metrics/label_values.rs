@@ -78,6 +78,7 @@ impl RequestOutcome {
             | Rejection::TooManyConflicts
             | Rejection::RecordDisappeared => Self::RejectedStore,
             Rejection::Overloaded(_) => Self::RejectedOverload,
+            Rejection::UpstreamUnreachable => Self::Unreachable,
             Rejection::Draining => Self::Draining,
         }
     }

@@ -111,7 +111,7 @@ impl RouteFamilies {
             waiting: register(
                 registry,
                 "oncegate_waiters",
-                "Retries currently waiting for the original to finish",
+                "Requests currently waiting for their original, or for an upstream that is down",
             ),
             unknown: register(
                 registry,

@@ -360,7 +360,10 @@ async fn no_address_is_tried_after_the_connect_timeout() {
         },
     };
 
-    let result = fixture.upstream.connect_to_any(None, requirements).await;
+    let result = fixture
+        .upstream
+        .connect_to_any(&Destination::Any, None, requirements)
+        .await;
 
     assert!(matches!(result, Err(ConnectError::ConnectTimeout)));
     assert_eq!(pool(&fixture.upstream).len(), 1);

@@ -1,6 +1,7 @@
 //! Upstream connections: HTTP/2, TLS, timeouts and failures.
 
 mod addresses;
+mod health_checks;
 mod http2;
 mod local_ports;
 mod outcomes;

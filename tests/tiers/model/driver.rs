@@ -9,7 +9,7 @@ use oncegate_core::idempotency::{
     StoredResponse, SwapResult,
     policy::OnUnknown,
     protocol::{
-        acquire::{self, Acquire, ProbeOutcome, Situation},
+        acquire::{self, Acquire, ProbeOutcome, Situation, UpstreamAccess},
         decide::{self, LocalExecution},
     },
 };
@@ -71,6 +71,11 @@ impl Protocol {
             elapsed,
             local: self.local_execution(world, attempt),
             exceeded_limit: None,
+            upstream: if self.mutant == Some(Mutant::WaitsWithClaim) {
+                UpstreamAccess::Up
+            } else {
+                world.upstream_access(attempt)
+            },
         };
         let step = world.machine(attempt).next(event, &situation);
         if let Some(holder) = holder {
@@ -96,6 +101,10 @@ impl Protocol {
             // recreate.
             acquire::Step::Renew => self.report(world, attempt, acquire::Event::Done),
             acquire::Step::Wait(_) => world.set_phase(attempt, RequestPhase::Waiting),
+            acquire::Step::WaitForUpstream { need, .. } => {
+                world.grant(attempt, UpstreamAccess::Down);
+                world.set_phase(attempt, RequestPhase::WaitingForUpstream(need));
+            }
             acquire::Step::MarkExpired(record) => {
                 world.set_phase(attempt, RequestPhase::MarkingUnknown);
                 world.send(Command {
@@ -339,7 +348,7 @@ impl Protocol {
         age * 2 <= LEASE || self.mutant == Some(Mutant::NoDispatchGuard)
     }
 
-    /// Releases a claim that failed the dispatch guard, and claims again with a new token.
+    /// Releases a claim that failed the dispatch guard or found the upstream down, and starts over.
     pub(super) fn reclaim(&self, world: &mut World, attempt: u8) {
         world.event = Event::DispatchBlocked;
         world.send(Command {
@@ -364,14 +373,14 @@ impl Protocol {
         );
     }
 
-    /// Handles a "not executed" result. It is true now, but final only once the request is older
-    /// than `SETTLE`.
+    /// Handles a "not executed" result. It is true now, unless the upstream is down, but final only
+    /// once the request is older than `SETTLE`.
     pub(super) fn probe_not_executed(&self, world: &mut World, attempt: u8) {
         let RequestPhase::Probing { holder, age } = world.phase(attempt) else {
             return;
         };
         match world.upstream_state(holder) {
-            UpstreamState::Sent { age, .. } if age >= SETTLE => {
+            UpstreamState::Sent { age, .. } if age >= SETTLE && !world.is_upstream_down => {
                 world.set_upstream_state(holder, UpstreamState::Unsent)
             }
             UpstreamState::Unsent | UpstreamState::Sent { .. } | UpstreamState::Executed { .. } => {
@@ -476,6 +485,16 @@ impl Protocol {
     }
 
     pub(super) fn send_request(&self, world: &mut World, attempt: u8) {
+        let is_takeover = world.previous[usize::from(world.token(attempt))].is_some();
+        match world.upstream_access(attempt) {
+            UpstreamAccess::Up | UpstreamAccess::Down => {}
+            UpstreamAccess::Trial if is_takeover => {
+                world.event = Event::Violated(Invariant::TrialIsNew);
+            }
+            access @ (UpstreamAccess::Resumed | UpstreamAccess::Trial) => {
+                world.event = Event::SentAfterWait(access);
+            }
+        }
         if world.is_reported_cancelled {
             world.event = Event::Violated(Invariant::CancelledIsFinal);
         }

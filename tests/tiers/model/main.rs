@@ -3,8 +3,8 @@
 //! The model has several proxy instances, several client attempts and one record. It runs the real
 //! `Acquire` state machine, `RecordSlot::swap`, `finish` and `Claim` writes through every
 //! interleaving of lost and delayed store commands, crashes, lease expiry, late and lost responses,
-//! timeouts, takeovers, cancellations, failovers, operator actions and record expiry. Process
-//! pauses need no step of their own, because any step can be delayed.
+//! timeouts, takeovers, cancellations, failovers, upstream outages, operator actions and record
+//! expiry. Process pauses need no step of their own, because any step can be delayed.
 //!
 //! It assumes that a store which loses an acknowledged write reports every later claim as unsafe,
 //! and that the upstream executes each request it receives at most once.
@@ -26,7 +26,7 @@ use oncegate_core::idempotency::{
     CallerTag, Claim, ClaimRequest, ClaimToken, Fingerprint, Intent, Outcome, Policy, RecordId,
     RouteName, UnknownReason, WallMillis,
     policy::{InFlight, OnUnknown},
-    protocol::acquire::{self, Acquire, ProbeOutcome},
+    protocol::acquire::{self, Acquire, ProbeOutcome, UpstreamAccess},
     samples,
 };
 use stateright::{Model, Property};
@@ -171,6 +171,12 @@ enum Step {
     /// A probe is inconclusive.
     ProbeFails(u8),
     WaitTimeout(u8),
+    /// A wait for the upstream ends with this access.
+    EndUpstreamWait(u8, UpstreamAccess),
+    /// It ends without, as when time runs out or the client disconnects.
+    RefuseUpstreamWait(u8),
+    UpstreamGoesDown,
+    UpstreamRecovers,
     Crash(u8),
     Suspend(Suspension),
     /// The store loses the writes for whose replication nobody has waited.
@@ -194,11 +200,13 @@ impl Model for Protocol {
             tombstones: 0,
             replica: Replica::default(),
             suspension: None,
+            is_upstream_down: false,
             attempts: vec![
                 Attempt {
                     claim_index: 0,
                     phase: RequestPhase::Idle,
-                    machine: Acquire::default()
+                    machine: Acquire::default(),
+                    granted: UpstreamAccess::Up,
                 };
                 self.clients.len()
             ],
@@ -317,6 +325,18 @@ impl Model for Protocol {
                 acquire::Event::Done,
                 self.policy.in_flight.wait_timeout(),
             ),
+            Step::EndUpstreamWait(attempt, access) => {
+                world.grant(attempt, access);
+                self.report(&mut world, attempt, acquire::Event::Done);
+            }
+            Step::RefuseUpstreamWait(attempt) => {
+                self.report(&mut world, attempt, acquire::Event::WaitRefused);
+            }
+            Step::UpstreamGoesDown => {
+                world.budget.outages -= 1;
+                world.is_upstream_down = true;
+            }
+            Step::UpstreamRecovers => world.is_upstream_down = false,
             Step::Crash(instance) => self.crash(&mut world, instance),
             Step::Suspend(suspension) => {
                 world.budget.suspensions -= 1;
@@ -383,12 +403,27 @@ impl Protocol {
                     steps.push(Step::WaitTimeout(attempt));
                 }
             }
+            RequestPhase::WaitingForUpstream(need) => {
+                steps.push(Step::RefuseUpstreamWait(attempt));
+
+                let access = if world.is_upstream_down {
+                    UpstreamAccess::Trial
+                } else {
+                    UpstreamAccess::Resumed
+                };
+                if access.meets(need) {
+                    steps.push(Step::EndUpstreamWait(attempt, access));
+                }
+            }
             RequestPhase::Probing { holder, .. } => {
                 steps.push(Step::ProbeFails(attempt));
                 if world.upstream_state(holder).may_have_executed() {
                     steps.push(Step::ProbeExecuted(attempt));
                 }
-                if !matches!(world.upstream_state(holder), UpstreamState::Executed { .. }) {
+                // An upstream that is down may answer 404 for an operation that it has executed.
+                if world.is_upstream_down
+                    || !matches!(world.upstream_state(holder), UpstreamState::Executed { .. })
+                {
                     steps.push(Step::ProbeNotExecuted(attempt));
                 }
             }
@@ -402,7 +437,8 @@ impl Protocol {
                 steps.push(Step::Disconnect(attempt));
             }
             RequestPhase::Claimed { age } => {
-                steps.push(if self.may_send(age) {
+                let is_down = world.upstream_access(attempt) == UpstreamAccess::Down;
+                steps.push(if self.may_send(age) && !is_down {
                     Step::Send(attempt)
                 } else {
                     Step::Reclaim(attempt)
@@ -471,6 +507,11 @@ impl Protocol {
         }
         if world.budget.failovers > 0 && world.is_replica_behind() {
             steps.push(Step::Failover);
+        }
+        if world.is_upstream_down {
+            steps.push(Step::UpstreamRecovers);
+        } else if world.budget.outages > 0 {
+            steps.push(Step::UpstreamGoesDown);
         }
         if world.budget.crashes > 0 {
             let instances: BTreeSet<u8> = self

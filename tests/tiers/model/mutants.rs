@@ -53,6 +53,8 @@ pub(super) enum Mutant {
     CancelledBeforeReplicated,
     /// A cancellation is reported although the store refused its write.
     CancelledAlthoughFenced,
+    /// A request takes over on the verdict of an upstream that is down, and waits with that claim.
+    WaitsWithClaim,
 }
 
 impl Mutant {
@@ -115,6 +117,7 @@ impl Mutant {
             | Self::ProbeWithoutSettle
             | Self::NoRestore
             | Self::WaitsForever
+            | Self::WaitsWithClaim
             | Self::RunsUnsafeClaim
             | Self::IgnoresTombstones
             | Self::CancelsWithoutProof

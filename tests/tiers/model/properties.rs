@@ -6,6 +6,7 @@
 use oncegate_core::idempotency::{
     Intent,
     policy::{InFlight, OnUnknown},
+    protocol::acquire::UpstreamAccess,
 };
 use stateright::Property;
 
@@ -88,7 +89,24 @@ pub(super) fn for_protocol(protocol: &Protocol) -> Vec<Property<Protocol>> {
         all.extend(reachable_with_faults(protocol));
     }
     all.extend(reachable_with_clients(protocol));
+    if protocol.budget.outages > 0 {
+        all.extend(with_outages());
+    }
     all
+}
+
+fn with_outages() -> [Property<Protocol>; 3] {
+    [
+        Property::always("a takeover is never a trial", |_, world: &World| {
+            !violates(world, Invariant::TrialIsNew)
+        }),
+        Property::sometimes("a waiter is sent after an outage", |_, world: &World| {
+            world.event == Event::SentAfterWait(UpstreamAccess::Resumed)
+        }),
+        Property::sometimes("a waiter is sent as a trial", |_, world: &World| {
+            world.event == Event::SentAfterWait(UpstreamAccess::Trial)
+        }),
+    ]
 }
 
 /// Returns the properties of a configuration in which a client cancels.
@@ -305,6 +323,7 @@ fn no_deadlock(protocol: &Protocol, world: &World) -> bool {
             | RequestPhase::Probing { .. }
             | RequestPhase::Claimed { .. }
             | RequestPhase::Executing { .. }
+            | RequestPhase::WaitingForUpstream(_)
             | RequestPhase::Waiting => {
                 steps.clear();
                 protocol.attempt_steps(world, attempt, &mut steps);
@@ -317,6 +336,7 @@ fn no_deadlock(protocol: &Protocol, world: &World) -> bool {
                         Step::Reclaim(attempt),
                         Step::LoseResponse(attempt),
                         Step::WaitTimeout(attempt),
+                        Step::RefuseUpstreamWait(attempt),
                         Step::ProbeFails(attempt),
                     ];
                     progress.contains(step)

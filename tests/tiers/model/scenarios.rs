@@ -89,6 +89,7 @@ const NO_FAULTS: Budget = Budget {
     suspensions: 0,
     failovers: 0,
     disconnects: 0,
+    outages: 0,
 };
 
 /// Explores every reachable state and asserts all properties.
@@ -132,6 +133,32 @@ fn assert_violates(protocol: Protocol, property: &'static str) {
 }
 
 // The correct protocol
+
+#[test]
+fn upstream_outage_with_crash_and_lease_expiry() {
+    let budget = Budget {
+        outages: 1,
+        crashes: 1,
+        lease_expiries: 1,
+        ..NO_FAULTS
+    };
+
+    for (name, unknown) in [
+        ("hold", OnUnknown::Hold),
+        ("retry", OnUnknown::Retry),
+        ("probe", probe()),
+    ] {
+        for clients in [TWO, WITH_CANCELLATION] {
+            assert_holds(
+                &format!(
+                    "{name}: outage, crash, lease expiry, {:?}",
+                    clients[1].intent
+                ),
+                Protocol::new(unknown.clone(), REJECT, &clients, budget),
+            );
+        }
+    }
+}
 
 #[test]
 fn hold_with_crash_lost_reply_and_lease_expiry() {
@@ -830,6 +857,22 @@ fn detects_false_cancellations() {
     ] {
         assert_violates(
             mutant_on(unknown, &WITH_CANCELLATION, budget, mutant),
+            property,
+        );
+    }
+}
+
+#[test]
+fn detects_verdict_of_an_upstream_that_is_down() {
+    let budget = Budget {
+        outages: 1,
+        lease_expiries: 1,
+        ..NO_FAULTS
+    };
+
+    for (clients, property) in [(TWO, AT_MOST_ONCE), (WITH_CANCELLATION, CANCELLED_IS_TRUE)] {
+        assert_violates(
+            mutant_on(probe(), &clients, budget, Mutant::WaitsWithClaim),
             property,
         );
     }

@@ -4,7 +4,7 @@
 //! The types are minimal so that every reachable state can be explored. The driver converts them to
 //! the real types for each decision.
 
-use oncegate_core::idempotency::protocol::acquire::Acquire;
+use oncegate_core::idempotency::protocol::acquire::{Acquire, Need, UpstreamAccess};
 
 /// A compact `ClaimToken`: `attempt * MAX_CLAIMS + claim_index`.
 pub(super) type Token = u8;
@@ -49,6 +49,8 @@ pub(super) struct World {
     /// What a failover would leave. It stays empty unless the budget has one.
     pub(super) replica: Replica,
     pub(super) suspension: Option<Suspension>,
+    /// Whether the health checks have marked the upstream down.
+    pub(super) is_upstream_down: bool,
     pub(super) attempts: Vec<Attempt>,
     /// Pending store commands, as a sorted multiset. They may be delivered in any order, even after
     /// the sender crashes.
@@ -111,6 +113,8 @@ pub(super) struct Attempt {
     pub(super) claim_index: u8,
     pub(super) phase: RequestPhase,
     pub(super) machine: Acquire,
+    /// What the latest wait for the upstream has granted, or `Up` if there was none.
+    pub(super) granted: UpstreamAccess,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -131,6 +135,8 @@ pub(super) enum RequestPhase {
     MarkingUnknown,
     /// Waiting for the first request to finish (`in_flight = "wait"`).
     Waiting,
+    /// Waiting without a claim, because the upstream is down.
+    WaitingForUpstream(Need),
     /// Holding a lease that was requested `age` ago. The request has not been sent.
     Claimed { age: Age },
     /// Waiting for the upstream. `timed_out` is set once the client has received a 504.
@@ -209,6 +215,8 @@ pub(super) struct Budget {
     pub(super) failovers: u8,
     /// Clients that disconnect during a cancellation.
     pub(super) disconnects: u8,
+    /// Periods in which the upstream is down.
+    pub(super) outages: u8,
 }
 
 /// The effect of a step, for properties that concern transitions rather than states.
@@ -234,6 +242,8 @@ pub(super) enum Event {
     OtherCredentialRejected,
     OperatorReleased,
     CrashedInFlight,
+    /// A request was sent after it had waited for the upstream.
+    SentAfterWait(UpstreamAccess),
     /// A cancellation completed its own claim, and was answered `cancelled`.
     Cancelled,
     /// The same, for a claim that took over an unknown outcome.
@@ -264,6 +274,8 @@ pub(super) enum Invariant {
     CancelledIsFinal,
     /// No answer `cancelled` is given for an operation that may have executed.
     CancelledIsTrue,
+    /// A takeover is never sent as a trial.
+    TrialIsNew,
 }
 
 impl World {
@@ -343,6 +355,7 @@ impl World {
                 | RequestPhase::MarkingUnknown
                 | RequestPhase::Resolving
                 | RequestPhase::Waiting
+                | RequestPhase::WaitingForUpstream(_)
                 | RequestPhase::Executing { .. }
                 | RequestPhase::Finishing
                 | RequestPhase::Done => {}
@@ -383,6 +396,20 @@ impl World {
         // history.
         if matches!(phase, RequestPhase::Executing { .. } | RequestPhase::Done) {
             *self.machine(attempt) = Acquire::default();
+            self.grant(attempt, UpstreamAccess::Up);
+        }
+    }
+
+    pub(super) fn grant(&mut self, attempt: u8, access: UpstreamAccess) {
+        self.attempts[usize::from(attempt)].granted = access;
+    }
+
+    pub(super) fn upstream_access(&self, attempt: u8) -> UpstreamAccess {
+        let granted = self.attempts[usize::from(attempt)].granted;
+        if self.is_upstream_down && granted != UpstreamAccess::Trial {
+            UpstreamAccess::Down
+        } else {
+            granted
         }
     }
 

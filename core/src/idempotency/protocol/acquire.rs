@@ -7,6 +7,7 @@
 //! | The request finds | Steps |
 //! |---|---|
 //! | No record | `Claim`, `Execute` |
+//! | No record, and the upstream is down | `Read`, `WaitForUpstream`, `Claim`, `Execute` |
 //! | A completed record | `Claim`, `Replay` |
 //! | A cancellation | `Claim`, `ConfirmCancellation`, `Reject` |
 //! | A live claim | `Claim`, `Reject`; or `Claim`, `Wait`, and `Claim` again |
@@ -21,6 +22,9 @@
 //!
 //! A refused `Claim` returns the existing record, so it also serves as a read. A request that must
 //! not create a record uses `Read` instead. [`Acquire::claim_or_read`] makes that choice.
+//!
+//! While the upstream is down, `WaitForUpstream` also takes the place of a probe or a takeover. The
+//! request holds no claim during that step, and afterwards acts on nothing that it learned before.
 //!
 //! A [cancellation](super::cancel) takes the same steps as any other request, but takes over an
 //! unknown outcome only if a probe shows that the operation did not run.
@@ -39,8 +43,8 @@ use crate::idempotency::{
     record::{FirstAttempt, Record, StoredRecord, WallMillis, response::StoredResponse},
 };
 
-/// How many times one request may report [`Event::Start`]. A request starts over if, by the time it
-/// is ready to be sent, too little of its lease is left.
+/// How many times one request may report [`Event::Start`] without waiting for the upstream. A
+/// request starts over if, by the time it is ready to be sent, too little of its lease is left.
 const MAX_STARTS: u8 = 4;
 
 /// The number of conflicts after which a request is rejected. Each takeover and each call of
@@ -82,6 +86,15 @@ pub enum Step {
     Renew,
     /// Wait at most this long for the record to change. Report `Done`, or `WaitRefused`.
     Wait(Duration),
+    /// Wait until the upstream meets `need`, and report `Done`. The driver keeps the deadline of
+    /// `upstream.try_duration`, because lookups share it. It reports `Done` at the deadline too, so
+    /// that the record is read once more, and from then on `WaitRefused`.
+    WaitForUpstream {
+        /// What the request waits for.
+        need: Need,
+        /// Report `Done` after this time at the latest.
+        max_wait: Duration,
+    },
     /// Rewrite this expired claim as an unknown outcome. Report `Done` or `Conflict`.
     MarkExpired(Box<Record>),
     /// Probe the upstream and report `Probed`, or `Conflict` if another request's probe may have
@@ -112,6 +125,39 @@ pub enum Step {
     Bypass,
 }
 
+/// Whether a request may use the upstream, according to its health checks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum UpstreamAccess {
+    /// An address is up, or there are no checks. The request has never had to wait.
+    Up,
+    /// The request has waited, and may now use an address that is up.
+    Resumed,
+    /// All addresses are down, but a new operation may be sent to test whether that is true.
+    Trial,
+    /// The request must wait.
+    Down,
+}
+
+/// Which [`UpstreamAccess`] a step requires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Need {
+    /// An address that is up. A request with an earlier attempt, or a cancellation, needs this.
+    Up,
+    /// An address that is up, or a trial. This is enough for a new operation.
+    UpOrTrial,
+}
+
+impl UpstreamAccess {
+    /// Returns whether a step with this `need` can go ahead.
+    pub fn meets(self, need: Need) -> bool {
+        match self {
+            Self::Up | Self::Resumed => true,
+            Self::Trial => need == Need::UpOrTrial,
+            Self::Down => false,
+        }
+    }
+}
+
 /// The result of probing the upstream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProbeOutcome {
@@ -140,7 +186,7 @@ pub enum Event {
     StoreFailed(StoreFailure),
     /// A new execution would exceed this limit.
     LimitReached(Overload),
-    /// Too many requests are waiting already.
+    /// The request may not wait, for example because too many others do.
     WaitRefused,
     /// The probe finished.
     Probed(ProbeOutcome),
@@ -176,6 +222,34 @@ pub struct Situation<'a> {
     pub local: Option<LocalExecution>,
     /// The resource limit that a new execution would exceed, if any.
     pub exceeded_limit: Option<Overload>,
+    /// Whether this request may use the upstream.
+    pub upstream: UpstreamAccess,
+}
+
+impl Situation<'_> {
+    /// Returns whether the route's probe can be sent. A lookup service has no health checks.
+    fn can_probe(&self) -> bool {
+        let has_lookup_service = self
+            .policy
+            .probe()
+            .is_some_and(|plan| plan.upstream.is_some());
+        has_lookup_service || self.upstream.meets(Need::Up)
+    }
+
+    /// Returns how long the request may wait without reading its record.
+    fn max_wait(&self) -> Duration {
+        let window = self.request.window;
+        window.map_or(Duration::MAX, |window| window / READS_PER_WINDOW)
+    }
+
+    /// Returns whether the last wait has overrun [`Self::max_wait`] and taken as long as
+    /// `key.window`. Another request may then have completed and its record expired unnoticed, so
+    /// a claim could execute it again.
+    fn may_have_missed_record(&self) -> bool {
+        self.request
+            .window
+            .is_some_and(|window| self.elapsed >= window)
+    }
 }
 
 /// Why a request uses [`Step::Read`] instead of claiming, and so how it continues if there is no
@@ -185,6 +259,8 @@ enum IfAbsent {
     /// This process is executing the key: have that request recreate its record, or else reject
     /// this one.
     InProgress,
+    /// Wait, because a new execution could not be sent.
+    WaitForUpstream,
     /// Reject the request, because a new execution would exceed this limit.
     Overloaded(Overload),
     /// The key had to have a record when the read began. Reject the request if that still holds.
@@ -211,6 +287,10 @@ enum Pending {
     Renew,
     Wait {
         started_at: WallMillis,
+    },
+    WaitForUpstream {
+        /// When the operation began, if it has a record with an unknown outcome.
+        unknown_since: Option<WallMillis>,
     },
     MarkExpired {
         started_at: WallMillis,
@@ -358,9 +438,23 @@ impl Acquire {
 
             (Pending::Renew, Event::Done) => self.claim_or_read(situation),
 
-            (Pending::Wait { started_at }, Event::Done) => self.after_wait(started_at, situation),
-            (Pending::Wait { started_at }, Event::WaitRefused) => {
+            (Pending::Wait { .. }, Event::Done) if !situation.may_have_missed_record() => {
+                self.claim_or_read(situation)
+            }
+            (Pending::Wait { started_at }, Event::Done | Event::WaitRefused) => {
                 Step::Reject(Rejection::InProgress { started_at })
+            }
+
+            (Pending::WaitForUpstream { .. }, Event::Done)
+                if !situation.may_have_missed_record() =>
+            {
+                self.claim_or_read(situation)
+            }
+            (Pending::WaitForUpstream { unknown_since }, Event::Done | Event::WaitRefused) => {
+                unknown_since.map_or(
+                    Step::Reject(Rejection::UpstreamUnreachable),
+                    outcome_unknown,
+                )
             }
 
             // The lease has expired, so the outcome is unknown whether or not the write succeeded.
@@ -415,6 +509,10 @@ impl Acquire {
             return self.read(IfAbsent::InProgress);
         }
 
+        if self.must_wait(Need::UpOrTrial, situation) {
+            return self.read(IfAbsent::WaitForUpstream);
+        }
+
         if let Some(limit) = situation.exceeded_limit {
             return self.read(IfAbsent::Overloaded(limit));
         }
@@ -429,6 +527,12 @@ impl Acquire {
             previous: None,
         };
         self.issue(Pending::Claim, step)
+    }
+
+    /// Returns whether a claim would be useless, because the request could not be sent. A
+    /// cancellation is never sent.
+    fn must_wait(&self, need: Need, situation: &Situation<'_>) -> bool {
+        self.intent == Intent::Execute && !situation.upstream.meets(need)
     }
 
     fn try_again(&mut self, situation: &Situation<'_>) -> Step {
@@ -447,7 +551,10 @@ impl Acquire {
         let route_allows_it = situation.policy.store_down == OnStoreDown::Bypass;
         let is_new_key = !self.has_seen_record && self.conflicts == 0 && situation.local.is_none();
 
-        self.intent == Intent::Execute && route_allows_it && is_new_key
+        // While this request waited, its client may have retried it on any instance.
+        let has_waited = situation.upstream != UpstreamAccess::Up;
+
+        self.intent == Intent::Execute && route_allows_it && is_new_key && !has_waited
     }
 
     fn on_absent(&mut self, if_absent: IfAbsent, situation: &Situation<'_>) -> Step {
@@ -468,6 +575,7 @@ impl Acquire {
             IfAbsent::InProgress => Step::Reject(Rejection::InProgress {
                 started_at: situation.request.started_at,
             }),
+            IfAbsent::WaitForUpstream => self.wait_for_upstream(None, situation),
             IfAbsent::Overloaded(limit) => Step::Reject(Rejection::Overloaded(limit)),
             IfAbsent::Claim => self.try_again(situation),
         }
@@ -494,35 +602,34 @@ impl Acquire {
                 self.issue(Pending::ConfirmCancellation, step)
             }
             Decision::Reject(rejection) => Step::Reject(rejection),
-            Decision::Wait => self.wait(record.started_at, request),
-            Decision::TakeOver(expect) => self.take_over_by_policy(expect, record, request),
+            Decision::Wait => self.wait(record.started_at, situation),
+            Decision::TakeOver(expect) => self.take_over_by_policy(expect, record, situation),
             Decision::MarkUnknown => self.mark_expired(record),
-            Decision::Probe(settlement) => self.probe(record, settlement),
+            Decision::Probe(settlement) => self.probe(record, settlement, situation),
         }
     }
 
-    fn wait(&mut self, started_at: WallMillis, request: &ClaimRequest) -> Step {
+    fn wait(&mut self, started_at: WallMillis, situation: &Situation<'_>) -> Step {
         if self.wait_remaining.is_zero() {
             return Step::Reject(Rejection::InProgress { started_at });
         }
 
-        let timeout = match request.window {
-            Some(window) => self.wait_remaining.min(window / READS_PER_WINDOW),
-            None => self.wait_remaining,
-        };
+        let timeout = self.wait_remaining.min(situation.max_wait());
         self.issue(Pending::Wait { started_at }, Step::Wait(timeout))
     }
 
-    fn after_wait(&mut self, started_at: WallMillis, situation: &Situation<'_>) -> Step {
-        // A wait can overrun its timeout. If it took as long as `key.window`, the first request may
-        // have completed and its record expired unnoticed, so a claim could execute it again.
-        if let Some(window) = situation.request.window
-            && situation.elapsed >= window
-        {
-            return Step::Reject(Rejection::InProgress { started_at });
-        }
+    /// `unknown` is the key's record, if it has one. Only an unknown outcome leads here.
+    fn wait_for_upstream(&mut self, unknown: Option<&Record>, situation: &Situation<'_>) -> Step {
+        // The request begins afresh after the wait, whose deadline limits how often that happens.
+        self.starts = 0;
+        self.probes = 0;
 
-        self.claim_or_read(situation)
+        let step = Step::WaitForUpstream {
+            need: unknown.map_or(Need::UpOrTrial, |_| Need::Up),
+            max_wait: situation.max_wait(),
+        };
+        let unknown_since = unknown.map(|record| record.started_at);
+        self.issue(Pending::WaitForUpstream { unknown_since }, step)
     }
 
     /// Takes over `record` because the route has `unknown = "retry"`, which needs no proof that the
@@ -531,8 +638,10 @@ impl Acquire {
         &mut self,
         expect: Expect,
         record: Record,
-        request: &ClaimRequest,
+        situation: &Situation<'_>,
     ) -> Step {
+        let request = situation.request;
+
         // A record with another fingerprint gets here only on a webhook route. There it may come
         // from a forged delivery, which must not block the real one with the same key. But routes
         // can share a record ID, and another route may forbid executing its request again.
@@ -548,7 +657,7 @@ impl Acquire {
         }
 
         match self.intent {
-            Intent::Execute => self.take_over(expect, Box::new(record)),
+            Intent::Execute => self.take_over(expect, Box::new(record), situation),
             // A cancellation tells its client that the operation did not run, so it needs proof.
             Intent::Cancel => outcome_unknown(record.started_at),
         }
@@ -556,7 +665,16 @@ impl Acquire {
 
     /// Claims a key whose outcome is unknown. This counts as a conflict, because it too can fail
     /// and be repeated.
-    fn take_over(&mut self, expect: Expect, previous: Box<Record>) -> Step {
+    fn take_over(
+        &mut self,
+        expect: Expect,
+        previous: Box<Record>,
+        situation: &Situation<'_>,
+    ) -> Step {
+        if self.must_wait(Need::Up, situation) {
+            return self.wait_for_upstream(Some(&previous), situation);
+        }
+
         self.conflicts = self.conflicts.saturating_add(1);
         if self.is_exhausted() {
             return Step::Reject(Rejection::TooManyConflicts);
@@ -576,7 +694,11 @@ impl Acquire {
         self.issue(pending, Step::MarkExpired(Box::new(record)))
     }
 
-    fn probe(&mut self, record: Record, settlement: Settlement) -> Step {
+    fn probe(&mut self, record: Record, settlement: Settlement, situation: &Situation<'_>) -> Step {
+        if !situation.can_probe() {
+            return self.wait_for_upstream(Some(&record), situation);
+        }
+
         if self.probes >= MAX_PROBES {
             return outcome_unknown(record.started_at);
         }
@@ -601,6 +723,10 @@ impl Acquire {
             ProbeOutcome::Executed(response) => {
                 self.is_execution_confirmed = true;
                 self.issue(Pending::Resolve, Step::Resolve(record, response))
+            }
+            // An API that is stopping or starting may answer 404 for an operation that it has.
+            ProbeOutcome::NotExecuted | ProbeOutcome::Inconclusive if !situation.can_probe() => {
+                self.wait_for_upstream(Some(&record), situation)
             }
             ProbeOutcome::NotExecuted => self.on_not_executed(record, settlement, situation),
             ProbeOutcome::Inconclusive => outcome_unknown(record.started_at),
@@ -637,7 +763,7 @@ impl Acquire {
         // long as `probe.settle` is longer than the tolerance.
         let probe_duration = situation.elapsed.saturating_sub(CLOCK_TOLERANCE);
         let min_age = unknown_for + probe_duration;
-        self.take_over(Expect::UnknownFor(record.token, min_age), record)
+        self.take_over(Expect::UnknownFor(record.token, min_age), record, situation)
     }
 }
 

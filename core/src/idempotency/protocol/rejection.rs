@@ -66,6 +66,8 @@ pub enum Rejection {
     /// A record that must exist was deleted or lost while the request was being handled.
     #[strum(serialize = "store-unavailable")]
     RecordDisappeared,
+    /// No address of the upstream is up and accepts connections. The request was not sent.
+    UpstreamUnreachable,
     /// A resource limit was reached.
     Overloaded(Overload),
     /// The proxy is shutting down.
@@ -288,6 +290,7 @@ mod tests {
             (Rejection::OutcomeUnknown { since: None }, "outcome-unknown"),
             (not_stored, "response-not-stored"),
             (Rejection::StoreUnavailable, "store-unavailable"),
+            (Rejection::UpstreamUnreachable, "upstream-unreachable"),
             (Rejection::Draining, "draining"),
         ] {
             assert_eq!(rejection.label(), problem_type);

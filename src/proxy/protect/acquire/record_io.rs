@@ -6,7 +6,7 @@ use std::{mem, time::Duration};
 use oncegate_core::idempotency::{
     Expect, Intent, Overload, Record, RecordId, Rejection, StoreFailure, StoredResponse,
     SwapResult, UnknownReason, Write,
-    protocol::acquire::{Event, ProbeOutcome},
+    protocol::acquire::{Event, Need, ProbeOutcome},
     record::{FirstAttempt, Resolver},
 };
 use tokio::time::Instant;
@@ -68,7 +68,8 @@ struct HeldClaim {
 pub(super) enum KeyQuota {
     /// The key is counted if it turns out to be new.
     Due,
-    /// An earlier claim of this request has been counted, or was a takeover.
+    /// An earlier claim of this request has been counted or was a takeover, or the request has
+    /// waited for the upstream.
     Exempt,
 }
 
@@ -130,7 +131,7 @@ impl<'a> RecordIo<'a> {
         // takeover that got no permit would have to restore the record. That write would reset the
         // record's age, from which `probe.settle` and the retention are measured.
         if replaces != Replaces::Nothing {
-            guard.ensure_permit(route)?;
+            guard.ensure_permit(context, route)?;
         }
 
         if replaces == Replaces::ProbedUnknown {
@@ -205,7 +206,8 @@ impl<'a> RecordIo<'a> {
         held: &mut HeldClaim,
         key_quota: &mut KeyQuota,
     ) -> Result<ClaimKind, Overload> {
-        held.guard.ensure_permit(self.operation.route)?;
+        let Operation { context, route, .. } = *self.operation;
+        held.guard.ensure_permit(context, route)?;
 
         let quota_before = mem::replace(key_quota, KeyQuota::Exempt);
         let resolved_by = match held.replaces {
@@ -284,7 +286,16 @@ impl<'a> RecordIo<'a> {
             return Ok(self.register_waiter());
         };
 
-        let RequestContext { proxy, client, .. } = self.operation.context;
+        let RequestContext {
+            proxy,
+            client,
+            ticket,
+            ..
+        } = self.operation.context;
+        if let Some(ticket) = ticket {
+            ticket.release_slot();
+        }
+
         let _gauge = GaugeGuard::increment(&self.operation.metrics().waiting);
         let wait_started = Instant::now();
 
@@ -314,6 +325,27 @@ impl<'a> RecordIo<'a> {
 
         self.waiting = Some(waiting);
         Event::Done
+    }
+
+    pub(super) async fn wait_for_upstream(
+        &mut self,
+        need: Need,
+        max_wait: Duration,
+        access: &mut AccessLog,
+    ) -> Result<Event, Rejection> {
+        // The request must neither count as two waiters, nor hold up the probes of others.
+        self.waiting = None;
+        self.probe_guard = None;
+
+        let Operation { context, route, .. } = *self.operation;
+        match context
+            .wait_for_upstream(route, need, max_wait, access)
+            .await
+        {
+            Ok(()) => Ok(Event::Done),
+            Err(Rejection::UpstreamUnreachable) => Ok(Event::WaitRefused),
+            Err(rejection) => Err(rejection),
+        }
     }
 
     pub(super) async fn mark_expired(&self, record: &Record) -> Event {

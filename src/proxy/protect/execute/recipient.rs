@@ -171,11 +171,13 @@ impl Execution {
                 Response::from_parts(head, body)
             }
             UpstreamResult::NotSent(reason) => {
+                let may_wait = self.ticket.is_some() && status == IdempotencyStatus::Released;
                 return match reason {
-                    NotSent::StaleLease => Ok(Executed::StaleLease),
+                    NotSent::StaleLease => Ok(Executed::Unsent),
                     NotSent::Overloaded => Err(Overload::UpstreamConnections.into()),
                     NotSent::Draining => Err(Rejection::Draining.into()),
-                    NotSent::Unreachable => Err(ProxyError::UpstreamUnreachable),
+                    NotSent::Unreachable if may_wait => Ok(Executed::Unsent),
+                    NotSent::Unreachable => Err(Rejection::UpstreamUnreachable.into()),
                 };
             }
             UpstreamResult::Lost(reason) => {

@@ -31,8 +31,8 @@ use crate::{
     runtime::shutdown::{Phase, Shutdown},
     telemetry::{metrics::UpstreamPhase, otlp::UpstreamSpan},
     upstream::{
-        Connection, Freshness, Purpose, RequestBody, SendError, SendState, UpstreamBody,
-        UpstreamPermit, WriteProgress,
+        Connection, Destination, Freshness, Purpose, RequestBody, SendError, SendState,
+        UpstreamBody, UpstreamPermit, WriteProgress,
         headers::{self, RequestKind},
     },
 };
@@ -45,6 +45,7 @@ pub(super) struct UpstreamCall<'a> {
     pub(super) config: &'a Arc<ConfigSnapshot>,
     pub(super) guard: &'a ClaimGuard,
     pub(super) outgoing: BufferedRequest,
+    pub(super) destination: Destination,
     pub(super) route: &'a RouteName,
     pub(super) policy: &'a Policy,
     pub(super) span: UpstreamSpan,
@@ -128,9 +129,10 @@ impl UpstreamCall<'_> {
         freshness: Freshness,
         notice: &mut TimeoutNotice<impl FnOnce()>,
     ) -> Result<Box<Response<UpstreamBody>>, TryError> {
+        let upstream = &self.config.upstream;
         let checkout = tokio::select! {
             biased;
-            checkout = self.config.upstream.checkout(freshness, Purpose::Protected) => checkout,
+            checkout = upstream.checkout_at(&self.destination, freshness, Purpose::Protected) => checkout,
             // Nothing has been sent, so stopping now releases the key instead of leaving an unknown
             // outcome.
             () = self.proxy.shutdown.reached(Phase::GraceExpired) => {
@@ -517,6 +519,7 @@ mod tests {
             config: &context.config,
             guard,
             outgoing: BufferedRequest::new(head(), &context.inbound, &body.into(), None),
+            destination: Destination::Any,
             route: &route.name,
             policy: &route.policy,
             span: UpstreamSpan::default(),

@@ -28,6 +28,7 @@ use crate::{
         passthrough,
         protect::auth_request,
         reply::content_coding,
+        request::ticket::Ticket,
     },
     runtime::memory_budget::MemoryBudget,
     telemetry::timestamp,
@@ -56,6 +57,7 @@ fn selects_data(policy: &Policy, name: &HeaderName) -> bool {
 pub(super) struct Requester<'a> {
     pub(super) upstream: &'a Upstream,
     pub(super) permit: Option<&'a UpstreamPermit>,
+    pub(super) ticket: Option<&'a Ticket>,
     pub(super) memory: &'a MemoryBudget,
     pub(super) route: &'a Route,
     /// The client's request, which provides the credentials.
@@ -146,18 +148,19 @@ impl Requester<'_> {
         failpoint::hit(Point::ProbeRequest);
 
         let request = Box::new(Request::from_parts(head, body::full(Bytes::new())));
-        let response = match passthrough::send(self.upstream, self.permit, request).await {
-            Ok(response) => response,
-            Err(error) => {
-                // The error names `upstream.url` even if the request went to a lookup service,
-                // whose URL is in `probe.upstream`.
-                let mut cause = error.to_string();
-                if plan.upstream.is_some() {
-                    cause = cause.replace("upstream.url", "probe.upstream");
+        let response =
+            match passthrough::send(self.upstream, self.permit, self.ticket, request).await {
+                Ok(response) => response,
+                Err(error) => {
+                    // The error names `upstream.url` even if the request went to a lookup service,
+                    // whose URL is in `probe.upstream`.
+                    let mut cause = error.to_string();
+                    if plan.upstream.is_some() {
+                        cause = cause.replace("upstream.url", "probe.upstream");
+                    }
+                    return Err(Failure::of_request(label, &cause));
                 }
-                return Err(Failure::of_request(label, &cause));
-            }
-        };
+            };
         let received_at = timestamp::now();
         let (head, body) = response.into_parts();
 

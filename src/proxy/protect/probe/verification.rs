@@ -19,13 +19,15 @@ use oncegate_core::{
     routes::Route,
 };
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::{sync::oneshot, time::Instant};
 
 use super::{Failure, Probed, Proof, Subject, read_subject, run_for_client};
 use crate::{
     proxy::{
-        ConfigSnapshot, Proxy, protect::operation::Operation, reply::content_coding,
-        request::InboundHead,
+        ConfigSnapshot, Proxy,
+        protect::operation::Operation,
+        reply::content_coding,
+        request::{InboundHead, ticket::Ticket},
     },
     runtime::{blocking, boot_time::BootTime},
     telemetry::metrics::{ProbeVerdict, RouteEvent},
@@ -218,6 +220,9 @@ impl VerificationContext {
     /// Runs the route's probe. It does not count towards `upstream.max_connections`, because a
     /// verification must not cause a client's request to be rejected or delayed.
     pub(super) async fn probe(&self, subject: Subject) -> Probed {
+        // The ticket keeps the probe from addresses that are down.
+        let ticket = Ticket::new(&self.config.upstream, Instant::now());
+
         run_for_client(
             &self.proxy,
             &self.config,
@@ -225,14 +230,19 @@ impl VerificationContext {
             &self.route,
             subject,
             None,
+            ticket.as_deref(),
         )
         .await
     }
 
     /// Probes for an operation that has succeeded with the response `real`, and records the result
     /// in the history and the metrics. Does nothing if another verification has started since
-    /// [`prepare`].
+    /// [`prepare`], or if the upstream is down.
     async fn verify_success(&self, subject: Subject, real: Sample) {
+        if self.config.probe_upstream(&self.route).is_down() {
+            return;
+        }
+
         let has_started = self.with_history(|history| history.try_start(BootTime::now()));
         if !has_started {
             return;

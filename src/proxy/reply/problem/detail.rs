@@ -35,6 +35,9 @@ pub(super) const CANCELLED: &str = "The operation with this idempotency key was 
 pub(super) const STORE_UNAVAILABLE: &str = "The idempotency store is unavailable. This request was \
      not executed; retry with the same idempotency key.";
 
+pub(super) const UPSTREAM_UNREACHABLE: &str = "The upstream server could not be reached. This \
+    request was not executed; retry with the same idempotency key.";
+
 pub(super) const DRAINING: &str = "The proxy is shutting down. This request was not executed; \
      retry with the same idempotency key.";
 

@@ -770,3 +770,33 @@ fn pending_outcome_is_not_reported_unknown_after_an_outage() {
         assert_eq!(upstream.executions_total(), 10, "{unknown}");
     });
 }
+
+#[test]
+fn request_that_waited_for_the_upstream_is_not_bypassed() {
+    let mut redis = RedisServer::start();
+    let upstream = Upstream::payments();
+    upstream.stop();
+    let proxy = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .set("upstream", "health_uri = '/health'")
+        .set("upstream", "try_duration = '5m'")
+        .defaults("store_down = 'bypass'")
+        .start();
+    let mut waiter = Req::pay("waiter").begin(proxy.address());
+    proxy.wait_for_waiters(1);
+
+    redis.kill();
+    proxy.wait_not_ready();
+    upstream.restart();
+
+    waiter
+        .response()
+        .expect(503, "store-unavailable", "not-executed");
+    proxy
+        .send_until_settled(&Req::pay("new"))
+        .expect(201, "", "unprotected");
+    assert_eq!(
+        ["waiter", "new"].map(|key| upstream.executions(key)),
+        [0, 1]
+    );
+}

@@ -49,6 +49,7 @@ struct Request {
     policy: Policy,
     local: Option<LocalExecution>,
     exceeded_limit: Option<Overload>,
+    upstream: UpstreamAccess,
     window: Option<Duration>,
 }
 
@@ -69,6 +70,7 @@ impl Request {
             policy,
             local: None,
             exceeded_limit: None,
+            upstream: UpstreamAccess::Up,
             window: None,
         }
     }
@@ -117,6 +119,7 @@ impl Request {
             elapsed,
             local: self.local,
             exceeded_limit: self.exceeded_limit,
+            upstream: self.upstream,
         };
 
         self.machine.next(event, &situation)
@@ -570,5 +573,128 @@ fn cancellation_does_not_claim_a_released_key_that_still_runs_here() {
         request.local = Some(LocalExecution::ClaimLost);
 
         assert_eq!(request.start(), expected);
+    }
+}
+
+mod upstream_down {
+    use super::*;
+
+    const UNREACHABLE: Step = Step::Reject(Rejection::UpstreamUnreachable);
+
+    fn wait_for(need: Need) -> Step {
+        Step::WaitForUpstream {
+            need,
+            max_wait: Duration::MAX,
+        }
+    }
+
+    fn reading(unknown: OnUnknown) -> Request {
+        let mut request = Request::new(unknown, Intent::Execute);
+        request.upstream = UpstreamAccess::Down;
+        assert_eq!(request.start(), Step::Read);
+        request
+    }
+
+    fn waiting() -> Request {
+        let mut request = reading(OnUnknown::Hold);
+        assert_eq!(request.next(ABSENT), wait_for(Need::UpOrTrial));
+        request
+    }
+
+    #[test]
+    fn new_key_is_claimed_only_after_the_wait_and_never_bypassed() {
+        for upstream in [UpstreamAccess::Resumed, UpstreamAccess::Trial] {
+            let mut request = waiting();
+            request.upstream = upstream;
+
+            assert_eq!(request.next(Event::Done), CLAIM);
+            assert_eq!(request.clone().next(Event::Done), Step::Execute);
+            assert_eq!(request.next(STORE_DOWN), UNAVAILABLE);
+        }
+    }
+
+    #[test]
+    fn record_is_read_once_more_when_time_runs_out() {
+        let mut request = waiting();
+        request.exceeded_limit = Some(Overload::Executions);
+        assert_eq!(request.next(Event::Done), Step::Read);
+
+        assert_eq!(request.clone().next(completed()), Step::Replay(response()));
+        assert_eq!(request.next(ABSENT), wait_for(Need::UpOrTrial));
+        assert_eq!(request.next(Event::WaitRefused), UNREACHABLE);
+    }
+
+    #[test]
+    fn cancellation_of_a_new_key_does_not_wait() {
+        let mut request = Request::new(OnUnknown::Hold, Intent::Cancel);
+        request.upstream = UpstreamAccess::Down;
+
+        assert_eq!(request.start(), CLAIM);
+    }
+
+    #[test]
+    fn neither_a_takeover_nor_a_probe_is_a_trial() {
+        for unknown in [OnUnknown::Retry, probe_policy()] {
+            let mut request = reading(unknown);
+            request.upstream = UpstreamAccess::Trial;
+
+            assert_eq!(request.next(found(UNKNOWN, SETTLE)), wait_for(Need::Up));
+            let still_unknown = outcome_unknown(record(UNKNOWN).started_at);
+            assert_eq!(request.next(Event::WaitRefused), still_unknown);
+        }
+    }
+
+    #[test]
+    fn verdict_from_before_the_wait_is_discarded() {
+        for start in [Request::claiming, Request::cancelling] {
+            let mut request = start(probe_policy());
+
+            let inconclusive = Event::Probed(ProbeOutcome::Inconclusive);
+            for verdict in [NOT_EXECUTED, inconclusive, NOT_EXECUTED] {
+                assert_eq!(request.next(found(UNKNOWN, SETTLE)), probe());
+
+                request.upstream = UpstreamAccess::Down;
+                assert_eq!(request.next(verdict), wait_for(Need::Up));
+
+                request.upstream = UpstreamAccess::Resumed;
+                assert_eq!(request.next(Event::Done), Step::Read);
+            }
+        }
+    }
+
+    #[test]
+    fn lookup_service_is_probed_but_the_takeover_waits() {
+        let mut plan = samples::probe_plan(Some(SETTLE));
+        plan.upstream = Some("http://lookup".into());
+        let mut request = reading(OnUnknown::Probe(plan));
+
+        assert_eq!(request.next(found(UNKNOWN, SETTLE)), probe());
+        assert_eq!(request.next(NOT_EXECUTED), wait_for(Need::Up));
+    }
+
+    #[test]
+    fn refused_connections_do_not_count_as_stale_claims() {
+        let mut request = waiting();
+
+        for _ in 0..2 * MAX_STARTS {
+            assert_eq!(request.start(), Step::Read);
+            assert_eq!(request.next(ABSENT), wait_for(Need::UpOrTrial));
+        }
+    }
+
+    #[test]
+    fn request_hash_is_read_within_each_window() {
+        let mut request = reading(OnUnknown::Hold);
+        request.window = Some(SECOND * 4);
+
+        let short_wait = Step::WaitForUpstream {
+            need: Need::UpOrTrial,
+            max_wait: SECOND,
+        };
+        assert_eq!(request.next(ABSENT), short_wait);
+
+        request.upstream = UpstreamAccess::Resumed;
+        assert_eq!(request.clone().after(SECOND, Event::Done), CLAIM);
+        assert_eq!(request.after(SECOND * 4, Event::Done), UNREACHABLE);
     }
 }

@@ -1,0 +1,99 @@
+//! Runs the health checks of every address, and passes their answers to [`Availability`].
+//!
+//! [`Availability`]: super::availability::Availability
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{CheckResult, Endpoint, Upstream};
+
+/// The time from the start of one check of an address to the start of the next.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The same time if a failed request asks for a check. Any client may be able to cause that.
+const MIN_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Checks the addresses of an upstream until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Monitor {
+    _task: AbortOnDropHandle<()>,
+}
+
+/// The task that checks one address.
+struct Checker {
+    endpoint: Arc<Endpoint>,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl Upstream {
+    /// Starts the health checks. Without `health_uri`, the monitor only lists the addresses for the
+    /// requests that were waiting when a reload removed that setting.
+    pub(crate) fn monitor(self: &Arc<Self>) -> Monitor {
+        // This does not wait for the task, so that no request is sent before the first check.
+        self.availability
+            .set_addresses(&self.endpoints.all(), &self.settings);
+
+        let task = tokio::spawn(Arc::clone(self).follow_addresses());
+        Monitor {
+            _task: AbortOnDropHandle::new(task),
+        }
+    }
+
+    async fn follow_addresses(self: Arc<Self>) {
+        let mut checkers: Vec<Checker> = Vec::new();
+
+        loop {
+            let next_lookup = self.endpoints.next_lookup();
+            let endpoints = self.endpoints.all();
+            self.availability.set_addresses(&endpoints, &self.settings);
+
+            checkers.retain(|checker| endpoints.contains(&checker.endpoint));
+            for endpoint in endpoints.iter() {
+                if checkers.iter().all(|checker| checker.endpoint != *endpoint) {
+                    let task = tokio::spawn(Arc::clone(&self).keep_checking(Arc::clone(endpoint)));
+                    checkers.push(Checker {
+                        endpoint: Arc::clone(endpoint),
+                        _task: AbortOnDropHandle::new(task),
+                    });
+                }
+            }
+
+            next_lookup.await;
+        }
+    }
+
+    async fn keep_checking(self: Arc<Self>, endpoint: Arc<Endpoint>) {
+        let Some(uri) = &self.settings.health_uri else {
+            return;
+        };
+
+        loop {
+            let started = Instant::now();
+            let answer = uri.check(&endpoint, &self.settings).await;
+            self.availability.record_check(&endpoint, answer);
+
+            sleep_until(started + MIN_INTERVAL).await;
+            let _ = timeout_at(started + INTERVAL, endpoint.check_requested.notified()).await;
+        }
+    }
+
+    /// Checks each address once, for `oncegate doctor`. The result is empty without `health_uri`,
+    /// or if no name resolves within `connect_timeout`.
+    pub(crate) async fn check_once(&self) -> Vec<CheckResult> {
+        let Some(uri) = &self.settings.health_uri else {
+            return Vec::new();
+        };
+
+        let deadline = Instant::now() + self.settings.connect_timeout;
+        let _ = timeout_at(deadline, self.endpoints.wait_for_first_lookups()).await;
+
+        let check = async |endpoint: Arc<Endpoint>| CheckResult {
+            answer: uri.check(&endpoint, &self.settings).await,
+            endpoint,
+        };
+        join_all(Vec::clone(&self.endpoints.all()).into_iter().map(check)).await
+    }
+}
