@@ -47,6 +47,8 @@ pub(crate) enum Fault {
     DisconnectUpstream,
     /// Makes the upstream misbehave on half of all requests.
     DegradeUpstream,
+    /// Makes the health check of a working upstream fail.
+    FailHealthCheck,
     /// Promotes a replica while its primary is running.
     Failover,
     /// Migrates cluster slots between primaries.
@@ -79,6 +81,16 @@ impl Fault {
         Self::RefuseUpstream,
         Self::DisconnectUpstream,
         Self::DegradeUpstream,
+    ];
+
+    pub(crate) const FOR_HEALTH_CHECKS: [Self; 7] = [
+        Self::RefuseUpstream,
+        Self::FailHealthCheck,
+        Self::DegradeUpstream,
+        Self::KillProxy,
+        Self::SuspendProxy,
+        Self::RestartProxy,
+        Self::DisconnectStore,
     ];
 
     pub(crate) const FOR_POSTGRES: [Self; 13] = [
@@ -141,9 +153,10 @@ impl Fault {
             | Self::TerminateSessions
             | Self::Failover
             | Self::MoveSlots => Component::Store,
-            Self::RefuseUpstream | Self::DisconnectUpstream | Self::DegradeUpstream => {
-                Component::Upstream
-            }
+            Self::RefuseUpstream
+            | Self::DisconnectUpstream
+            | Self::DegradeUpstream
+            | Self::FailHealthCheck => Component::Upstream,
         }
     }
 }
@@ -309,6 +322,11 @@ fn inject(plan: &Plan, deployment: &Deployment, planned: PlannedFault) -> Option
             );
         }
         Fault::Failover => return Some(deployment.store().fail_over(proxy, || deployment.now())),
+        Fault::FailHealthCheck => {
+            deployment.upstream.set_healthy(false);
+            thread::sleep(duration);
+            deployment.upstream.set_healthy(true);
+        }
         Fault::MoveSlots => deployment.store().move_slots(proxy, duration),
         Fault::FlushScripts => deployment.store().flush_scripts(),
         Fault::TerminateSessions => deployment.store().terminate_sessions(),

@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use super::{fault_injector::Fault, upstream_behavior::BehaviorMix};
+use super::{fault_injector::Fault, upstream::HEALTH_PATH, upstream_behavior::BehaviorMix};
 use crate::support::proxy::binary;
 
 /// The store used in a run.
@@ -86,6 +86,23 @@ impl Plan {
             env: Vec::new(),
             config: Vec::new(),
             at_most_once: true,
+        }
+    }
+
+    /// Like `redis`, with health checks. About half of the faults outlast `try_duration`, so that
+    /// waiters are resumed, sent as trials and refused.
+    pub(crate) fn health_checks() -> Self {
+        let lines = [
+            format!("health_uri = '{HEALTH_PATH}'"),
+            "try_duration = '700ms'".to_owned(),
+        ];
+
+        Self {
+            name: "Redis, AOF, 3 instances, health checks".to_owned(),
+            faults: Fault::FOR_HEALTH_CHECKS.to_vec(),
+            fault_count: 3 * Fault::FOR_HEALTH_CHECKS.len(),
+            config: lines.map(|line| ("upstream".to_owned(), line)).to_vec(),
+            ..Self::redis()
         }
     }
 

@@ -26,6 +26,9 @@ use crate::support::{
     sync::Watched,
 };
 
+/// The value for `upstream.health_uri`.
+pub(crate) const HEALTH_PATH: &str = "/health";
+
 /// The upstream server. Dropping it closes the listener and all connections.
 pub(crate) struct RecordingUpstream {
     shared: Arc<Shared>,
@@ -44,6 +47,7 @@ struct Shared {
     connections: Mutex<HashMap<usize, Socket>>,
     accepted: AtomicUsize,
     closing: AtomicBool,
+    is_healthy: AtomicBool,
 }
 
 #[derive(Default)]
@@ -67,6 +71,7 @@ impl RecordingUpstream {
             connections: Mutex::default(),
             accepted: AtomicUsize::new(0),
             closing: AtomicBool::new(false),
+            is_healthy: AtomicBool::new(true),
         });
         let upstream = Self {
             shared,
@@ -84,6 +89,11 @@ impl RecordingUpstream {
 
     pub(crate) fn set_behaviors(&self, set_behaviors: BehaviorMix) {
         *self.shared.behaviors.lock().unwrap() = set_behaviors;
+    }
+
+    /// Sets whether the health check passes. Other requests are not affected.
+    pub(crate) fn set_healthy(&self, is_healthy: bool) {
+        self.shared.is_healthy.store(is_healthy, Ordering::SeqCst);
     }
 
     /// Returns all requests received, in order.
@@ -232,6 +242,13 @@ impl Connection<'_> {
     }
 
     fn serve(&mut self, head: &Head) -> Next {
+        if head.start_line.split(' ').nth(1) == Some(HEALTH_PATH) {
+            let is_healthy = self.shared.is_healthy.load(Ordering::SeqCst);
+            let status = if is_healthy { 200 } else { 503 };
+            self.write(format!("HTTP/1.1 {status} \r\nContent-Length: 0\r\n\r\n").as_bytes());
+            return Next::Close;
+        }
+
         let info = match parse_request_info(head) {
             Ok(info) if info.proxy < self.shared.in_flight.lock().len() => info,
             _ => {

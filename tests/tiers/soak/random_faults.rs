@@ -75,6 +75,11 @@ fn guarantee_holds_on_redis() {
 }
 
 #[test]
+fn guarantee_holds_with_health_checks() {
+    run_with_faults(Plan::health_checks());
+}
+
+#[test]
 fn guarantee_holds_on_embedded_store() {
     run_with_faults(Plan {
         operations: 10_000,
