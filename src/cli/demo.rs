@@ -105,6 +105,7 @@ async fn wait_for_interrupt() -> Result<(), BoxError> {
 const CONFIG: &str = r#"
 server.listen = "127.0.0.1:0"
 upstream.url = "http://${API}"
+upstream.health_uri = "/health"
 # The disk is often busy after a build. With the default timeout, a slow sync would cause 503s.
 store.timeout = "5s"
 admin = { listen = "127.0.0.1:0", token = "${TOKEN}" }

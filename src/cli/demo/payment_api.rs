@@ -8,9 +8,14 @@ use http_body_util::{BodyExt, Limited};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
-use tokio::{net::TcpListener, sync::watch};
+use tokio::{
+    net::{TcpListener, TcpSocket},
+    sync::{Mutex, watch},
+    task::JoinSet,
+};
 
 const MAX_BODY_BYTES: usize = 4096;
+const BACKLOG: u32 = 128;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +36,8 @@ pub(super) struct PaymentApi {
     /// The request body of each charge.
     ledger: watch::Sender<Vec<Value>>,
     behavior: watch::Sender<Behavior>,
+    /// The task that owns the listener. The set is empty during a restart.
+    listening: Mutex<JoinSet<()>>,
 }
 
 impl PaymentApi {
@@ -40,10 +47,31 @@ impl PaymentApi {
             address: listener.local_addr()?,
             ledger: watch::Sender::default(),
             behavior: watch::Sender::new(Behavior::Respond),
+            listening: Mutex::default(),
         });
 
-        tokio::spawn(listen(listener, Arc::clone(&api)));
+        api.serve(listener).await;
         Ok(api)
+    }
+
+    async fn serve(self: &Arc<Self>, listener: TcpListener) {
+        let accepting = listen(listener, Arc::clone(self));
+        self.listening.lock().await.spawn(accepting);
+    }
+
+    /// Closes the listener. The returned socket reserves its port for [`Self::resume`].
+    pub(super) async fn stop(&self) -> io::Result<TcpSocket> {
+        self.listening.lock().await.shutdown().await;
+
+        let socket = TcpSocket::new_v4()?;
+        socket.set_reuseaddr(true)?;
+        socket.bind(self.address)?;
+        Ok(socket)
+    }
+
+    pub(super) async fn resume(self: &Arc<Self>, socket: TcpSocket) -> io::Result<()> {
+        self.serve(socket.listen(BACKLOG)?).await;
+        Ok(())
     }
 
     pub(super) fn charge_count(&self) -> usize {
@@ -89,7 +117,10 @@ async fn listen(listener: TcpListener, api: Arc<PaymentApi>) {
 
         let api = Arc::clone(&api);
         let service = service_fn(move |request| handle(request, Arc::clone(&api)));
-        let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
+        // An idle connection would let requests reach the API after it has stopped.
+        let connection = http1::Builder::new()
+            .keep_alive(false)
+            .serve_connection(TokioIo::new(stream), service);
         // The result is ignored, because the scenarios simulate crashes and client disconnects.
         tokio::spawn(connection);
     }
@@ -106,6 +137,7 @@ async fn handle(
             let listing = json!({ "payments": *api.ledger.borrow() });
             Ok(json_response(StatusCode::OK, &listing))
         }
+        (&Method::GET, "/health") => Ok(StatusCode::OK.into_response()),
         _ => {
             let error = json!({ "error": "POST or GET /payments" });
             Ok(json_response(StatusCode::NOT_FOUND, &error))

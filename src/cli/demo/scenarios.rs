@@ -5,11 +5,16 @@
 
 use std::{
     fmt::{self, Display},
+    sync::Arc,
     time::Duration,
 };
 
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, future::join, stream::FuturesUnordered};
+use futures_util::{
+    StreamExt, TryStreamExt,
+    future::{join, try_join_all},
+    stream::FuturesUnordered,
+};
 use http::{Request, Response, header};
 use tokio::time::sleep;
 
@@ -24,11 +29,12 @@ const AMOUNT: u64 = 4200;
 const CONCURRENT_REQUESTS: usize = 50;
 /// How long the client waits in the lost-response scenarios.
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(300);
+const RESTART_TIME: Duration = Duration::from_millis(500);
 const NO_RESPONSE: &str = "no response (timed out)";
 
 pub(super) async fn run_all(
     printer: &mut Printer,
-    api: &PaymentApi,
+    api: &Arc<PaymentApi>,
     proxy: &str,
 ) -> Result<(), BoxError> {
     let mut demo = Demo {
@@ -44,12 +50,13 @@ pub(super) async fn run_all(
     demo.lost_response(proxy).await?;
     demo.reused_key(proxy).await?;
     demo.concurrent_retries(proxy).await?;
+    demo.api_restart(proxy).await?;
     demo.api_crash(proxy).await
 }
 
 struct Demo<'a> {
     printer: &'a mut Printer,
-    api: &'a PaymentApi,
+    api: &'a Arc<PaymentApi>,
     /// The number of charges before the current scenario.
     charges_before: usize,
 }
@@ -169,6 +176,35 @@ impl Demo<'_> {
             is_expected_response: replays == RETRIES,
             expected_charges: 1,
             note: "charged once",
+        });
+        Ok(())
+    }
+
+    /// Sends each of several payments once while the API is stopped. They wait in oncegate until
+    /// the API is back.
+    async fn api_restart(&mut self, proxy: &str) -> Result<(), BoxError> {
+        let payments =
+            ["order-2001", "order-2002", "order-2003"].map(|key| self.begin(proxy, key, AMOUNT));
+
+        let socket = self.api.stop().await?;
+        let restart = async {
+            sleep(RESTART_TIME).await;
+            self.api.resume(socket).await
+        };
+        let sending = try_join_all(payments.iter().map(PaymentRequest::send));
+        let (restarted, responses) = join(restart, sending).await;
+        restarted?;
+
+        let executed = responses?
+            .iter()
+            .filter(|response| response.summary == "201 executed")
+            .count();
+        self.check(&Step {
+            action: "Pay 3 orders while the API restarts",
+            response: format!("{executed} x 201 executed, after a wait"),
+            is_expected_response: executed == payments.len(),
+            expected_charges: payments.len(),
+            note: "none failed",
         });
         Ok(())
     }
