@@ -23,6 +23,7 @@ services:
       # Load balancers whose X-Forwarded-* headers are kept, separated by commas.
       ONCEGATE_TRUSTED_PROXIES: ""
       ONCEGATE_UPSTREAM: http://127.0.0.1:9000
+      ONCEGATE_HEALTH_URI: /health
       ONCEGATE_STORE: postgres://oncegate@postgres/oncegate
       ONCEGATE_STORE_PASSWORD: "${STORE_PASSWORD:?set it in docker/.env}"
       ONCEGATE_ADMIN_TOKEN: "${ONCEGATE_ADMIN_TOKEN:-}"

@@ -62,6 +62,7 @@ services:
       # Load balancers whose X-Forwarded-* headers are kept, separated by commas.
       ONCEGATE_TRUSTED_PROXIES: ""
       ONCEGATE_UPSTREAM: http://127.0.0.1:9000
+      ONCEGATE_HEALTH_URI: /health
       ONCEGATE_STORE: redis://redis:6379/0
       # Unless you set a token, oncegate generates one in its volume on its first start.
       ONCEGATE_ADMIN_TOKEN: "${ONCEGATE_ADMIN_TOKEN:-}"

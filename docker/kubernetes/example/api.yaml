@@ -27,7 +27,7 @@ spec:
             - { name: PORT, value: "9000" }
           # The kubelet cannot reach loopback, so this probe goes through the sidecar. It does not depend on the store.
           readinessProbe:
-            httpGet: { path: /healthz, port: 8080 }
+            httpGet: { path: /health, port: 8080 }
             periodSeconds: 2
             timeoutSeconds: 2
           securityContext:

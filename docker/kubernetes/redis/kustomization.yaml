@@ -10,6 +10,7 @@ configMapGenerator:
     literals:
       - ONCEGATE_STORE=redis://oncegate-redis:6379/0
       - ONCEGATE_UPSTREAM=http://127.0.0.1:9000
+      - ONCEGATE_HEALTH_URI=/health
       # The networks of your ingress controller or load balancer, such as 10.0.8.0/24, separated by commas.
       # X-Forwarded-* headers from other peers are dropped, so the API would see plain HTTP.
       - ONCEGATE_TRUSTED_PROXIES=
