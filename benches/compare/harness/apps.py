@@ -31,13 +31,18 @@ def prepare(language, testbed, target, log_progress):
     return app
 
 
-def python(directory):
+def install_python(directory):
+    """Installs the Python apps' packages under `directory`, and returns the interpreter that has them."""
     venv = os.path.join(directory, "python")
     program = os.path.join(venv, "bin", "python")
-    if not os.path.exists(os.path.join(venv, "ready")):
+    if not os.path.exists(os.path.join(venv, "bin", "pip")):
         run("python3", "-m", "venv", venv)
-        run(program, "-m", "pip", "install", "--quiet", "-r", os.path.join(APPS_DIR, "requirements.txt"))
-        open(os.path.join(venv, "ready"), "w").close()
+    run(program, "-m", "pip", "install", "--quiet", "-r", os.path.join(APPS_DIR, "requirements.txt"))
+    return program
+
+
+def python(directory):
+    program = install_python(directory)
     command = lambda port: [
         program,
         "-m",

@@ -1,0 +1,37 @@
+"""The API of benches/deploy, for WSGI and ASGI. `POST /payments/ID` appends the ID to the file `ledger`.
+
+Files in the working directory cause faults. `draining` fails `/health`, and `database-down` fails every request.
+"""
+
+import asyncio
+import os
+import time
+from http import HTTPStatus
+
+PAYMENT_SECONDS = 0.05
+
+
+def handle(path):
+    """Returns the status, and the seconds by which to delay the response."""
+    if os.path.exists("database-down"):
+        return 500, 0
+    if path == "/health":
+        return (503 if os.path.exists("draining") else 200), 0
+
+    with open("ledger", "a") as ledger:
+        ledger.write(path.removeprefix("/payments/") + "\n")
+    return 201, PAYMENT_SECONDS
+
+
+def wsgi(environ, start_response):
+    status, delay = handle(environ["PATH_INFO"])
+    time.sleep(delay)
+    start_response(f"{status} {HTTPStatus(status).phrase}", [("Content-Length", "2")])
+    return [b"{}"]
+
+
+async def asgi(scope, _receive, send):
+    status, delay = handle(scope["path"])
+    await asyncio.sleep(delay)
+    await send({"type": "http.response.start", "status": status, "headers": [(b"content-length", b"2")]})
+    await send({"type": "http.response.body", "body": b"{}"})

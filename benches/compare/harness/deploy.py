@@ -1,0 +1,274 @@
+"""Counts the payments that fail during a deploy or an outage of the API. Run it with benches/deploy."""
+
+import argparse
+import collections
+import contextlib
+import datetime
+import http.client
+import json
+import math
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Callable, NamedTuple
+
+from .apps import APPS_DIR, install_python
+from .processes import BenchmarkError, Process, free_port, returns_200, version
+from .testbed import MAX_OPEN_FILES, NGINX_CONFIG
+
+PAYMENTS_PER_SECOND = 20
+
+# All times are in seconds. New payments arrive from MARGIN before an event until MARGIN after it.
+MARGIN = 5
+CLIENT_TIMEOUT = 10
+BACKOFF = (0.5, 1, 2)
+MAX_BACKOFF = 4
+
+SERVERS = {
+    "gunicorn": "gunicorn payments:wsgi --workers 4 --bind 127.0.0.1:{port}",
+    "uvicorn": "uvicorn payments:asgi --limit-concurrency 20 --lifespan off --no-access-log --port {port}",
+}
+
+# Unlike config/nginx.conf, this does not tell oncegate whether a request has reached the API.
+NGINX_SITE = """
+  server {{
+    listen 127.0.0.1:{port};
+    if (-f {directory}/maintenance) {{ return 503; }}
+    location / {{ proxy_pass http://127.0.0.1:{api}; }}
+  }}
+"""
+
+ONCEGATE_CONFIG = """
+server.listen = "127.0.0.1:{port}"
+admin.listen = "127.0.0.1:{admin}"
+upstream.url = "http://127.0.0.1:{upstream}"
+upstream.health_uri = "/health"
+"""
+
+
+class Deployment(contextlib.ExitStack):
+    """An API and the proxies in front of it. Clients connect to `port`, which belongs to the last one started."""
+
+    def __init__(self, options, server):
+        super().__init__()
+        self.options, self.server = options, server
+        self.directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="oncegate-bench-")))
+        # nginx's worker may run as another user, and has to find the maintenance file.
+        self.directory.chmod(0o755)
+        self.port = self.api_port = free_port()
+        self.api = None
+
+    def start(self, name, arguments, port):
+        process = Process(arguments, self.directory / f"{name}.out", env={"PYTHONPATH": APPS_DIR}, cwd=self.directory)
+        self.callback(process.stop)
+        process.wait_until(lambda: returns_200(f"http://127.0.0.1:{port}/health"), "become healthy")
+        return process
+
+    def start_api(self):
+        arguments = SERVERS[self.server].format(port=self.api_port).split()
+        self.api = self.start("api", [self.options.python, "-m", *arguments], self.api_port)
+
+    def start_nginx(self):
+        self.port = free_port()
+        site = NGINX_SITE.format(port=self.port, directory=self.directory, api=self.api_port)
+        file = self.directory / "nginx.conf"
+        file.write_text(
+            NGINX_CONFIG.format(
+                name="nginx", directory=self.directory, connections=1024, files=MAX_OPEN_FILES, http_config=site
+            )
+        )
+        self.start("nginx", ["nginx", "-p", self.directory, "-c", file], self.port)
+
+    def start_oncegate(self):
+        upstream, self.port = self.port, free_port()
+        config = ONCEGATE_CONFIG.format(port=self.port, admin=free_port(), upstream=upstream)
+        (self.directory / "oncegate.toml").write_text(config)
+        self.start("oncegate", [self.options.binary, "run"], self.port)
+
+    def restart(self, seconds, drain=0):
+        """Fails the health check for `drain`, sends SIGTERM, and starts the API again `seconds` after that."""
+        if drain:
+            (self.directory / "draining").touch()
+            time.sleep(drain)
+
+        start_at = time.monotonic() + seconds
+        self.api.stop()
+        sleep_until(start_at)
+
+        (self.directory / "draining").unlink(missing_ok=True)
+        self.start_api()
+
+    def fault(self, name, seconds):
+        (self.directory / name).touch()
+        time.sleep(seconds)
+        (self.directory / name).unlink()
+
+    def executions(self):
+        return collections.Counter(map(int, (self.directory / "ledger").read_text().split()))
+
+    def records_left(self):
+        """Returns the number of records that need a person: those without a stored success."""
+        listing = subprocess.check_output([self.options.binary, "keys", "list", "--format", "json"], cwd=self.directory)
+        return sum(record.get("upstream_status") != 201 for record in json.loads(listing)["records"])
+
+
+class Event(NamedTuple):
+    title: str
+    seconds: int
+    cause: Callable[[Deployment], None]
+    # None stands for 110% of the failures without oncegate.
+    max_failed: int | None = None
+    max_left: int = 15
+    server: str = "gunicorn"
+
+
+EVENTS = {
+    "restart": Event("The API restarts in 6 s", 6, lambda api: api.restart(6), max_failed=15),
+    "drain": Event(
+        "Its health check fails 2 s before a restart of 4 s",
+        6,
+        lambda api: api.restart(4, drain=2),
+        max_failed=0,
+        max_left=0,
+    ),
+    "maintenance": Event("A maintenance page answers 503 for 60 s", 60, lambda api: api.fault("maintenance", 60)),
+    "database": Event("Its database is down for 20 s", 20, lambda api: api.fault("database-down", 20)),
+    "uvicorn": Event(
+        "uvicorn with a concurrency limit of 20 restarts in 6 s",
+        6,
+        lambda api: api.restart(6),
+        max_failed=15,
+        server="uvicorn",
+    ),
+}
+
+
+class Result(NamedTuple):
+    payments: int
+    failed: int
+    left: int
+    duplicates: int
+
+
+def sleep_until(moment):
+    time.sleep(max(0, moment - time.monotonic()))
+
+
+def attempt(port, number):
+    headers = {"Authorization": "Bearer shop", "Idempotency-Key": f"payment-{number}"}
+    try:
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=CLIENT_TIMEOUT)) as connection:
+            connection.request("POST", f"/payments/{number}", headers=headers)
+            response = connection.getresponse()
+            response.read()
+            return response.status == 201
+    except (OSError, http.client.HTTPException):
+        return False
+
+
+def pauses(number, end):
+    """Yields the pause before each attempt. A fifth of the clients never retry, and a fifth retry until `end`."""
+    yield 0
+    if number % 5 != 0:
+        yield from BACKOFF
+    while number % 5 == 4 and time.monotonic() < end:
+        yield MAX_BACKOFF
+
+
+def pay(port, number, end):
+    for pause in pauses(number, end):
+        time.sleep(pause)
+        if attempt(port, number):
+            return True
+    return False
+
+
+def send_payments(deployment, event):
+    """Sends payments at a constant rate while `event` happens, and returns whether each has succeeded."""
+    seconds = event.seconds + 2 * MARGIN
+    count = seconds * PAYMENTS_PER_SECOND
+    started = time.monotonic()
+
+    def cause_event():
+        time.sleep(MARGIN)
+        event.cause(deployment)
+
+    with ThreadPoolExecutor(count + 1) as pool:
+        causing = pool.submit(cause_event)
+        payments = []
+        for number in range(count):
+            sleep_until(started + number / PAYMENTS_PER_SECOND)
+            payments.append(pool.submit(pay, deployment.port, number, started + seconds))
+
+        causing.result()
+        return [payment.result() for payment in payments]
+
+
+def measure(options, event, with_oncegate):
+    with Deployment(options, event.server) as deployment:
+        deployment.start_api()
+        deployment.start_nginx()
+        if with_oncegate:
+            deployment.start_oncegate()
+
+        results = send_payments(deployment, event)
+        executions = deployment.executions()
+        if any(succeeded and not executions[number] for number, succeeded in enumerate(results)):
+            raise BenchmarkError("a client got a success for a payment that was not executed")
+
+        return Result(
+            payments=len(results),
+            failed=results.count(False),
+            left=deployment.records_left() if with_oncegate else 0,
+            duplicates=sum(count - 1 for count in executions.values()),
+        )
+
+
+def compare(options, event):
+    """Prints the row of `event`, and returns whether it meets its targets."""
+    direct = measure(options, event, with_oncegate=False)
+    if direct.failed == 0:
+        raise BenchmarkError("no payment failed without oncegate, so the run shows nothing")
+    proxied = measure(options, event, with_oncegate=True)
+
+    max_failed = math.floor(direct.failed * 1.1) if event.max_failed is None else event.max_failed
+    print(
+        f"| {event.title} | {direct.payments:,} | {direct.failed:,} | {proxied.failed:,}; {proxied.left:,} "
+        f"| {max_failed:,}; {event.max_left} | {proxied.duplicates} |",
+        flush=True,
+    )
+    return proxied.failed <= max_failed and proxied.left <= event.max_left and proxied.duplicates == 0
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="benches/deploy")
+    parser.add_argument("--target", required=True)
+    parser.add_argument("--binary", required=True, type=os.path.abspath)
+    parser.add_argument("--build", default="custom binary", help="description of the binary, for the report")
+    parser.add_argument("--event", action="append", choices=EVENTS)
+    options = parser.parse_args()
+    options.python = install_python(os.path.join(options.target, "bench-apps"))
+
+    servers = ", ".join(f"{name} {version(options.python, '-m', name, '--version')}" for name in SERVERS)
+    print(f"{datetime.date.today()}, {options.build}, {servers}, nginx {version('nginx', '-v')}\n")
+    print("| Event | Payments | Failed without oncegate | With oncegate: failed; left | At most | Duplicates |")
+    print("|---|---|---|---|---|---|")
+
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    try:
+        is_met = {name: compare(options, EVENTS[name]) for name in options.event or EVENTS}
+    except BenchmarkError as error:
+        sys.exit(str(error))
+
+    missed = [name for name in is_met if not is_met[name]]
+    if missed:
+        sys.exit(f"missed the target: {', '.join(missed)}")
+
+
+if __name__ == "__main__":
+    main()
