@@ -71,7 +71,10 @@ fn nginx_behind_oncegate_still_compresses() {
 /// Applies the guide's recipe for Stripe.
 fn stripe_recipe(builder: ProxyBuilder) -> ProxyBuilder {
     let file = &code_blocks("docs/guides/webhooks.md", "toml")[0];
-    builder.route(file.split_once("[[route]]").unwrap().1)
+    let health_uri = file.lines().find(|line| line.starts_with("health_uri"));
+    builder
+        .set("upstream", health_uri.unwrap())
+        .route(file.split_once("[[route]]").unwrap().1)
 }
 
 #[test]
@@ -85,5 +88,24 @@ fn webhook_is_held_if_its_handler_books_and_drops_the_connection_to_nginx() {
     proxy.send(&event).expect(502, "", "unknown");
     proxy.send(&event).expect(409, "outcome-unknown", "unknown");
 
+    assert_eq!(proxy.send(&Req::get("/bookings")).text(), "1");
+}
+
+#[test]
+fn webhook_is_not_held_while_its_handler_restarts_behind_a_stock_nginx() {
+    let port = ReservedPort::new();
+    let location = format!("location / {{ proxy_pass http://{}; }}", port.address);
+    let nginx = ReverseProxy::nginx_location(&location);
+    let proxy = stripe_recipe(nginx.oncegate())
+        .set("upstream", "try_duration = '5m'")
+        .start();
+    proxy.wait_log_text("an upstream address is down");
+
+    let event = Req::post("/webhooks/stripe").body(r#"{"id": "evt_1"}"#);
+    let mut delivery = event.begin(proxy.address());
+    proxy.wait_for_waiters(1);
+    let _express = start_express(&port);
+
+    delivery.response().expect(200, "", "executed");
     assert_eq!(proxy.send(&Req::get("/bookings")).text(), "1");
 }

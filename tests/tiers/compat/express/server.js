@@ -12,6 +12,8 @@ app.post("/limited", rateLimit({ limit: 1, windowMs: 3_600_000, message: "limite
 
 app.all("/page", (request, response) => response.send("<p>An order</p>".repeat(1000)));
 
+app.get("/health", (request, response) => response.send("ok"));
+
 let bookings = 0;
 app.get("/bookings", (request, response) => response.json(bookings));
 app.post("/webhooks/stripe", express.json(), (request, response) => {
