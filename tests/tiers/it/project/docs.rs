@@ -413,12 +413,12 @@ fn demo_prints_the_documented_output() {
         output
             .lines()
             .filter(|line| line.contains(['✓', '✗']))
-            .map(|line| variable.replace_all(line, " ").into())
+            .map(|line| variable.replace_all(line.trim(), " ").into())
             .collect()
     };
     assert!(rows(&demo.stdout).len() > 5, "{}", demo.stdout);
     assert_eq!(
         rows(&demo.stdout),
-        rows(&documented_output("oncegate demo"))
+        rows(&code_blocks("README.md", "text")[0])
     );
 }
