@@ -257,6 +257,13 @@ fn tutorial_enforces_every_route_with_its_final_hash_key() {
     terminal.start_oncegate();
     terminal.expect("./pay alice $KEY A-2", "Idempotency-Status: replayed");
     terminal.expect_payments(4);
+
+    // The client also keeps its key and fails after an unknown outcome.
+    terminal.run(
+        "oncegate drill --target http://127.0.0.1:8080 --operations 1 --fault unknown \
+         -- ./pay alice $(uuid) A-4",
+    );
+    terminal.expect_payments(5);
 }
 
 #[test]
