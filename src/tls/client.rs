@@ -157,7 +157,7 @@ impl Client {
     /// Performs a TLS handshake with `host` over `stream`, offering the protocols in `alpn`.
     ///
     /// In TLS 1.3, the client finishes its handshake before the server has checked the client's
-    /// certificate. If a request were sent at once, a rejection would look like a lost response,
+    /// certificate. If a request were sent at once, a rejection would look like no answer,
     /// and the outcome would be unknown. If the server asks for certificates, this function
     /// therefore waits briefly for its answer. A server need not confirm that it accepts a
     /// certificate, so silence counts as acceptance.

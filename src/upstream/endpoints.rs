@@ -34,7 +34,7 @@ const LOOKUP_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// cannot be told apart from a deleted name.
 const MAX_ADDRESS_AGE: Duration = Duration::from_secs(30);
 
-/// An address can become `Failing` after this many consecutive lost responses or gateway errors.
+/// An address can become `Failing` after this many consecutive missing answers or gateway errors.
 /// Fewer can be caused by a restart or by one request.
 const MAX_FAILURES: u32 = 3;
 
@@ -187,7 +187,7 @@ impl Endpoints {
             .await;
     }
 
-    /// Records a lost response or a gateway error from `endpoint`, which becomes `Failing` if that
+    /// Records a missing answer or a gateway error from `endpoint`, which becomes `Failing` if that
     /// keeps happening.
     ///
     /// At most half of the reachable addresses become `Failing`. The failures may have a cause that
@@ -216,7 +216,7 @@ impl Endpoints {
         if was_up {
             tracing::warn!(
                 address = %endpoint,
-                "skipping an upstream address that keeps losing responses or returning gateway \
+                "skipping an upstream address that keeps giving no answer or returning gateway \
                  errors"
             );
         }

@@ -30,7 +30,7 @@ const MAX_TEST_DELAY: Duration = Duration::from_secs(30);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Health {
     Up,
-    /// It accepts connections, but loses responses or returns gateway errors. A successful attempt
+    /// It accepts connections, but gives no answer or returns gateway errors. A successful attempt
     /// to connect therefore does not show recovery.
     Failing,
     /// The last attempt to connect failed.
@@ -117,7 +117,7 @@ impl HealthTracker {
         }
     }
 
-    /// Records a lost response or a gateway error, and returns the number of consecutive ones.
+    /// Records a missing answer or a gateway error, and returns the number of consecutive ones.
     pub(super) fn record_failure(&self) -> u32 {
         self.failures.fetch_add(1, Relaxed).saturating_add(1)
     }
