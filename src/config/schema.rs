@@ -3,16 +3,14 @@
 //! The schema has two forms. [`SCHEMA`] is derived from the structs in `file`, and is used while a
 //! configuration is loaded. [`schema`] adapts it for editors, and `oncegate schema` prints that.
 
-use std::{collections::BTreeMap, sync::LazyLock};
+use std::sync::LazyLock;
 
-use parking_lot::Mutex;
 use schemars::{Schema, generate::SchemaSettings, json_schema, transform::transform_subschemas};
 use serde_json::{Map, Value, json};
-use toml::{Spanned, de::DeValue};
 
 use super::{
     file::ConfigFile,
-    value::{ValueError, remove_defaults},
+    value::{PARSER_KEYWORD, remove_defaults},
 };
 
 /// The schema as derived from [`ConfigFile`], with all subschemas inlined instead of `$ref`.
@@ -23,29 +21,6 @@ fn derive_schema() -> Schema {
     settings
         .into_generator()
         .into_root_schema_for::<ConfigFile>()
-}
-
-/// Parses a value that has the TOML type of its schema, and returns the error, if any.
-type Parser = fn(&Spanned<DeValue<'_>>) -> Option<ValueError>;
-
-/// The keyword with which a schema names its entry in [`PARSERS`].
-const PARSER_KEYWORD: &str = "x-parser";
-
-/// The parser of each type of value. Deriving [`SCHEMA`] fills it.
-static PARSERS: Mutex<BTreeMap<&str, Parser>> = Mutex::new(BTreeMap::new());
-
-/// Attaches `parser` to `schema`, under a `name` that no other parser has.
-pub(super) fn set_parser(schema: &mut Schema, name: &'static str, parser: Parser) {
-    PARSERS.lock().insert(name, parser);
-    schema.insert(PARSER_KEYWORD.to_owned(), name.into());
-}
-
-/// Returns the parser of `schema`. A plain table or list has none.
-pub(super) fn parser(schema: &Value) -> Option<Parser> {
-    PARSERS
-        .lock()
-        .get(schema[PARSER_KEYWORD].as_str()?)
-        .copied()
 }
 
 pub(super) fn defaults_schema() -> &'static Value {

@@ -12,10 +12,11 @@ use toml::{
 
 use super::{
     de::routes,
-    schema::{DeclaredKey, SCHEMA, all_keys, is_integer_or_boolean, keys, parser, with_type},
+    schema::{DeclaredKey, SCHEMA, all_keys, is_integer_or_boolean, keys, with_type},
     sink::Sink,
     suggest::{closest_match, quoted_list},
     types::outcome::COMBINATION_HINT,
+    value::parser,
 };
 
 /// The most keys that a hint lists. A longer list would not be readable.

@@ -1,15 +1,17 @@
 //! The field types of the configuration structs, and how their values are parsed.
 
-use std::{any::type_name, borrow::Cow, fmt, ops::Range};
+use std::{any::type_name, borrow::Cow, collections::BTreeMap, fmt, ops::Range};
 
+use parking_lot::Mutex;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema, transform::transform_subschemas};
 use serde::{
     Deserialize, Deserializer,
     de::{Error, IntoDeserializer, SeqAccess, Visitor, value::SeqAccessDeserializer},
 };
+use serde_json::Value;
 use toml::{Spanned, de::DeValue};
 
-use super::{schema::set_parser, suggest::quoted_list};
+use super::suggest::quoted_list;
 
 /// A byte range in the source text.
 pub(super) type Span = Range<usize>;
@@ -154,6 +156,29 @@ impl ValueError {
         };
         Some(Self::new::<T>(error))
     }
+}
+
+/// Parses a value that has the TOML type of its schema, and returns the error, if any.
+type Parser = fn(&Spanned<DeValue<'_>>) -> Option<ValueError>;
+
+/// The keyword with which a schema names its entry in [`PARSERS`].
+pub(super) const PARSER_KEYWORD: &str = "x-parser";
+
+/// The parser of each type of value. Deriving the schema fills it.
+static PARSERS: Mutex<BTreeMap<&str, Parser>> = Mutex::new(BTreeMap::new());
+
+/// Attaches `parser` to `schema`, under a `name` that no other parser has.
+pub(super) fn set_parser(schema: &mut Schema, name: &'static str, parser: Parser) {
+    PARSERS.lock().insert(name, parser);
+    schema.insert(PARSER_KEYWORD.to_owned(), name.into());
+}
+
+/// Returns the parser of `schema`. A plain table or list has none.
+pub(super) fn parser(schema: &Value) -> Option<Parser> {
+    PARSERS
+        .lock()
+        .get(schema[PARSER_KEYWORD].as_str()?)
+        .copied()
 }
 
 /// A type that is parsed from a TOML string, integer or boolean. All three are passed as text,

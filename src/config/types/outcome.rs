@@ -19,10 +19,9 @@ use serde::{
 use toml::{Spanned, de::DeValue};
 
 use crate::config::{
-    schema::set_parser,
     sink::Sink,
     suggest::quoted_list,
-    value::{FromText, List, Located, ParseError, Span, ValueError},
+    value::{FromText, List, Located, ParseError, Span, ValueError, set_parser},
 };
 
 /// The table form of `outcome`.
