@@ -9,21 +9,17 @@
 
 mod admin_only;
 mod comma_list;
-mod cors_section;
 mod de;
 mod diagnostic;
 mod file;
 mod interpolate;
-mod jwt_section;
 mod layers;
 mod revision;
 mod rotation;
-mod route_section;
 mod schema;
 mod sink;
 mod structure;
 pub(crate) mod suggest;
-mod tls_section;
 mod types;
 mod validate;
 mod value;
@@ -37,8 +33,11 @@ use toml::{
 };
 
 use self::{
-    diagnostic::redact, file::ConfigFile, interpolate::Context, rotation::CredentialTemplates,
-    sink::Sink, types::outcome::COMBINATION_HINT,
+    diagnostic::redact,
+    file::{ConfigFile, outcome::COMBINATION_HINT},
+    interpolate::Context,
+    rotation::CredentialTemplates,
+    sink::Sink,
 };
 pub(crate) use self::{
     diagnostic::{Diagnostic, Diagnostics, Severity},

@@ -56,7 +56,7 @@ impl ConfigSource {
         };
         let file = deserialize(&mut root, &context, &mut sink).unwrap_or_else(de::default_file);
 
-        let settings = validate::resolve_admin(&file.admin, self.base_dir());
+        let settings = validate::admin_section::resolve(&file.admin, self.base_dir());
         (settings, sink.finish())
     }
 }

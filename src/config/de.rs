@@ -11,8 +11,7 @@ use toml::{
 };
 
 use super::{
-    file::ConfigFile,
-    route_section::Route,
+    file::{ConfigFile, Route},
     schema::{SCHEMA, defaults_toml, route_schema},
     sink::Sink,
     value::NO_SPAN,

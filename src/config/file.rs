@@ -1,4 +1,5 @@
-//! The structure of the configuration file.
+//! The structure of the configuration file. Every section is declared here or in a submodule. Its
+//! values are parsed in `types`, and checked against each other in `validate`.
 //!
 //! Each field declares the name, type, description and default of one key. Deserialization, typo
 //! suggestions, the JSON Schema and the tables in `docs/reference/configuration.md` all use these
@@ -11,6 +12,10 @@
 //! The parameters of the bounded types are the allowed range: the minimum in milliseconds for a
 //! `BoundedDuration`, and the minimum and maximum for a `BoundedInt` or, in bytes, a `BoundedSize`.
 
+pub(super) mod outcome;
+mod route;
+pub(super) mod tls;
+
 use std::path::PathBuf;
 
 use ipnet::IpNet;
@@ -18,14 +23,13 @@ use oncegate_core::idempotency::policy::ScopeSource;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+pub(super) use self::route::{Fingerprint, Probe, Route, RouteSelector, Rules};
+use self::tls::{ClientTls, ServerTls, UpstreamTls};
 use super::{
     comma_list::allow_string,
-    cors_section::Cors,
-    jwt_section::Jwt,
-    route_section::{Route, Rules},
-    tls_section::{ClientTls, ServerTls, UpstreamTls},
     types::{
-        BoundedDuration, BoundedInt, BoundedSize, ReplicaCount, UNLIMITED_SIZE,
+        BoundedDuration, BoundedInt, BoundedSize, JwksLocation, Origin, ReplicaCount,
+        UNLIMITED_SIZE,
         encryption_key::{EncryptionKeys, SecretKey},
         strings::{AdminListen, AdminToken, Namespace, OtlpEndpoint, ProblemBase},
     },
@@ -253,6 +257,32 @@ pub(super) struct Store {
     /// TLS settings for PostgreSQL and the `rediss` schemes. For PostgreSQL, Sentinel and Cluster,
     /// setting any key here also enables TLS.
     pub(super) tls: ClientTls,
+}
+
+/// The `[jwt]` section: verification of JWT Bearer tokens.
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct Jwt {
+    /// oncegate loads the JSON Web Key Set from here: an `https://` URL, or `file:PATH`. The
+    /// setting is required if a scope uses `jwt:CLAIM`. A URL is refreshed every 1 to 10 minutes. A
+    /// file is refreshed every 2 seconds.
+    pub(super) jwks: Located<Option<JwksLocation>>,
+    /// The `iss` claim must have this value. An empty value accepts any issuer.
+    pub(super) issuer: Located<Option<String>>,
+    /// The `aud` claim must contain one of these values. An empty list accepts any audience.
+    pub(super) audience: List<String>,
+}
+
+/// The `[cors]` section: access for browser scripts on other origins.
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct Cors {
+    /// Scripts on these origins may send the key header, and read oncegate's errors and replays.
+    /// Each entry is an exact origin, such as `https://shop.example`. The upstream still sets the
+    /// CORS headers of its own responses.
+    pub(super) allow_origins: List<Origin>,
+    /// With `true`, these origins may also read the responses to requests with cookies
+    /// (`credentials: "include"`).
+    #[schemars(extend("default" = false))]
+    pub(super) allow_credentials: Located<bool>,
 }
 
 /// The `[admin]` section: the listener for the admin API, health checks and metrics.

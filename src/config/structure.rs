@@ -12,10 +12,10 @@ use toml::{
 
 use super::{
     de::routes,
+    file::outcome::COMBINATION_HINT,
     schema::{DeclaredKey, SCHEMA, all_keys, is_integer_or_boolean, keys, with_type},
     sink::Sink,
     suggest::{closest_match, quoted_list},
-    types::outcome::COMBINATION_HINT,
     value::parser,
 };
 

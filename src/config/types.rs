@@ -4,10 +4,13 @@ mod address;
 mod bounded;
 mod choice;
 pub(super) mod encryption_key;
+pub(super) mod fields;
 mod http_values;
+mod jwks_location;
 mod key_source;
-pub(super) mod outcome;
+mod origin;
 mod patterns;
+mod pem;
 mod scope_source;
 pub(super) mod store_url;
 pub(super) mod strings;
@@ -16,9 +19,13 @@ pub(super) mod units;
 use schemars::{Schema, json_schema};
 
 pub(super) use self::{
+    address::LookupService,
     bounded::{BoundedDuration, BoundedInt, BoundedSize, ReplicaCount, UNLIMITED_SIZE},
     choice::{WhenInFlight, WhenUnknown},
     http_values::{ConflictStatus, MismatchStatus},
+    jwks_location::JwksLocation,
+    origin::Origin,
+    pem::{Pem, PemSource},
 };
 use super::value::{FromText, ParseError};
 

@@ -6,10 +6,14 @@
 //! A value that failed to parse has been replaced by its default. A check therefore asks
 //! `Sink::is_invalid` before it reports a problem that such a default could have caused.
 
+pub(super) mod admin_section;
 mod conditions;
+mod cors_section;
 mod echo;
 mod fields;
+mod jwt_section;
 mod key_sources;
+mod outcome;
 mod postgres_tls;
 mod probe;
 mod proxy_settings;
@@ -18,6 +22,9 @@ pub(super) mod route_rules;
 mod routes;
 mod scope;
 mod store_section;
+mod telemetry_section;
+mod tls_section;
+mod upstream_section;
 mod warnings;
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
@@ -27,20 +34,17 @@ use oncegate_core::{idempotency::policy::ScopeSource, routes::RouteTable};
 use super::{
     Settings,
     diagnostic::{Diagnostic, Diagnostics},
-    file::{self, ConfigFile},
+    file::ConfigFile,
     interpolate::Env,
-    jwt_section,
-    layers::SYSTEM_TOKEN_FILE,
     sink::Sink,
     types::WhenUnknown,
     value::{List, Located, Span},
 };
 use crate::{
-    admin::{self, token_file::TokenFile},
     format_host_port, jwt,
     proxy::ListenAddress,
     store::Rotation,
-    telemetry::{log, otlp},
+    telemetry::log,
     upstream::{self, HttpVersion, Target},
 };
 
@@ -72,7 +76,7 @@ fn build_settings(
     env: Env<'_>,
     sink: &mut Sink,
 ) -> Option<Settings> {
-    let upstream = resolve_upstream(&file.upstream, base_dir, sink);
+    let upstream = upstream_section::resolve(&file.upstream, base_dir, sink);
 
     let defaults = routes::resolve_defaults(file, sink);
     let routes = routes::resolve(file, sink);
@@ -89,7 +93,7 @@ fn build_settings(
 
     let store = store_section::resolve(&file.store, rotation, base_dir, env, sink);
     let jwt = resolve_jwt(file, base_dir, sink);
-    let telemetry = resolve_telemetry(&file.telemetry, sink);
+    let telemetry = telemetry_section::resolve(&file.telemetry, sink);
 
     let mut all_routes = vec![&defaults];
     all_routes.extend(routes.iter().flatten());
@@ -111,74 +115,12 @@ fn build_settings(
         store,
         routes: route_table,
         jwt,
-        admin: resolve_admin(&file.admin, base_dir),
+        admin: admin_section::resolve(&file.admin, base_dir),
         log: log::Settings {
             level: file.log.level.value,
             format: file.log.format.value,
         },
         telemetry,
-    })
-}
-
-/// Builds the settings of `[upstream]`. Returns `None` if it has no usable URL or TLS settings.
-fn resolve_upstream(
-    section: &file::Upstream,
-    base_dir: &Path,
-    sink: &mut Sink,
-) -> Option<upstream::Settings> {
-    let response_timeout = section.response_timeout.value.0;
-    // The check compares `response_timeout` with `max_execution`, so either can be at fault.
-    let span = span_or_fallback(&section.response_timeout, &section.max_execution);
-    route_rules::check_response_timeout(response_timeout, span, section, sink);
-
-    let health_uri = &section.health_uri;
-    if let Some(span) = &section.try_duration.span
-        && health_uri.value.is_none()
-        && !sink.is_invalid(health_uri)
-    {
-        let message = "`upstream.try_duration` requires `upstream.health_uri`";
-        let hint = "remove it, or set `health_uri` to a path such as \"/health\"";
-        sink.error(Some(span.clone()), message).hint(hint);
-    }
-
-    let urls = section.url.as_ref()?;
-    if urls.value.is_empty() {
-        let message = "`upstream.url` is empty";
-        let hint = "for example `http://127.0.0.1:9000`";
-        sink.error(urls.span.clone(), message).hint(hint);
-        return None;
-    }
-    let targets: Vec<Target> = urls
-        .value
-        .iter()
-        .map(|url| resolve_socket_path(&url.value, base_dir))
-        .collect();
-
-    let mut tls = None;
-    let uses_tls = targets
-        .iter()
-        .any(|target| matches!(target, Target::Tls { .. }));
-    if uses_tls {
-        tls = Some(section.tls.build_client(base_dir, sink)?);
-    } else if section.tls.is_set() {
-        let message = "`upstream.tls` requires an `https://` upstream";
-        let hint = "remove it, or set `url = \"https://HOST:PORT\"`";
-        sink.error(section.tls.span(), message).hint(hint);
-    }
-
-    Some(upstream::Settings {
-        targets: distinct(&targets),
-        http: section.http.value,
-        tls,
-        connect_timeout: section.connect_timeout.value.0,
-        response_timeout,
-        max_execution: section.max_execution.value.0,
-        idle_reuse: section.idle_reuse.value.0,
-        max_connections: section.max_connections.value.as_usize(),
-        host: section.host.value,
-        forwarded: section.forwarded.value,
-        health_uri: health_uri.value.clone(),
-        try_duration: section.try_duration.value.0,
     })
 }
 
@@ -189,40 +131,6 @@ fn resolve_jwt(file: &ConfigFile, base_dir: &Path, sink: &mut Sink) -> Option<jw
         .find(|source| matches!(source.value, ScopeSource::Jwt(_)))?;
 
     jwt_section::resolve(&file.jwt, first_use, base_dir, sink)
-}
-
-/// Builds the trace export settings. Reports an error if `otlp_endpoint` is set in a build without
-/// OTLP support.
-fn resolve_telemetry(section: &file::Telemetry, sink: &mut Sink) -> otlp::Settings {
-    let setting = &section.otlp_endpoint;
-
-    if setting.value.is_some() && !otlp::BUILT_IN {
-        let message = "cannot export traces: this binary was built without the `otlp` feature";
-        let hint = "use the container image, build with `cargo build --release --features otlp`, \
-                    or remove `otlp_endpoint`";
-        sink.error(setting.span.clone(), message).hint(hint);
-    }
-
-    otlp::Settings {
-        endpoint: setting.value.clone().map(|endpoint| endpoint.0),
-    }
-}
-
-pub(super) fn resolve_admin(section: &file::Admin, base_dir: &Path) -> admin::Settings {
-    // A token file at a default path is read only if its owner and permissions show that no
-    // untrusted user has chosen the token. `is_default` enables that check. The path also counts as
-    // the default if the configuration spells it out, as the example configuration does.
-    let default_paths = ["oncegate.token", SYSTEM_TOKEN_FILE].map(Path::new);
-    let token_file = section.token_file.value.as_deref().map(|path| TokenFile {
-        path: base_dir.join(path),
-        is_default: default_paths.contains(&path),
-    });
-
-    admin::Settings {
-        listen: section.listen.value.0.clone(),
-        token: section.token.value.clone().map(|token| token.0),
-        token_file,
-    }
 }
 
 /// Returns where to report a conflict between two keys: at `key`, or at `fallback` if `key` has its

@@ -7,8 +7,7 @@ use oncegate_core::routes::PathTemplate;
 
 use super::{ConfigSource, append_flag};
 use crate::config::{
-    file::ConfigFile,
-    route_section::{Route, RouteSelector, Rules},
+    file::{ConfigFile, Route, RouteSelector, Rules},
     sink::Sink,
     value::{FromText, Located, NO_SPAN, ParseError, Span},
 };

@@ -236,6 +236,25 @@ pub(super) fn strip_empty_authority(text: &str) -> &str {
     text
 }
 
+#[derive(Clone)]
+pub(in crate::config) struct LookupService(pub(in crate::config) Target);
+
+impl FromText for LookupService {
+    const EXPECTED: &'static str =
+        "one URL like \"http://127.0.0.1:9500\" or \"unix:/run/lookup.sock\"";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        match Target::parse(text)? {
+            Target::Tls { .. } => {
+                let hint = "run the lookup service next to oncegate, and use `http://HOST:PORT` \
+                            or `unix:PATH`";
+                Err(ParseError::new("`probe.upstream` does not support TLS").hint(hint))
+            }
+            target @ (Target::Tcp { .. } | Target::Unix(_)) => Ok(Self(target)),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

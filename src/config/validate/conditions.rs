@@ -15,9 +15,8 @@ use oncegate_core::idempotency::{
 
 use super::fields::is_fingerprinted;
 use crate::config::{
-    route_section::{Route, Rules},
+    file::{Route, Rules, outcome::OutcomeConditions},
     sink::Sink,
-    types::outcome::OutcomeConditions,
     value::Located,
 };
 

@@ -14,7 +14,11 @@ use oncegate_core::{
     routes::Route,
 };
 
-use crate::config::{file::ConfigFile, route_section::Rules, sink::Sink, value::later_span};
+use crate::config::{
+    file::{ConfigFile, Rules},
+    sink::Sink,
+    value::later_span,
+};
 
 /// Checks the key and the probe of `policy`, which was built from `rules`.
 pub(super) fn check(rules: &Rules, policy: &Policy, sink: &mut Sink) {

@@ -7,7 +7,7 @@ use oncegate_core::idempotency::{
     policy::{BodyFormat, ScopeSource},
 };
 
-use crate::config::route_section::{Fingerprint, Rules};
+use crate::config::file::{Fingerprint, Rules};
 
 pub(super) fn header_of(source: &ScopeSource) -> Option<&HeaderName> {
     let (ScopeSource::Header(name) | ScopeSource::TrustedHeader(name)) = source else {

@@ -9,8 +9,7 @@ use oncegate_core::idempotency::{
 
 use super::fields::{is_within, reads_field};
 use crate::config::{
-    file::ConfigFile,
-    route_section::{Fingerprint, Rules},
+    file::{ConfigFile, Fingerprint, Rules},
     sink::Sink,
     types::units::format_duration,
     value::{List, Located, Span, later_span},

@@ -23,8 +23,7 @@ use super::{
     key_sources::{self, only_source},
 };
 use crate::config::{
-    file::ConfigFile,
-    route_section::{Probe, Rules},
+    file::{ConfigFile, Probe, Rules},
     sink::Sink,
     types::WhenUnknown,
     value::{List, Located, Span, later_span},

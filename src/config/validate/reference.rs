@@ -12,8 +12,7 @@ use oncegate_core::idempotency::{
 
 use super::fields::{header_of, reads_field};
 use crate::config::{
-    file::ConfigFile,
-    route_section::Rules,
+    file::{ConfigFile, Rules},
     sink::Sink,
     value::{FromText, ParseError},
 };

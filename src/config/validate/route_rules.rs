@@ -10,8 +10,7 @@ use oncegate_core::idempotency::{
 
 use super::{scope, span_or_fallback};
 use crate::config::{
-    file::{ConfigFile, Upstream},
-    route_section::{Fingerprint, Rules},
+    file::{ConfigFile, Fingerprint, Rules, Upstream},
     sink::Sink,
     types::units::format_duration,
     value::{ParseError, Span, later_span},

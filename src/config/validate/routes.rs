@@ -18,8 +18,7 @@ use super::{
     conditions, distinct_values, echo, key_sources, probe, reference, route_rules, scope, values,
 };
 use crate::config::{
-    file::ConfigFile,
-    route_section::Rules,
+    file::{ConfigFile, Rules},
     sink::Sink,
     types::{OrAuto, WhenInFlight},
 };

@@ -9,8 +9,7 @@ use oncegate_core::idempotency::policy::{
 use super::distinct_values;
 use crate::{
     config::{
-        file::ConfigFile,
-        route_section::Rules,
+        file::{ConfigFile, Rules},
         sink::Sink,
         value::{Located, later_span},
     },

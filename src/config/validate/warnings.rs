@@ -17,8 +17,12 @@ use oncegate_core::{
 use super::fields::is_within;
 use crate::{
     config::{
-        Settings, de::default_file, file::ConfigFile, interpolate::Env, route_section::Rules,
-        sink::Sink, tls_section::Pem, types::WhenUnknown,
+        Settings,
+        de::default_file,
+        file::{ConfigFile, Rules},
+        interpolate::Env,
+        sink::Sink,
+        types::{Pem, WhenUnknown},
     },
     jwt,
     report::{ALL_OFF, ALL_OFF_REMEDY},

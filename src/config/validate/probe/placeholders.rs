@@ -15,7 +15,7 @@ use oncegate_core::{
 };
 
 use crate::config::{
-    route_section::Rules,
+    file::Rules,
     sink::Sink,
     validate::{fields::is_fingerprinted, key_sources::only_source},
     value::{Located, Span},

@@ -9,7 +9,7 @@ use oncegate_core::idempotency::policy::{Mode, StatusPattern};
 use crate::{
     config::{
         Settings,
-        route_section::Rules,
+        file::Rules,
         sink::Sink,
         types::{
             BoundedDuration, WhenUnknown,

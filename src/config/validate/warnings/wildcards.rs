@@ -3,8 +3,7 @@
 use std::fmt::Display;
 
 use crate::config::{
-    file::ConfigFile,
-    route_section::{Probe, Rules},
+    file::{ConfigFile, Probe, Rules},
     sink::Sink,
     validate::key_sources,
     value::{List, Span},

@@ -1,13 +1,9 @@
-//! Parses the `outcome` key, which classifies upstream status codes using explicit lists or a
+//! Declares the `outcome` key, which classifies upstream status codes using explicit lists or a
 //! preset.
-//!
-//! The doc comments of the types that derive `JsonSchema` are also user documentation.
 
 use std::fmt;
 
-use oncegate_core::idempotency::policy::{
-    Preset, StatusClass, StatusClasses, StatusPattern, condition::Condition,
-};
+use oncegate_core::idempotency::policy::{Preset, StatusPattern, condition::Condition};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{
     Deserialize, Deserializer,
@@ -19,7 +15,6 @@ use serde::{
 use toml::{Spanned, de::DeValue};
 
 use crate::config::{
-    sink::Sink,
     suggest::quoted_list,
     value::{FromText, List, Located, ParseError, Span, ValueError, set_parser},
 };
@@ -30,14 +25,14 @@ pub(in crate::config) struct StatusLists {
     /// A status in this list means that the request was executed. The response is stored and
     /// replayed.
     #[schemars(extend("default" = []))]
-    store: List<StatusPattern>,
+    pub(in crate::config) store: List<StatusPattern>,
     /// A status in this list means that the request was not executed. The response is forwarded,
     /// and the key is released.
     #[schemars(extend("default" = []))]
-    release: List<StatusPattern>,
+    pub(in crate::config) release: List<StatusPattern>,
     /// A status in this list leaves it unknown whether the request was executed.
     #[schemars(extend("default" = []))]
-    unknown: List<StatusPattern>,
+    pub(in crate::config) unknown: List<StatusPattern>,
     /// A condition in this list means that the request was not executed, although its status is
     /// stored. Its form is `json:/POINTER=VALUE`, `xml:/PATH=VALUE`, `header:NAME=VALUE` or
     /// `body=TEXT`. A match releases the key if every condition with a value in `unknown_if` is
@@ -192,104 +187,4 @@ impl OutcomeSetting {
             Self::Lists(lists) => lists.release.span.clone(),
         }
     }
-
-    /// Builds the status classification, reporting every status that appears in two lists.
-    pub(in crate::config) fn resolve_classes(&self, sink: &mut Sink) -> StatusClasses {
-        match self {
-            Self::Preset(preset) | Self::PresetWithConditions(preset, _) => (*preset).into(),
-            Self::Lists(lists) => lists.resolve_classes(sink),
-        }
-    }
-}
-
-/// One pattern in the list `store`, `release` or `unknown`.
-struct StatusEntry {
-    pattern: StatusPattern,
-    class: StatusClass,
-    span: Option<Span>,
-}
-
-impl StatusLists {
-    /// Builds the status classification. `StatusClasses::new` stops at the first conflict, so each
-    /// conflicting entry is reported and removed until none is left.
-    fn resolve_classes(&self, sink: &mut Sink) -> StatusClasses {
-        let mut entries = self.entries_in_file_order();
-
-        loop {
-            let patterns: Vec<_> = entries
-                .iter()
-                .map(|entry| (entry.pattern, entry.class))
-                .collect();
-            let conflict = match StatusClasses::new(&patterns) {
-                Ok(classes) => return classes,
-                Err(conflict) => conflict,
-            };
-
-            let classes = [conflict.first, conflict.second];
-            let Some(index) = last_conflicting_entry(&entries, conflict.status, classes) else {
-                // This cannot happen, because the conflict was found among these entries.
-                return StatusClasses::default();
-            };
-            let entry = entries.remove(index);
-
-            let other_class = if entry.class == conflict.first {
-                conflict.second
-            } else {
-                conflict.first
-            };
-            report_conflict(entry, conflict.status, other_class, sink);
-        }
-    }
-
-    fn entries_in_file_order(&self) -> Vec<StatusEntry> {
-        let mut entries = Vec::new();
-        for (list, class) in [
-            (&self.store, StatusClass::Store),
-            (&self.release, StatusClass::Release),
-            (&self.unknown, StatusClass::Unknown),
-        ] {
-            for pattern in &list.value {
-                entries.push(StatusEntry {
-                    pattern: pattern.value,
-                    class,
-                    span: pattern.span.clone(),
-                });
-            }
-        }
-
-        entries.sort_by_key(|entry| entry.span.as_ref().map(|span| span.start));
-        entries
-    }
-}
-
-/// Returns the index of the last entry that puts `status` into one of the conflicting `classes`.
-fn last_conflicting_entry(
-    entries: &[StatusEntry],
-    status: u16,
-    classes: [StatusClass; 2],
-) -> Option<usize> {
-    // A more specific pattern overrides a less specific one, as `404` overrides `4xx`, so only the
-    // most specific patterns for a status can conflict. `max_by_key` returns the last of them,
-    // which is the one written last.
-    let (index, _) = entries
-        .iter()
-        .enumerate()
-        .filter(|(_, entry)| classes.contains(&entry.class) && entry.pattern.covers(status))
-        .max_by_key(|(_, entry)| entry.pattern.specificity())?;
-    Some(index)
-}
-
-fn report_conflict(entry: StatusEntry, status: u16, other_class: StatusClass, sink: &mut Sink) {
-    // The lists in `[defaults]` are checked again for every route that inherits them.
-    if sink.has_error_at(&entry.span) {
-        return;
-    }
-
-    let message = format!(
-        "{status} is in both `{}` and `{}`",
-        other_class.as_ref(),
-        entry.class.as_ref()
-    );
-    let hint = "remove it from one list; routes also inherit the lists in `[defaults]`";
-    sink.error(entry.span, message).hint(hint);
 }

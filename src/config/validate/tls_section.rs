@@ -1,121 +1,22 @@
-//! Declares the `server.tls`, `upstream.tls` and `store.tls` sections. The doc comments of their
-//! fields are also user documentation.
+//! Validates `server.tls`, `upstream.tls` and `store.tls`.
 //!
 //! Certificates and keys are loaded during validation, so that errors point at the setting.
 
 use std::path::{Path, PathBuf};
 
-use schemars::{JsonSchema, Schema, json_schema};
-use serde::Deserialize;
-
-use super::{
-    sink::Sink,
-    value::{FromText, Located, ParseError, Span},
+use crate::{
+    config::{
+        file::tls::{ClientTls, ServerTls, UpstreamTls},
+        sink::Sink,
+        types::{Pem, PemSource},
+    },
+    tls::{
+        Client, ClientSettings, Setting, SettingsError, Verification,
+        server::{self, Server, ServerSettings},
+    },
 };
-use crate::tls::{
-    Client, ClientSettings, Setting, SettingsError, Verification,
-    server::{self, ClientAuth, Server, ServerSettings},
-};
-
-/// The `store.tls` table: TLS for connections to PostgreSQL or Redis.
-#[derive(Deserialize, JsonSchema)]
-pub(super) struct ClientTls {
-    /// This PEM file holds the CAs that verify the server. An empty value selects the system's CAs.
-    pub(super) ca: Pem,
-    /// This PEM file holds the client certificate chain, for mutual TLS.
-    pub(super) cert: Pem,
-    /// This is the private key for `cert`: the path of a PEM file, or `${file:/run/secrets/key}`.
-    pub(super) key: Pem,
-    /// The server's certificate must have this name. An empty value selects the host that oncegate
-    /// connects to.
-    pub(super) server_name: Located<Option<String>>,
-}
-
-/// The `upstream.tls` table: TLS for connections to the upstream.
-#[derive(Clone, Deserialize, JsonSchema)]
-pub(super) struct UpstreamTls {
-    /// This PEM file holds the CAs that verify the upstream. An empty value selects the system's
-    /// CAs.
-    pub(super) ca: Pem,
-    /// This PEM file holds the client certificate chain, for mutual TLS.
-    pub(super) cert: Pem,
-    /// This is the private key for `cert`: the path of a PEM file, or `${file:/run/secrets/key}`.
-    pub(super) key: Pem,
-    /// The upstream's certificate must have this name. An empty value selects the host in `url`.
-    pub(super) server_name: Located<Option<String>>,
-    /// With `true`, oncegate verifies the upstream's certificate. `false` is insecure.
-    #[schemars(extend("default" = true))]
-    pub(super) verify: Located<bool>,
-}
-
-/// The `server.tls` table: TLS for connections from clients.
-#[derive(Deserialize, JsonSchema)]
-pub(super) struct ServerTls {
-    /// This PEM file holds the server's certificate chain. An empty value disables TLS.
-    pub(super) cert: Pem,
-    /// This is the private key for `cert`: the path of a PEM file, or `${file:/run/secrets/key}`.
-    pub(super) key: Pem,
-    /// This PEM file holds the CAs that verify client certificates.
-    pub(super) client_ca: Pem,
-    /// This selects whether clients authenticate with a certificate: `none`, `optional` or
-    /// `required`.
-    #[schemars(extend("default" = "none"))]
-    pub(super) client_auth: Located<ClientAuth>,
-}
-
-/// A setting that holds PEM data, or is empty.
-pub(super) type Pem = Located<Option<PemSource>>;
-
-/// PEM data, configured as a file path or as text.
-#[derive(Clone, PartialEq, Eq)]
-pub(super) enum PemSource {
-    File(PathBuf),
-    /// PEM text, usually expanded from `${file:…}` or `${VAR}`.
-    Inline(String),
-}
-
-impl FromText for PemSource {
-    const EXPECTED: &'static str = "the path of a PEM file";
-    const ERRORS_OMIT_INPUT: bool = true;
-
-    fn parse(text: &str) -> Result<Self, ParseError> {
-        if text.contains("-----BEGIN ") {
-            Ok(Self::Inline(text.to_owned()))
-        } else if text.contains(['\n', '\0']) {
-            Err(ParseError::new("expected a file path or PEM data")
-                .hint("PEM data starts with a line like `-----BEGIN CERTIFICATE-----`"))
-        } else {
-            Ok(Self::File(text.into()))
-        }
-    }
-
-    fn schema() -> Schema {
-        json_schema!({ "type": "string", "x-type": "PEM" })
-    }
-}
 
 impl ClientTls {
-    pub(super) fn is_set(&self) -> bool {
-        self.ca.value.is_some()
-            || self.cert.value.is_some()
-            || self.key.value.is_some()
-            || self.server_name.value.is_some()
-    }
-
-    /// Returns where to report a problem with the whole table: at the first setting that differs
-    /// from its default.
-    pub(super) fn span(&self) -> Option<Span> {
-        for pem in [&self.ca, &self.cert, &self.key] {
-            if pem.value.is_some() {
-                return pem.span.clone();
-            }
-        }
-        if self.server_name.value.is_some() {
-            return self.server_name.span.clone();
-        }
-        None
-    }
-
     /// Builds the TLS client, or reports an error under the name `section` and returns `None`.
     ///
     /// `base` has the settings from outside this table, such as those in a PostgreSQL URL. It says
@@ -168,38 +69,6 @@ impl ClientTls {
 }
 
 impl UpstreamTls {
-    /// Returns the settings that this table has in common with `store.tls`.
-    fn common(&self) -> ClientTls {
-        let Self {
-            ca,
-            cert,
-            key,
-            server_name,
-            verify: _,
-        } = self.clone();
-        ClientTls {
-            ca,
-            cert,
-            key,
-            server_name,
-        }
-    }
-
-    pub(super) fn is_set(&self) -> bool {
-        self.common().is_set() || !self.verify.value
-    }
-
-    pub(super) fn span(&self) -> Option<Span> {
-        let common = self.common();
-        if common.is_set() {
-            return common.span();
-        }
-        if !self.verify.value {
-            return self.verify.span.clone();
-        }
-        None
-    }
-
     /// Builds the TLS client, or reports an error and returns `None`.
     ///
     /// A `ca` together with `verify = false` is an error too, but the client is still built.
@@ -265,10 +134,6 @@ impl ServerTls {
         };
         sink.error(invalid.pem.span.clone(), invalid.unusable_message(&reason));
         None
-    }
-
-    fn requests_client_cert(&self) -> bool {
-        self.client_auth.value != ClientAuth::None
     }
 
     /// Checks that `client_auth` and `client_ca` are either both set or both unset.

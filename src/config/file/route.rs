@@ -1,15 +1,13 @@
 //! The keys of `[defaults]` and `[[route]]`. A route inherits each of the [`Rules`] that it does
 //! not set from `[defaults]`.
-//!
-//! The fields are declared as in [`super::file`], so their doc comments are user documentation.
 
 use std::collections::BTreeMap;
 
 use http::{HeaderName, Method};
 use oncegate_core::{
     idempotency::{
-        FieldSource, RouteName,
-        message::{JsonPointer, ParseSourceError},
+        RouteName,
+        message::JsonPointer,
         policy::{
             Anonymous, AuthorizeRequest, BodyFormat, KeyPattern, KeySource, Mode, OnStoreDown,
             ReferenceSource, ScopeSource, StatusPattern, Uniqueness,
@@ -22,14 +20,15 @@ use oncegate_core::{
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::{
+use super::outcome::OutcomeSetting;
+use crate::config::{
     types::{
-        BoundedDuration, BoundedInt, BoundedSize, ConflictStatus, MismatchStatus, OrAuto,
-        WhenInFlight, WhenUnknown, outcome::OutcomeSetting,
+        BoundedDuration, BoundedInt, BoundedSize, ConflictStatus, LookupService, MismatchStatus,
+        OrAuto, WhenInFlight, WhenUnknown,
+        fields::{EchoField, MemberPointer, ResponseField, StampField},
     },
-    value::{FromText, List, Located, ParseError},
+    value::{List, Located},
 };
-use crate::upstream::Target;
 
 /// Upper bound for the body size limits. Bodies are buffered in memory, and a record must fit in
 /// every store.
@@ -37,410 +36,295 @@ const MAX_BODY_BYTES: u64 = 256 << 20;
 
 /// One `[[route]]`.
 #[derive(JsonSchema)]
-pub(super) struct Route {
+pub(in crate::config) struct Route {
     #[schemars(flatten)]
-    pub(super) selector: RouteSelector,
+    pub(in crate::config) selector: RouteSelector,
     #[schemars(flatten)]
-    pub(super) rules: Rules,
+    pub(in crate::config) rules: Rules,
 }
 
 /// The keys that name a `[[route]]` and select its requests.
 #[derive(Deserialize, JsonSchema)]
-pub(super) struct RouteSelector {
+pub(in crate::config) struct RouteSelector {
     /// The name identifies the route in logs, metrics and records. It must be unique. It has up to
     /// 100 printable ASCII characters.
     #[schemars(required)]
-    pub(super) name: Option<Located<RouteName>>,
+    pub(in crate::config) name: Option<Located<RouteName>>,
     /// The request's path must match this template, such as `/payments`, `/accounts/{id}/transfers`
     /// or `/files/{*rest}`.
     #[schemars(required)]
-    pub(super) path: Option<Located<PathTemplate>>,
+    pub(in crate::config) path: Option<Located<PathTemplate>>,
     /// The request's host must match this pattern, such as `api.example.com` or `*.example.com`. An
     /// empty value matches any host.
-    pub(super) host: Located<Option<HostPattern>>,
+    pub(in crate::config) host: Located<Option<HostPattern>>,
     /// With `true`, the path is matched case-insensitively. Set this if the upstream ignores case.
     #[schemars(extend("default" = false))]
-    pub(super) ignore_case: Located<bool>,
+    pub(in crate::config) ignore_case: Located<bool>,
     /// All of these conditions must hold for the request. `FIELD` holds if the field is present.
     /// `FIELD=VALUE` holds if it has that value. A field is `json:/POINTER`, `xml:/PATH`,
     /// `form:NAME`, `query:NAME` or `header:NAME`.
-    pub(super) when: List<Condition>,
+    pub(in crate::config) when: List<Condition>,
 }
 
 /// The keys that are valid in both `[defaults]` and `[[route]]`.
 #[derive(Clone, Deserialize, JsonSchema)]
-pub(super) struct Rules {
+pub(in crate::config) struct Rules {
     /// `enforce` protects requests. `shadow` forwards them, and counts what `enforce` would have
     /// done. `off` only forwards them.
     #[schemars(extend("default" = "enforce"))]
-    pub(super) mode: Located<Mode>,
+    pub(in crate::config) mode: Located<Mode>,
     /// oncegate protects requests with these methods. A route matches only these methods.
     #[schemars(extend("default" = ["POST", "PATCH"]))]
-    pub(super) methods: List<Method>,
+    pub(in crate::config) methods: List<Method>,
     /// Location and format of the idempotency key.
-    pub(super) key: Key,
+    pub(in crate::config) key: Key,
     /// These credentials identify the caller: `header:NAME`, `cookie:NAME`, `query:NAME`,
     /// `jwt:CLAIM` (needs `[jwt]`), `client-cert` (needs `server.tls`), `trusted-header:NAME`
     /// (needs `server.trusted_proxies`) or `forward-auth` (needs `forward_auth`). If a request has
     /// several of them, they identify the caller together. With an empty list, all callers share
     /// their keys.
     #[schemars(extend("default" = ["header:Authorization", "header:X-API-Key"]))]
-    pub(super) scope: List<ScopeSource>,
+    pub(in crate::config) scope: List<ScopeSource>,
     /// This applies to a request that has an idempotency key but none of the credentials in
     /// `scope`. With `reject`, it gets 400. With `share`, all such requests count as one caller.
     /// Requests with cookies are never shared.
     #[schemars(extend("default" = "reject"))]
-    pub(super) anonymous: Located<Anonymous>,
+    pub(in crate::config) anonymous: Located<Anonymous>,
     /// The upstream lookup used by `scope = ["forward-auth"]`.
-    pub(super) forward_auth: ForwardAuth,
+    pub(in crate::config) forward_auth: ForwardAuth,
     /// Tenant and credential headers that must not differ in a retry. Common names are recognized
     /// by default.
-    pub(super) caller_headers: CallerHeaders,
+    pub(in crate::config) caller_headers: CallerHeaders,
     /// Parts of a retry that must match the original request.
-    pub(super) fingerprint: Fingerprint,
+    pub(in crate::config) fingerprint: Fingerprint,
     /// This applies to a retry that arrives while the original is running. With `reject`, it
     /// gets 409. With `wait`, it waits for the original's response.
     #[schemars(extend("default" = "reject"))]
-    pub(super) in_flight: Located<WhenInFlight>,
+    pub(in crate::config) in_flight: Located<WhenInFlight>,
     /// With `in_flight = "wait"`, a concurrent retry waits at most this long.
     #[schemars(extend("default" = "10s"))]
-    pub(super) wait_timeout: Located<BoundedDuration<1>>,
+    pub(in crate::config) wait_timeout: Located<BoundedDuration<1>>,
     /// This replaces `upstream.response_timeout` for the route's requests, with or without a key.
     /// An empty value keeps that timeout.
-    pub(super) response_timeout: Located<Option<BoundedDuration<1>>>,
+    pub(in crate::config) response_timeout: Located<Option<BoundedDuration<1>>>,
     /// A running request's idempotency key stays reserved for this long, unless its instance renews
     /// the reservation. A crashed instance is detected after this time. The value must be at least
     /// 1s. It must also be at least four times `store.timeout`.
     #[schemars(extend("default" = "30s"))]
-    pub(super) lease: Located<BoundedDuration<1000>>,
+    pub(in crate::config) lease: Located<BoundedDuration<1000>>,
     /// A record is kept for this long. After that, the same key executes again. Make it longer than
     /// your clients keep retrying.
     #[schemars(extend("default" = "24h"))]
-    pub(super) retention: Located<BoundedDuration<1>>,
+    pub(in crate::config) retention: Located<BoundedDuration<1>>,
     /// This applies to a retry of a request whose outcome is unknown. With `hold`, it gets 409.
     /// With `retry`, it executes again. With `probe`, oncegate [queries the upstream](probes.md).
     #[schemars(extend("default" = "hold"))]
-    pub(super) unknown: Located<WhenUnknown>,
+    pub(in crate::config) unknown: Located<WhenUnknown>,
     /// The upstream lookup used by `unknown = "probe"`.
-    pub(super) probe: Probe,
+    pub(in crate::config) probe: Probe,
     /// oncegate adds a random UUID in this field to each forwarded request that has a key:
     /// `json:/POINTER` or `form:NAME`. A probe or an operator can then find the request's
     /// operation. An empty value adds nothing.
-    pub(super) stamp: Located<Option<StampField>>,
+    pub(in crate::config) stamp: Located<Option<StampField>>,
     /// oncegate stores these values of the request, so that operators can identify a record. The
     /// list has up to 8 of `json:/POINTER`, `xml:/PATH`, `header:NAME`, `form:NAME`, `query:NAME`,
     /// `path` and `key`. Each value is limited to 255 bytes. Credentials are not allowed.
-    pub(super) reference: List<ReferenceSource>,
+    pub(in crate::config) reference: List<ReferenceSource>,
     /// With `true`, a record holds the request's path, without the query, until it is completed.
     /// The path is encrypted like a reference. It is omitted if `reference` has 8 entries. Set this
     /// to `false` if paths contain secrets.
     #[schemars(extend("default" = true))]
-    pub(super) keep_path: Located<bool>,
+    pub(in crate::config) keep_path: Located<bool>,
     /// Which upstream statuses mean that the request was executed, was not executed, or has an
     /// unknown outcome: a table of status lists, or the preset `stripe`, `success-only` or
     /// `webhook`. Conditions can follow a preset: `["webhook", { release_if = ["body!=ok"] }]`.
-    pub(super) outcome: OutcomeSetting,
+    pub(in crate::config) outcome: OutcomeSetting,
     /// A request gets this status if it reuses the key of a different request: 422 or 409.
     #[schemars(extend("default" = 422))]
-    pub(super) mismatch_status: Located<MismatchStatus>,
+    pub(in crate::config) mismatch_status: Located<MismatchStatus>,
     /// This replaces every 409 that oncegate itself sends, apart from `mismatch_status`: 409, or
     /// 504 for clients that take a 409 to mean that the operation failed.
     #[schemars(extend("default" = 409))]
-    pub(super) conflict_status: Located<ConflictStatus>,
+    pub(in crate::config) conflict_status: Located<ConflictStatus>,
     /// The body of a protected request may have this size. A larger request gets 413.
     #[schemars(extend("default" = "32MiB"))]
-    pub(super) max_request_body: Located<BoundedSize<0, MAX_BODY_BYTES>>,
+    pub(in crate::config) max_request_body: Located<BoundedSize<0, MAX_BODY_BYTES>>,
     /// oncegate stores a response body of up to this size. It only forwards a larger response, and
     /// retries then get 409.
     #[schemars(extend("default" = "1MiB"))]
-    pub(super) max_response_body: Located<BoundedSize<0, MAX_BODY_BYTES>>,
+    pub(in crate::config) max_response_body: Located<BoundedSize<0, MAX_BODY_BYTES>>,
     /// Header filtering and authorization for replayed responses.
-    pub(super) replay: Replay,
+    pub(in crate::config) replay: Replay,
     /// At most this many executions run at once on a route. Further requests get 503. Probes,
     /// `forward-auth` lookups, `replay.authorize` requests and bypassed requests count too. `0`
     /// means no limit. `"auto"` means 512 on a `[[route]]`. It means no limit for requests that
     /// match no route.
     #[schemars(extend("default" = "auto"))]
-    pub(super) max_executions: Located<OrAuto<BoundedInt<0, 1_000_000>>>,
+    pub(in crate::config) max_executions: Located<OrAuto<BoundedInt<0, 1_000_000>>>,
     /// This applies to a request that arrives while the store is unreachable. With `reject`, it
     /// gets 503. With `bypass`, oncegate forwards it unprotected.
     #[schemars(extend("default" = "reject"))]
-    pub(super) store_down: Located<OnStoreDown>,
+    pub(in crate::config) store_down: Located<OnStoreDown>,
 }
 
 /// A route's `key` table: the location and format of the idempotency key.
 #[derive(Clone, Deserialize, JsonSchema)]
-pub(super) struct Key {
+pub(in crate::config) struct Key {
     /// This request header carries the key. The setting is shorthand for
     /// `sources = ["header:NAME"]`.
     #[schemars(extend("default" = "Idempotency-Key"))]
-    pub(super) header: Located<HeaderName>,
+    pub(in crate::config) header: Located<HeaderName>,
     /// oncegate looks for the key in these places: `header:NAME`, `json:/POINTER`, `xml:/PATH`,
     /// `form:NAME` or `query:NAME`. It uses the first one that is present. On a `[[route]]`, the
     /// last entry can be `request-hash`. A nested list combines several fields into one key. Set
     /// either this or `header`.
     #[schemars(extend("default" = ["header:Idempotency-Key"]))]
-    pub(super) sources: List<KeySource>,
+    pub(in crate::config) sources: List<KeySource>,
     /// With `request-hash`, an identical request counts as a retry for this long after a
     /// request ends. That holds even if the repetition is intentional.
     #[schemars(extend("default" = "10s"))]
-    pub(super) window: Located<BoundedDuration<100>>,
+    pub(in crate::config) window: Located<BoundedDuration<100>>,
     /// With `true`, a request without a key gets 400.
     #[schemars(extend("default" = false))]
-    pub(super) required: Located<bool>,
+    pub(in crate::config) required: Located<bool>,
     /// With `true`, oncegate sends the key header to the upstream. Set this to `false` if Caddy,
     /// Traefik or another Go proxy is in front of the application, because it may resend such
     /// requests. The setting applies in `enforce` mode.
     #[schemars(extend("default" = true))]
-    pub(super) forward: Located<bool>,
+    pub(in crate::config) forward: Located<bool>,
     /// A key may have at most this many bytes.
     #[schemars(extend("default" = 255))]
-    pub(super) max_length: Located<BoundedInt<1, 4096>>,
+    pub(in crate::config) max_length: Located<BoundedInt<1, 4096>>,
     /// The whole key must match this regular expression. An empty value disables the check.
-    pub(super) pattern: Located<Option<KeyPattern>>,
+    pub(in crate::config) pattern: Located<Option<KeyPattern>>,
     /// With `caller`, each caller has separate keys. With `global`, the key alone names the record,
     /// so keys must be random. A request with any other credential then gets 409 `caller-changed`.
     #[schemars(extend("default" = "caller"))]
-    pub(super) uniqueness: Located<Uniqueness>,
+    pub(in crate::config) uniqueness: Located<Uniqueness>,
     /// With `true`, the request's path is part of the record ID, so one key can be used on several
     /// paths. A path with a dot segment or `%2F` then gets 400. `"auto"` means `true` only with
     /// `outcome = "webhook"`.
     #[schemars(extend("default" = "auto"))]
-    pub(super) per_path: Located<OrAuto<bool>>,
+    pub(in crate::config) per_path: Located<OrAuto<bool>>,
 }
 
 /// A route's `fingerprint` table: the parts of a retry that must match the original request.
 #[derive(Clone, Deserialize, JsonSchema)]
-pub(super) struct Fingerprint {
+pub(in crate::config) struct Fingerprint {
     /// This selects [how bodies are compared](configuration.md#how-bodies-are-compared): `auto`,
     /// `raw`, `json`, `xml`, `form`, `multipart` or `none`.
     #[schemars(extend("default" = "auto"))]
-    pub(super) body: Located<BodyFormat>,
+    pub(in crate::config) body: Located<BodyFormat>,
     /// The comparison ignores these parts of the body. They are JSON Pointers for `json`, paths for
     /// `xml`, and field names for `form`.
-    pub(super) ignore: List<String>,
+    pub(in crate::config) ignore: List<String>,
     /// oncegate compares these headers in addition to `Content-Type` and `Content-Encoding`.
-    pub(super) headers: List<HeaderName>,
+    pub(in crate::config) headers: List<HeaderName>,
 }
 
 /// A route's `forward_auth` table: how to ask the upstream who the caller is.
 #[derive(Clone, Deserialize, JsonSchema)]
-pub(super) struct ForwardAuth {
+pub(in crate::config) struct ForwardAuth {
     /// oncegate sends this request upstream with the caller's credentials, such as `GET /me`.
-    pub(super) request: Located<Option<AuthorizeRequest>>,
+    pub(in crate::config) request: Located<Option<AuthorizeRequest>>,
     /// This field of a 2xx response holds the caller's ID: `json:/POINTER`, `xml:/PATH` or
     /// `header:NAME`.
-    pub(super) identity: Located<Option<ResponseField>>,
+    pub(in crate::config) identity: Located<Option<ResponseField>>,
     /// The request verifies these credential headers, besides `Authorization` and `Cookie`. They
     /// are sent with it. They may change between attempts.
-    pub(super) headers: List<HeaderName>,
+    pub(in crate::config) headers: List<HeaderName>,
     /// oncegate reuses an ID for identical credentials for this long. `0s` disables the cache.
     #[schemars(extend("default" = "5s"))]
-    pub(super) cache_ttl: Located<BoundedDuration<0>>,
+    pub(in crate::config) cache_ttl: Located<BoundedDuration<0>>,
 }
 
 /// A route's `caller_headers` table: exceptions to the rule that recognizes tenant and credential
 /// headers by name.
 #[derive(Clone, Deserialize, JsonSchema)]
-pub(super) struct CallerHeaders {
+pub(in crate::config) struct CallerHeaders {
     /// These additional headers must not differ in a retry. A retry in which one differs gets 409
     /// `caller-changed`.
-    pub(super) include: List<HeaderName>,
+    pub(in crate::config) include: List<HeaderName>,
     /// These headers may differ in a retry, although they are named like a tenant or credential
     /// header.
-    pub(super) exclude: List<HeaderName>,
+    pub(in crate::config) exclude: List<HeaderName>,
 }
 
 /// A route's `probe` table: how to query the upstream when it is unknown whether a request was
 /// executed.
 #[derive(Clone, Deserialize, JsonSchema)]
-pub(super) struct Probe {
+pub(in crate::config) struct Probe {
     /// The probe's requests go to this lookup service instead of your API: `http://HOST:PORT` or
     /// `unix:PATH`. The service receives the caller's credentials. With an empty value, the probe
     /// asks your API.
-    pub(super) upstream: Located<Option<LookupService>>,
+    pub(in crate::config) upstream: Located<Option<LookupService>>,
     /// The probe sends a `GET` for this path and query, such as `/payments?reference={stamp}`. It
     /// uses the caller's credentials. The value can contain [placeholders](probes.md#placeholders).
-    pub(super) path: Located<Option<ProbePath>>,
+    pub(in crate::config) path: Located<Option<ProbePath>>,
     /// If the response is a list, this selects its array: `json:/POINTER`, or `json:` for the whole
     /// body.
-    pub(super) results: Located<Option<JsonPointer>>,
+    pub(in crate::config) results: Located<Option<JsonPointer>>,
     /// These members identify the operation's element, such as `{ "/reference" = "{stamp}" }`.
     /// Without `results`, they identify its object. See [When `match` is
     /// required](probes.md#when-match-is-required).
     #[serde(rename = "match")]
     #[schemars(extend("default" = {}, "x-type" = "table"))]
-    pub(super) conditions: BTreeMap<String, Located<Template>>,
+    pub(in crate::config) conditions: BTreeMap<String, Located<Template>>,
     /// This member tells when an element was created or changed, such as `/created_at`. Its value
     /// is in RFC 3339 format or in Unix seconds. An element from before the first attempt is then
     /// not taken for the operation.
-    pub(super) timestamp: Located<Option<MemberPointer>>,
+    pub(in crate::config) timestamp: Located<Option<MemberPointer>>,
     /// This field holds the number of results on all pages: `header:NAME` or `json:/POINTER`. If it
     /// is set, a complete list without the operation means "not executed". Otherwise, only an empty
     /// list means that.
-    pub(super) total: Located<Option<ResponseField>>,
+    pub(in crate::config) total: Located<Option<ResponseField>>,
     /// oncegate replays the response to this path instead of the element. An example is
     /// `/payments/{result:/id}`.
-    pub(super) fetch: Located<Option<ProbePath>>,
+    pub(in crate::config) fetch: Located<Option<ProbePath>>,
     /// The replay has this status, from 200 to 203. With `0`, it has the status of the probe's
     /// response. With 201, its `Location` is the path of `fetch`.
     #[schemars(extend("default" = 0))]
-    pub(super) status: Located<BoundedInt<0, 599>>,
+    pub(in crate::config) status: Located<BoundedInt<0, 599>>,
     /// Without `match`, these statuses mean that the operation was executed. With `match`, they
     /// mean that the lookup succeeded.
     #[schemars(extend("default" = [200]))]
-    pub(super) executed: List<StatusPattern>,
+    pub(in crate::config) executed: List<StatusPattern>,
     /// These statuses mean that the operation was not executed. They are not used with `match`.
     #[schemars(extend("default" = [404]))]
-    pub(super) not_executed: List<StatusPattern>,
+    pub(in crate::config) not_executed: List<StatusPattern>,
     /// After the verdict "not executed", a [retry can
     /// execute](probes.md#when-a-retry-executes-again) once the outcome has been unknown for this
     /// long. The time must outlast the upstream's longest request. With an empty value, a probe
     /// only confirms executions.
-    pub(super) settle: Located<Option<BoundedDuration<0>>>,
+    pub(in crate::config) settle: Located<Option<BoundedDuration<0>>>,
     /// With `true`, oncegate tests the probe. "Executed" then counts only if a
     /// [control](probes.md#the-control) with random values does not get that verdict too. "Not
     /// executed" counts only if this instance's [checks allow
     /// it](probes.md#when-checks-let-a-retry-execute).
     #[schemars(extend("default" = true))]
-    pub(super) verify: Located<bool>,
+    pub(in crate::config) verify: Located<bool>,
 }
 
 impl Probe {
     /// Returns whether `match` is set, so that the answer is in the body and not in the status.
-    pub(super) fn is_search(&self) -> bool {
+    pub(in crate::config) fn is_search(&self) -> bool {
         !self.conditions.is_empty()
     }
 }
 
 /// A route's `replay` table: how stored responses are filtered, authorized and adapted.
 #[derive(Clone, Deserialize, JsonSchema)]
-pub(super) struct Replay {
+pub(in crate::config) struct Replay {
     /// Replays omit these headers too. By default, they omit per-response headers such as
     /// `Set-Cookie`.
-    pub(super) drop_headers: List<HeaderName>,
+    pub(in crate::config) drop_headers: List<HeaderName>,
     /// Replays keep these headers, even if they are omitted by default, like `Set-Cookie`.
-    pub(super) keep_headers: List<HeaderName>,
+    pub(in crate::config) keep_headers: List<HeaderName>,
     /// Before each replay, oncegate sends this request upstream with the caller's credentials, such
     /// as `GET /me`. If the response is not 2xx, the client gets it instead of the replay. An empty
     /// value disables the check.
-    pub(super) authorize: Located<Option<AuthorizeRequest>>,
+    pub(in crate::config) authorize: Located<Option<AuthorizeRequest>>,
     /// This JSON field may differ in a retry, such as `json:/id` for JSON-RPC. oncegate copies it
     /// from the retry into the replay. An empty value disables this.
-    pub(super) echo: Located<Option<EchoField>>,
-}
-
-impl FromText for Condition {
-    const EXPECTED: &'static str =
-        "a condition like \"json:/errors\" or \"json:/error/code=THROTTLED\"";
-
-    fn parse(text: &str) -> Result<Self, ParseError> {
-        text.parse()
-            .map_err(|hint: String| ParseError::new("invalid condition").hint(hint))
-    }
-}
-
-/// The value of `forward_auth.identity` or `probe.total`: a field of a response.
-#[derive(Clone)]
-pub(super) struct ResponseField(pub(super) FieldSource);
-
-impl FromText for ResponseField {
-    const EXPECTED: &'static str = "a source like \"json:/id\" or \"header:X-User-Id\"";
-    const PATTERN: &'static str = "^((json|xml):/.*|header:.+)?$";
-
-    fn parse(text: &str) -> Result<Self, ParseError> {
-        match text.parse::<FieldSource>() {
-            Ok(source @ (FieldSource::Header(_) | FieldSource::Json(_) | FieldSource::Xml(_))) => {
-                Ok(Self(source))
-            }
-            // The prefix is allowed but what follows is not, and the parser's message says why.
-            Err(
-                error @ (ParseSourceError::HeaderName
-                | ParseSourceError::Pointer
-                | ParseSourceError::XmlPath),
-            ) => Err(ParseError::new(error.to_string())),
-            Ok(_) | Err(_) => {
-                let message = "expected `json:/POINTER`, `xml:/PATH` or `header:NAME`";
-                Err(ParseError::new(message).hint("for example `json:/id`"))
-            }
-        }
-    }
-}
-
-#[derive(Clone)]
-pub(super) struct EchoField(pub(super) JsonPointer);
-
-impl FromText for EchoField {
-    const EXPECTED: &'static str = "a field like \"json:/id\"";
-    const PATTERN: &'static str = "^json:/";
-
-    fn parse(text: &str) -> Result<Self, ParseError> {
-        let Ok(FieldSource::Json(pointer)) = text.parse() else {
-            let hint = "name a field of the JSON request and response, for example `json:/id`";
-            return Err(ParseError::new("expected `json:/POINTER`").hint(hint));
-        };
-
-        Ok(Self(pointer))
-    }
-}
-
-#[derive(Clone)]
-pub(super) struct StampField(pub(super) FieldSource);
-
-impl FromText for StampField {
-    const EXPECTED: &'static str = "a field like \"json:/reference\"";
-    const PATTERN: &'static str = "^(json:/.*|form:.+)$";
-
-    fn parse(text: &str) -> Result<Self, ParseError> {
-        match text.parse() {
-            Ok(source @ (FieldSource::Json(_) | FieldSource::Form(_))) => Ok(Self(source)),
-            Ok(FieldSource::Query(_)) => {
-                let message =
-                    "a stamp cannot be in the query: a redirect would hand it to the client";
-                Err(ParseError::new(message).hint("use `json:/POINTER` or `form:NAME`"))
-            }
-            Ok(FieldSource::Header(_) | FieldSource::Xml(_) | FieldSource::Body)
-            | Err(ParseSourceError::UnknownKind | ParseSourceError::HeaderName) => {
-                let hint = "name a field that the upstream stores, for example `json:/reference`";
-                Err(ParseError::new("expected `json:/POINTER` or `form:NAME`").hint(hint))
-            }
-            Err(error) => Err(ParseError::new(error.to_string())),
-        }
-    }
-}
-
-#[derive(Clone)]
-pub(super) struct LookupService(pub(super) Target);
-
-impl FromText for LookupService {
-    const EXPECTED: &'static str =
-        "one URL like \"http://127.0.0.1:9500\" or \"unix:/run/lookup.sock\"";
-
-    fn parse(text: &str) -> Result<Self, ParseError> {
-        match Target::parse(text)? {
-            Target::Tls { .. } => {
-                let hint = "run the lookup service next to oncegate, and use `http://HOST:PORT` \
-                            or `unix:PATH`";
-                Err(ParseError::new("`probe.upstream` does not support TLS").hint(hint))
-            }
-            target @ (Target::Tcp { .. } | Target::Unix(_)) => Ok(Self(target)),
-        }
-    }
-}
-
-#[derive(Clone)]
-pub(super) struct MemberPointer(pub(super) JsonPointer);
-
-impl FromText for MemberPointer {
-    const EXPECTED: &'static str = "a JSON Pointer like \"/created_at\"";
-    const PATTERN: &'static str = "^/";
-
-    fn parse(text: &str) -> Result<Self, ParseError> {
-        let Ok(pointer) = JsonPointer::parse(text) else {
-            let hint = "start with `/`, as in \"/created_at\"";
-            return Err(ParseError::new("invalid JSON Pointer").hint(hint));
-        };
-
-        Ok(Self(pointer))
-    }
+    pub(in crate::config) echo: Located<Option<EchoField>>,
 }

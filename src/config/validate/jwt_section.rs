@@ -1,0 +1,86 @@
+//! Validates the `[jwt]` section.
+//!
+//! A JWKS file is read during validation so that errors point at the `jwks` key. Tokens are
+//! verified in [`crate::jwt`].
+
+use std::path::{Path, PathBuf};
+
+use http::Uri;
+use oncegate_core::idempotency::policy::ScopeSource;
+
+use crate::{
+    config::{file::Jwt, sink::Sink, types::JwksLocation, value::Located},
+    jwt::{self, KeySet},
+    tls,
+};
+
+/// Builds the JWT settings that the scope entry `jwt_source` needs. Returns `None` after reporting
+/// an error.
+pub(super) fn resolve(
+    jwt: &Jwt,
+    jwt_source: &Located<ScopeSource>,
+    base_dir: &Path,
+    sink: &mut Sink,
+) -> Option<jwt::Settings> {
+    let Some(location) = &jwt.jwks.value else {
+        // An invalid value is `None` too, but it has its own error.
+        if !sink.is_invalid(&jwt.jwks) {
+            let entry = &jwt_source.value;
+            let message = format!("`{entry}` requires `jwt.jwks` to verify tokens");
+            let hint = "set `jwks = \"https://idp.example/.well-known/jwks.json\"` in `[jwt]`";
+            sink.error(jwt_source.span.clone(), message).hint(hint);
+        }
+        return None;
+    };
+
+    let source = match location {
+        JwksLocation::File(path) => file_source(base_dir.join(path)),
+        JwksLocation::Url(uri) => url_source(uri),
+    };
+    let jwks = match source {
+        Ok(jwks) => jwks,
+        Err(message) => {
+            sink.error(jwt.jwks.span.clone(), message);
+            return None;
+        }
+    };
+
+    let audiences = jwt.audience.value.iter();
+    let rules = jwt::ClaimRules {
+        issuer: jwt.issuer.value.clone(),
+        audience: audiences.map(|audience| audience.value.clone()).collect(),
+    };
+    Some(jwt::Settings { jwks, rules })
+}
+
+fn file_source(path: PathBuf) -> Result<jwt::JwksSource, String> {
+    let unusable =
+        |reason: String| format!("`jwt.jwks` ({}) cannot be used: {reason}", path.display());
+
+    let content =
+        std::fs::read(&path).map_err(|error| unusable(format!("cannot read the file: {error}")))?;
+    // The keys are parsed only to report an error early. The settings keep the path, because the
+    // file is reread while oncegate runs.
+    KeySet::parse(&content).map_err(|error| unusable(error.to_string()))?;
+
+    Ok(jwt::JwksSource::File(path))
+}
+
+fn url_source(uri: &Uri) -> Result<jwt::JwksSource, String> {
+    let tls = if uri.scheme_str() == Some("https") {
+        let client = tls::Client::new(tls::ClientSettings::default())
+            .map_err(|error| format!("cannot set up TLS for `jwt.jwks`: {}", error.reason))?;
+        Some(client)
+    } else {
+        None
+    };
+
+    // A URL writes an IPv6 address in brackets.
+    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+    let url = jwt::JwksUrl {
+        text: uri.to_string(),
+        host: host.to_owned(),
+        tls,
+    };
+    Ok(jwt::JwksSource::Url(Box::new(url)))
+}
