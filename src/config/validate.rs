@@ -29,7 +29,7 @@ mod warnings;
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
-use oncegate_core::{idempotency::policy::ScopeSource, routes::RouteTable};
+use oncegate_core::routes::RouteTable;
 
 use super::{
     Settings,
@@ -41,7 +41,7 @@ use super::{
     value::{List, Located, Span},
 };
 use crate::{
-    format_host_port, jwt,
+    format_host_port,
     proxy::ListenAddress,
     store::Rotation,
     telemetry::log,
@@ -92,7 +92,7 @@ fn build_settings(
     };
 
     let store = store_section::resolve(&file.store, rotation, base_dir, env, sink);
-    let jwt = resolve_jwt(file, base_dir, sink);
+    let jwt = jwt_section::resolve(file, base_dir, sink);
     let telemetry = telemetry_section::resolve(&file.telemetry, sink);
 
     let mut all_routes = vec![&defaults];
@@ -122,15 +122,6 @@ fn build_settings(
         },
         telemetry,
     })
-}
-
-/// Builds the settings of `[jwt]`, which is needed only if some `scope` has a `jwt:` entry.
-fn resolve_jwt(file: &ConfigFile, base_dir: &Path, sink: &mut Sink) -> Option<jwt::Settings> {
-    let first_use = file
-        .scope_sources()
-        .find(|source| matches!(source.value, ScopeSource::Jwt(_)))?;
-
-    jwt_section::resolve(&file.jwt, first_use, base_dir, sink)
 }
 
 /// Returns where to report a conflict between two keys: at `key`, or at `fallback` if `key` has its

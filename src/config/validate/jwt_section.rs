@@ -9,26 +9,30 @@ use http::Uri;
 use oncegate_core::idempotency::policy::ScopeSource;
 
 use crate::{
-    config::{file::Jwt, sink::Sink, types::JwksLocation, value::Located},
+    config::{file::ConfigFile, sink::Sink, types::JwksLocation},
     jwt::{self, KeySet},
     tls,
 };
 
-/// Builds the JWT settings that the scope entry `jwt_source` needs. Returns `None` after reporting
-/// an error.
+/// Builds the JWT settings. Returns `None` if no `scope` has a `jwt:` entry, or after reporting an
+/// error.
 pub(super) fn resolve(
-    jwt: &Jwt,
-    jwt_source: &Located<ScopeSource>,
+    file: &ConfigFile,
     base_dir: &Path,
     sink: &mut Sink,
 ) -> Option<jwt::Settings> {
+    let jwt = &file.jwt;
+    let first_use = file
+        .scope_sources()
+        .find(|source| matches!(source.value, ScopeSource::Jwt(_)))?;
+
     let Some(location) = &jwt.jwks.value else {
         // An invalid value is `None` too, but it has its own error.
         if !sink.is_invalid(&jwt.jwks) {
-            let entry = &jwt_source.value;
+            let entry = &first_use.value;
             let message = format!("`{entry}` requires `jwt.jwks` to verify tokens");
             let hint = "set `jwks = \"https://idp.example/.well-known/jwks.json\"` in `[jwt]`";
-            sink.error(jwt_source.span.clone(), message).hint(hint);
+            sink.error(first_use.span.clone(), message).hint(hint);
         }
         return None;
     };

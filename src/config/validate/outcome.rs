@@ -8,13 +8,13 @@ use crate::config::{
     value::Span,
 };
 
-impl OutcomeSetting {
-    /// Builds the status classification, reporting every status that appears in two lists.
-    pub(super) fn resolve_classes(&self, sink: &mut Sink) -> StatusClasses {
-        match self {
-            Self::Preset(preset) | Self::PresetWithConditions(preset, _) => (*preset).into(),
-            Self::Lists(lists) => lists.resolve_classes(sink),
+/// Builds the status classification, reporting every status that appears in two lists.
+pub(super) fn resolve(outcome: &OutcomeSetting, sink: &mut Sink) -> StatusClasses {
+    match outcome {
+        OutcomeSetting::Preset(preset) | OutcomeSetting::PresetWithConditions(preset, _) => {
+            (*preset).into()
         }
+        OutcomeSetting::Lists(lists) => resolve_lists(lists, sink),
     }
 }
 
@@ -25,57 +25,55 @@ struct StatusEntry {
     span: Option<Span>,
 }
 
-impl StatusLists {
-    /// Builds the status classification. `StatusClasses::new` stops at the first conflict, so each
-    /// conflicting entry is reported and removed until none is left.
-    fn resolve_classes(&self, sink: &mut Sink) -> StatusClasses {
-        let mut entries = self.entries_in_file_order();
+/// Builds the status classification. `StatusClasses::new` stops at the first conflict, so each
+/// conflicting entry is reported and removed until none is left.
+fn resolve_lists(lists: &StatusLists, sink: &mut Sink) -> StatusClasses {
+    let mut entries = entries_in_file_order(lists);
 
-        loop {
-            let patterns: Vec<_> = entries
-                .iter()
-                .map(|entry| (entry.pattern, entry.class))
-                .collect();
-            let conflict = match StatusClasses::new(&patterns) {
-                Ok(classes) => return classes,
-                Err(conflict) => conflict,
-            };
+    loop {
+        let patterns: Vec<_> = entries
+            .iter()
+            .map(|entry| (entry.pattern, entry.class))
+            .collect();
+        let conflict = match StatusClasses::new(&patterns) {
+            Ok(classes) => return classes,
+            Err(conflict) => conflict,
+        };
 
-            let classes = [conflict.first, conflict.second];
-            let Some(index) = last_conflicting_entry(&entries, conflict.status, classes) else {
-                // This cannot happen, because the conflict was found among these entries.
-                return StatusClasses::default();
-            };
-            let entry = entries.remove(index);
+        let classes = [conflict.first, conflict.second];
+        let Some(index) = last_conflicting_entry(&entries, conflict.status, classes) else {
+            // This cannot happen, because the conflict was found among these entries.
+            return StatusClasses::default();
+        };
+        let entry = entries.remove(index);
 
-            let other_class = if entry.class == conflict.first {
-                conflict.second
-            } else {
-                conflict.first
-            };
-            report_conflict(entry, conflict.status, other_class, sink);
+        let other_class = if entry.class == conflict.first {
+            conflict.second
+        } else {
+            conflict.first
+        };
+        report_conflict(entry, conflict.status, other_class, sink);
+    }
+}
+
+fn entries_in_file_order(lists: &StatusLists) -> Vec<StatusEntry> {
+    let mut entries = Vec::new();
+    for (list, class) in [
+        (&lists.store, StatusClass::Store),
+        (&lists.release, StatusClass::Release),
+        (&lists.unknown, StatusClass::Unknown),
+    ] {
+        for pattern in &list.value {
+            entries.push(StatusEntry {
+                pattern: pattern.value,
+                class,
+                span: pattern.span.clone(),
+            });
         }
     }
 
-    fn entries_in_file_order(&self) -> Vec<StatusEntry> {
-        let mut entries = Vec::new();
-        for (list, class) in [
-            (&self.store, StatusClass::Store),
-            (&self.release, StatusClass::Release),
-            (&self.unknown, StatusClass::Unknown),
-        ] {
-            for pattern in &list.value {
-                entries.push(StatusEntry {
-                    pattern: pattern.value,
-                    class,
-                    span: pattern.span.clone(),
-                });
-            }
-        }
-
-        entries.sort_by_key(|entry| entry.span.as_ref().map(|span| span.start));
-        entries
-    }
+    entries.sort_by_key(|entry| entry.span.as_ref().map(|span| span.start));
+    entries
 }
 
 /// Returns the index of the last entry that puts `status` into one of the conflicting `classes`.

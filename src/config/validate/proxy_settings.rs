@@ -8,7 +8,7 @@ use oncegate_core::{
     routes::Route,
 };
 
-use super::{distinct, fields::header_of, values};
+use super::{cors_section, distinct, fields::header_of, tls_section, values};
 use crate::{
     config::{file::ConfigFile, sink::Sink},
     proxy::{self, ListenAddress},
@@ -27,11 +27,9 @@ pub(super) fn resolve(
     let server = &file.server;
     let limits = &file.limits;
 
-    let tls = server.tls.build_server(base_dir, sink);
+    let tls = tls_section::resolve_server(&server.tls, base_dir, sink);
     let key_headers = distinct(routes.iter().flat_map(|route| route.policy.key.headers()));
-    let cors = file
-        .cors
-        .resolve(with_cancel_header(key_headers.clone()), sink);
+    let cors = cors_section::resolve(&file.cors, with_cancel_header(key_headers.clone()), sink);
 
     proxy::Settings {
         listen,

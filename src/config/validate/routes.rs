@@ -15,7 +15,8 @@ use oncegate_core::{
 };
 
 use super::{
-    conditions, distinct_values, echo, key_sources, probe, reference, route_rules, scope, values,
+    conditions, distinct_values, echo, key_sources, outcome, probe, reference, route_rules, scope,
+    values,
 };
 use crate::config::{
     file::{ConfigFile, Rules},
@@ -128,7 +129,7 @@ fn resolve_policy(
     key_sources::check(rules, file, sink);
     route_rules::check(rules, file, sink);
 
-    let status_classes = rules.outcome.resolve_classes(sink);
+    let status_classes = outcome::resolve(&rules.outcome, sink);
     let outcome_conditions = rules.outcome.conditions();
     conditions::check_outcome(&outcome_conditions, &status_classes, sink);
 

@@ -4,7 +4,10 @@ use std::path::Path;
 
 use oncegate_core::idempotency::HashKey;
 
-use super::postgres_tls::{self, PostgresTls};
+use super::{
+    postgres_tls::{self, PostgresTls},
+    tls_section,
+};
 use crate::{
     config::{file, interpolate::Env, sink::Sink, value::Span},
     store::{Location, PostgresAddress, QUARANTINE, RedisEndpoint, Rotation, Settings, SslMode},
@@ -176,9 +179,7 @@ fn configure_tls(
     }
 
     let settings = ClientSettings::default();
-    store
-        .tls
-        .build_client("store.tls", settings, base_dir, sink)
+    tls_section::resolve_client(&store.tls, "store.tls", settings, base_dir, sink)
 }
 
 fn configure_postgres_tls(
@@ -199,9 +200,7 @@ fn configure_postgres_tls(
         }
         Ok(PostgresTls::Enabled { mode, settings }) => {
             address.ssl_mode = Some(mode);
-            store
-                .tls
-                .build_client("store.tls", settings, base_dir, sink)
+            tls_section::resolve_client(&store.tls, "store.tls", settings, base_dir, sink)
         }
         Err(error) => {
             sink.parse_error(store.url.span.clone(), error);

@@ -16,167 +16,167 @@ use crate::{
     },
 };
 
-impl ClientTls {
-    /// Builds the TLS client, or reports an error under the name `section` and returns `None`.
-    ///
-    /// `base` has the settings from outside this table, such as those in a PostgreSQL URL. It says
-    /// how the server is verified, and its `ca` is used if this table sets none.
-    pub(super) fn build_client(
-        &self,
-        section: &str,
-        base: ClientSettings,
-        base_dir: &Path,
-        sink: &mut Sink,
-    ) -> Option<Client> {
-        let ca_setting = PemSetting::certificates(section, "ca", &self.ca, base_dir);
-        let cert_setting = PemSetting::certificates(section, "cert", &self.cert, base_dir);
-        let key_setting = PemSetting::private_key(section, &self.key, base_dir);
+/// Builds the TLS client, or reports an error under the name `section` and returns `None`.
+///
+/// `base` has the settings from outside this table, such as those in a PostgreSQL URL. It says
+/// how the server is verified, and its `ca` is used if this table sets none.
+pub(super) fn resolve_client(
+    table: &ClientTls,
+    section: &str,
+    base: ClientSettings,
+    base_dir: &Path,
+    sink: &mut Sink,
+) -> Option<Client> {
+    let ca_setting = PemSetting::certificates(section, "ca", &table.ca, base_dir);
+    let cert_setting = PemSetting::certificates(section, "cert", &table.cert, base_dir);
+    let key_setting = PemSetting::private_key(section, &table.key, base_dir);
 
-        // All three are loaded before any failure returns, so that each reports its own error.
-        let ca = ca_setting.load(sink);
-        let cert = cert_setting.load(sink);
-        let key = key_setting.load(sink);
-        let (Ok(ca), Ok(cert), Ok(key)) = (ca, cert, key) else {
-            return None;
-        };
+    // All three are loaded before any failure returns, so that each reports its own error.
+    let ca = ca_setting.load(sink);
+    let cert = cert_setting.load(sink);
+    let key = key_setting.load(sink);
+    let (Ok(ca), Ok(cert), Ok(key)) = (ca, cert, key) else {
+        return None;
+    };
 
-        let settings = ClientSettings {
-            ca: ca.or(base.ca),
-            cert,
-            key,
-            server_name: self.server_name.value.clone(),
-            ..base
-        };
-        let SettingsError { setting, reason } = match Client::new(settings) {
-            Ok(client) => return Some(client),
-            Err(error) => error,
-        };
+    let settings = ClientSettings {
+        ca: ca.or(base.ca),
+        cert,
+        key,
+        server_name: table.server_name.value.clone(),
+        ..base
+    };
+    let SettingsError { setting, reason } = match Client::new(settings) {
+        Ok(client) => return Some(client),
+        Err(error) => error,
+    };
 
-        let (span, message) = match setting {
-            Setting::Ca => (&self.ca.span, ca_setting.unusable_message(&reason)),
-            Setting::Cert => (&self.cert.span, cert_setting.unusable_message(&reason)),
-            Setting::Key => (&self.key.span, key_setting.unusable_message(&reason)),
-            Setting::ServerName => {
-                let message = format!("`{section}.server_name` cannot be used: {reason}");
-                (&self.server_name.span, message)
-            }
-        };
-        // A missing `cert` or `key` has no span, so its error points to another setting in the same
-        // table.
-        sink.error(span.clone().or(self.span()), message);
-        None
-    }
+    let (span, message) = match setting {
+        Setting::Ca => (&table.ca.span, ca_setting.unusable_message(&reason)),
+        Setting::Cert => (&table.cert.span, cert_setting.unusable_message(&reason)),
+        Setting::Key => (&table.key.span, key_setting.unusable_message(&reason)),
+        Setting::ServerName => {
+            let message = format!("`{section}.server_name` cannot be used: {reason}");
+            (&table.server_name.span, message)
+        }
+    };
+    // A missing `cert` or `key` has no span, so its error points to another setting in the same
+    // table.
+    sink.error(span.clone().or(table.span()), message);
+    None
 }
 
-impl UpstreamTls {
-    /// Builds the TLS client, or reports an error and returns `None`.
-    ///
-    /// A `ca` together with `verify = false` is an error too, but the client is still built.
-    pub(super) fn build_client(&self, base_dir: &Path, sink: &mut Sink) -> Option<Client> {
-        if !self.verify.value && self.ca.value.is_some() {
-            let message = "`upstream.tls.ca` has no effect with `verify = false`";
-            let hint = "remove either `ca` or `verify = false`";
-            sink.error(self.ca.span.clone(), message).hint(hint);
-        }
-
-        let verification = if self.verify.value {
-            Verification::Standard
-        } else {
-            Verification::None
-        };
-        let base = ClientSettings {
-            verification,
-            ..Default::default()
-        };
-        self.common()
-            .build_client("upstream.tls", base, base_dir, sink)
+/// Builds the TLS client, or reports an error and returns `None`.
+///
+/// A `ca` together with `verify = false` is an error too, but the client is still built.
+pub(super) fn resolve_upstream(
+    table: &UpstreamTls,
+    base_dir: &Path,
+    sink: &mut Sink,
+) -> Option<Client> {
+    if !table.verify.value && table.ca.value.is_some() {
+        let message = "`upstream.tls.ca` has no effect with `verify = false`";
+        let hint = "remove either `ca` or `verify = false`";
+        sink.error(table.ca.span.clone(), message).hint(hint);
     }
+
+    let verification = if table.verify.value {
+        Verification::Standard
+    } else {
+        Verification::None
+    };
+    let base = ClientSettings {
+        verification,
+        ..Default::default()
+    };
+    resolve_client(&table.common(), "upstream.tls", base, base_dir, sink)
 }
 
-impl ServerTls {
-    /// Builds the TLS server. Returns `None` if TLS is not configured, or after reporting an error.
-    pub(super) fn build_server(&self, base_dir: &Path, sink: &mut Sink) -> Option<Server> {
-        let section = "server.tls";
-        let cert_setting = PemSetting::certificates(section, "cert", &self.cert, base_dir);
-        let key_setting = PemSetting::private_key(section, &self.key, base_dir);
-        let ca_setting = PemSetting::certificates(section, "client_ca", &self.client_ca, base_dir);
+/// Builds the TLS server. Returns `None` if TLS is not configured, or after reporting an error.
+pub(super) fn resolve_server(
+    table: &ServerTls,
+    base_dir: &Path,
+    sink: &mut Sink,
+) -> Option<Server> {
+    let section = "server.tls";
+    let cert_setting = PemSetting::certificates(section, "cert", &table.cert, base_dir);
+    let key_setting = PemSetting::private_key(section, &table.key, base_dir);
+    let ca_setting = PemSetting::certificates(section, "client_ca", &table.client_ca, base_dir);
 
-        // All three are loaded before any failure returns, so that each reports its own error.
-        let cert = cert_setting.load_for_server(sink);
-        let key = key_setting.load_for_server(sink);
-        let client_ca = ca_setting.load_for_server(sink);
-        let (Ok(cert), Ok(key), Ok(client_ca)) = (cert, key, client_ca) else {
-            return None;
-        };
+    // All three are loaded before any failure returns, so that each reports its own error.
+    let cert = cert_setting.load_for_server(sink);
+    let key = key_setting.load_for_server(sink);
+    let client_ca = ca_setting.load_for_server(sink);
+    let (Ok(cert), Ok(key), Ok(client_ca)) = (cert, key, client_ca) else {
+        return None;
+    };
 
-        self.check_client_auth(sink).ok()?;
-        let (Some(cert), Some(key)) = (cert, key) else {
-            self.report_missing_cert_or_key(sink);
-            return None;
-        };
+    check_client_auth(table, sink).ok()?;
+    let (Some(cert), Some(key)) = (cert, key) else {
+        report_missing_cert_or_key(table, sink);
+        return None;
+    };
 
-        let settings = ServerSettings {
-            cert,
-            key,
-            client_ca,
-            client_auth: self.client_auth.value,
-        };
-        let SettingsError { setting, reason } = match Server::new(settings) {
-            Ok(server) => return Some(server),
-            Err(error) => error,
-        };
+    let settings = ServerSettings {
+        cert,
+        key,
+        client_ca,
+        client_auth: table.client_auth.value,
+    };
+    let SettingsError { setting, reason } = match Server::new(settings) {
+        Ok(server) => return Some(server),
+        Err(error) => error,
+    };
 
-        let invalid = match setting {
-            Setting::Ca => ca_setting,
-            Setting::Key => key_setting,
-            // Only a TLS client has a `ServerName`, so that error does not occur here.
-            Setting::Cert | Setting::ServerName => cert_setting,
-        };
-        sink.error(invalid.pem.span.clone(), invalid.unusable_message(&reason));
-        None
+    let invalid = match setting {
+        Setting::Ca => ca_setting,
+        Setting::Key => key_setting,
+        // Only a TLS client has a `ServerName`, so that error does not occur here.
+        Setting::Cert | Setting::ServerName => cert_setting,
+    };
+    sink.error(invalid.pem.span.clone(), invalid.unusable_message(&reason));
+    None
+}
+
+/// Checks that `client_auth` and `client_ca` are either both set or both unset.
+fn check_client_auth(table: &ServerTls, sink: &mut Sink) -> Result<(), Reported> {
+    // If `client_auth` failed to parse, it has its default, and the checks would be misleading.
+    if sink.is_invalid(&table.client_auth) {
+        return Err(Reported);
     }
 
-    /// Checks that `client_auth` and `client_ca` are either both set or both unset.
-    fn check_client_auth(&self, sink: &mut Sink) -> Result<(), Reported> {
-        // If `client_auth` failed to parse, it has its default, and the checks would be misleading.
-        if sink.is_invalid(&self.client_auth) {
-            return Err(Reported);
-        }
-
-        let has_client_ca = self.client_ca.value.is_some();
-        if has_client_ca && !self.requests_client_cert() {
-            let span = self.client_ca.span.clone();
-            let message = "`server.tls.client_ca` has no effect with `client_auth = \"none\"`";
-            let hint =
-                "set `client_auth` to `\"required\"` or `\"optional\"`, or remove `client_ca`";
-            sink.error(span, message).hint(hint);
-            return Err(Reported);
-        }
-
-        if !has_client_ca && self.requests_client_cert() {
-            let span = self.client_auth.span.clone();
-            let message = "`server.tls.client_auth` requires `server.tls.client_ca`";
-            let hint = "set `client_ca = \"clients-ca.crt\"` to the CA that issues your client \
-                        certificates";
-            sink.error(span, message).hint(hint);
-            return Err(Reported);
-        }
-
-        Ok(())
+    let has_client_ca = table.client_ca.value.is_some();
+    if has_client_ca && !table.requests_client_cert() {
+        let span = table.client_ca.span.clone();
+        let message = "`server.tls.client_ca` has no effect with `client_auth = \"none\"`";
+        let hint = "set `client_auth` to `\"required\"` or `\"optional\"`, or remove `client_ca`";
+        sink.error(span, message).hint(hint);
+        return Err(Reported);
     }
 
-    /// Reports which of `cert` and `key` is missing, unless no setting asks for TLS.
-    fn report_missing_cert_or_key(&self, sink: &mut Sink) {
-        if self.cert.value.is_some() {
-            let message = "`server.tls.cert` requires `server.tls.key`";
-            sink.error(self.cert.span.clone(), message);
-        } else if self.key.value.is_some() || self.requests_client_cert() {
-            let span = self.key.span.as_ref().or(self.client_auth.span.as_ref());
-            let message = "`server.tls` requires `server.tls.cert`";
-            let hint = "set the server's certificate and private key: `cert = \"tls.crt\"`, \
-                        `key = \"tls.key\"`";
-            sink.error(span.cloned(), message).hint(hint);
-        }
+    if !has_client_ca && table.requests_client_cert() {
+        let span = table.client_auth.span.clone();
+        let message = "`server.tls.client_auth` requires `server.tls.client_ca`";
+        let hint = "set `client_ca = \"clients-ca.crt\"` to the CA that issues your client \
+                    certificates";
+        sink.error(span, message).hint(hint);
+        return Err(Reported);
+    }
+
+    Ok(())
+}
+
+/// Reports which of `cert` and `key` is missing, unless no setting asks for TLS.
+fn report_missing_cert_or_key(table: &ServerTls, sink: &mut Sink) {
+    if table.cert.value.is_some() {
+        let message = "`server.tls.cert` requires `server.tls.key`";
+        sink.error(table.cert.span.clone(), message);
+    } else if table.key.value.is_some() || table.requests_client_cert() {
+        let span = table.key.span.as_ref().or(table.client_auth.span.as_ref());
+        let message = "`server.tls` requires `server.tls.cert`";
+        let hint = "set the server's certificate and private key: `cert = \"tls.crt\"`, \
+                    `key = \"tls.key\"`";
+        sink.error(span.cloned(), message).hint(hint);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::{distinct, resolve_socket_path, route_rules, span_or_fallback};
+use super::{distinct, resolve_socket_path, route_rules, span_or_fallback, tls_section};
 use crate::{
     config::{file, sink::Sink},
     upstream::{self, Target},
@@ -47,7 +47,7 @@ pub(super) fn resolve(
         .iter()
         .any(|target| matches!(target, Target::Tls { .. }));
     if uses_tls {
-        tls = Some(section.tls.build_client(base_dir, sink)?);
+        tls = Some(tls_section::resolve_upstream(&section.tls, base_dir, sink)?);
     } else if section.tls.is_set() {
         let message = "`upstream.tls` requires an `https://` upstream";
         let hint = "remove it, or set `url = \"https://HOST:PORT\"`";
