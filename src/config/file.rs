@@ -93,44 +93,43 @@ impl ConfigFile {
 /// The `[server]` section: the listener for client requests.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Server {
-    /// oncegate listens for clients on this address: `HOST:PORT` or `unix:PATH`.
+    /// Address to listen on for clients: `HOST:PORT` or `unix:PATH`.
     #[schemars(extend("default" = "127.0.0.1:8080"))]
     pub(super) listen: Located<ListenAddress>,
     /// TLS for client connections. Certificate files are reloaded when they change.
     pub(super) tls: ServerTls,
-    /// Peers in these networks, such as `"10.0.0.0/8"`, may set `Forwarded`, `X-Forwarded-*` and
+    /// Networks, such as `"10.0.0.0/8"`, whose peers may set `Forwarded`, `X-Forwarded-*` and
     /// `trusted-header:NAME` headers. Peers on a Unix socket are always trusted. oncegate removes
     /// these headers from all other requests.
     #[schemars(transform = allow_string)]
     pub(super) trusted_proxies: List<IpNet>,
-    /// At most this many client connections are open at once. Further connections wait to be
-    /// accepted.
+    /// Maximum number of open client connections. Further connections wait to be accepted.
     #[schemars(extend("default" = 10000))]
     pub(super) max_connections: Located<BoundedInt<1, 1_000_000>>,
-    /// The request line and headers may have this size together. A larger request gets 431 or 414.
-    /// So does a request with over 100 headers.
+    /// Maximum size of the request line and headers together. A larger request gets 431 or 414. So
+    /// does a request with over 100 headers.
     #[schemars(extend("default" = "64KiB"))]
     pub(super) max_header_bytes: Located<BoundedSize<1024, { 16 << 20 }>>,
-    /// A client has this long to send the request headers. The time starts at their first byte.
+    /// Time limit for a client to send the request headers, from their first byte.
     #[schemars(extend("default" = "10s"))]
     pub(super) header_timeout: Located<BoundedDuration<1>>,
-    /// A protected request gets 408 if its body stalls for this long. It also gets 408 if its body
-    /// falls this far behind a rate of 1 KiB per second.
+    /// Time for which the body of a protected request may stall before it gets 408. It also gets
+    /// 408 if its body falls this far behind a rate of 1 KiB per second.
     #[schemars(extend("default" = "60s"))]
     pub(super) body_timeout: Located<BoundedDuration<1>>,
-    /// oncegate closes a keep-alive connection that has been idle for this long. It disconnects a
-    /// client that reads none of its response for four times as long.
+    /// Time after which an idle keep-alive connection is closed. oncegate disconnects a client that
+    /// reads none of its response for four times as long.
     #[schemars(extend("default" = "75s"))]
     pub(super) idle_timeout: Located<BoundedDuration<1>>,
-    /// At shutdown, oncegate keeps serving for this long while `/readyz` fails. That lets load
-    /// balancers remove the instance.
+    /// Time to keep serving at shutdown while `/readyz` fails. That lets load balancers remove the
+    /// instance.
     #[schemars(extend("default" = "0s"))]
     pub(super) shutdown_delay: Located<BoundedDuration<0>>,
-    /// Running requests have this long to finish after the listener closes. A protected request
+    /// Time that running requests have to finish after the listener closes. A protected request
     /// that is still running after that is recorded with an unknown outcome.
     #[schemars(extend("default" = "60s"))]
     pub(super) shutdown_grace: Located<BoundedDuration<0>>,
-    /// The `type` member of an error response (RFC 9457) starts with this text.
+    /// Prefix of the `type` member of an error response (RFC 9457).
     #[schemars(extend("default" = "urn:oncegate:problem:"))]
     pub(super) problem_base: Located<ProblemBase>,
 }
@@ -138,8 +137,8 @@ pub(super) struct Server {
 /// The `[upstream]` section: the API that requests are forwarded to.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Upstream {
-    /// oncegate forwards requests to this address: `http://HOST:PORT`, `https://HOST:PORT` or
-    /// `unix:PATH`. It does not rewrite paths. With a list, it [spreads
+    /// Address to forward requests to: `http://HOST:PORT`, `https://HOST:PORT` or `unix:PATH`.
+    /// Paths are not rewritten. With a list, oncegate [spreads
     /// requests](configuration.md#load-balancing) over all URLs and their DNS addresses.
     #[schemars(required, transform = allow_string, transform = remove_defaults)]
     pub(super) url: Option<List<Target>>,
@@ -151,41 +150,41 @@ pub(super) struct Upstream {
     /// `health_uri`. Keep it, plus the API's response time, below the clients' timeout.
     #[schemars(extend("default" = "8s"))]
     pub(super) try_duration: Located<BoundedDuration<0>>,
-    /// oncegate uses this HTTP version: `auto`, `1.1` or `2`. `auto` negotiates the version over
+    /// HTTP version of upstream requests: `auto`, `1.1` or `2`. `auto` negotiates the version over
     /// TLS, and uses 1.1 without TLS. `2` works with or without TLS.
     #[schemars(extend("default" = "auto"))]
     pub(super) http: Located<HttpVersion>,
     /// TLS settings for an `https://` upstream.
     pub(super) tls: UpstreamTls,
-    /// Connecting to the upstream may take this long. A protected request also waits at most this
-    /// long for a free connection.
+    /// Time limit for connecting to the upstream. A protected request also waits at most this long
+    /// for a free connection.
     #[schemars(extend("default" = "2s"))]
     pub(super) connect_timeout: Located<BoundedDuration<1>>,
-    /// The client gets 504 if the response headers take longer than this. A protected request then
+    /// Time to wait for the response headers before the client gets 504. A protected request then
     /// continues in the background. The value cannot exceed `max_execution`. A route can override
     /// it.
     #[schemars(extend("default" = "60s"))]
     pub(super) response_timeout: Located<BoundedDuration<1>>,
-    /// A protected upstream request may take this long in total. The value must be shorter than
-    /// every `retention`.
+    /// Time limit for a whole protected upstream request. The value must be shorter than every
+    /// `retention`.
     #[schemars(extend("default" = "15m"))]
     pub(super) max_execution: Located<BoundedDuration<1>>,
-    /// oncegate reuses HTTP/1.1 connections only after the upstream has kept one open and idle for
-    /// this long. It then reuses a connection only within half of this time. With `0s`, it closes
-    /// each connection after its response.
+    /// Time for which the upstream must have kept a connection open and idle before oncegate reuses
+    /// HTTP/1.1 connections. It then reuses a connection only within half of this time. With `0s`,
+    /// it closes each connection after its response.
     #[schemars(extend("default" = "1s"))]
     pub(super) idle_reuse: Located<BoundedDuration<0>>,
-    /// At most this many protected upstream requests run at once. A request also counts while its
+    /// Maximum number of concurrent protected upstream requests. A request also counts while its
     /// outcome is being written to the store. A further request waits up to `connect_timeout`, and
     /// then gets 503. Routes [share the limit](../guides/overload.md#keep-routes-apart), and part
     /// of it can be reserved for each.
     #[schemars(extend("default" = 256))]
     pub(super) max_connections: Located<BoundedInt<1, 1_000_000>>,
-    /// This selects the `Host` header that the upstream gets. `preserve` sends the client's.
+    /// Source of the `Host` header that the upstream gets. `preserve` sends the client's.
     /// `upstream` sends the host in `url`.
     #[schemars(extend("default" = "preserve"))]
     pub(super) host: Located<HostPolicy>,
-    /// oncegate adds these forwarding headers: `x-forwarded`, `forwarded`, `both` or `none`.
+    /// Forwarding headers to add: `x-forwarded`, `forwarded`, `both` or `none`.
     #[schemars(extend("default" = "x-forwarded"))]
     pub(super) forwarded: Located<ForwardedStyle>,
 }
@@ -193,66 +192,65 @@ pub(super) struct Upstream {
 /// The `[store]` section: storage for idempotency records.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Store {
-    /// This URL selects the store, such as `file:PATH`, `memory:`, `postgres://…` or `redis://…`.
-    /// [Store URLs](configuration.md#store-urls) lists every scheme. oncegate reads credentials
-    /// from `${file:PATH}` again for each new connection. The [directory of the default
+    /// URL of the store, such as `file:PATH`, `memory:`, `postgres://…` or `redis://…`. [Store
+    /// URLs](configuration.md#store-urls) lists every scheme. oncegate reads credentials from
+    /// `${file:PATH}` again for each new connection. The [directory of the default
     /// file](configuration.md#default-paths) depends on where the configuration is.
     #[schemars(extend("default" = "file:oncegate.db"))]
     pub(super) url: Located<Location>,
-    /// oncegate uses this password or token for PostgreSQL or Redis, instead of one in `url`. The
-    /// value is not percent-encoded. oncegate reads a value from `${file:PATH}` again for each new
-    /// connection.
+    /// Password or token for PostgreSQL or Redis, instead of one in `url`. The value is not
+    /// percent-encoded. oncegate reads a value from `${file:PATH}` again for each new connection.
     pub(super) password: Located<Option<String>>,
-    /// The namespace separates deployments in one store. Instances with the same store and
-    /// namespace share their records. The name has 1 to 64 letters, digits, `.`, `_` or `-`.
+    /// Name that separates deployments in one store. Instances with the same store and namespace
+    /// share their records. The name has 1 to 64 letters, digits, `.`, `_` or `-`.
     #[schemars(extend("default" = "oncegate"))]
     pub(super) namespace: Located<Namespace>,
-    /// One store command may take this long. Reserving an idempotency key may take up to four times
-    /// as long.
+    /// Time limit for one store command. Reserving an idempotency key may take up to four times as
+    /// long.
     #[schemars(extend("default" = "250ms"))]
     pub(super) timeout: Located<BoundedDuration<1>>,
-    /// With `true`, oncegate accepts a Redis that can evict keys. A retry whose record was evicted
-    /// executes again. See [Eviction policy](redis.md#eviction-policy).
+    /// Whether to accept a Redis that can evict keys. A retry whose record was evicted executes
+    /// again. See [Eviction policy](redis.md#eviction-policy).
     #[schemars(extend("default" = false))]
     pub(super) allow_eviction: Located<bool>,
-    /// oncegate rejects a Redis that does not report its `maxmemory-policy`. With `true`, you
-    /// confirm that the policy is `noeviction`, and oncegate accepts that Redis. The setting has no
-    /// effect on a Redis that reports its policy.
+    /// Confirmation that `maxmemory-policy` is `noeviction`. Without it, oncegate rejects a Redis
+    /// that does not report its policy. The setting has no effect on a Redis that reports its
+    /// policy.
     #[schemars(extend("default" = false))]
     pub(super) assume_noeviction: Located<bool>,
-    /// oncegate rejects a PostgreSQL with `fsync = off`. With `true`, you confirm that its storage
-    /// layer makes commits durable, as Neon's does, and oncegate accepts it. Without such a layer,
-    /// a crash can lose records, and their retries execute again.
+    /// Confirmation that PostgreSQL's storage layer makes commits durable, as Neon's does. Without
+    /// it, oncegate rejects a server with `fsync = off`. If there is no such layer, a crash can
+    /// lose records, and their retries execute again.
     #[schemars(extend("default" = false))]
     pub(super) assume_durable: Located<bool>,
-    /// New keys get 503 for this long after Redis has lost data. Afterwards, a retry of a lost key
+    /// Time for which new keys get 503 after Redis has lost data. Afterwards, a retry of a lost key
     /// executes again. See [Quarantine](redis.md#quarantine).
     #[schemars(extend("default" = "60s"))]
     pub(super) quarantine: Located<BoundedDuration<1000>>,
-    /// The embedded or PostgreSQL store can grow to this size. [When it is
+    /// Maximum size of the embedded or PostgreSQL store. [When it is
     /// full](limits.md#when-the-store-fills), new keys get 503, and replays still work. The
     /// embedded store also stops when its disk is nearly full. Its write-ahead log uses 8 to 32 MiB
     /// more. For PostgreSQL, stay well below the server's free space, which oncegate cannot see.
     #[schemars(extend("default" = "8GiB"))]
     pub(super) max_size: Located<BoundedSize<{ 1 << 20 }, UNLIMITED_SIZE>>,
-    /// This key encrypts stored responses and references. It is 32 random bytes in base64, such as
+    /// Key that encrypts stored responses and references. It is 32 random bytes in base64, such as
     /// the output of `openssl rand -base64 32`. It should come from `${file:PATH}`. In a list, the
     /// first key encrypts, and all keys decrypt. An entry `""` accepts unencrypted responses.
     #[schemars(extend("default" = ""))]
     pub(super) encryption_key: EncryptionKeys,
-    /// oncegate hashes record IDs, fingerprints and credentials with this key. It has the same
-    /// format as one `encryption_key`, and is required if that is set. Changing it changes every
-    /// record ID, so it is not meant to be rotated.
+    /// Key for hashing record IDs, fingerprints and credentials. It has the same format as one
+    /// `encryption_key`, and is required if that is set. Changing it changes every record ID, so it
+    /// is not meant to be rotated.
     #[schemars(extend("default" = ""))]
     pub(super) hash_key: Located<SecretKey>,
-    /// This many Redis replicas must acknowledge the reservation of an idempotency key, and later
-    /// its outcome. With `0`, a failover can lose recent records. Sentinel and Cluster require a
-    /// value. For other URLs, an empty value means `0`. See [what happens when replicas are
-    /// missing](redis.md#when-replicas-are-missing).
+    /// Number of Redis replicas that must acknowledge the reservation of an idempotency key, and
+    /// later its outcome. With `0`, a failover can lose recent records. Sentinel and Cluster
+    /// require a value. For other URLs, an empty value means `0`. See [what happens when replicas
+    /// are missing](redis.md#when-replicas-are-missing).
     #[schemars(extend("default" = ""))]
     pub(super) wait_replicas: Located<ReplicaCount>,
-    /// oncegate sends these credentials to the Sentinels: `USER:PASS` or `:PASS`. It uses the
-    /// credentials in `url` for Redis itself.
+    /// Credentials for the Sentinels: `USER:PASS` or `:PASS`. oncegate uses the credentials in
+    /// `url` for Redis itself.
     pub(super) sentinel_auth: Located<Option<Credentials>>,
     /// TLS settings for PostgreSQL and the `rediss` schemes. For PostgreSQL, Sentinel and Cluster,
     /// setting any key here also enables TLS.
@@ -262,24 +260,24 @@ pub(super) struct Store {
 /// The `[jwt]` section: verification of JWT Bearer tokens.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Jwt {
-    /// oncegate loads the JSON Web Key Set from here: an `https://` URL, or `file:PATH`. The
-    /// setting is required if a scope uses `jwt:CLAIM`. A URL is refreshed every 1 to 10 minutes. A
-    /// file is refreshed every 2 seconds.
+    /// Location of the JSON Web Key Set: an `https://` URL, or `file:PATH`. The setting is required
+    /// if a scope uses `jwt:CLAIM`. A URL is refreshed every 1 to 10 minutes. A file is refreshed
+    /// every 2 seconds.
     pub(super) jwks: Located<Option<JwksLocation>>,
-    /// The `iss` claim must have this value. An empty value accepts any issuer.
+    /// Required value of the `iss` claim. An empty value accepts any issuer.
     pub(super) issuer: Located<Option<String>>,
-    /// The `aud` claim must contain one of these values. An empty list accepts any audience.
+    /// Audiences, one of which the `aud` claim must contain. An empty list accepts any audience.
     pub(super) audience: List<String>,
 }
 
 /// The `[cors]` section: access for browser scripts on other origins.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Cors {
-    /// Scripts on these origins may send the key header, and read oncegate's errors and replays.
-    /// Each entry is an exact origin, such as `https://shop.example`. The upstream still sets the
-    /// CORS headers of its own responses.
+    /// Origins whose scripts may send the key header, and read oncegate's errors and replays. Each
+    /// entry is an exact origin, such as `https://shop.example`. The upstream still sets the CORS
+    /// headers of its own responses.
     pub(super) allow_origins: List<Origin>,
-    /// With `true`, these origins may also read the responses to requests with cookies
+    /// Whether the allowed origins may also read the responses to requests with cookies
     /// (`credentials: "include"`).
     #[schemars(extend("default" = false))]
     pub(super) allow_credentials: Located<bool>,
@@ -288,14 +286,13 @@ pub(super) struct Cors {
 /// The `[admin]` section: the listener for the admin API, health checks and metrics.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Admin {
-    /// oncegate serves the admin API, health checks and metrics on this address: `HOST:PORT` or
-    /// `off`.
+    /// Address of the admin API, health checks and metrics: `HOST:PORT` or `off`.
     #[schemars(extend("default" = "127.0.0.1:9180"))]
     pub(super) listen: Located<AdminListen>,
-    /// The admin API and the web console require this Bearer token. If both this and `token_file`
+    /// Bearer token that the admin API and the web console require. If both this and `token_file`
     /// are empty, only health checks and `/metrics` work.
     pub(super) token: Located<Option<AdminToken>>,
-    /// If `token` is empty, this file holds the token. `oncegate run` creates a missing file with a
+    /// File that holds the token if `token` is empty. `oncegate run` creates a missing file with a
     /// random token. An empty value turns the file off. The [directory of the default
     /// file](configuration.md#default-paths) depends on where the configuration is.
     #[schemars(extend("default" = "oncegate.token"))]
@@ -305,7 +302,7 @@ pub(super) struct Admin {
 /// The `[limits]` section: resource limits for one instance.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Limits {
-    /// Protected requests, their responses and their buffers share this much memory. At the limit,
+    /// Memory that protected requests, their responses and their buffers share. At the limit,
     /// stalled uploads get 503 first, and then large requests do. [When memory runs
     /// out](limits.md#when-memory-runs-out) says which responses are not stored, and which are
     /// aborted.
@@ -315,11 +312,11 @@ pub(super) struct Limits {
     /// is down. Further ones get 409 or 502 immediately.
     #[schemars(extend("default" = 1024))]
     pub(super) waiters: Located<BoundedInt<1, 1_000_000>>,
-    /// At most this many concurrent retries wait on the same idempotency key.
+    /// Maximum number of concurrent retries that wait on the same idempotency key.
     #[schemars(extend("default" = 32))]
     pub(super) waiters_per_key: Located<BoundedInt<1, 1_000_000>>,
-    /// Each credential may use this many new keys per second. Further keys get 503. Retries are not
-    /// counted. `0` means no limit.
+    /// Maximum number of new keys per second for each credential. Further keys get 503. Retries are
+    /// not counted. `0` means no limit.
     #[schemars(extend("default" = 0))]
     pub(super) new_keys_per_caller: Located<BoundedInt<0, 1_000_000>>,
 }
@@ -327,16 +324,15 @@ pub(super) struct Limits {
 /// The `[log]` section: log level and format.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Log {
-    /// oncegate logs messages of this level and above: `error`, `warn`, `info`, `debug` or `trace`.
+    /// Least severe level to log: `error`, `warn`, `info`, `debug` or `trace`.
     #[schemars(extend("default" = "info"))]
     pub(super) level: Located<tracing::Level>,
-    /// The log has this format: `text`, `json` or `auto`. `auto` means text on a terminal, and JSON
+    /// Format of the log: `text`, `json` or `auto`. `auto` means text on a terminal, and JSON
     /// elsewhere.
     #[schemars(extend("default" = "auto"))]
     pub(super) format: Located<Format>,
-    /// With `true`, the log has each request's path, without the query, instead of its route's
-    /// template. `oncegate report` then also lists the busiest unmatched paths. Paths can contain
-    /// secrets.
+    /// Whether to log each request's path, without the query, instead of its route's template.
+    /// `oncegate report` then also lists the busiest unmatched paths. Paths can contain secrets.
     #[schemars(extend("default" = false))]
     pub(super) path: Located<bool>,
 }
@@ -344,7 +340,7 @@ pub(super) struct Log {
 /// The `[telemetry]` section: OpenTelemetry trace export.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Telemetry {
-    /// oncegate exports traces to this OTLP/HTTP collector, such as `http://HOST:4318`. It appends
+    /// OTLP/HTTP collector to export traces to, such as `http://HOST:4318`. oncegate appends
     /// `/v1/traces`. An empty value disables the export. The `OTEL_*` environment variables take
     /// precedence. A build from source needs the `otlp` feature.
     pub(super) otlp_endpoint: Located<Option<OtlpEndpoint>>,

@@ -22,26 +22,24 @@ use crate::config::{
 /// The table form of `outcome`.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(in crate::config) struct StatusLists {
-    /// A status in this list means that the request was executed. The response is stored and
-    /// replayed.
+    /// Statuses that mean that the request was executed. The response is stored and replayed.
     #[schemars(extend("default" = []))]
     pub(in crate::config) store: List<StatusPattern>,
-    /// A status in this list means that the request was not executed. The response is forwarded,
-    /// and the key is released.
+    /// Statuses that mean that the request was not executed. The response is forwarded, and the key
+    /// is released.
     #[schemars(extend("default" = []))]
     pub(in crate::config) release: List<StatusPattern>,
-    /// A status in this list leaves it unknown whether the request was executed.
+    /// Statuses that leave it unknown whether the request was executed.
     #[schemars(extend("default" = []))]
     pub(in crate::config) unknown: List<StatusPattern>,
-    /// A condition in this list means that the request was not executed, although its status is
-    /// stored. Its form is `json:/POINTER=VALUE`, `xml:/PATH=VALUE`, `header:NAME=VALUE` or
-    /// `body=TEXT`. A match releases the key if every condition with a value in `unknown_if` is
-    /// certainly false.
+    /// Conditions that mean that the request was not executed, although its status is stored. Their
+    /// form is `json:/POINTER=VALUE`, `xml:/PATH=VALUE`, `header:NAME=VALUE` or `body=TEXT`. A
+    /// match releases the key if every condition with a value in `unknown_if` is certainly false.
     #[schemars(extend("default" = []))]
     release_if: List<Condition>,
-    /// A condition in this list, such as `json:/errors`, leaves the outcome unknown although the
-    /// status is stored. A condition with a value takes precedence over `release_if`. A condition
-    /// without a value does not.
+    /// Conditions, such as `json:/errors`, that leave the outcome unknown although the status is
+    /// stored. A condition with a value takes precedence over `release_if`. A condition without a
+    /// value does not.
     #[schemars(extend("default" = []))]
     unknown_if: List<Condition>,
 }

@@ -46,21 +46,21 @@ pub(in crate::config) struct Route {
 /// The keys that name a `[[route]]` and select its requests.
 #[derive(Deserialize, JsonSchema)]
 pub(in crate::config) struct RouteSelector {
-    /// The name identifies the route in logs, metrics and records. It must be unique. It has up to
-    /// 100 printable ASCII characters.
+    /// Name of the route in logs, metrics and records. It must be unique. It has up to 100
+    /// printable ASCII characters.
     #[schemars(required)]
     pub(in crate::config) name: Option<Located<RouteName>>,
-    /// The request's path must match this template, such as `/payments`, `/accounts/{id}/transfers`
+    /// Template that the request's path must match, such as `/payments`, `/accounts/{id}/transfers`
     /// or `/files/{*rest}`.
     #[schemars(required)]
     pub(in crate::config) path: Option<Located<PathTemplate>>,
-    /// The request's host must match this pattern, such as `api.example.com` or `*.example.com`. An
+    /// Pattern that the request's host must match, such as `api.example.com` or `*.example.com`. An
     /// empty value matches any host.
     pub(in crate::config) host: Located<Option<HostPattern>>,
-    /// With `true`, the path is matched case-insensitively. Set this if the upstream ignores case.
+    /// Whether the path is matched case-insensitively. Set this if the upstream ignores case.
     #[schemars(extend("default" = false))]
     pub(in crate::config) ignore_case: Located<bool>,
-    /// All of these conditions must hold for the request. `FIELD` holds if the field is present.
+    /// Conditions that must all hold for the request. `FIELD` holds if the field is present.
     /// `FIELD=VALUE` holds if it has that value. A field is `json:/POINTER`, `xml:/PATH`,
     /// `form:NAME`, `query:NAME` or `header:NAME`.
     pub(in crate::config) when: List<Condition>,
@@ -69,25 +69,25 @@ pub(in crate::config) struct RouteSelector {
 /// The keys that are valid in both `[defaults]` and `[[route]]`.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(in crate::config) struct Rules {
-    /// `enforce` protects requests. `shadow` forwards them, and counts what `enforce` would have
-    /// done. `off` only forwards them.
+    /// Treatment of requests. `enforce` protects them. `shadow` forwards them, and counts what
+    /// `enforce` would have done. `off` only forwards them.
     #[schemars(extend("default" = "enforce"))]
     pub(in crate::config) mode: Located<Mode>,
-    /// oncegate protects requests with these methods. A route matches only these methods.
+    /// Methods to protect. A route matches only these methods.
     #[schemars(extend("default" = ["POST", "PATCH"]))]
     pub(in crate::config) methods: List<Method>,
     /// Location and format of the idempotency key.
     pub(in crate::config) key: Key,
-    /// These credentials identify the caller: `header:NAME`, `cookie:NAME`, `query:NAME`,
+    /// Credentials that identify the caller: `header:NAME`, `cookie:NAME`, `query:NAME`,
     /// `jwt:CLAIM` (needs `[jwt]`), `client-cert` (needs `server.tls`), `trusted-header:NAME`
     /// (needs `server.trusted_proxies`) or `forward-auth` (needs `forward_auth`). If a request has
     /// several of them, they identify the caller together. With an empty list, all callers share
     /// their keys.
     #[schemars(extend("default" = ["header:Authorization", "header:X-API-Key"]))]
     pub(in crate::config) scope: List<ScopeSource>,
-    /// This applies to a request that has an idempotency key but none of the credentials in
-    /// `scope`. With `reject`, it gets 400. With `share`, all such requests count as one caller.
-    /// Requests with cookies are never shared.
+    /// Treatment of a request that has an idempotency key but none of the credentials in `scope`.
+    /// With `reject`, it gets 400. With `share`, all such requests count as one caller. Requests
+    /// with cookies are never shared.
     #[schemars(extend("default" = "reject"))]
     pub(in crate::config) anonymous: Located<Anonymous>,
     /// The upstream lookup used by `scope = ["forward-auth"]`.
@@ -97,71 +97,71 @@ pub(in crate::config) struct Rules {
     pub(in crate::config) caller_headers: CallerHeaders,
     /// Parts of a retry that must match the original request.
     pub(in crate::config) fingerprint: Fingerprint,
-    /// This applies to a retry that arrives while the original is running. With `reject`, it
-    /// gets 409. With `wait`, it waits for the original's response.
+    /// Treatment of a retry that arrives while the original is running. With `reject`, it gets 409.
+    /// With `wait`, it waits for the original's response.
     #[schemars(extend("default" = "reject"))]
     pub(in crate::config) in_flight: Located<WhenInFlight>,
-    /// With `in_flight = "wait"`, a concurrent retry waits at most this long.
+    /// Maximum time that a concurrent retry waits with `in_flight = "wait"`.
     #[schemars(extend("default" = "10s"))]
     pub(in crate::config) wait_timeout: Located<BoundedDuration<1>>,
-    /// This replaces `upstream.response_timeout` for the route's requests, with or without a key.
-    /// An empty value keeps that timeout.
+    /// Timeout that replaces `upstream.response_timeout` for the route's requests, with or without
+    /// a key. An empty value keeps that timeout.
     pub(in crate::config) response_timeout: Located<Option<BoundedDuration<1>>>,
-    /// A running request's idempotency key stays reserved for this long, unless its instance renews
-    /// the reservation. A crashed instance is detected after this time. The value must be at least
-    /// 1s. It must also be at least four times `store.timeout`.
+    /// Time for which a running request's idempotency key stays reserved, unless its instance
+    /// renews the reservation. A crashed instance is detected after this time. The value must be at
+    /// least 1s. It must also be at least four times `store.timeout`.
     #[schemars(extend("default" = "30s"))]
     pub(in crate::config) lease: Located<BoundedDuration<1000>>,
-    /// A record is kept for this long. After that, the same key executes again. Make it longer than
-    /// your clients keep retrying.
+    /// Time to keep a record. After that, the same key executes again. Make it longer than your
+    /// clients keep retrying.
     #[schemars(extend("default" = "24h"))]
     pub(in crate::config) retention: Located<BoundedDuration<1>>,
-    /// This applies to a retry of a request whose outcome is unknown. With `hold`, it gets 409.
-    /// With `retry`, it executes again. With `probe`, oncegate [queries the upstream](probes.md).
+    /// Treatment of a retry of a request whose outcome is unknown. With `hold`, it gets 409. With
+    /// `retry`, it executes again. With `probe`, oncegate [queries the upstream](probes.md).
     #[schemars(extend("default" = "hold"))]
     pub(in crate::config) unknown: Located<WhenUnknown>,
     /// The upstream lookup used by `unknown = "probe"`.
     pub(in crate::config) probe: Probe,
-    /// oncegate adds a random UUID in this field to each forwarded request that has a key:
+    /// Field in which oncegate adds a random UUID to each forwarded request that has a key:
     /// `json:/POINTER` or `form:NAME`. A probe or an operator can then find the request's
     /// operation. An empty value adds nothing.
     pub(in crate::config) stamp: Located<Option<StampField>>,
-    /// oncegate stores these values of the request, so that operators can identify a record. The
-    /// list has up to 8 of `json:/POINTER`, `xml:/PATH`, `header:NAME`, `form:NAME`, `query:NAME`,
-    /// `path` and `key`. Each value is limited to 255 bytes. Credentials are not allowed.
+    /// Values of the request to store, so that operators can identify a record. The list has up to
+    /// 8 of `json:/POINTER`, `xml:/PATH`, `header:NAME`, `form:NAME`, `query:NAME`, `path` and
+    /// `key`. Each value is limited to 255 bytes. Credentials are not allowed.
     pub(in crate::config) reference: List<ReferenceSource>,
-    /// With `true`, a record holds the request's path, without the query, until it is completed.
-    /// The path is encrypted like a reference. It is omitted if `reference` has 8 entries. Set this
-    /// to `false` if paths contain secrets.
+    /// Whether a record holds the request's path, without the query, until it is completed. The
+    /// path is encrypted like a reference. It is omitted if `reference` has 8 entries. Set this to
+    /// `false` if paths contain secrets.
     #[schemars(extend("default" = true))]
     pub(in crate::config) keep_path: Located<bool>,
     /// Which upstream statuses mean that the request was executed, was not executed, or has an
     /// unknown outcome: a table of status lists, or the preset `stripe`, `success-only` or
     /// `webhook`. Conditions can follow a preset: `["webhook", { release_if = ["body!=ok"] }]`.
     pub(in crate::config) outcome: OutcomeSetting,
-    /// A request gets this status if it reuses the key of a different request: 422 or 409.
+    /// Status for a request that reuses the key of a different request: 422 or 409.
     #[schemars(extend("default" = 422))]
     pub(in crate::config) mismatch_status: Located<MismatchStatus>,
-    /// This replaces every 409 that oncegate itself sends, apart from `mismatch_status`: 409, or
-    /// 504 for clients that take a 409 to mean that the operation failed.
+    /// Status that replaces every 409 that oncegate itself sends, apart from `mismatch_status`:
+    /// 409, or 504 for clients that take a 409 to mean that the operation failed.
     #[schemars(extend("default" = 409))]
     pub(in crate::config) conflict_status: Located<ConflictStatus>,
-    /// The body of a protected request may have this size. A larger request gets 413.
+    /// Maximum body size of a protected request. A larger request gets 413.
     #[schemars(extend("default" = "32MiB"))]
     pub(in crate::config) max_request_body: Located<BoundedSize<0, MAX_BODY_BYTES>>,
-    /// oncegate stores a response body of up to this size. It only forwards a larger response, and
+    /// Maximum size of a stored response body. oncegate only forwards a larger response, and
     /// retries then get 409.
     #[schemars(extend("default" = "1MiB"))]
     pub(in crate::config) max_response_body: Located<BoundedSize<0, MAX_BODY_BYTES>>,
     /// Header filtering and authorization for replayed responses.
     pub(in crate::config) replay: Replay,
-    /// At most this many executions run at once on a route. Further requests get 503. Probes,
+    /// Maximum number of concurrent executions on a route. Further requests get 503. Probes,
     /// `forward-auth` lookups, `replay.authorize` requests and bypassed requests count too. `0`
     /// means no limit. `"auto"` means 512 on a `[[route]]`. It means no limit for requests that
     /// match no route.
     #[schemars(extend("default" = "auto"))]
     pub(in crate::config) max_executions: Located<OrAuto<BoundedInt<0, 1_000_000>>>,
-    /// This applies to a request that arrives while the store is unreachable. With `reject`, it
+    /// Treatment of a request that arrives while the store is unreachable. With `reject`, it
     /// gets 503. With `bypass`, oncegate forwards it unprotected.
     #[schemars(extend("default" = "reject"))]
     pub(in crate::config) store_down: Located<OnStoreDown>,
@@ -170,38 +170,39 @@ pub(in crate::config) struct Rules {
 /// A route's `key` table: the location and format of the idempotency key.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(in crate::config) struct Key {
-    /// This request header carries the key. The setting is shorthand for
+    /// Request header that carries the key. The setting is shorthand for
     /// `sources = ["header:NAME"]`.
     #[schemars(extend("default" = "Idempotency-Key"))]
     pub(in crate::config) header: Located<HeaderName>,
-    /// oncegate looks for the key in these places: `header:NAME`, `json:/POINTER`, `xml:/PATH`,
-    /// `form:NAME` or `query:NAME`. It uses the first one that is present. On a `[[route]]`, the
-    /// last entry can be `request-hash`. A nested list combines several fields into one key. Set
-    /// either this or `header`.
+    /// Places to look for the key: `header:NAME`, `json:/POINTER`, `xml:/PATH`, `form:NAME` or
+    /// `query:NAME`. oncegate uses the first one that is present. On a `[[route]]`, the last entry
+    /// can be `request-hash`. A nested list combines several fields into one key. Set either this
+    /// or `header`.
     #[schemars(extend("default" = ["header:Idempotency-Key"]))]
     pub(in crate::config) sources: List<KeySource>,
-    /// With `request-hash`, an identical request counts as a retry for this long after a
-    /// request ends. That holds even if the repetition is intentional.
+    /// Time after a request ends in which `request-hash` counts an identical request as a retry.
+    /// That holds even if the repetition is intentional.
     #[schemars(extend("default" = "10s"))]
     pub(in crate::config) window: Located<BoundedDuration<100>>,
-    /// With `true`, a request without a key gets 400.
+    /// Whether a request without a key gets 400.
     #[schemars(extend("default" = false))]
     pub(in crate::config) required: Located<bool>,
-    /// With `true`, oncegate sends the key header to the upstream. Set this to `false` if Caddy,
-    /// Traefik or another Go proxy is in front of the application, because it may resend such
-    /// requests. The setting applies in `enforce` mode.
+    /// Whether to send the key header to the upstream. Set this to `false` if Caddy, Traefik or
+    /// another Go proxy is in front of the application, because it may resend such requests. The
+    /// setting applies in `enforce` mode.
     #[schemars(extend("default" = true))]
     pub(in crate::config) forward: Located<bool>,
-    /// A key may have at most this many bytes.
+    /// Maximum length of a key, in bytes.
     #[schemars(extend("default" = 255))]
     pub(in crate::config) max_length: Located<BoundedInt<1, 4096>>,
-    /// The whole key must match this regular expression. An empty value disables the check.
+    /// Regular expression that the whole key must match. An empty value disables the check.
     pub(in crate::config) pattern: Located<Option<KeyPattern>>,
-    /// With `caller`, each caller has separate keys. With `global`, the key alone names the record,
-    /// so keys must be random. A request with any other credential then gets 409 `caller-changed`.
+    /// Whether keys are unique per caller or globally. With `caller`, each caller has separate
+    /// keys. With `global`, the key alone names the record, so keys must be random. A request with
+    /// any other credential then gets 409 `caller-changed`.
     #[schemars(extend("default" = "caller"))]
     pub(in crate::config) uniqueness: Located<Uniqueness>,
-    /// With `true`, the request's path is part of the record ID, so one key can be used on several
+    /// Whether the request's path is part of the record ID, so that one key can be used on several
     /// paths. A path with a dot segment or `%2F` then gets 400. `"auto"` means `true` only with
     /// `outcome = "webhook"`.
     #[schemars(extend("default" = "auto"))]
@@ -211,29 +212,29 @@ pub(in crate::config) struct Key {
 /// A route's `fingerprint` table: the parts of a retry that must match the original request.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(in crate::config) struct Fingerprint {
-    /// This selects [how bodies are compared](configuration.md#how-bodies-are-compared): `auto`,
+    /// Format in which [bodies are compared](configuration.md#how-bodies-are-compared): `auto`,
     /// `raw`, `json`, `xml`, `form`, `multipart` or `none`.
     #[schemars(extend("default" = "auto"))]
     pub(in crate::config) body: Located<BodyFormat>,
-    /// The comparison ignores these parts of the body. They are JSON Pointers for `json`, paths for
+    /// Parts of the body that the comparison ignores. They are JSON Pointers for `json`, paths for
     /// `xml`, and field names for `form`.
     pub(in crate::config) ignore: List<String>,
-    /// oncegate compares these headers in addition to `Content-Type` and `Content-Encoding`.
+    /// Headers to compare in addition to `Content-Type` and `Content-Encoding`.
     pub(in crate::config) headers: List<HeaderName>,
 }
 
 /// A route's `forward_auth` table: how to ask the upstream who the caller is.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(in crate::config) struct ForwardAuth {
-    /// oncegate sends this request upstream with the caller's credentials, such as `GET /me`.
+    /// Request to send upstream with the caller's credentials, such as `GET /me`.
     pub(in crate::config) request: Located<Option<AuthorizeRequest>>,
-    /// This field of a 2xx response holds the caller's ID: `json:/POINTER`, `xml:/PATH` or
+    /// Field of a 2xx response that holds the caller's ID: `json:/POINTER`, `xml:/PATH` or
     /// `header:NAME`.
     pub(in crate::config) identity: Located<Option<ResponseField>>,
-    /// The request verifies these credential headers, besides `Authorization` and `Cookie`. They
-    /// are sent with it. They may change between attempts.
+    /// Credential headers that the request verifies, besides `Authorization` and `Cookie`. They are
+    /// sent with it. They may change between attempts.
     pub(in crate::config) headers: List<HeaderName>,
-    /// oncegate reuses an ID for identical credentials for this long. `0s` disables the cache.
+    /// Time for which an ID is reused for identical credentials. `0s` disables the cache.
     #[schemars(extend("default" = "5s"))]
     pub(in crate::config) cache_ttl: Located<BoundedDuration<0>>,
 }
@@ -242,10 +243,10 @@ pub(in crate::config) struct ForwardAuth {
 /// headers by name.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(in crate::config) struct CallerHeaders {
-    /// These additional headers must not differ in a retry. A retry in which one differs gets 409
+    /// Additional headers that must not differ in a retry. A retry in which one differs gets 409
     /// `caller-changed`.
     pub(in crate::config) include: List<HeaderName>,
-    /// These headers may differ in a retry, although they are named like a tenant or credential
+    /// Headers that may differ in a retry, although they are named like a tenant or credential
     /// header.
     pub(in crate::config) exclude: List<HeaderName>,
 }
@@ -254,53 +255,50 @@ pub(in crate::config) struct CallerHeaders {
 /// executed.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(in crate::config) struct Probe {
-    /// The probe's requests go to this lookup service instead of your API: `http://HOST:PORT` or
+    /// Lookup service that gets the probe's requests instead of your API: `http://HOST:PORT` or
     /// `unix:PATH`. The service receives the caller's credentials. With an empty value, the probe
     /// asks your API.
     pub(in crate::config) upstream: Located<Option<LookupService>>,
-    /// The probe sends a `GET` for this path and query, such as `/payments?reference={stamp}`. It
-    /// uses the caller's credentials. The value can contain [placeholders](probes.md#placeholders).
+    /// Path and query of the probe's `GET`, such as `/payments?reference={stamp}`. The probe uses
+    /// the caller's credentials. The value can contain [placeholders](probes.md#placeholders).
     pub(in crate::config) path: Located<Option<ProbePath>>,
-    /// If the response is a list, this selects its array: `json:/POINTER`, or `json:` for the whole
+    /// Location of the array, if the response is a list: `json:/POINTER`, or `json:` for the whole
     /// body.
     pub(in crate::config) results: Located<Option<JsonPointer>>,
-    /// These members identify the operation's element, such as `{ "/reference" = "{stamp}" }`.
+    /// Members that identify the operation's element, such as `{ "/reference" = "{stamp}" }`.
     /// Without `results`, they identify its object. See [When `match` is
     /// required](probes.md#when-match-is-required).
     #[serde(rename = "match")]
     #[schemars(extend("default" = {}, "x-type" = "table"))]
     pub(in crate::config) conditions: BTreeMap<String, Located<Template>>,
-    /// This member tells when an element was created or changed, such as `/created_at`. Its value
+    /// Member that tells when an element was created or changed, such as `/created_at`. Its value
     /// is in RFC 3339 format or in Unix seconds. An element from before the first attempt is then
     /// not taken for the operation.
     pub(in crate::config) timestamp: Located<Option<MemberPointer>>,
-    /// This field holds the number of results on all pages: `header:NAME` or `json:/POINTER`. If it
+    /// Field that holds the number of results on all pages: `header:NAME` or `json:/POINTER`. If it
     /// is set, a complete list without the operation means "not executed". Otherwise, only an empty
     /// list means that.
     pub(in crate::config) total: Located<Option<ResponseField>>,
-    /// oncegate replays the response to this path instead of the element. An example is
-    /// `/payments/{result:/id}`.
+    /// Path whose response is replayed instead of the element, such as `/payments/{result:/id}`.
     pub(in crate::config) fetch: Located<Option<ProbePath>>,
-    /// The replay has this status, from 200 to 203. With `0`, it has the status of the probe's
-    /// response. With 201, its `Location` is the path of `fetch`.
+    /// Status of the replay, from 200 to 203. With `0`, it has the status of the probe's response.
+    /// With 201, its `Location` is the path of `fetch`.
     #[schemars(extend("default" = 0))]
     pub(in crate::config) status: Located<BoundedInt<0, 599>>,
-    /// Without `match`, these statuses mean that the operation was executed. With `match`, they
-    /// mean that the lookup succeeded.
+    /// Statuses that mean that the operation was executed or, with `match`, that the lookup
+    /// succeeded.
     #[schemars(extend("default" = [200]))]
     pub(in crate::config) executed: List<StatusPattern>,
-    /// These statuses mean that the operation was not executed. They are not used with `match`.
+    /// Statuses that mean that the operation was not executed. They are not used with `match`.
     #[schemars(extend("default" = [404]))]
     pub(in crate::config) not_executed: List<StatusPattern>,
-    /// After the verdict "not executed", a [retry can
-    /// execute](probes.md#when-a-retry-executes-again) once the outcome has been unknown for this
-    /// long. The time must outlast the upstream's longest request. With an empty value, a probe
-    /// only confirms executions.
+    /// Time for which the outcome must have been unknown before the verdict "not executed" lets a
+    /// [retry execute](probes.md#when-a-retry-executes-again). The time must outlast the upstream's
+    /// longest request. With an empty value, a probe only confirms executions.
     pub(in crate::config) settle: Located<Option<BoundedDuration<0>>>,
-    /// With `true`, oncegate tests the probe. "Executed" then counts only if a
-    /// [control](probes.md#the-control) with random values does not get that verdict too. "Not
-    /// executed" counts only if this instance's [checks allow
-    /// it](probes.md#when-checks-let-a-retry-execute).
+    /// Whether to test the probe. "Executed" then counts only if a [control](probes.md#the-control)
+    /// with random values does not get that verdict too. "Not executed" counts only if this
+    /// instance's [checks allow it](probes.md#when-checks-let-a-retry-execute).
     #[schemars(extend("default" = true))]
     pub(in crate::config) verify: Located<bool>,
 }
@@ -315,16 +313,16 @@ impl Probe {
 /// A route's `replay` table: how stored responses are filtered, authorized and adapted.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(in crate::config) struct Replay {
-    /// Replays omit these headers too. By default, they omit per-response headers such as
-    /// `Set-Cookie`.
+    /// Additional headers to omit from replays. By default, replays omit per-response headers such
+    /// as `Set-Cookie`.
     pub(in crate::config) drop_headers: List<HeaderName>,
-    /// Replays keep these headers, even if they are omitted by default, like `Set-Cookie`.
+    /// Headers to keep in replays, even if they are omitted by default, like `Set-Cookie`.
     pub(in crate::config) keep_headers: List<HeaderName>,
-    /// Before each replay, oncegate sends this request upstream with the caller's credentials, such
-    /// as `GET /me`. If the response is not 2xx, the client gets it instead of the replay. An empty
+    /// Request to send upstream with the caller's credentials before each replay, such as
+    /// `GET /me`. If the response is not 2xx, the client gets it instead of the replay. An empty
     /// value disables the check.
     pub(in crate::config) authorize: Located<Option<AuthorizeRequest>>,
-    /// This JSON field may differ in a retry, such as `json:/id` for JSON-RPC. oncegate copies it
+    /// JSON field that may differ in a retry, such as `json:/id` for JSON-RPC. oncegate copies it
     /// from the retry into the replay. An empty value disables this.
     pub(in crate::config) echo: Located<Option<EchoField>>,
 }

@@ -14,13 +14,13 @@ use crate::{
 /// The `store.tls` table: TLS for connections to PostgreSQL or Redis.
 #[derive(Deserialize, JsonSchema)]
 pub(in crate::config) struct ClientTls {
-    /// This PEM file holds the CAs that verify the server. An empty value selects the system's CAs.
+    /// PEM file with the CAs that verify the server. An empty value selects the system's CAs.
     pub(in crate::config) ca: Pem,
-    /// This PEM file holds the client certificate chain, for mutual TLS.
+    /// PEM file with the client certificate chain, for mutual TLS.
     pub(in crate::config) cert: Pem,
-    /// This is the private key for `cert`: the path of a PEM file, or `${file:/run/secrets/key}`.
+    /// Private key for `cert`: the path of a PEM file, or `${file:/run/secrets/key}`.
     pub(in crate::config) key: Pem,
-    /// The server's certificate must have this name. An empty value selects the host that oncegate
+    /// Name that the server's certificate must have. An empty value selects the host that oncegate
     /// connects to.
     pub(in crate::config) server_name: Located<Option<String>>,
 }
@@ -51,16 +51,15 @@ impl ClientTls {
 /// The `upstream.tls` table: TLS for connections to the upstream.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(in crate::config) struct UpstreamTls {
-    /// This PEM file holds the CAs that verify the upstream. An empty value selects the system's
-    /// CAs.
+    /// PEM file with the CAs that verify the upstream. An empty value selects the system's CAs.
     pub(in crate::config) ca: Pem,
-    /// This PEM file holds the client certificate chain, for mutual TLS.
+    /// PEM file with the client certificate chain, for mutual TLS.
     pub(in crate::config) cert: Pem,
-    /// This is the private key for `cert`: the path of a PEM file, or `${file:/run/secrets/key}`.
+    /// Private key for `cert`: the path of a PEM file, or `${file:/run/secrets/key}`.
     pub(in crate::config) key: Pem,
-    /// The upstream's certificate must have this name. An empty value selects the host in `url`.
+    /// Name that the upstream's certificate must have. An empty value selects the host in `url`.
     pub(in crate::config) server_name: Located<Option<String>>,
-    /// With `true`, oncegate verifies the upstream's certificate. `false` is insecure.
+    /// Whether to verify the upstream's certificate. `false` is insecure.
     #[schemars(extend("default" = true))]
     pub(in crate::config) verify: Located<bool>,
 }
@@ -102,14 +101,13 @@ impl UpstreamTls {
 /// The `server.tls` table: TLS for connections from clients.
 #[derive(Deserialize, JsonSchema)]
 pub(in crate::config) struct ServerTls {
-    /// This PEM file holds the server's certificate chain. An empty value disables TLS.
+    /// PEM file with the server's certificate chain. An empty value disables TLS.
     pub(in crate::config) cert: Pem,
-    /// This is the private key for `cert`: the path of a PEM file, or `${file:/run/secrets/key}`.
+    /// Private key for `cert`: the path of a PEM file, or `${file:/run/secrets/key}`.
     pub(in crate::config) key: Pem,
-    /// This PEM file holds the CAs that verify client certificates.
+    /// PEM file with the CAs that verify client certificates.
     pub(in crate::config) client_ca: Pem,
-    /// This selects whether clients authenticate with a certificate: `none`, `optional` or
-    /// `required`.
+    /// Whether clients authenticate with a certificate: `none`, `optional` or `required`.
     #[schemars(extend("default" = "none"))]
     pub(in crate::config) client_auth: Located<ClientAuth>,
 }
