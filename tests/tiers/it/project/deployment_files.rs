@@ -30,6 +30,15 @@ fn files_name_the_current_versions() {
     }
 }
 
+/// A package holds only its own directory, and a clone on Windows has no symbolic links by default.
+#[test]
+fn core_package_has_copies_of_the_licences() {
+    for name in ["LICENSE-APACHE", "LICENSE-MIT"] {
+        let copy = read_repo_file(&format!("core/{name}"));
+        assert!(copy == read_repo_file(name), "copy {name} to core");
+    }
+}
+
 // ---- docker/kubernetes
 
 fn manifest(file: &str) -> Value {
