@@ -6,7 +6,12 @@
 mod payment_api;
 mod scenarios;
 
-use std::{fs::Permissions, net::SocketAddr, os::unix::fs::PermissionsExt, time::Duration};
+use std::{
+    fs::Permissions,
+    net::{Ipv4Addr, SocketAddr},
+    os::unix::fs::PermissionsExt,
+    time::Duration,
+};
 
 use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
@@ -17,7 +22,12 @@ use super::{
     error::CliError,
     output::{self, Style, paint},
 };
-use crate::{BoxError, admin::auth, app::App, config};
+use crate::{
+    BoxError,
+    admin::auth,
+    app::App,
+    config::{self, ConfigSource},
+};
 
 const DEMO_TIMEOUT: Duration = Duration::from_secs(25);
 
@@ -32,6 +42,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct Args {
     /// Keep the API and oncegate running until Ctrl-C, with unknown payments to resolve in the web
     /// console
+    ///
+    /// In the container image, it listens on ports 8080 and 9180 of every interface. Publish them
+    /// with `-p 127.0.0.1:8080:8080 -p 127.0.0.1:9180:9180`.
     #[arg(long)]
     keep_running: bool,
 }
@@ -57,15 +70,22 @@ async fn run_demo(args: &Args) -> Result<bool, BoxError> {
         .tempdir()?;
     let api = PaymentApi::start().await?;
     let token = auth::generate_token()?;
-    let proxy = start_proxy(&api, &dir, &token).await?;
+
+    let ports = if args.keep_running && ConfigSource::new(None).is_container() {
+        Ports::Published
+    } else {
+        Ports::Local
+    };
+    let proxy = start_proxy(&api, &dir, &token, ports).await?;
+    let address = on_loopback(proxy.address().parse()?).to_string();
 
     let mut printer = Printer {
         all_passed: true,
         printed: Exit::Ok,
     };
-    printer.intro(api.address, proxy.address());
+    printer.intro(api.address, &address);
     tokio::select! {
-        result = scenarios::run_all(&mut printer, &api, proxy.address()) => result?,
+        result = scenarios::run_all(&mut printer, &api, &address) => result?,
         () = tokio::time::sleep(DEMO_TIMEOUT) => {
             return Err(format!("timed out after {} s", DEMO_TIMEOUT.as_secs()).into());
         }
@@ -77,11 +97,11 @@ async fn run_demo(args: &Args) -> Result<bool, BoxError> {
     }
 
     if args.keep_running {
-        printer.finish(&next_steps_with_sample_api(api.address, proxy.address()));
-        scenarios::leave_unknown_payments(&api, proxy.address()).await?;
+        printer.finish(&next_steps_with_sample_api(api.address, &address, ports));
+        scenarios::leave_unknown_payments(&api, &address).await?;
 
         let admin = proxy.admin_address().ok_or("the admin API is disabled")?;
-        printer.console(admin, &token);
+        printer.console(on_loopback(admin), &token);
         wait_for_interrupt().await?;
     } else {
         printer.finish(&next_steps_with_own_api());
@@ -100,15 +120,28 @@ async fn wait_for_interrupt() -> Result<(), BoxError> {
     Ok(())
 }
 
+/// Where the proxy and the console listen.
+#[derive(Clone, Copy, Debug)]
+enum Ports {
+    /// Free ports on loopback.
+    Local,
+    /// The image's ports on every interface, because Docker cannot publish a container's loopback.
+    Published,
+}
+
+fn on_loopback(listener: SocketAddr) -> SocketAddr {
+    (Ipv4Addr::LOCALHOST, listener.port()).into()
+}
+
 /// The demo's configuration. Its requests have no credentials, so `anonymous = "share"` treats them
 /// all as one caller.
 const CONFIG: &str = r#"
-server.listen = "127.0.0.1:0"
+server.listen = "${LISTEN}"
 upstream.url = "http://${API}"
 upstream.health_uri = "/health"
 # The disk is often busy after a build. With the default timeout, a slow sync would cause 503s.
 store.timeout = "5s"
-admin = { listen = "127.0.0.1:0", token = "${TOKEN}" }
+admin = { listen = "${ADMIN}", token = "${TOKEN}" }
 defaults.anonymous = "share"
 
 [[route]]
@@ -118,8 +151,20 @@ key.required = true
 reference = ["json:/order_id"]
 "#;
 
-async fn start_proxy(api: &PaymentApi, dir: &TempDir, token: &str) -> Result<App, BoxError> {
+async fn start_proxy(
+    api: &PaymentApi,
+    dir: &TempDir,
+    token: &str,
+    ports: Ports,
+) -> Result<App, BoxError> {
+    let (listen, admin) = match ports {
+        Ports::Local => ("127.0.0.1:0", "127.0.0.1:0"),
+        Ports::Published => ("0.0.0.0:8080", "0.0.0.0:9180"),
+    };
+
     let text = CONFIG
+        .replace("${LISTEN}", listen)
+        .replace("${ADMIN}", admin)
         .replace("${API}", &api.address.to_string())
         .replace("${TOKEN}", token);
     let no_variables = |_: &str| None;
@@ -200,16 +245,23 @@ impl Printer {
     }
 }
 
-fn next_steps_with_sample_api(api: SocketAddr, proxy: &str) -> String {
+fn next_steps_with_sample_api(api: SocketAddr, proxy: &str, ports: Ports) -> String {
     let requests = example_requests(proxy);
+    let own_proxy = match ports {
+        Ports::Local => format!(
+            "  Start your own proxy like the one at {proxy}: oncegate run --upstream http://{api}\n"
+        ),
+        // The host cannot reach the sample API directly.
+        Ports::Published => String::new(),
+    };
+
     format!(
         "  Still running (Ctrl-C to stop). In another terminal, send a payment, retry it, then \
          change the amount:
 
 {requests}
-  List the API's charges: curl http://{api}/payments
-  Start your own proxy like the one at {proxy}: oncegate run --upstream http://{api}
-
+  List the API's charges: curl http://{proxy}/payments
+{own_proxy}
 "
     )
 }

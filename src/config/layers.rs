@@ -157,6 +157,11 @@ impl ConfigSource {
         self.file.is_none() && !has_upstream
     }
 
+    /// Returns whether the defaults of the container image apply.
+    pub(crate) fn is_container(&self) -> bool {
+        self.variable(DEFAULTS_VARIABLE) == Some("container")
+    }
+
     /// Returns whether oncegate runs as in the quick start: with `--upstream` and without a file.
     ///
     /// Only then does `anonymous` default to `"share"`. That is unsafe for an API with users: all
@@ -300,12 +305,10 @@ impl ConfigSource {
 
     /// Adds the defaults that depend on how oncegate is run. Deserialization applies all others.
     fn merge_defaults(&self, root: &mut DeTable<'_>) {
-        let is_container = self.variable(DEFAULTS_VARIABLE) == Some("container");
-
-        if is_container {
+        if self.is_container() {
             set_defaults(root, &CONTAINER_DEFAULTS);
         }
-        if is_container || self.is_system_file() {
+        if self.is_container() || self.is_system_file() {
             set_defaults(root, &STATE_DEFAULTS);
         }
         if self.is_quick_start() {
