@@ -1,4 +1,4 @@
-"""Measures scaling with the number of connections and of instances on one Redis. Run it with benches/scaling."""
+"""Measures scaling with the number of connections, instances and records. Run it with benches/scaling."""
 
 import argparse
 import concurrent.futures
@@ -6,12 +6,13 @@ import datetime
 import os
 import re
 import sys
-import tempfile
 
 from .load import LoadRunner
+from .postgres import CONNECTIONS, temporary_testbed
 from .processes import BenchmarkError
+from .records import EXPIRY_FACTOR, FILL_CONNECTIONS, STORES, Growth
 from .report import WORKLOADS, median
-from .testbed import MAX_CONNECTIONS, MAX_OPEN_FILES, Testbed, Server
+from .testbed import MAX_CONNECTIONS, MAX_OPEN_FILES, Server
 
 REPORT_PATH = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "SCALING.md")
 
@@ -22,6 +23,17 @@ COLUMNS = {
     "p50 µs": lambda results: f"{median(results, 'p50'):,.0f}",
     "p99 µs": lambda results: f"{median(results, 'p99'):,.0f}",
     "memory MiB": lambda results: f"{median(results, 'memory') / 2**20:.0f}",
+}
+
+RECORD_COLUMNS = {
+    "deleted": lambda sample: f"{sample.deleted:,}",
+    "requests/s": lambda sample: f"{sample.load.rate:,.0f}",
+    "CPU µs per request": lambda sample: f"{sample.load.cpu:.1f}",
+    "p50 µs": lambda sample: f"{sample.load.p50:,.0f}",
+    "p99 µs": lambda sample: f"{sample.load.p99:,.0f}",
+    "memory MiB": lambda sample: f"{sample.load.memory / 2**20:.0f}",
+    "store MiB": lambda sample: f"{sample.size / 2**20:,.0f}",
+    "bytes per record": lambda sample: f"{sample.size / sample.records:,.0f}",
 }
 
 
@@ -92,7 +104,7 @@ def connections(runner, options):
     rows = {
         f"{WORKLOADS[workload]} | {count:,}": results[workload, count] for workload in workloads for count in counts
     }
-    columns = [name for name in COLUMNS if not name.startswith("Redis")]
+    columns = {name: cell for name, cell in COLUMNS.items() if not name.startswith("Redis")}
     return section("Connections", options.build, method, rows, columns)
 
 
@@ -110,15 +122,35 @@ def instances(runner, options):
         "generator, so total throughput is limited by the machine. Compare the CPU per request instead."
     )
     rows = {f"{WORKLOADS[workload]} | {count}": results[workload, count] for workload in workloads for count in counts}
-    columns = [name for name in COLUMNS if not name.startswith("memory")]
+    columns = {name: cell for name, cell in COLUMNS.items() if not name.startswith("memory")}
     return section("Instances", options.build, method, rows, columns)
+
+
+def records(_runner, options):
+    seconds, rows = options.rounds * options.seconds, {}
+    for store in STORES:
+        # Each store gets its own servers, so that its background work ends before the next one is measured.
+        with temporary_testbed(options.binary) as testbed:
+            for phase, sample in Growth(testbed, store(testbed)).measure(options.records, seconds):
+                rows[f"{store.name}, {phase} | {sample.records:,}"] = sample
+    method = (
+        f"one instance with one worker, on {os.cpu_count()} cores that it shares with the store, the upstream and the "
+        f"load generator. Every record comes from an HTTP request with a 200-byte response. {FILL_CONNECTIONS} "
+        f"connections fill the store, and each row is one run of first executions on {CONNECTIONS} connections, for "
+        f"{seconds} s. The second half of the records start to expire once the store is full, as fast as they were "
+        f"written, and the last row covers the first {EXPIRY_FACTOR * seconds} s of that. Counts and sizes are taken "
+        "after each run. CPU and memory are oncegate's. The store's size is that of the embedded store's file or "
+        "PostgreSQL's table and indexes, which do not shrink and exclude the write-ahead log, or Redis's "
+        "`used_memory`. PostgreSQL has its default settings, Redis has no persistence, and `store.timeout` is 5 s."
+    )
+    return section("Records", options.build, method, rows, RECORD_COLUMNS)
 
 
 def section(title, build, method, rows, columns):
     lines = [f"## {title}", "", f"Measured on {datetime.date.today():%Y-%m-%d}: {method} Build: {build}.", ""]
     lines += [f"| | {title.lower()} | {' | '.join(columns)} |", "|---" * (len(columns) + 2) + "|"]
     lines += [
-        f"| {name} | {' | '.join(COLUMNS[column](results) for column in columns)} |" for name, results in rows.items()
+        f"| {name} | {' | '.join(cell(results) for cell in columns.values())} |" for name, results in rows.items()
     ]
     return "\n".join(lines)
 
@@ -134,30 +166,22 @@ def write(sections):
 
 def main():
     parser = argparse.ArgumentParser(prog="benches/scaling")
-    scenarios = {"connections": connections, "instances": instances}
+    scenarios = {"connections": connections, "instances": instances, "records": records}
     parser.add_argument("scenarios", nargs="+", choices=scenarios)
-    parser.add_argument("--binary", required=True)
+    parser.add_argument("--binary", required=True, type=os.path.abspath)
     parser.add_argument("--build", default="custom binary", help="description of the binary, for the report")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=int, default=3)
+    parser.add_argument("--records", type=int, default=1_000_000)
     parser.add_argument("--write", action="store_true")
     options = parser.parse_args()
-    sections = []
-    with tempfile.TemporaryDirectory() as directory:
-        testbed = Testbed(directory, os.path.abspath(options.binary))
-        try:
-            runner = ScalingRunner(testbed)
-            for scenario in options.scenarios:
-                sections.append(scenarios[scenario](runner, options))
-                print(sections[-1] + "\n", flush=True)
-        except BenchmarkError as error:
-            return f"benches/scaling: {error}"
-        finally:
-            testbed.close()
-    if options.write:
-        write(sections)
-    return 0
+    for scenario in options.scenarios:
+        with temporary_testbed(options.binary) as testbed:
+            text = scenarios[scenario](ScalingRunner(testbed), options)
+        print(text + "\n", flush=True)
+        if options.write:
+            write([text])
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

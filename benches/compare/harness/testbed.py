@@ -207,14 +207,14 @@ class Testbed:
         return Server("HAProxy", self.start(["haproxy", "-f", file, "-db"], f"haproxy-{port}", port), port, h2)
 
     def oncegate(self, store, upstream=None, binary=None, workers="1", timeout="1s", lease="5s"):
-        """Starts oncegate with the "memory", "redis" or "embedded" store."""
+        """Starts oncegate with the "memory", "redis" or "embedded" store, or with a store's URL."""
         port, admin = free_port(), free_port()
         url = {
             "memory": "memory:",
             # Another build may store its records differently.
             "redis": f"redis://127.0.0.1:{self.redis_port}/{3 if binary else 0}",
             "embedded": f"file:{self.directory}/{port}.db",
-        }[store]
+        }.get(store, store)
         file = self.write(
             f"oncegate-{port}.toml",
             ONCEGATE_CONFIG.format(
@@ -232,7 +232,9 @@ class Testbed:
         # The first instance on an empty Redis takes ten seconds to become ready.
         process.wait_until(lambda: returns_200(f"http://127.0.0.1:{admin}/readyz"), "become ready")
         enable_connection_reuse(port)
-        return Server(store, process, port)
+        server = Server(store, process, port)
+        server.admin, server.config = admin, file
+        return server
 
     def minimal(self, store):
         """Starts the minimal proxy with the "memory" or "redis" store."""
