@@ -55,6 +55,11 @@ impl Availability {
         state.find(endpoint).is_none_or(|address| address.is_up)
     }
 
+    /// Returns how often any address has gone down so far.
+    pub(crate) fn times_down(&self) -> u64 {
+        self.state.lock().times_down
+    }
+
     /// Returns whether waiting is worthwhile for a request that `arrived` then. It is not in an
     /// outage that had already lasted for `try_duration`.
     pub(crate) fn admits_waiter(&self, arrived: Instant) -> bool {
@@ -95,8 +100,14 @@ impl Availability {
 
     pub(super) fn record_check(&self, endpoint: &Endpoint, answer: Answer) {
         self.update(|state| {
-            if let Some(address) = state.find(endpoint) {
-                address.record_check(answer);
+            let Some(address) = state.find(endpoint) else {
+                return;
+            };
+
+            let was_up = address.is_up;
+            address.record_check(answer);
+            if was_up && !address.is_up {
+                state.times_down += 1;
             }
         });
     }
@@ -157,6 +168,7 @@ impl Availability {
 #[derive(Debug, Default)]
 struct State {
     addresses: Vec<Address>,
+    times_down: u64,
     outage: Option<Outage>,
     try_duration: Duration,
     queue: BTreeMap<Position, Waiter>,

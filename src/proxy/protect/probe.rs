@@ -263,11 +263,12 @@ async fn run_for_client(
             .ok()
     };
     let upstream = config.probe_upstream(route);
+    // The ticket does not apply to a lookup service, which has no health check.
+    let ticket = ticket.filter(|_| upstream.availability().is_some());
     let requester = Requester {
         upstream,
         permit,
-        // The ticket does not apply to a lookup service, which has no health check.
-        ticket: ticket.filter(|_| upstream.availability().is_some()),
+        ticket,
         memory: &proxy.memory,
         route,
         head: &inbound.parts,
@@ -276,7 +277,18 @@ async fn run_for_client(
     };
     let mut probe = Probe::new(requester);
 
+    let times_down = || upstream.availability().map(|checks| checks.times_down());
+    let times_down_before = times_down();
     let outcome = probe.run(subject).await;
+
+    // The answer may come from an address that has gone down meanwhile, even if one is up now. A
+    // request that has to queue discards a verdict of "not executed", and probes again.
+    if let Some(ticket) = ticket
+        && times_down() != times_down_before
+    {
+        ticket.queue();
+    }
+
     Probed {
         outcome,
         control: probe.control(),

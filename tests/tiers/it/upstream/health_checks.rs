@@ -468,7 +468,12 @@ fn cancellation_during_the_wait_stops_the_waiter() {
 
 #[test]
 fn probe_that_got_404_just_before_the_wait_is_repeated() {
-    for retry in [payment("k1"), cancel(payment("k1"))] {
+    for (retry, recovers_first) in [
+        (payment("k1"), false),
+        (payment("k1"), true),
+        (cancel(payment("k1")), false),
+        (cancel(payment("k1")), true),
+    ] {
         let api = Api::start(200, lose_response);
         let proxy = with_probe(with_verified_callers(api.builder()), "1s").start();
         proxy
@@ -492,11 +497,14 @@ fn probe_that_got_404_just_before_the_wait_is_repeated() {
         let probes = api.requests_to("/payments/").len();
 
         api.set_health(503, &proxy);
-        latch.open();
-        proxy.wait_for_waiters(1);
+        if !recovers_first {
+            latch.open();
+            proxy.wait_for_waiters(1);
+        }
 
         api.set_handler(|exchange| exchange.respond(200, &[], b"paid"));
         api.set_health(200, &proxy);
+        latch.open();
         waiter.response().expect(200, "", "replayed");
         assert_eq!(api.requests_to("/payments/").len(), probes + 1);
         assert_eq!(api.payments(), ["k1"]);
