@@ -306,7 +306,7 @@ impl State {
 struct Address {
     endpoint: Arc<Endpoint>,
     is_up: bool,
-    /// The answer of the latest check that did not time out.
+    /// The latest answer other than a timeout, or the one that a trial has overruled since.
     answer: Option<Answer>,
     has_timed_out: bool,
     /// Whether no request has failed to connect since the latest check ended.
@@ -333,9 +333,9 @@ impl Address {
         self.slots_in_use + self.cooldowns.len()
     }
 
-    /// Returns the latest answer or, if the address is down, the answer that has caused that.
+    /// Returns the result of the latest check, if there has been one.
     fn result(&self) -> Option<CheckResult> {
-        let answer = if self.has_timed_out && self.is_up {
+        let answer = if self.has_timed_out {
             Answer::TimedOut
         } else {
             self.answer.clone()?
@@ -388,10 +388,12 @@ impl Address {
 
     /// Marks the address up, if its check still gets the `answer` that a trial has disproved.
     fn overrule(&mut self, answer: &Answer) {
-        if self.answer.as_ref() != Some(answer) {
+        if self.result().is_none_or(|latest| latest.answer != *answer) {
             return;
         }
 
+        // After a timeout, even the failure that marked the address down counts as a change.
+        self.answer = Some(answer.clone());
         self.is_up = true;
         tracing::warn!(
             address = %self.endpoint, health_check = %answer,
@@ -708,6 +710,22 @@ mod tests {
         }
 
         api.check(0, status(502));
+        assert!(api.availability.is_outage());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn address_whose_check_hangs_after_a_restart_gets_a_trial() {
+        let api = Api::unchecked(1);
+        let refused = Answer::Unreachable(String::new());
+        api.check(0, refused.clone());
+        api.check(0, Answer::TimedOut);
+
+        sleep(SECOND * 8).await;
+        end(api.free_slots().pop().unwrap(), SlotResult::Succeeded);
+        api.check(0, Answer::TimedOut);
+        assert!(!api.availability.is_outage());
+
+        api.check(0, refused);
         assert!(api.availability.is_outage());
     }
 
