@@ -342,8 +342,14 @@ impl Execution {
             execution_deadline: None,
         };
 
-        let on_timeout =
-            || recipient.answer_early(Err(ProxyError::StillRunning), started.elapsed());
+        let on_timeout = || {
+            // The call may go on until `max_execution`, which is too long to keep a slot.
+            if let Some(ticket) = &self.ticket {
+                ticket.record(SlotResult::Failed);
+                ticket.release_slot();
+            }
+            recipient.answer_early(Err(ProxyError::StillRunning), started.elapsed());
+        };
         let CallEnd { result, permit } = call.run(on_timeout).await;
         let upstream_time = started.elapsed();
 

@@ -9,7 +9,7 @@ use oncegate_core::{
     idempotency::{Rejection, protocol::acquire::Need},
     routes::Route,
 };
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::{
     proxy::{
@@ -19,9 +19,6 @@ use crate::{
     runtime::shutdown::Phase,
     telemetry::metrics::{GaugeGuard, Limit},
 };
-
-/// How often a request with a slot looks for a place under `max_executions`.
-const PERMIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl RequestContext {
     /// Waits until the request may use the upstream, its `try_duration` ends or `max_wait` passes.
@@ -98,15 +95,20 @@ impl RequestContext {
         }
     }
 
-    /// Waits for a slot, and then for a place under the route's `max_executions`.
+    /// Waits for a slot and for a place under the route's `max_executions`.
     async fn resume(&self, ticket: &Ticket, route: &Route, need: Need) {
-        let slot = ticket.availability().slot(ticket.arrived, need).await;
+        let next_slot = || ticket.availability().slot(ticket.arrived, need);
+        let limiter = &self.proxy.execution_limiter;
+        let mut next_permit = pin!(limiter.acquire(&route.name, route.policy.max_executions));
 
-        loop {
-            match self.route_permit(route) {
-                Ok(permit) => return ticket.resume(slot, permit),
-                Err(_) => sleep(PERMIT_POLL_INTERVAL).await,
-            }
+        let slot = next_slot().await;
+        if let Some(permit) = next_permit.as_mut().now_or_never() {
+            return ticket.resume(slot, permit);
         }
+
+        // The waiters of a full route must not keep the slots from those of other routes.
+        drop(slot);
+        let permit = next_permit.await;
+        ticket.resume(next_slot().await, permit);
     }
 }

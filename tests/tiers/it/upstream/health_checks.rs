@@ -354,6 +354,32 @@ fn waiters_count_only_towards_their_own_limit() {
 }
 
 #[test]
+fn hanging_route_does_not_block_the_waiters_of_another() {
+    for limit in ["max_executions = 1", "response_timeout = '100ms'"] {
+        let latch = Latch::new();
+        let blocker = latch.clone();
+        let api = Api::start(503, move |exchange| {
+            if exchange.request.target == "/export" {
+                blocker.wait();
+            }
+            exchange.pay();
+        });
+        let route = format!("name = 'export'\npath = '/export'\n{limit}");
+        let proxy = api.builder().route(&route).start();
+
+        let export = |key| Req::post("/export").key(key).auth("alice");
+        let _exports = queue(&proxy, ["e1", "e2", "e3", "e4"].map(export));
+        let mut payment = Req::pay("k1").begin(proxy.address());
+        proxy.wait_for_waiters(5);
+
+        api.set_health(200, &proxy);
+        expect_executed(&mut payment);
+        assert_eq!(api.upstream.executions_total(), 1);
+        latch.open();
+    }
+}
+
+#[test]
 fn kill_during_the_wait_leaves_no_record() {
     let api = Api::start(503, pay);
     let mut proxy = api.builder().store("file:records.db").start();
