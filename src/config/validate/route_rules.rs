@@ -67,16 +67,23 @@ fn check_lease(rules: &Rules, file: &ConfigFile, sink: &mut Sink) {
 
 fn check_retention(rules: &Rules, file: &ConfigFile, sink: &mut Sink) {
     let retention = rules.retention.value.0;
-    let max_execution = file.upstream.max_execution.value.0;
-    if retention > max_execution {
-        return;
-    }
+    let upstream = &file.upstream;
 
-    let span = span_or_fallback(&rules.retention, &file.upstream.max_execution);
+    let (max_execution, try_duration) = (&upstream.max_execution, &upstream.try_duration);
+    let (name, limit, span) = if retention <= max_execution.value.0 {
+        let span = span_or_fallback(&rules.retention, max_execution);
+        ("max_execution", max_execution.value.0, span)
+    } else if retention <= try_duration.value.0 && upstream.health_uri.value.is_some() {
+        let span = span_or_fallback(&rules.retention, try_duration);
+        ("try_duration", try_duration.value.0, span)
+    } else {
+        return;
+    };
+
     let message = format!(
-        "`retention` ({}) must be longer than `upstream.max_execution` ({})",
+        "`retention` ({}) must be longer than `upstream.{name}` ({})",
         format_duration(retention),
-        format_duration(max_execution)
+        format_duration(limit)
     );
     let hint = "if a record expires while its request is running, a retry executes again; \
                 increase `retention`";

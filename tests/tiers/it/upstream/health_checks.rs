@@ -136,6 +136,10 @@ fn without_health_uri_nothing_is_checked_and_nothing_waits() {
 fn wrong_settings_name_their_remedy() {
     for (line, message) in [
         ("try_duration = '8s'", "requires `upstream.health_uri`"),
+        (
+            "health_uri = '/'\ntry_duration = '24h'",
+            "must be longer than `upstream.try_duration`",
+        ),
         ("health_uri = 'health'", "starting with `/`"),
         ("health_uri = 'ftp://api/health'", "starting with `/`"),
         ("health_uri = 'https://a:b@api/'", "cannot send credentials"),
