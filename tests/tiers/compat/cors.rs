@@ -68,7 +68,7 @@ fn scripts_on_listed_origins_read_errors_and_replays() {
     shop.stop();
     assert_eq!(
         fetch(&proxy, "outage", 1, "omit"),
-        "502 upstream-unreachable not-executed"
+        "502 upstream-unreachable not-executed Retry-After"
     );
     assert_eq!(shop.executions(), 3);
 }
