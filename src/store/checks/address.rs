@@ -165,18 +165,19 @@ impl AddressCheck {
             tokio::select! {
                 () = self.wait_for(State::needs_comparison) => {}
                 // Claims go on until the verdict, because they still use the same server.
-                () = self.wait_for_move(&*comparison.address) => {}
+                () = self.wait_for_move(&comparison) => {}
             }
             self.examine(&comparison).await;
         }
     }
 
-    /// Returns once a new connection reaches another primary than the one in use.
-    async fn wait_for_move(&self, address: &dyn Address) {
+    /// Returns once a new connection reaches another primary than the one in use. Every host is
+    /// tried, because two instances may each prefer a different one.
+    async fn wait_for_move(&self, comparison: &Comparison) {
         loop {
             sleep(MOVE_INTERVAL).await;
-            let opened = address.open(None).await;
-            if opened.is_some_and(|(server, _)| self.is_superseded(&server)) {
+            let mut servers = comparison.servers().await;
+            if servers.any(|server| self.is_superseded(&server)) {
                 return;
             }
         }
@@ -274,7 +275,7 @@ mod tests {
             vec![("127.0.0.1".to_owned(), 1)]
         }
 
-        async fn open(&self, _: Option<Target<'_>>) -> Option<(String, Box<dyn TestConnection>)> {
+        async fn open(&self, _: Target<'_>) -> Option<(String, Box<dyn TestConnection>)> {
             let mut servers = self.lock();
             let server = servers.first()?.clone();
             servers.rotate_left(1);

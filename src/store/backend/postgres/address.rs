@@ -19,12 +19,9 @@ impl Address for Pool {
         self.connector().address.hosts.clone()
     }
 
-    async fn open(&self, target: Option<Target<'_>>) -> Option<(String, Box<dyn TestConnection>)> {
+    async fn open(&self, target: Target<'_>) -> Option<(String, Box<dyn TestConnection>)> {
         let connector = self.connector();
-        let connection = match target {
-            Some(target) => connector.connect_to(target, Schema::Ignore).await.ok()?,
-            None => connector.connect(Schema::Ignore).await.ok()?,
-        };
+        let connection = connector.connect_to(target, Schema::Ignore).await.ok()?;
         // A test write that waits for a missing standby would occupy a server process.
         if connection.server.write_obstacle().is_some() {
             return None;

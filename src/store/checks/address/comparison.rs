@@ -5,6 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     time::Duration,
+    vec,
 };
 
 use async_trait::async_trait;
@@ -35,9 +36,9 @@ pub(in crate::store) trait Address: Send + Sync {
     /// Returns its hosts and ports. A host that contains `/` is a Unix socket.
     fn hosts(&self) -> Vec<(String, u16)>;
 
-    /// Opens a connection to `target`, or else to wherever the backend's next one would go. Returns
-    /// it with the ID of its server process, or `None` if it fails or does not lead to a primary.
-    async fn open(&self, target: Option<Target<'_>>) -> Option<(String, Box<dyn TestConnection>)>;
+    /// Opens a connection to `target`. Returns it with the ID of its server process, or `None` if
+    /// it fails or does not lead to a primary.
+    async fn open(&self, target: Target<'_>) -> Option<(String, Box<dyn TestConnection>)>;
 
     /// Closes the backend's idle connections, which may be all that a server allows.
     fn close_idle(&self) {}
@@ -141,19 +142,27 @@ impl Comparison {
         Verdict::TwoStores
     }
 
+    /// Returns the IDs of the primaries that one new connection to each target reaches.
+    pub(super) async fn servers(&self) -> impl Iterator<Item = String> {
+        let hosts = self.address.hosts();
+        let targets = self.targets(&hosts).await;
+
+        let opened = join_all(targets.map(|target| self.address.open(target))).await;
+        opened.into_iter().flatten().map(|(server, _)| server)
+    }
+
     /// Samples all hosts and DNS addresses at once, so that their timeouts do not add up.
     async fn sample(&self, enough: usize) -> Connections {
         let hosts = self.address.hosts();
-        let targets = join_all(hosts.iter().map(|(host, port)| self.resolve(host, *port))).await;
+        let targets = self.targets(&hosts).await;
 
-        let targets = targets.concat();
-        let samples = join_all(
-            targets
-                .iter()
-                .map(|target| self.sample_target(*target, enough)),
-        )
-        .await;
+        let samples = join_all(targets.map(|target| self.sample_target(target, enough))).await;
         samples.into_iter().flatten().collect()
+    }
+
+    async fn targets<'a>(&self, hosts: &'a [(String, u16)]) -> vec::IntoIter<Target<'a>> {
+        let targets = join_all(hosts.iter().map(|(host, port)| self.resolve(host, *port))).await;
+        targets.concat().into_iter()
     }
 
     async fn resolve<'a>(&self, host: &'a str, port: u16) -> Vec<Target<'a>> {
@@ -181,7 +190,7 @@ impl Comparison {
 
         for _ in 0..SAMPLE_SIZE {
             let started = Instant::now();
-            let opened = self.address.open(Some(target)).await;
+            let opened = self.address.open(target).await;
             if opened.is_none() {
                 time_lost += started.elapsed();
             }

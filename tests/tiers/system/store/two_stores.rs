@@ -305,19 +305,23 @@ fn refusal_ends_once_only_one_server_is_reached() {
     });
 }
 
+/// Waits for the result of the connection that `proxy` opens after its first minute. The unit tests
+/// check that time on a simulated clock.
+fn wait_for_periodic_check(proxy: &Proxy, has_result: impl Fn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(110);
+    while !has_result() {
+        assert!(Instant::now() < deadline, "{}", proxy.log_text());
+        thread::sleep(10 * PACE);
+    }
+}
+
 #[test]
 fn idle_instance_follows_a_moved_address() {
     with_two_servers(|old, new| {
         let failover = Failover::start(old, new);
         failover.relay.balance(&[failover.new.address()]);
 
-        // The first attempt must succeed. The unit tests check its time on a simulated clock.
-        let deadline = Instant::now() + Duration::from_secs(110);
-        while has_clients(&failover.old) {
-            assert!(Instant::now() < deadline, "{}", failover.proxy.log_text());
-            thread::sleep(10 * PACE);
-        }
-
+        wait_for_periodic_check(&failover.proxy, || !has_clients(&failover.old));
         failover.expect_service_on_new_server();
         assert_eq!(failover.proxy.log_count(CAUSE), 0);
     });
@@ -336,6 +340,31 @@ fn each_host_of_the_url_is_compared() {
     standby.promote();
     expect_exit(&config);
     expect_failed_check(&config);
+}
+
+#[test]
+fn idle_instances_on_different_hosts_of_the_url_find_two_stores() {
+    let (primary, upstream) = (PostgresServer::start(), Upstream::payments());
+    let standby = primary.start_standby();
+    let relay = FaultRelay::start(primary.address());
+    let start = |ports: &[u16]| {
+        Proxy::builder(&upstream)
+            .store(&postgres::url(ports))
+            .start()
+    };
+    let first = start(&[primary.port(), standby.port()]);
+    expect_service(&first, &upstream, "known");
+
+    // The second instance starts while it cannot reach the old primary.
+    relay.cut();
+    standby.promote();
+    let second = start(&[relay.address().port(), standby.port()]);
+    relay.restore();
+
+    for proxy in [&first, &second] {
+        wait_for_periodic_check(proxy, || proxy.log_count(CAUSE) > 0);
+        expect_refusal(proxy, &upstream, "known");
+    }
 }
 
 #[test]

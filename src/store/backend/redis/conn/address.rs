@@ -128,9 +128,9 @@ impl Address for Standalone {
         }
     }
 
-    async fn open(&self, target: Option<Target<'_>>) -> Option<(String, Box<dyn TestConnection>)> {
+    async fn open(&self, target: Target<'_>) -> Option<(String, Box<dyn TestConnection>)> {
         let options = ConnectOptions {
-            ip: target.and_then(|target| target.ip),
+            ip: target.ip,
             ..self.options.clone()
         };
         let mut drivers = Drivers::new();
