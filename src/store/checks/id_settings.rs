@@ -42,6 +42,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How many times a check tries to save its settings, if other instances keep writing first.
 const MAX_SAVE_TRIES: usize = 8;
 
+const NOTHING_TO_ACCEPT: &str = "no route enforces, so the store records no settings. Reload \
+     without --accept-config-change, and pass it to the reload that starts to enforce";
+
 #[derive(derive_more::From)]
 enum CheckError {
     Mismatch(Mismatch),
@@ -183,6 +186,10 @@ impl IdCheck {
     }
 
     async fn save_accepted(&self, settings: &IdSettings) -> Result<Option<String>, String> {
+        if !settings.is_enforcing() {
+            return Err(NOTHING_TO_ACCEPT.to_owned());
+        }
+
         let saved = self.check_and_save(settings, ChangePermission::RoutesOnly);
         saved.await.map_err(|error| match error {
             CheckError::Mismatch(mismatch) => mismatch.reload_error(),

@@ -161,6 +161,24 @@ fn flag_of_a_reload_never_accepts_store_settings() {
 }
 
 #[test]
+fn flag_of_a_reload_is_refused_while_nothing_enforces() {
+    let builder = Backend::Embedded.proxy(&Upstream::payments());
+    let proxy = builder.start();
+    let changed = builder.defaults(PARTNER);
+    let in_shadow = changed.clone().defaults(SHADOW).toml();
+
+    let refused = proxy.reload_command(&in_shadow, &[ACCEPT_FLAG]);
+    assert_eq!(refused.code, 78, "{refused:?}");
+    assert!(refused.stderr.contains("no route enforces"), "{refused:?}");
+
+    assert_eq!(proxy.reload_command(&in_shadow, &[]).code, 0);
+    assert_eq!(
+        proxy.reload_command(&changed.toml(), &[ACCEPT_FLAG]).code,
+        0
+    );
+}
+
+#[test]
 fn reload_warns_when_requests_lose_their_protection() {
     const WARNING: &str = "lose their protection";
     let builder = Proxy::builder(&Upstream::payments());
