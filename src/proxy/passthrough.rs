@@ -119,7 +119,7 @@ pub(super) async fn forward(
 
     // With another method, the stream is the result of an operation that may be unsafe to repeat.
     if is_get {
-        event_stream::abort_on_drain(&mut result.response, &context.proxy.shutdown);
+        event_stream::abort_on_drain(&mut result.response, context);
     }
     result
 }

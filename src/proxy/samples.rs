@@ -148,6 +148,10 @@ impl ClientConnection for ConnectedClient {
         None
     }
 
+    fn response_aborter(&self) -> Box<dyn FnOnce() + Send> {
+        Box::new(|| {})
+    }
+
     fn closed(&self) -> BoxFuture<'_, ()> {
         self.disconnected()
     }

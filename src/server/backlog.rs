@@ -88,6 +88,8 @@ struct Lists {
     heads: VecDeque<Arc<Backlog>>,
     /// The backlogs that were shed, but may still be in memory.
     shed: Vec<Weak<Backlog>>,
+    /// Whether [`Backlogs::discard_all`] was called.
+    is_discarded: bool,
 }
 
 /// Lets the memory budget see a backlog's progress, and shed it. The references are weak, so that
@@ -148,6 +150,12 @@ impl Backlogs {
         }
         lists.unregistered.push(Arc::downgrade(&backlog));
         lists.heads.push_back(backlog);
+        self.connection_task.wake();
+    }
+
+    /// Discards all unsent output, by making [`Self::monitor`] complete.
+    pub(super) fn discard_all(&self) {
+        self.lists.lock().is_discarded = true;
         self.connection_task.wake();
     }
 
@@ -215,8 +223,11 @@ impl Backlogs {
     /// stream's task because its data is queued behind a blocked socket.
     fn poll_must_close(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut lists = self.lists.lock();
-        lists.shed.retain(|backlog| backlog.strong_count() > 0);
+        if lists.is_discarded {
+            return Poll::Ready(());
+        }
 
+        lists.shed.retain(|backlog| backlog.strong_count() > 0);
         for backlog in lists.shed.iter().filter_map(Weak::upgrade) {
             let has_running_stream = backlog
                 .stream

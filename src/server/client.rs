@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use oncegate_core::idempotency::identity::caller::ClientCertificate;
 use tokio::{io::Interest, time::sleep};
 
-use super::{backlog::Backlogs, socket::Socket};
+use super::{backlog::Backlogs, socket::Socket, stall_timeout::StreamProgress};
 use crate::proxy::request::client::{ClientConnection, HalfCloseGrace};
 
 /// How long a client that has closed its write side is assumed to be still reading.
@@ -101,6 +101,15 @@ impl ClientConnection for Client {
 
     fn certificate(&self) -> Option<&ClientCertificate> {
         self.certificate.as_ref()
+    }
+
+    fn response_aborter(&self) -> Box<dyn FnOnce() + Send> {
+        let stream = StreamProgress::current();
+        let backlogs = Arc::clone(&self.backlogs);
+        Box::new(move || match stream {
+            Some(stream) => stream.reset(),
+            None => backlogs.discard_all(),
+        })
     }
 
     fn closed(&self) -> BoxFuture<'_, ()> {

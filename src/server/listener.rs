@@ -292,9 +292,7 @@ impl Server {
             () = client.backlogs.monitor(&self.proxy, &connection.activity) => {
                 // A normal close would leave the unread output in the kernel's memory.
                 client.socket.reset_on_close();
-                tracing::debug!(
-                    "reset a client connection to free the memory of an unread response"
-                );
+                tracing::debug!("reset a client connection to discard its response");
             }
         }
     }

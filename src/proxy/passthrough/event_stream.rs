@@ -3,39 +3,35 @@
 //! Such a response never ends by itself, so it would keep an instance that accepts nothing alive
 //! for all of `server.shutdown_grace`. Its client reconnects (HTML Standard §9.2.3).
 
-use std::{
-    pin::Pin,
-    task::{Context, Poll},
-};
-
-use bytes::Bytes;
-use futures_util::{
-    FutureExt,
-    future::{BoxFuture, Fuse},
-};
 use http::{Response, header};
-use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
-    BoxError,
-    proxy::body::Body,
-    runtime::shutdown::{Phase, Shutdown},
+    proxy::{body::Body, request::RequestContext},
+    runtime::shutdown::Phase,
 };
 
-/// Makes the body of `response` fail when the listener closes, if it is an event stream.
-pub(super) fn abort_on_drain(response: &mut Response<Body>, shutdown: &Shutdown) {
+/// Aborts `response` when the listener closes, if it is an event stream that has not ended by then.
+pub(super) fn abort_on_drain(response: &mut Response<Body>, context: &RequestContext) {
     if !is_event_stream(response) {
         return;
     }
 
-    let shutdown = shutdown.clone();
-    let draining = async move { shutdown.reached(Phase::Draining).await };
-    let stream = EventStream {
-        body: std::mem::take(response.body_mut()),
-        draining: draining.boxed().fuse(),
-    };
-    *response.body_mut() = stream.boxed_unsync();
+    // This needs a task, because hyper does not poll the body while the client reads nothing.
+    let shutdown = context.proxy.shutdown.clone();
+    let abort = context.client.response_aborter();
+    let task = AbortOnDropHandle::new(tokio::spawn(async move {
+        shutdown.reached(Phase::Draining).await;
+        abort();
+    }));
+
+    // The body owns the task, so that no later response on the connection is aborted.
+    let body = std::mem::take(response.body_mut()).map_err(move |error| {
+        let _owned = &task;
+        error
+    });
+    *response.body_mut() = body.boxed_unsync();
 }
 
 fn is_event_stream(response: &Response<Body>) -> bool {
@@ -43,32 +39,4 @@ fn is_event_stream(response: &Response<Body>) -> bool {
     content_type
         .and_then(|value| value.as_bytes().split(|&byte| byte == b';').next())
         .is_some_and(|name| name.trim_ascii().eq_ignore_ascii_case(b"text/event-stream"))
-}
-
-struct EventStream {
-    body: Body,
-    draining: Fuse<BoxFuture<'static, ()>>,
-}
-
-impl http_body::Body for EventStream {
-    type Data = Bytes;
-    type Error = BoxError;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        match self.draining.poll_unpin(cx) {
-            Poll::Ready(()) => Poll::Ready(Some(Err("the proxy is shutting down".into()))),
-            Poll::Pending => Pin::new(&mut self.body).poll_frame(cx),
-        }
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
 }

@@ -46,6 +46,10 @@ pub(crate) trait ClientConnection: Send + Sync {
     /// Returns the identity in the verified client certificate.
     fn certificate(&self) -> Option<&ClientCertificate>;
 
+    /// Returns a function that aborts the response that the current task serves. It resets the
+    /// stream on HTTP/2, and the connection on HTTP/1.
+    fn response_aborter(&self) -> Box<dyn FnOnce() + Send>;
+
     /// Waits until the connection is reset or half-closed, without a grace period.
     fn closed(&self) -> BoxFuture<'_, ()>;
 

@@ -244,6 +244,32 @@ fn only_event_streams_of_unprotected_gets_end_with_the_listener() {
 }
 
 #[test]
+fn unread_event_streams_end_with_the_listener() {
+    let latch = Latch::new();
+    let stalled = latch.clone();
+    let upstream = Upstream::start(Script::on_request(move |exchange| {
+        exchange.begin_events(b"first");
+        // A write times out once all buffers up to the client are full.
+        let (_, socket) = exchange.raw_socket();
+        socket.set_write_timeout(Some(Duration::from_millis(500)));
+        while exchange.chunk(&[b'x'; 1 << 14]) {}
+        stalled.wait();
+    }));
+    let mut proxy = Proxy::builder(&upstream)
+        .set("server", "shutdown_grace = '10m'")
+        .start();
+
+    let _events = Req::get("/events").begin(proxy.address());
+    let mut h2 = H2Client::connect_with_window(proxy.address(), 0);
+    let _h2_events = h2.start(H2Client::request("GET", "/events"), true);
+    latch.wait_for_waiters(2);
+
+    proxy.sigterm();
+    assert_eq!(proxy.wait_exit(DEADLINE), 0);
+    latch.open();
+}
+
+#[test]
 fn waiting_duplicate_gets_a_response_during_shutdown() {
     let (upstream, latch) = blocking_upstream();
     let mut proxy = Proxy::builder(&upstream)
