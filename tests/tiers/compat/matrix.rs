@@ -1,7 +1,10 @@
 //! Runs every client through the same faults, and compares the results with the table in the
 //! documentation.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::{
+    process::Command,
+    sync::atomic::{AtomicUsize, Ordering},
+};
 
 use serde_json::{Value, json};
 
@@ -344,6 +347,36 @@ fn documented_function_returns_no_refusal_after_an_attempt_that_may_have_execute
 
         let call = json!({ "url": server.url(), "amount": 1, "recipe": recipe("js") });
         assert_eq!(client.pay(&call), expected, "{first:?}");
+    }
+}
+
+#[test]
+fn printed_clients_take_no_login_page_for_a_success() {
+    const TOO_MANY_REDIRECTS: i32 = 47;
+    let server = Upstream::start(Script::on_request(|exchange| {
+        match exchange.request.method.as_str() {
+            "POST" => exchange.respond(302, &[("Location", "/login")], b""),
+            _ => exchange.respond(200, &[("Content-Type", "text/html")], br#"{"id": "login"}"#),
+        }
+    }));
+    let url = server.url();
+
+    let call = json!({ "url": url, "origin": url, "amount": 1, "recipe": recipe("js") });
+    for name in ["Node.js", "Chromium"] {
+        assert_eq!(Client::node(name).pay(&call), "Error: outcome unknown");
+    }
+
+    let tutorial = code_blocks("docs/tutorial.md", "sh").concat();
+    let (_, pay) = tutorial.split_once("cat > pay <<'END'").unwrap();
+    let (pay, _) = pay.split_once("END").unwrap();
+    for script in [pay, &recipe("sh").replace("https://api.example.com", &url)] {
+        let without_retries = format!("curl() {{ command curl \"$@\" --retry 0; }}\n{script}");
+        let output = Command::new("sh")
+            .args(["-c", &without_retries, "pay", "alice", "key", "order"])
+            .envs([("ONCEGATE_DRILL_URL", &*url), ("no_proxy", "*")])
+            .output()
+            .unwrap();
+        assert_eq!(output.status.code(), Some(TOO_MANY_REDIRECTS), "{output:?}");
     }
 }
 
