@@ -10,6 +10,7 @@ mod slot_map;
 
 use std::{sync::Arc, time::Duration};
 
+use oncegate_core::data_loss::new_store::MAX_RECONNECT_DELAY;
 use redis::{Pipeline, RedisError};
 use tokio::{
     runtime::Handle,
@@ -41,6 +42,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The interval while a slot has no primary, or its primary is not up.
 const DEGRADED_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const _: () = assert!(DEGRADED_POLL_INTERVAL.as_millis() <= MAX_RECONNECT_DELAY.as_millis());
 
 /// The shortest time between two polls, however often a refresh is requested.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);

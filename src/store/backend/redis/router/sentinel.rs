@@ -7,6 +7,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use oncegate_core::data_loss::new_store::MAX_RECONNECT_DELAY;
 use redis::{Pipeline, RedisError, Value, from_redis_value};
 use tokio::{
     sync::{Notify, watch},
@@ -27,6 +28,7 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const _: () = assert!(POLL_INTERVAL.as_millis() <= MAX_RECONNECT_DELAY.as_millis());
 
 /// A handle to the task that polls the Sentinels. Dropping it stops the task.
 pub(crate) struct Sentinels {
