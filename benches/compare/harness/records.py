@@ -13,12 +13,13 @@ from pathlib import Path
 
 from .load import LoadRunner, Measurement
 from .postgres import CONNECTIONS, Postgres, run
+from .processes import BenchmarkError
 
 # More connections make larger batches, which fill a store sooner.
 FILL_CONNECTIONS = 256
 FILL_SECONDS = 5
 # The time allowed for the second half of the records, relative to the time that the first half took.
-FILL_MARGIN = 1.5
+FILL_MARGIN = 1.8
 # In seconds. It must exceed the testbed's `max_execution`.
 MIN_RETENTION = 21
 # Deletion comes in bursts, so the run during expiry is this many times as long as the others.
@@ -121,7 +122,10 @@ class Growth(LoadRunner):
         self.testbed.stop(self.server.process)
 
         records = self.store.count()
-        return Sample(load, records, self.written() - records, self.store.size())
+        deleted = self.written() - records
+        if deleted <= 0:
+            raise BenchmarkError(f"{self.store.name} has deleted no expired record")
+        return Sample(load, records, deleted, self.store.size())
 
     def fill(self, records, deadline=math.inf):
         """Stops early at `deadline`, so that a store that has slowed down is reported with fewer records."""

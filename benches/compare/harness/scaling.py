@@ -133,6 +133,8 @@ def records(_runner, options):
         with temporary_testbed(options.binary) as testbed:
             for phase, sample in Growth(testbed, store(testbed)).measure(options.records, seconds):
                 rows[f"{store.name}, {phase} | {sample.records:,}"] = sample
+                cells = (f"{cell(sample)} {name}" for name, cell in RECORD_COLUMNS.items())
+                print(f"{store.name}, {phase}: {sample.records:,} records", *cells, sep="; ", file=sys.stderr)
     method = (
         f"one instance with one worker, on {os.cpu_count()} cores that it shares with the store, the upstream and the "
         f"load generator. Every record comes from an HTTP request with a 200-byte response. {FILL_CONNECTIONS} "
