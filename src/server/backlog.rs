@@ -160,7 +160,7 @@ impl Backlogs {
     }
 
     /// Registers new backlogs with the budget. Completes when only closing the connection can free
-    /// a backlog that was shed.
+    /// a backlog that was shed, or after [`Self::discard_all`].
     ///
     /// The connection's task must poll this each time after it has polled hyper.
     pub(super) async fn monitor(self: &Arc<Self>, proxy: &Arc<Proxy>, activity: &Arc<Activity>) {
@@ -220,7 +220,8 @@ impl Backlogs {
 
     /// Returns `Ready` if the connection must close, because nothing else can free a shed backlog.
     /// Such a backlog either has no stream (HTTP/1 data, or an HTTP/2 head), or has outlived its
-    /// stream's task because its data is queued behind a blocked socket.
+    /// stream's task because its data is queued behind a blocked socket. It must also close after
+    /// [`Self::discard_all`].
     fn poll_must_close(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut lists = self.lists.lock();
         if lists.is_discarded {
