@@ -336,6 +336,26 @@ mod tests {
     }
 
     #[test]
+    fn unknown_webhook_keeps_the_response_of_the_handler_but_not_of_a_gateway() {
+        let policy = Policy {
+            outcome: Preset::Webhook.into(),
+            unknown_if: vec!["json:/error=throttled".parse().unwrap()],
+            ..samples::policy()
+        };
+        let no_headers = HeaderMap::new();
+
+        for (code, is_kept) in [(200, true), (502, false)] {
+            let unknown = Disposition::Unknown {
+                reason: UnknownReason::UpstreamStatus(status(code)),
+                response: is_kept.then(|| response(Some(code), full_body(b"x"))),
+            };
+
+            let outcome = responded(code, &no_headers, full_body(b"x"));
+            assert_eq!(disposition(&policy, outcome), unknown);
+        }
+    }
+
+    #[test]
     fn status_class_does_not_depend_on_body() {
         let policy = samples::policy();
         let no_headers = HeaderMap::new();
