@@ -267,6 +267,40 @@ fn broken_health_path_does_not_stop_a_working_api() {
 }
 
 #[test]
+fn hanging_health_path_is_reported_and_stops_nobody() {
+    let latch = Latch::new();
+    let blocker = latch.clone();
+    let api = Api::start(200, move |exchange| {
+        match exchange.request.target.as_str() {
+            "/hang" => blocker.wait(),
+            _ => exchange.pay(),
+        }
+    });
+    let builder = api.builder().set("upstream", "health_uri = '/hang'");
+    let proxy = builder.start();
+
+    proxy.wait_until("the check has timed out", || {
+        report::kinds(&report::fetch(&proxy)["notes"]) == ["health-check"]
+    });
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+
+    assert_eq!(api.payments(), ["k1"]);
+    assert_eq!(proxy.log_count(DOWN), 0);
+    latch.open();
+}
+
+#[test]
+fn trial_that_gets_a_client_error_leaves_the_address_down() {
+    let api = Api::start(500, |exchange| exchange.respond(400, &[], b""));
+    let proxy = api.builder().set("upstream", "try_duration = '0s'").start();
+    proxy.wait_event(DOWN);
+
+    proxy.send(&Req::pay("trial")).expect(400, "", "executed");
+    assert!(is_down(&proxy));
+    assert_eq!(api.payments(), ["trial"]);
+}
+
+#[test]
 fn trial_is_neither_a_takeover_nor_used_up_by_a_denied_lookup() {
     let api = Api::start(200, |exchange| {
         match exchange.request.operation().as_str() {
