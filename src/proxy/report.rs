@@ -99,7 +99,6 @@ impl Proxy {
                 let history = self.verifications.history(route);
                 let now = BootTime::now();
                 probe::add_failed_tests(report, &history, now);
-                probe::add_replay_difference(report, plan, &history);
                 probe::add_wrong_releases(report, &self.release_verifications.wrong_causes(route));
 
                 probe::lost_response(plan, &history, now)

@@ -4,5 +4,4 @@
 
 pub mod control;
 pub mod decoy;
-pub mod shape;
 pub mod verdict;

@@ -25,7 +25,7 @@ use http_body::Body as _;
 use oncegate_core::{
     idempotency::{
         Claim, Disposition, NotStored, RecordId, UnknownReason, effect::Effect,
-        policy::response_conditions::ResponseFields, probe::shape::Sample,
+        policy::response_conditions::ResponseFields,
     },
     routes::Route,
 };
@@ -172,9 +172,8 @@ struct Execution {
     echo_hash: Option<HeaderValue>,
     observed: ObservedRequest,
     /// Set if the route's probe is due for a verification, which tests that it finds this
-    /// operation. Sending a [`Sample`] of the response starts the verification, and dropping the
-    /// sender cancels it.
-    verification: Option<oneshot::Sender<Sample>>,
+    /// operation. Sending starts the verification, and dropping the sender cancels it.
+    verification: Option<oneshot::Sender<()>>,
 }
 
 impl Execution {
@@ -416,10 +415,8 @@ impl Execution {
                 let has_happened =
                     effect == Effect::Succeeded && head.status != StatusCode::ACCEPTED;
                 if has_happened && let Some(verification) = verification {
-                    let sample = Sample::new(head.status, &head.headers, result.content());
-
                     // Sending fails only if the verification's task has already ended.
-                    let _ = verification.send(sample);
+                    let _ = verification.send(());
                 }
             }
             Disposition::Release => {

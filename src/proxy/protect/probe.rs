@@ -131,7 +131,7 @@ async fn send_probe(
             }
         },
         Err(Failure::Overloaded(limit)) => ProbeOutcome::Overloaded(limit),
-        Err(error @ (Failure::Inconclusive(_) | Failure::UnreadableReplay { .. })) => {
+        Err(error @ Failure::Inconclusive(_)) => {
             tracing::warn!(
                 %record_id, %route, %error,
                 "probe was inconclusive; the outcome remains unknown"
@@ -206,14 +206,6 @@ pub(crate) enum Proof {
 pub(crate) enum Failure {
     #[error("{0}")]
     Inconclusive(String),
-    /// The response that would be replayed cannot be tested for an error in its body, so the probe
-    /// is inconclusive too. `replay` is never stored. A verification compares it with the
-    /// operation's real response, which may show the operator what is wrong.
-    #[error("{reason}")]
-    UnreadableReplay {
-        reason: String,
-        replay: Box<StoredResponse>,
-    },
     #[error("a resource limit was reached")]
     Overloaded(Overload),
 }

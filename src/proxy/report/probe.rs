@@ -125,30 +125,6 @@ pub(super) fn add_failed_tests(report: &mut RouteReport, history: &History, now:
     }
 }
 
-/// Adds how the response that a probe would store differs from the API's real one.
-///
-/// Some difference is normal if the probe asks the API itself. A lookup service is written to
-/// return the real response, so if it lacks something, that is a problem.
-pub(super) fn add_replay_difference(report: &mut RouteReport, plan: &ProbePlan, history: &History) {
-    let Some(difference) = &history.replay_difference else {
-        return;
-    };
-
-    let description = &difference.description;
-    let message = format!("compared with the API's response, a recovered response {description}");
-    let finding = Finding::new("replay-differs", message);
-
-    let uses_lookup_service = plan.upstream.is_some();
-    if uses_lookup_service && difference.is_lacking {
-        let remedy = "make the lookup service return what the API does, with its Content-Type \
-             (docs/guides/lookup-service.md)";
-        report.problems.push(finding.remedy(remedy));
-    } else {
-        let remedy = "if clients depend on that, set probe.status or probe.fetch";
-        report.notes.push(finding.remedy(remedy));
-    }
-}
-
 /// Adds a problem for each of `causes`. Each is a status or condition that made oncegate release a
 /// key, although a probe then found that the operation had executed.
 pub(super) fn add_wrong_releases(report: &mut RouteReport, causes: &[ReleaseCause]) {

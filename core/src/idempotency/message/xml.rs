@@ -15,7 +15,7 @@ mod select;
 
 use std::{iter, ops::Range};
 
-pub(crate) use self::encoding::decode;
+pub(super) use self::encoding::decode;
 pub(super) use self::select::{Selection, select_all};
 use super::{ExtractError, FieldSource, Fields, ParseSourceError};
 

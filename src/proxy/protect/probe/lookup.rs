@@ -14,7 +14,6 @@ use oncegate_core::idempotency::{
     policy::{
         Policy,
         probe_plan::{Placeholder, ProbePath, Search, Values},
-        response_conditions::PossibleFailure,
     },
     probe::{control::Control, decoy::decoy, verdict::Verdict},
     record::response::{is_replayable, replayable_headers},
@@ -85,7 +84,7 @@ impl<'a> Probe<'a> {
 
         let target = plan.path.target(values)?;
         let fetched = self.requester.get(plan, "probe.path", &target).await?;
-        let fetched = without_api_error(policy, plan, "probe.path", fetched)?;
+        let fetched = without_api_error(policy, "probe.path", fetched)?;
 
         let response = fetched.response();
         match plan.verdict(subject.started_at, values, &response)? {
@@ -110,11 +109,7 @@ impl<'a> Probe<'a> {
 
         let target = plan.path.target(values)?;
         let results = self.requester.get(plan, "probe.path", &target).await?;
-
-        // `without_api_error` is only for the response to replay, which is chosen below.
-        if let Err(api_error) = results.rule_out_api_error(policy) {
-            return Err(Failure::Inconclusive(format!("probe.path: {api_error}")));
-        }
+        let results = without_api_error(policy, "probe.path", results)?;
 
         // `oncegate explain --probe` shows the element that comes closest to `probe.match`.
         let response = results.response();
@@ -136,12 +131,12 @@ impl<'a> Probe<'a> {
             // is replayed instead of the element.
             (Some(element), Some(fetch_path)) => {
                 let fetched = self.fetch(plan, fetch_path, element, values).await?;
-                without_api_error(policy, plan, "probe.fetch", fetched)?
+                without_api_error(policy, "probe.fetch", fetched)?
             }
             // `probe.results` points to a list in the body. Only the matching element is replayed.
             (Some(element), None) if search.results.is_some() => {
                 let only_element = results.with_element(element);
-                without_api_error(policy, plan, "probe.results", only_element)?
+                without_api_error(policy, "probe.results", only_element)?
             }
             // Without `probe.results`, the whole body is the element, and an API error in it is
             // already ruled out. `element` is `None` only in a lookup by status.
@@ -296,23 +291,10 @@ fn correct_for_api_error(
 
 /// Returns `fetched` unless it has an API error, or cannot be tested for one. `label` names it in
 /// the error, such as `probe.path`.
-fn without_api_error(
-    policy: &Policy,
-    plan: &ProbePlan,
-    label: &str,
-    fetched: Fetched,
-) -> Result<Fetched, Failure> {
-    let Err(api_error) = fetched.rule_out_api_error(policy) else {
-        return Ok(fetched);
-    };
-
-    let reason = format!("{label}: {api_error}");
-    match api_error {
-        PossibleFailure::Matches(_) => Err(Failure::Inconclusive(reason)),
-        PossibleFailure::Unreadable(_) | PossibleFailure::NoDocument => {
-            let replay = Box::new(to_stored(policy, plan, fetched));
-            Err(Failure::UnreadableReplay { reason, replay })
-        }
+fn without_api_error(policy: &Policy, label: &str, fetched: Fetched) -> Result<Fetched, Failure> {
+    match fetched.rule_out_api_error(policy) {
+        Ok(()) => Ok(fetched),
+        Err(api_error) => Err(Failure::Inconclusive(format!("{label}: {api_error}"))),
     }
 }
 

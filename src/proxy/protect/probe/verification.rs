@@ -7,15 +7,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use http::HeaderMap;
 use oncegate_core::{
-    idempotency::{
-        Claim, ProbePlan, RecordId, State, StoredBody, StoredResponse,
-        probe::{
-            control::Control,
-            shape::{self, Difference, Sample},
-        },
-    },
+    idempotency::{Claim, ProbePlan, RecordId, State, probe::control::Control},
     routes::Route,
 };
 use parking_lot::Mutex;
@@ -26,10 +19,9 @@ use crate::{
     proxy::{
         ConfigSnapshot, Proxy,
         protect::operation::Operation,
-        reply::content_coding,
         request::{InboundHead, ticket::Ticket},
     },
-    runtime::{blocking, boot_time::BootTime},
+    runtime::boot_time::BootTime,
     telemetry::metrics::{ProbeVerdict, RouteEvent},
 };
 
@@ -63,9 +55,6 @@ pub(crate) struct History {
     pub(crate) inconclusive_in_a_row: u32,
     /// The latest verdict of a control, other than "executed".
     pub(crate) absence: Absence,
-    /// How the replay differed from the real response at the latest comparison. `None` if it did
-    /// not differ, or none was compared.
-    pub(crate) replay_difference: Option<Difference>,
 }
 
 impl History {
@@ -235,10 +224,10 @@ impl VerificationContext {
         .await
     }
 
-    /// Probes for an operation that has succeeded with the response `real`, and records the result
-    /// in the history and the metrics. Does nothing if another verification has started since
-    /// [`prepare`], or if the upstream is down.
-    async fn verify_success(&self, subject: Subject, real: Sample) {
+    /// Probes for an operation that has succeeded, and records the result in the history and the
+    /// metrics. Does nothing if another verification has started since [`prepare`], or if the
+    /// upstream is down.
+    async fn verify_success(&self, subject: Subject) {
         if self.config.probe_upstream(&self.route).is_down() {
             return;
         }
@@ -252,36 +241,13 @@ impl VerificationContext {
         record_control(&self.proxy, &self.config, &self.route, control);
 
         let verdict = match outcome {
-            Ok(Proof::Executed(replay)) => {
-                self.record_difference(replay, real).await;
-                self.record_find()
-            }
+            Ok(Proof::Executed(_)) => self.record_find(),
             Ok(Proof::NotExecuted) => self.record_miss(),
-            Err(failure) => {
-                let verdict = self.record_inconclusive(&failure);
-                // The probe could not rule out an error in its replay, which is an HTML page, for
-                // example. The difference from the real response may show the operator the cause.
-                if let Failure::UnreadableReplay { replay, .. } = failure {
-                    self.record_difference(*replay, real).await;
-                }
-                verdict
-            }
+            Err(failure) => self.record_inconclusive(&failure),
         };
 
         let metrics = self.config.route_metrics(&self.route);
         metrics.probe_checks.inc(verdict);
-    }
-
-    async fn record_difference(&self, replay: StoredResponse, real: Sample) {
-        let Some(replay) = to_sample(replay) else {
-            return;
-        };
-
-        let length = replay.content_length() + real.content_length();
-        let comparison = blocking::run_parser(length, move || shape::difference(&replay, &real));
-        if let Ok(difference) = comparison.await {
-            self.with_history(|history| history.replay_difference = difference);
-        }
     }
 
     fn record_find(&self) -> ProbeVerdict {
@@ -327,13 +293,12 @@ impl VerificationContext {
 
 /// Prepares a verification of the execution under `claim`, if one is due.
 ///
-/// If the execution succeeds, send its response to the returned channel, as a [`Sample`]: the form
-/// in which it is compared with the replay. That starts the verification. Dropping the sender
-/// cancels it.
+/// If the execution succeeds, send to the returned channel, which starts the verification. Dropping
+/// the sender cancels it.
 pub(in crate::proxy::protect) fn prepare(
     operation: &Operation<'_>,
     claim: &Claim,
-) -> Option<oneshot::Sender<Sample>> {
+) -> Option<oneshot::Sender<()>> {
     let plan = operation.route.policy.probe()?;
 
     // Only a first attempt is verified. A takeover has the same key and stamp as an earlier
@@ -353,7 +318,7 @@ pub(in crate::proxy::protect) fn prepare(
     let context = VerificationContext::new(operation, claim);
     let attempt = claim.record(State::Claimed).first_attempt();
     let reading_subject = read_subject(operation, attempt);
-    let (sender, real_response) = oneshot::channel();
+    let (sender, success) = oneshot::channel();
 
     tokio::spawn(async move {
         // The subject is read first, so that the request's body is not kept until the response
@@ -361,25 +326,14 @@ pub(in crate::proxy::protect) fn prepare(
         let Some(subject) = reading_subject.await else {
             return;
         };
-        let Ok(real) = real_response.await else {
+        let Ok(()) = success.await else {
             return;
         };
 
-        context.verify_success(subject, real).await;
+        context.verify_success(subject).await;
     });
 
     Some(sender)
-}
-
-/// Prepares `replay` for comparison. Returns `None` if its body was too large to store.
-fn to_sample(replay: StoredResponse) -> Option<Sample> {
-    let StoredBody::Full { bytes, .. } = replay.body else {
-        return None;
-    };
-
-    let headers = HeaderMap::from_iter(replay.headers);
-    let content = content_coding::decode_small(&headers, &bytes);
-    Some(Sample::new(replay.status?, &headers, content))
 }
 
 #[cfg(test)]

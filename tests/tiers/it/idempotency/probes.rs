@@ -3,7 +3,6 @@
 mod conditions;
 mod control;
 mod lookup_service;
-mod replay_differs;
 mod search;
 mod stamp;
 mod time;

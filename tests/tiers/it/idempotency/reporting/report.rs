@@ -393,21 +393,6 @@ fn list_without_a_total_only_confirms() {
 }
 
 #[test]
-fn replay_that_differs_is_only_a_note() {
-    let api = Transfers::start();
-    let proxy = Proxy::builder(&api.upstream)
-        .defaults(BY_STAMP)
-        .defaults("probe.status = 200")
-        .start();
-    let notes = after_a_check(&proxy, "first")["notes"].take();
-    assert!(
-        kinds(&notes) == ["replay-differs"] && notes.to_string().contains("status 200"),
-        "{notes}"
-    );
-    proxy.expect_no_problem();
-}
-
-#[test]
 fn missed_check_is_a_problem() {
     let api = Transfers::start();
     let proxy = Proxy::builder(&api.upstream)
