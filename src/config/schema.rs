@@ -242,12 +242,12 @@ mod tests {
         }
     }
 
-    /// `config/oncegate.toml` is the example file that documents every key.
+    /// `config/reference.toml` is the example file that documents every key.
     #[test]
     fn reference_config_lists_every_key() {
         // `try_duration` is a comment there, because it is an error without `health_uri`.
         let text =
-            include_str!("../../config/oncegate.toml").replace("# try_duration", "try_duration");
+            include_str!("../../config/reference.toml").replace("# try_duration", "try_duration");
         let example = DeTable::parse(&text).unwrap();
         let mut written = Vec::new();
         collect_written_keys(example.get_ref(), "", &mut written);

@@ -205,10 +205,10 @@ fn minimal_config_has_documented_default_rules() {
     assert!(policy.replay.keep_headers.is_empty());
 }
 
-/// Apart from its example route, `config/oncegate.toml` must be equivalent to a minimal file.
+/// Apart from its example route, `config/reference.toml` must be equivalent to a minimal file.
 #[test]
 fn reference_config_shows_defaults() {
-    let reference = settings_of(include_str!("../../config/oncegate.toml"));
+    let reference = settings_of(include_str!("../../config/reference.toml"));
     let minimal = settings_of(UPSTREAM);
 
     assert_eq!(reference.needs_restart(&minimal), Vec::<&str>::new());
@@ -680,7 +680,7 @@ fn expanded_value_of_wrong_type_is_not_quoted() {
 /// Generates configurations from randomly selected and corrupted lines of the example files.
 fn mutated_config() -> impl Strategy<Value = String> {
     let examples = [
-        include_str!("../../config/oncegate.toml"),
+        include_str!("../../config/reference.toml"),
         include_str!("../../config/payments.toml"),
     ];
     let example_lines: Vec<&'static str> = examples

@@ -29,8 +29,8 @@ fn example_configs_load_without_warnings() {
         names,
         [
             "minimal.toml",
-            "oncegate.toml",
             "payments.toml",
+            "reference.toml",
             "sidecar.toml"
         ]
     );
