@@ -136,7 +136,7 @@ pub(super) fn keys(schema: &Value) -> impl Iterator<Item = (&str, &Value)> {
 }
 
 /// Returns the dotted name and schema of each key in a table and its nested tables.
-fn nested_keys(schema: &Value) -> Vec<(String, &Value)> {
+pub(super) fn nested_keys(schema: &Value) -> Vec<(String, &Value)> {
     let mut all = Vec::new();
     for (name, key_schema) in keys(schema) {
         all.push((name.to_owned(), key_schema));
@@ -165,26 +165,26 @@ pub(super) struct DeclaredKey {
     pub(super) name: &'static str,
 }
 
-/// Returns every key of every table. A key that is valid in both `[defaults]` and `[[route]]`
-/// appears once, under `[defaults]`.
+/// Returns every key of every table.
 pub(super) fn all_keys() -> Vec<DeclaredKey> {
+    let mut tables = Vec::new();
+    for (path, schema) in nested_keys(&SCHEMA) {
+        tables.push((format!("[{path}]"), schema));
+    }
+
+    // The loop above misses `[[route]]`, because that is a list of tables.
+    tables.push(("[[route]]".to_owned(), route_schema()));
+    for (path, schema) in nested_keys(route_schema()) {
+        tables.push((format!("[route.{path}]"), schema));
+    }
+
     let mut all = Vec::new();
-    for (path, table_schema) in nested_keys(&SCHEMA) {
-        for (name, _) in keys(table_schema) {
-            let table = format!("[{path}]");
+    for (table, schema) in tables {
+        for (name, _) in keys(schema) {
+            let table = table.clone();
             all.push(DeclaredKey { table, name });
         }
     }
-
-    // The loop above misses the keys of `[[route]]`, because that is a list of tables.
-    for (name, _) in keys(route_schema()) {
-        let is_in_defaults = defaults_schema()["properties"].get(name).is_some();
-        if !is_in_defaults {
-            let table = "[[route]]".to_owned();
-            all.push(DeclaredKey { table, name });
-        }
-    }
-
     all
 }
 

@@ -13,7 +13,7 @@ use toml::{
 use super::{
     de::routes,
     file::outcome::COMBINATION_HINT,
-    schema::{DeclaredKey, SCHEMA, all_keys, is_integer_or_boolean, keys, with_type},
+    schema::{SCHEMA, all_keys, is_integer_or_boolean, keys, nested_keys, route_schema, with_type},
     sink::Sink,
     suggest::{closest_match, quoted_list},
     value::parser,
@@ -99,7 +99,7 @@ fn check_table(table: &DeTable<'_>, schema: &Value, path: &str, sink: &mut Sink)
                 format!("unknown key `{name}` in `{path}`")
             };
             let diagnostic = sink.error(Some(key.span()), message);
-            diagnostic.hint = unknown_key_hint(name, schema);
+            diagnostic.hint = unknown_key_hint(name, schema, path);
             sink.rejected.insert(value.span());
             continue;
         };
@@ -113,29 +113,26 @@ fn check_table(table: &DeTable<'_>, schema: &Value, path: &str, sink: &mut Sink)
     }
 }
 
-/// Suggests a fix for the unknown key `name` in a table with the given schema.
-fn unknown_key_hint(name: &str, table: &Value) -> Option<String> {
+/// Suggests a fix for the unknown key `name` in the table with the given schema and dotted `path`.
+fn unknown_key_hint(name: &str, table: &Value, path: &str) -> Option<String> {
     let valid_names: Vec<_> = keys(table).map(|(valid_name, _)| valid_name).collect();
 
-    // The schema does not name its table, so the table is recognized by one of its keys. A preset,
-    // such as `webhook`, is a value of `outcome` and cannot be a key within it.
-    let is_outcome_table = valid_names.contains(&"release_if");
+    // A preset, such as `webhook`, is a value of `outcome` and cannot be a key within it.
+    let is_outcome_table = path.ends_with(".outcome");
     let names_preset = name == "preset" || name.parse::<Preset>().is_ok();
     if is_outcome_table && names_preset {
         return Some(COMBINATION_HINT.to_owned());
     }
 
-    // The key was written next to `outcome` instead of inside it. `misplaced_key_hint` would
-    // suggest `[defaults.outcome]`, but a route that sets a preset inherits nothing from there.
-    let is_beside_outcome = valid_names.contains(&"outcome");
-    if is_beside_outcome && matches!(name, "release_if" | "unknown_if") {
-        return Some(format!("`{name}` belongs in `outcome`; {COMBINATION_HINT}"));
+    if matches!(path, "defaults" | "route")
+        && let Some(hint) = rule_hint(name, table)
+    {
+        return Some(hint);
     }
-
     if let Some(suggestion) = closest_match(name, valid_names.iter().copied()) {
         return Some(format!("did you mean `{suggestion}`?"));
     }
-    if let Some(hint) = misplaced_key_hint(name) {
+    if let Some(hint) = misplaced_key_hint(name, path) {
         return Some(hint);
     }
     if valid_names.len() <= MAX_KEYS_IN_HINT {
@@ -144,29 +141,47 @@ fn unknown_key_hint(name: &str, table: &Value) -> Option<String> {
     None
 }
 
-/// Says which other tables have the key `name`, or a key with a similar name.
-fn misplaced_key_hint(name: &str) -> Option<String> {
-    let declared_keys = all_keys();
-
-    if declared_keys.iter().any(|key| key.name == name) {
-        let tables = tables_with(name, &declared_keys);
-        return Some(format!("`{name}` belongs in {tables}"));
+/// Suggests a fix for a key that is not misspelled, but unknown in `[defaults]` or a route. `rules`
+/// is the schema of that table.
+fn rule_hint(name: &str, rules: &Value) -> Option<String> {
+    match name {
+        "ttl" | "expiry" | "expiration" => Some("did you mean `retention`?".to_owned()),
+        "upstream" | "url" => {
+            let hint = "a deployment has one API, which all routes share; run another oncegate \
+                        for another API";
+            Some(hint.to_owned())
+        }
+        // `outcome` may be a preset, and TOML then rejects `outcome.release_if`.
+        "release_if" | "unknown_if" => {
+            Some(format!("`{name}` belongs in `outcome`; {COMBINATION_HINT}"))
+        }
+        // In `[defaults]`, `path` more likely belongs to a route than to `probe`.
+        _ if route_schema()["properties"].get(name).is_some() => None,
+        _ => {
+            let suffix = format!(".{name}");
+            let nested: Vec<_> = nested_keys(rules)
+                .into_iter()
+                .filter(|(dotted_name, _)| dotted_name.ends_with(&suffix))
+                .map(|(dotted_name, _)| format!("`{dotted_name}`"))
+                .collect();
+            (!nested.is_empty()).then(|| format!("did you mean {}?", nested.join(" or ")))
+        }
     }
-
-    let suggestion = closest_match(name, declared_keys.iter().map(|key| key.name))?;
-    let tables = tables_with(suggestion, &declared_keys);
-    Some(format!(
-        "did you mean `{suggestion}`? It belongs in {tables}"
-    ))
 }
 
-fn tables_with(name: &str, declared_keys: &[DeclaredKey]) -> String {
-    let headers: Vec<_> = declared_keys
-        .iter()
-        .filter(|key| key.name == name)
+/// Says which other tables have exactly the key `name`, which was written in the table `path`.
+///
+/// A key of a route is sent only to that route's tables. Anywhere else it would apply to all
+/// routes, and the file would be valid, so nothing would point out the difference.
+fn misplaced_key_hint(name: &str, path: &str) -> Option<String> {
+    let is_in_route = |path: &str| path.trim_start_matches('[').starts_with("route");
+
+    let tables: Vec<_> = all_keys()
+        .into_iter()
+        .filter(|key| key.name == name && (is_in_route(&key.table) || !is_in_route(path)))
         .map(|key| format!("`{}`", key.table))
         .collect();
-    headers.join(" or ")
+    (!tables.is_empty()).then(|| format!("`{name}` belongs in {}", tables.join(" or ")))
 }
 
 /// Reports a missing `upstream.url`, and each route without a `name` or `path`. This reads the
@@ -203,23 +218,75 @@ pub(super) fn check_required(root: &DeValue<'_>, sink: &mut Sink) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::schema::defaults_schema;
+
+    /// Returns the hint for the key `name` in the table `path`, or an empty string.
+    fn hint(path: &str, name: &str) -> String {
+        let mut table = &*SCHEMA;
+        for segment in path.split('.') {
+            table = match segment {
+                "route" => route_schema(),
+                _ => with_type(&table["properties"][segment], "object").unwrap(),
+            };
+        }
+        unknown_key_hint(name, table, path).unwrap_or_default()
+    }
 
     #[test]
     fn hint_names_table_of_misplaced_key() {
-        let hint_in_server = |name: &str| unknown_key_hint(name, &SCHEMA["properties"]["server"]);
-        assert_eq!(hint_in_server("lisen").unwrap(), "did you mean `listen`?");
-        assert_eq!(
-            hint_in_server("url").unwrap(),
-            "`url` belongs in `[upstream]` or `[store]`"
-        );
-        assert_eq!(
-            hint_in_server("retension").unwrap(),
-            "did you mean `retention`? It belongs in `[defaults]`"
-        );
-        assert_eq!(hint_in_server("zzzzzz"), None);
+        for (path, name, tables) in [
+            ("server", "url", "`[upstream]` or `[store]`"),
+            ("store", "retention", "`[defaults]` or `[[route]]`"),
+            ("defaults", "name", "`[[route]]`"),
+            ("route.key", "retention", "`[[route]]`"),
+            ("route.replay", "required", "`[route.key]`"),
+        ] {
+            assert_eq!(hint(path, name), format!("`{name}` belongs in {tables}"));
+        }
+    }
 
-        let hint_in_defaults = unknown_key_hint("name", defaults_schema());
-        assert_eq!(hint_in_defaults.unwrap(), "`name` belongs in `[[route]]`");
+    #[test]
+    fn suggestion_is_a_key_of_the_same_table() {
+        for (path, name, key) in [
+            ("server", "lisen", "listen"),
+            ("route", "required", "key.required"),
+            ("defaults", "required", "key.required"),
+            ("route", "release", "outcome.release"),
+            ("route", "ttl", "retention"),
+        ] {
+            assert_eq!(hint(path, name), format!("did you mean `{key}`?"));
+        }
+
+        for (path, name) in [
+            ("server", "retension"),
+            ("store", "ttl"),
+            ("route", "lisen"),
+        ] {
+            assert_eq!(hint(path, name), "", "{name}");
+        }
+    }
+
+    #[test]
+    fn route_cannot_have_its_own_upstream() {
+        assert!(hint("route", "upstream").starts_with("a deployment has one API"));
+    }
+
+    #[test]
+    fn no_hint_moves_a_key_out_of_its_route() {
+        let mut paths = vec!["route".to_owned()];
+        for (name, schema) in nested_keys(route_schema()) {
+            if keys(schema).next().is_some() {
+                paths.push(format!("route.{name}"));
+            }
+        }
+
+        let declared = all_keys();
+        for path in paths {
+            for key in &declared {
+                let hint = hint(&path, key.name);
+
+                let rest = hint.replace("`[[route]]`", "").replace("`[route.", "");
+                assert!(!rest.contains("`["), "{path}.{}: {hint}", key.name);
+            }
+        }
     }
 }
