@@ -265,6 +265,14 @@ fn read_file(path: &str, base_dir: &Path) -> Result<String, ParseError> {
         ParseError::new(format!("cannot read the file {}: {reason}", path.display()))
     })?;
 
+    // An empty value turns many settings off, such as encryption. An empty file is more likely a
+    // secret that has not been written yet.
+    if text.trim().is_empty() {
+        let message = format!("the file {} is empty or blank", path.display());
+        let hint = "write the value to it, or remove the reference to it";
+        return Err(ParseError::new(message).hint(hint));
+    }
+
     for line_ending in ["\r\n", "\n"] {
         if let Some(stripped) = text.strip_suffix(line_ending) {
             return Ok(stripped.to_owned());
@@ -382,13 +390,11 @@ mod tests {
         write("unix", "s3cret\n");
         write("dos", "s3cret\r\n");
         write("more", " a\nb\n\n");
-        write("empty", "");
 
         let read = |path: &str| expand_with(&format!("${{file:{path}}}"), dir.path()).unwrap();
         assert_eq!(read("unix"), "s3cret");
         assert_eq!(read("dos"), "s3cret");
         assert_eq!(read("more"), " a\nb\n");
-        assert_eq!(read("empty"), "");
 
         let absolute_path = dir.path().join("unix");
         assert_eq!(read(absolute_path.to_str().unwrap()), "s3cret");

@@ -87,6 +87,44 @@ fn errors_never_print_other_expanded_secrets() {
 }
 
 #[test]
+fn empty_or_blank_file_is_an_error_that_names_it() {
+    let ca = TestCa::new();
+    ca.issue("a", "localhost");
+
+    for settings in [
+        "store.encryption_key = '${file:blank.txt}'",
+        "store.encryption_key = ['${file:blank.txt}']",
+        "store.hash_key = '${file:blank.txt}'",
+        "store.url = 'redis://app:${file:blank.txt}@127.0.0.1:9'",
+        "store = { url = 'redis://127.0.0.1:9', password = '${file:blank.txt}' }",
+        "store.url = 'postgres://app@db/app?sslmode=verify-full&sslrootcert=blank.txt'",
+        "admin.token = '${file:blank.txt}'",
+        "defaults.scope = ['jwt:sub']\n\
+         jwt = { jwks = 'file:blank.txt', issuer = 'a', audience = ['b'] }",
+        "server.tls = { cert = '${file:blank.txt}', key = '${file:blank.txt}' }",
+        "server.tls = { cert = 'blank.txt', key = 'a.key' }",
+        "server.tls = { cert = 'a.crt', key = 'blank.txt' }",
+        "upstream.tls.ca = '${file:blank.txt}'",
+        "upstream.tls.ca = 'blank.txt'",
+    ] {
+        for content in ["", "\n", " \t\r\n\n"] {
+            let file = format!("upstream.url = 'https://127.0.0.1:9'\n{settings}\n");
+            fs::write(ca.path("oncegate.toml"), file).unwrap();
+            fs::write(ca.path("blank.txt"), content).unwrap();
+
+            let check = run_cli_with_env(&ca.path(""), &["check"], &[]);
+
+            let mut errors = check
+                .stderr
+                .lines()
+                .filter(|line| line.starts_with("error"));
+            assert!(errors.any(|line| line.contains("blank.txt")), "{check:?}");
+            assert_eq!(check.code, 78, "{check:?}");
+        }
+    }
+}
+
+#[test]
 fn check_and_explain_never_print_the_encryption_key() {
     let upstream = Upstream::payments();
     let builder = Proxy::builder(&upstream);

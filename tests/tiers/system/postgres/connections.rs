@@ -279,6 +279,11 @@ fn raw_password_is_read_again_for_each_connection() {
     rotate("canary%2F&é");
     assert_ne!(postgres.terminate_sessions(), 0);
     expect_service(&proxy, &upstream, "k2");
+
+    fs::write(config.dir().join("secret"), "").unwrap();
+    assert_ne!(postgres.terminate_sessions(), 0);
+    expect_service(&proxy, &upstream, "k3");
+    proxy.wait_log_text("secret is empty or blank");
     assert_eq!(proxy.log_count("canary"), 0);
 }
 

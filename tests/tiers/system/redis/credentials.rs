@@ -80,6 +80,10 @@ fn raw_password_is_read_on_reconnect() {
     let bystander = Bystander::start(&[proxy.address()]);
     rotate("canary%2F");
     reconnect(&redis, &proxy, &bystander);
+
+    write_secret(&config, "");
+    reconnect(&redis, &proxy, &bystander);
+    proxy.wait_log_text("secret is empty or blank");
     finish(&proxy, bystander, &upstream);
 }
 
