@@ -44,14 +44,6 @@ fn caller_changed(backend: &Backend) {
     upstream.wait_requests(1);
     let rejected = proxy.send(&Req::pay("k1").auth(&new));
     rejected.expect(409, "caller-changed", "mismatch");
-    assert!(
-        rejected.json()["detail"]
-            .as_str()
-            .unwrap()
-            .contains("jwt:sub"),
-        "{}",
-        rejected.text()
-    );
     latch.open();
     first.response().expect(201, "", "executed");
     proxy

@@ -35,14 +35,9 @@ fn assert_compared(proxy: &Proxy, request: &Req, name: &str) {
             "{text}"
         );
     }
-    let text = proxy
+    proxy
         .send(request)
-        .expect(409, "caller-changed", "mismatch")
-        .text();
-    assert!(
-        text.contains("caller_headers") && text.contains("`scope`"),
-        "{text}"
-    );
+        .expect(409, "caller-changed", "mismatch");
     proxy.send(&with("A")).expect(201, "", "replayed");
 }
 

@@ -8,7 +8,7 @@ use oncegate_core::idempotency::{
         caller::{compared_headers, is_credential_header},
         key::KeyError,
     },
-    policy::{Anonymous, OnUnknown, ScopeSource, Uniqueness},
+    policy::{OnUnknown, ScopeSource},
     protocol::rejection::CancelRejection,
 };
 
@@ -22,9 +22,10 @@ pub(super) const LOOP_DETECTED: &str = "The request has already passed through t
 pub(super) const REQUEST_TIMEOUT: &str = "The request body was not received in time. This request \
      was not executed; retry with the same idempotency key.";
 
-pub(super) const KEY_REUSED: &str = "This idempotency key was already used for a different \
-     request, which may have been executed. Resend that request unchanged to get its result. Use a \
-     new key only for a separate, additional operation.";
+pub(super) const KEY_REUSED: &str = "This idempotency key was already used for a request that may \
+     have been executed, and that differs in its method, host, path, query or body, or in a header \
+     such as Content-Type. Resend that request unchanged to get its result. Use a new key only for \
+     a separate, additional operation.";
 
 pub(super) const IN_PROGRESS: &str = "An earlier request with this idempotency key is still in \
      progress. Retry later with the same key to get its response.";
@@ -150,54 +151,34 @@ pub(super) fn response_not_stored(policy: &Policy) -> String {
     )
 }
 
-/// Names the credentials that `scope` expects, and says how the request can be accepted.
+/// Names the credentials that `scope` expects, and those in `headers` that it does not.
 pub(super) fn caller_unknown(policy: &Policy, headers: &HeaderMap) -> String {
-    let sources = policy.scope.sources.iter();
-    let expected: Vec<String> = sources.map(ToString::to_string).collect();
+    let sources = &policy.scope.sources;
+    let expected: Vec<String> = sources.iter().map(ToString::to_string).collect();
 
-    let other_credentials: Vec<String> = compared_headers(&policy.scope, headers)
+    let other_credentials: Vec<&str> = compared_headers(&policy.scope, headers)
         .into_iter()
         .filter(|name| is_credential_header(name))
-        .map(|name| format!("`header:{name}`"))
+        .map(|name| name.as_str())
         .collect();
-    let remedy = if other_credentials.is_empty() {
-        remedy_without_credentials(policy)
+    let instead = if other_credentials.is_empty() {
+        String::new()
     } else {
-        &format!(
-            "It has another credential header: the API operator must add {} to `scope`.",
-            other_credentials.join(" or ")
-        )
+        format!(" (it has {})", other_credentials.join(", "))
+    };
+
+    let is_cookie = |source: &ScopeSource| matches!(source, ScopeSource::Cookie(_));
+    let remedy = if sources.iter().any(is_cookie) {
+        "Sign in or start a session, and send its cookie."
+    } else {
+        "Send one of them with the request."
     };
 
     format!(
         "Idempotency keys are tracked per caller, but this request has none of the credentials \
-         configured in `scope`: {}. {remedy}",
+         that identify one: {}{instead}. {remedy} This request was not executed.",
         expected.join(", ")
     )
-}
-
-fn remedy_without_credentials(policy: &Policy) -> &'static str {
-    let mut sources = policy.scope.sources.iter();
-    let lists_cookie = sources.any(|source| matches!(source, ScopeSource::Cookie(_)));
-
-    match policy.scope.anonymous {
-        Anonymous::Reject if lists_cookie => "Sign in or start a session, and send its cookie.",
-        Anonymous::Reject => {
-            "Send credentials with the request. If they are in another place, the API operator \
-             must add it to `scope` as `header:NAME`, `cookie:NAME` or `query:NAME`. If the API \
-             has no authentication or uses Digest, its operator can set `anonymous = \"share\"` or \
-             `scope = []`."
-        }
-        Anonymous::Share if lists_cookie => {
-            "Sign in or start a session, and send its cookie. `anonymous = \"share\"` applies only \
-             to requests without any cookie."
-        }
-        Anonymous::Share => {
-            "The request has a Cookie header and may belong to a logged-in user, so `anonymous = \
-             \"share\"` does not apply. The API operator must add the session cookie to `scope` as \
-             `cookie:NAME`."
-        }
-    }
 }
 
 /// Names all of the request's `headers` that may have changed. The record holds only a hash, so it
@@ -222,27 +203,10 @@ pub(super) fn caller_changed(policy: &Policy, headers: &HeaderMap) -> String {
         ""
     };
 
-    let how_to_separate = match policy.scope.uniqueness {
-        Uniqueness::Caller => "add a header to `scope` to keep separate keys for each value",
-        Uniqueness::Global => {
-            "remove `key.uniqueness = \"global\"` to keep separate keys for each caller (a retry \
-             with another credential can then execute again)"
-        }
-    };
-
-    // These two scopes identify a caller by more than the text of its token.
-    let is_verified = policy.scope.requires_jwt() || policy.scope.forward_auth.is_some();
-    let refresh_hint = if is_verified {
-        ""
-    } else {
-        " The scopes `jwt:sub` and `forward-auth` accept refreshed tokens."
-    };
-
     format!(
         "This idempotency key was first used with {cookies}a different credential, or with \
-         {cause}. This request was not executed, but the first one may have been; retry with the \
-         original headers to get its result. The API operator can {how_to_separate}, or list a \
-         header in `caller_headers.exclude` to ignore it.{refresh_hint}"
+         {cause}. This request was not executed, but the first one may have been. Retry with the \
+         original headers, or check the result through the API before using a new key."
     )
 }
 

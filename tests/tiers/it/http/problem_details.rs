@@ -284,3 +284,35 @@ fn keys_credentials_and_bodies_are_never_logged() {
         );
     }
 }
+
+#[test]
+fn retry_with_a_refreshed_token_is_told_nothing_about_settings() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("key.uniqueness = 'global'")
+        .start();
+
+    let first = proxy.send(&Req::pay("k").auth("old"));
+    first.expect(201, "", "executed");
+    let retry = proxy.send(&Req::pay("k").auth("refreshed"));
+
+    let document = retry.expect(409, "caller-changed", "mismatch").json();
+    let detail = document["detail"].as_str().unwrap();
+    assert!(detail.split(". ").count() <= 3, "{detail}");
+    assert!(!detail.contains('`'), "{detail}");
+    assert_eq!(upstream.executions("k"), 1);
+}
+
+#[test]
+fn retry_to_another_port_is_told_that_the_host_is_compared() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).start();
+    let send_to = |host| proxy.send(&Req::pay("k").host(host));
+
+    send_to("127.0.0.1:8080").expect(201, "", "executed");
+    let retry = send_to("127.0.0.1:8081");
+
+    let text = retry.expect(422, "key-reused", "mismatch").text();
+    assert!(text.contains("method, host, path, query or body"), "{text}");
+    assert_eq!(upstream.executions("k"), 1);
+}

@@ -143,13 +143,7 @@ fn global_key_belongs_to_its_first_credential() {
         anonymous.clone().header("Cookie", "sid=2"),
         anonymous,
     ] {
-        let response = proxy.send(&other);
-        assert!(
-            response
-                .expect(409, "caller-changed", "mismatch")
-                .text()
-                .contains("key.uniqueness")
-        );
+        proxy.send(&other).expect(409, "caller-changed", "mismatch");
     }
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
     assert_eq!(upstream.executions_total(), 1);

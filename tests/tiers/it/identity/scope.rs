@@ -101,7 +101,7 @@ fn anonymous_keyed_request_is_rejected_with_advice() {
     response.expect(400, "caller-unknown", "not-executed");
     let detail = response.json()["detail"].as_str().unwrap().to_owned();
     assert!(
-        detail.contains("scope") && detail.contains("anonymous"),
+        detail.contains("header:authorization, header:x-api-key"),
         "{detail}"
     );
     // Unprotected requests need no caller.
