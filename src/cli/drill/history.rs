@@ -34,8 +34,17 @@ pub(super) struct Answer {
     pub(super) text: String,
     /// `None` if the answer is not a success.
     pub(super) success: Option<Success>,
-    /// Whether the answer may hide an execution.
-    is_inconclusive: bool,
+    doubt: Doubt,
+}
+
+/// Whether an answer may hide an execution.
+#[derive(Clone, Copy)]
+enum Doubt {
+    None,
+    /// A request with this key was still running. It may be this one, if a timeout of oncegate or
+    /// of a hop has ended the wait for it.
+    InProgress,
+    Inconclusive,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,17 +69,19 @@ impl Answer {
             Some(_) | None => Some(Success::NoRecord),
         };
 
-        let is_inconclusive = match mark {
-            Some("unknown") => true,
-            Some("not-executed" | "released" | "in-progress" | "mismatch") => false,
-            Some(_) | None => response.status().is_server_error(),
+        let doubt = match mark {
+            Some("unknown") => Doubt::Inconclusive,
+            Some("in-progress") => Doubt::InProgress,
+            Some("not-executed" | "released" | "mismatch") => Doubt::None,
+            Some(_) | None if response.status().is_server_error() => Doubt::Inconclusive,
+            Some(_) | None => Doubt::None,
         };
 
         let text = format!("{status} {}", mark.unwrap_or("without Idempotency-Status"));
         Self {
             text,
             success,
-            is_inconclusive,
+            doubt,
         }
     }
 
@@ -78,7 +89,7 @@ impl Answer {
         Self {
             text: "no answer".to_owned(),
             success: None,
-            is_inconclusive: true,
+            doubt: Doubt::Inconclusive,
         }
     }
 }
@@ -126,7 +137,7 @@ impl History {
     pub(super) fn failures(&self, fault: Fault, operations: usize, running: usize) -> Vec<Failure> {
         let describe = |write: &Write| format!("{} got {}", write.endpoint, write.answer.text);
 
-        let inconclusive = self.0.iter().filter(|write| write.answer.is_inconclusive);
+        let inconclusive = self.0.iter().filter(|write| self.may_hide_execution(write));
         let unanswered = (running > 0)
             .then(|| format!("{} had no answer at the end", pluralize(running, "write")));
 
@@ -143,7 +154,8 @@ impl History {
             Failure {
                 name: "inconclusive",
                 findings: inconclusive.map(describe).chain(unanswered).collect(),
-                causes: "the target had a fault of its own, which may hide an execution",
+                causes: "the target had a fault of its own, or the API outlasted a timeout; either \
+                         may hide an execution",
                 next_step: "find the fault in the target's logs, and repeat the drill with new keys",
             },
             Failure {
@@ -181,6 +193,18 @@ impl History {
         ];
         failures.retain(|failure| !failure.findings.is_empty());
         failures
+    }
+
+    fn may_hide_execution(&self, write: &Write) -> bool {
+        match write.answer.doubt {
+            Doubt::None => false,
+            // The drill does not know where the key is. Only the execution of an identical request,
+            // as after a double click, shows that the running operation has been counted.
+            Doubt::InProgress => !self
+                .successes(Success::Executed)
+                .any(|(_, execution)| execution.fields.differences(&write.fields).is_empty()),
+            Doubt::Inconclusive => true,
+        }
     }
 
     /// Describes the losses that remain after each replay is paired with a loss on its endpoint.

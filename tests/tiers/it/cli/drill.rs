@@ -338,6 +338,51 @@ fn wrong_setups_fail_and_correct_ones_pass() {
 }
 
 #[test]
+fn new_key_after_the_response_timeout_does_not_pass() {
+    let (upstream, latch) = Upstream::with_latch();
+    let config = Proxy::builder(&upstream).defaults("response_timeout = '50ms'");
+    let proxy = config.start();
+    let mut drill = Drill::start(proxy.address(), 1, &[]);
+
+    let first = Req::pay("first").send(&drill.address);
+    first.expect(504, "outcome-unknown", "in-progress");
+    latch.open();
+    upstream.wait_executions(1);
+
+    // The second key must not time out too, even on a slow machine.
+    let patient = config.defaults("response_timeout = '60s'");
+    proxy.reload(&patient).unwrap();
+    retry(&drill, |_| Req::pay("second"));
+
+    let output = drill.ctrl_c().expect_failures(&["inconclusive"]);
+    assert!(output.contains("POST /pay got 504 in-progress"), "{output}");
+    assert_eq!(upstream.executions_total(), 2);
+}
+
+#[test]
+fn double_click_passes_with_either_conflict_status() {
+    for status in [409, 504] {
+        let (upstream, latch) = Upstream::with_latch();
+        let proxy = Proxy::builder(&upstream)
+            .defaults(&format!("conflict_status = {status}"))
+            .start();
+        let drill = Drill::start(proxy.address(), 1, &[]);
+
+        let mut first = Req::pay("k").begin(&drill.address);
+        upstream.wait_requests(1);
+        let second = Req::pay("k").send(&drill.address);
+        second.expect(status, "in-progress", "in-progress");
+
+        latch.open();
+        assert!(first.try_response_to("POST").is_none());
+        retry(&drill, |_| Req::pay("k"));
+
+        drill.expect_pass();
+        assert_eq!(upstream.executions_total(), 1);
+    }
+}
+
+#[test]
 fn write_whose_client_has_left_is_still_judged() {
     let (upstream, latch) = Upstream::with_latch();
     let proxy = Proxy::builder(&upstream).start();
@@ -520,7 +565,8 @@ fn answer_that_may_hide_an_execution_is_inconclusive() {
         (answering(429, None), &[]),
         (answering(502, Some("not-executed")), &[]),
         (answering(503, Some("released")), &[]),
-        (answering(504, Some("in-progress")), &[]),
+        (answering(409, Some("in-progress")), INCONCLUSIVE),
+        (answering(504, Some("in-progress")), INCONCLUSIVE),
         (answering(504, Some("mismatch")), &[]),
     ] {
         let target = Upstream::start(script);
@@ -528,7 +574,7 @@ fn answer_that_may_hide_an_execution_is_inconclusive() {
 
         attempt(&drill, &Req::pay("k"));
         target.set_script(answering(201, Some("executed")));
-        attempt(&drill, &Req::pay("k"));
+        attempt(&drill, &Req::pay("another"));
 
         drill.end_command(1).expect_failures(failures);
     }
