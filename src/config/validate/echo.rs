@@ -30,8 +30,13 @@ pub(super) fn check(rules: &Rules, policy: &Policy, sink: &mut Sink) {
     if policy.key.has_request_hash() {
         let span = later_span(span.as_ref(), rules.key.sources.span.as_ref());
         let message = "`replay.echo` cannot be combined with `request-hash`";
-        let hint = "two intended calls that differ only in that field would become one; remove \
-             `request-hash`, or set `replay.echo = \"\"` on this route";
+        let hint = format!(
+            "if the client cannot send a key, set `replay.echo = \"\"`, \
+             `fingerprint.body = \"json\"` and `fingerprint.ignore = [{:?}]` on this route; two \
+             intended calls within `key.window` that differ only in that field then become one, \
+             and a replay has the first call's value, which the client may reject",
+            echo.as_str()
+        );
         sink.error(span, message).hint(hint);
     }
 
@@ -177,6 +182,23 @@ mod tests {
             let inherited = errors(ECHO, route).unwrap();
             assert!(inherited.contains(expected), "{route}\n{inherited}");
         }
+    }
+
+    #[test]
+    fn hint_for_request_hash_names_a_valid_form_and_its_price() {
+        let hash = "key.sources = ['request-hash']";
+        let form = [
+            r#"replay.echo = """#,
+            r#"fingerprint.body = "json""#,
+            r#"fingerprint.ignore = ["/id"]"#,
+        ];
+
+        let refusal = errors(ECHO, hash).unwrap();
+        for part in form.iter().chain(&["become one", "the first call's value"]) {
+            assert!(refusal.contains(part), "{part}\n{refusal}");
+        }
+
+        assert_eq!(errors(ECHO, &format!("{hash}\n{}", form.join("\n"))), None);
     }
 
     #[test]

@@ -143,3 +143,26 @@ fn batch_is_one_operation_and_must_keep_its_ids() {
     renumbered.expect(422, "key-reused", "mismatch");
     assert_eq!(deployment.api.executions("k"), 1);
 }
+
+#[test]
+fn calls_without_a_key_become_one_and_get_the_first_id() {
+    let api = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.respond(200, &JSON, result(1).to_string().as_bytes());
+    }));
+    let route = r#"
+        name = "rpc"
+        path = "/rpc"
+        key = { sources = ["request-hash"], window = "10m" }
+        fingerprint = { body = "json", ignore = ["/id"] }
+    "#;
+    let proxy = Proxy::builder(&api).route(route).start();
+
+    for (id, status) in [(1, "executed"), (2, "replayed")] {
+        let body = call("transfer.create", id).to_string();
+        let response = proxy.send(&Req::post("/rpc").auth("a").body(body));
+
+        assert_eq!(response.expect(200, "", status).json(), result(1));
+    }
+    assert_eq!(api.executions_total(), 1);
+}
