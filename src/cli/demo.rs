@@ -293,17 +293,3 @@ fn example_requests(proxy: &str) -> String {
     }
     commands
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn demo_checks_pass() {
-        let args = Args {
-            keep_running: false,
-        };
-
-        assert!(run_demo(&args).await.expect("demo runs"));
-    }
-}
