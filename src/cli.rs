@@ -83,16 +83,20 @@ Getting started:
   oncegate demo
   oncegate run --upstream http://127.0.0.1:9000";
 
+// `--help` lists the commands in this order, which is the order of use.
 #[derive(Subcommand)]
 enum Command {
-    Run(run::Args),
+    Demo(demo::Args),
     Init(init::Args),
     Check(check::Args),
+    Run(run::Args),
+    Doctor(doctor::Args),
     Explain(explain::Args),
-    Demo(demo::Args),
-    Healthcheck(healthcheck::Args),
-    Keys(Box<keys::Args>),
+    Report(report::Args),
+    Drill(drill::Args),
     Token(token::Args),
+    Keys(Box<keys::Args>),
+    Healthcheck(healthcheck::Args),
     /// Reload the configuration of a running instance
     ///
     /// Works like SIGHUP, through the admin API, and prints what changed or the instance's errors.
@@ -112,10 +116,7 @@ enum Command {
     /// token. Errors in the configuration file do not stop it, so it suits a Kubernetes preStop
     /// hook.
     Drain(AdminArgs),
-    Doctor(doctor::Args),
-    Drill(drill::Args),
     Migrate(migrate::Args),
-    Report(report::Args),
     Openapi(openapi::Args),
     /// Print the JSON Schema of the configuration file
     ///

@@ -149,6 +149,11 @@ fn documented_commands_and_flags_exist() {
     }
 }
 
+#[test]
+fn help_lists_the_commands_in_the_order_of_use() {
+    assert_eq!(subcommands()[..4], ["demo", "init", "check", "run"]);
+}
+
 /// The tests that run these commands cannot tell, because both work with BusyBox on Linux.
 #[test]
 fn commands_use_neither_proc_nor_sed_in_place() {
