@@ -76,8 +76,10 @@ Environment (a flag overrides a variable, which overrides the file):
   ONCEGATE_ADMIN_TOKEN_FILE  admin.token_file
   ONCEGATE_LOG               log.level
   ONCEGATE_DEFAULTS          `container` selects the defaults of the container image
-  OTEL_*                     OpenTelemetry trace export; OTEL_EXPORTER_OTLP_ENDPOINT overrides
-                             telemetry.otlp_endpoint
+  OTEL_*                     OpenTelemetry trace export (experimental);
+                             OTEL_EXPORTER_OTLP_ENDPOINT overrides telemetry.otlp_endpoint
+
+Experimental features may change in a minor release. The guarantee applies to them in full.
 
 Getting started:
   oncegate demo

@@ -36,8 +36,8 @@ const LIMITS: Limits = Limits {
 /// eviction policy, persistence, replicas, clock, memory and ACL, including on failover candidates.
 /// For PostgreSQL, checks the version, role, fsync, schema, privileges and standbys. For the
 /// embedded store, checks the file, free space and sync time. Test writes are removed afterwards.
-/// Also checks for two stores behind one address, and checks certificates, unknown outcomes and the
-/// readiness of a running instance.
+/// Also checks for two stores behind one address (experimental), and checks certificates, unknown
+/// outcomes and the readiness of a running instance.
 ///
 /// Exits with 0 if no check fails, 1 if one does, 69 if the store or upstream is unreachable, and
 /// 78 if the configuration is invalid.

@@ -36,7 +36,7 @@ const COMMAND_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time that the target gets to answer the writes that are still running at the end.
 const ANSWER_GRACE: Duration = Duration::from_secs(60);
 
-/// Lose responses on purpose, to test a client against a staging deployment
+/// Lose responses on purpose, to test a client against a staging deployment (experimental)
 ///
 /// Relays a client's requests to the target, loses each successful response that is marked
 /// `executed`, and checks that the client's retry gets a replay. Use it only for staging: the

@@ -11,7 +11,7 @@ use crate::{
     config,
 };
 
-/// Copy the records of another store into the configured one
+/// Copy the records of another store into the configured one (experimental)
 ///
 /// Copies the records and ID settings of store.namespace between embedded, PostgreSQL and Redis
 /// stores. First marks the old store as moved: its instances then answer protected requests with

@@ -18,7 +18,7 @@ use self::{
 };
 use super::{Exit, config_lookup, error::CliError, output};
 
-/// Add the idempotency header and errors to an OpenAPI document
+/// Add the idempotency header and errors to an OpenAPI document (experimental)
 ///
 /// Adds the idempotency key, Idempotency-Status and oncegate's error responses to each protected
 /// operation. Values and their order are preserved, but comments and formatting are not, so the

@@ -19,6 +19,8 @@ use crate::report::{Finding, Report, Requests, RouteReport, requests};
 /// from the API, and in shadow mode what enforcing would have done. With `log.path = true`, lists
 /// the busiest paths that matched no route.
 ///
+/// The kinds of problems and notes are experimental, and may change in a minor release.
+///
 /// A report without problems does not show that retries are safe. Test that with `oncegate drill`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {

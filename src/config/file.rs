@@ -64,7 +64,7 @@ pub(super) struct ConfigFile {
     pub(super) limits: Limits,
     /// Log level and format.
     pub(super) log: Log,
-    /// OpenTelemetry trace export.
+    /// OpenTelemetry trace export (experimental).
     pub(super) telemetry: Telemetry,
     /// Rules for matching requests. The most specific path wins, then the first in the file. Unset
     /// keys are inherited from `[defaults]`.

@@ -154,6 +154,29 @@ fn help_lists_the_commands_in_the_order_of_use() {
     assert_eq!(subcommands()[..4], ["demo", "init", "check", "run"]);
 }
 
+#[test]
+fn experimental_features_say_so_on_their_pages_and_in_their_help() {
+    let upgrading = read_repo_file("docs/upgrading.md");
+    let (_, section) = upgrading.split_once("# Experimental features\n").unwrap();
+    let (list, _) = section.split_once("**").unwrap();
+
+    for rest in list.split("](").skip(1) {
+        let (link, _) = rest.split_once(')').unwrap();
+        let (page, fragment) = link.split_once('#').unwrap_or((link, ""));
+
+        let text = read_repo_file(&format!("docs/{page}"));
+        let mut lines = text
+            .lines()
+            .skip_while(|line| !fragment.is_empty() && anchor(line) != fragment);
+        assert!(lines.nth(2).unwrap().contains("[experimental]"), "{link}");
+    }
+
+    for command in ["migrate", "openapi", "drill", "report", "doctor"] {
+        let help = run_cli(&[command, "--help"]).stdout;
+        assert!(help.contains("experimental"), "{help}");
+    }
+}
+
 /// The tests that run these commands cannot tell, because both work with BusyBox on Linux.
 #[test]
 fn commands_use_neither_proc_nor_sed_in_place() {
