@@ -23,3 +23,4 @@ mod server;
 mod shop;
 mod tools;
 mod uploads;
+mod vendor;

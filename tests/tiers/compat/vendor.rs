@@ -1,0 +1,165 @@
+//! Runs the guide for another company's API, changing only the addresses. Real SDKs call an HTTPS
+//! server that checks `Host`.
+
+use std::fs;
+
+use aws_lc_rs::hmac;
+use sha2::{Digest, Sha256};
+
+use crate::{
+    support::{
+        proxy::Proxy,
+        repo::code_blocks,
+        tls::TestCa,
+        upstream::{Exchange, Request, Script, Upstream},
+    },
+    tools,
+};
+
+const GUIDE: &str = "docs/guides/vendor-apis.md";
+
+struct Vendor {
+    api: Upstream,
+    ca: TestCa,
+}
+
+impl Vendor {
+    fn start() -> Self {
+        let ca = TestCa::new();
+        ca.issue("vendor", "127.0.0.1");
+        let api = Upstream::start_tls(ca.server_config("vendor", &[], false), Script::pay());
+
+        let host = api.address().to_string();
+        api.set_script(Script::on_request(move |exchange| serve(exchange, &host)));
+        Self { api, ca }
+    }
+
+    /// Starts oncegate with `file`. The variable `HTTPS_PROXY` must have no effect.
+    fn oncegate(&self, file: &str) -> Proxy {
+        let config = Proxy::builder(&self.api)
+            .env("SSL_CERT_FILE", self.ca.path("ca.crt").to_str().unwrap())
+            .env("HTTPS_PROXY", "http://127.0.0.1:9");
+
+        let file = file
+            .replace("https://api.vendor.example", &self.api.https_url())
+            .replace("127.0.0.1:8080", "127.0.0.1:0");
+        fs::write(config.dir().join("oncegate.toml"), file).unwrap();
+
+        Proxy::spawn_with(&config, &["run", "--admin", "127.0.0.1:0"])
+    }
+}
+
+/// Sends a message for each valid request, whatever its key. The key `lost` gets no response.
+fn serve(exchange: &mut Exchange, host: &str) {
+    let json = [("Content-Type", "application/json")];
+    let error = br#"{"error": {"message": "refused"}}"#;
+    let request = &exchange.request;
+
+    if request.header("Host") != Some(host) {
+        return exchange.respond(404, &json, error);
+    }
+    if !is_authorized(request) {
+        return exchange.respond(403, &json, error);
+    }
+
+    let number = exchange.execute();
+    if request.operation() == "lost" {
+        return exchange.close();
+    }
+    let body = format!(r#"{{"id": "sms_{number}", "MessageId": "sms_{number}"}}"#);
+    exchange.respond(200, &json, body.as_bytes());
+}
+
+/// Accepts any Bearer token, or an AWS Signature Version 4 with the key `secret`.
+fn is_authorized(request: &Request) -> bool {
+    let authorization = request.header("Authorization").unwrap();
+    if authorization.starts_with("Bearer ") {
+        return true;
+    }
+
+    let parameter = |name| {
+        let (_, rest) = authorization.split_once(name).unwrap();
+        rest.split(',').next().unwrap()
+    };
+    let scope = parameter("Credential=worker/");
+    let names = parameter("SignedHeaders=");
+
+    let mut canonical = format!("{}\n{}\n\n", request.method, request.target);
+    for name in names.split(';') {
+        canonical += &format!("{name}:{}\n", request.header(name).unwrap());
+    }
+    let body_hash = hex::encode(Sha256::digest(&request.body.bytes));
+    canonical += &format!("\n{names}\n{body_hash}");
+
+    let date = request.header("X-Amz-Date").unwrap();
+    let request_hash = hex::encode(Sha256::digest(canonical));
+    let text = format!("AWS4-HMAC-SHA256\n{date}\n{scope}\n{request_hash}");
+
+    // Each part of the scope derives the next key, and the last key signs the text.
+    let mut signature = b"AWS4secret".to_vec();
+    for part in scope.split('/').chain([text.as_str()]) {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &signature);
+        signature = hmac::sign(&key, part.as_bytes()).as_ref().to_vec();
+    }
+    hex::encode(signature) == parameter("Signature=")
+}
+
+fn printed_file() -> String {
+    code_blocks(GUIDE, "toml").remove(0)
+}
+
+fn url(proxy: &Proxy) -> String {
+    format!("http://{}", proxy.address().tcp())
+}
+
+/// Runs one attempt of a job, and returns the message's ID or the status of the error.
+fn job(arguments: [&str; 4]) -> String {
+    let output = tools::stdout(tools::python().arg("vendor/worker.py").args(arguments));
+    output.trim().to_owned()
+}
+
+#[test]
+fn retried_job_sends_one_message_even_with_a_new_token() {
+    let vendor = Vendor::start();
+    let proxy = vendor.oncegate(&printed_file());
+    let url = url(&proxy);
+
+    assert_eq!(job(["stripe", &url, "old", "k"]), "sms_1");
+    assert_eq!(job(["stripe", &url, "new", "k"]), "sms_1");
+    assert_eq!(job(["stripe", &url, "new", "lost"]), "502");
+    assert_eq!(job(["stripe", &url, "new", "lost"]), "409");
+
+    // There is no further request, such as a health check.
+    let requests = vendor.api.requests();
+    assert_eq!((requests.len(), vendor.api.executions_total()), (2, 2));
+
+    assert_eq!(requests[0].header("Authorization"), Some("Bearer old"));
+    for name in requests[0].header_names() {
+        assert!(!name.to_lowercase().contains("forwarded"), "{name}");
+    }
+}
+
+#[test]
+fn vendor_answers_404_without_the_host_setting() {
+    let vendor = Vendor::start();
+    let proxy = vendor.oncegate(&printed_file().replace("host = \"upstream\"", ""));
+
+    assert_eq!(job(["stripe", &url(&proxy), "token", "k"]), "404");
+    assert_eq!(vendor.api.executions_total(), 0);
+}
+
+#[test]
+fn signature_is_valid_only_with_the_printed_hook() {
+    let vendor = Vendor::start();
+    let proxy = vendor.oncegate(&printed_file());
+    let address = proxy.address().tcp().to_string();
+    let hook = code_blocks(GUIDE, "python")[0].replace("127.0.0.1:8080", &address);
+
+    assert_eq!(job(["botocore", &url(&proxy), "", "without-hook"]), "403");
+
+    let vendor_url = vendor.api.https_url();
+    for _ in 0..2 {
+        assert_eq!(job(["botocore", &vendor_url, &hook, "k"]), "sms_1");
+    }
+    assert_eq!(vendor.api.executions_total(), 1);
+}
