@@ -10,24 +10,22 @@
 //! responsible for resending a request, and for all timeouts except `connect_timeout`.
 //!
 //! Two things keep requests from an address. Failed requests make the others *skip* it while there
-//! is an alternative (`health`). Only a health check can mark it *down*, which no protected request
-//! overrides (`availability`).
+//! is an alternative (`skipping`). Only a health check can mark it *down*, which no protected request
+//! overrides (`health_check`).
 
-mod availability;
 mod body;
 mod connect;
 mod endpoint;
 mod endpoints;
 mod error;
 pub(crate) mod headers;
-mod health;
 mod health_check;
 mod http1;
 mod http2;
 mod local_ports;
-mod monitor;
 mod permits;
 mod settings;
+mod skipping;
 mod socket;
 
 use std::{
@@ -45,13 +43,11 @@ use oncegate_core::idempotency::{RouteName, policy::declares_not_executed};
 use tokio::time::{timeout, timeout_at};
 
 pub(crate) use self::{
-    availability::{Availability, Slot, SlotResult},
     body::{UpstreamBody, check_http2_end},
     endpoint::Endpoint,
     error::{ConnectError, SendError, SendState},
-    health_check::CheckResult,
+    health_check::{Availability, CheckResult, Monitor, Slot, SlotResult},
     http1::tracked_io::WriteProgress,
-    monitor::Monitor,
     permits::UpstreamPermit,
     settings::{ForwardedStyle, HealthUri, HostPolicy, HttpVersion, Origin, Settings, Target},
 };
@@ -342,7 +338,7 @@ impl Upstream {
 
             // If the chosen address is skipped, this is a recovery test, which reuses nothing.
             if let Some(endpoint) = &chosen
-                && !endpoint.health.is_skipped()
+                && !endpoint.skipping.is_skipped()
                 && let Some(idle) = endpoint.take_idle(requirements, requirements.started)
             {
                 self.set_unreachable(false);
@@ -435,7 +431,7 @@ impl Upstream {
             // Only a new connection shows whether a skipped address is reachable again.
             let mut requirements = requirements;
             let is_chosen = index == 0 && chosen.is_some();
-            let is_recovery_test = is_chosen && endpoint.health.is_skipped();
+            let is_recovery_test = is_chosen && endpoint.skipping.is_skipped();
             if is_recovery_test {
                 requirements.reuse = Reuse::Forbidden;
             }
@@ -502,7 +498,7 @@ impl Upstream {
             .await
     }
 
-    /// Records the `result` of [`Connection::send`] in the health of `endpoint`.
+    /// Records the `result` of [`Connection::send`] for `endpoint`.
     ///
     /// A gateway can accept connections while the application behind it is dead. Only the results
     /// of requests reveal that, so an address whose requests keep failing is skipped. Do not pass a
@@ -529,7 +525,7 @@ impl Upstream {
         if has_failed {
             self.endpoints.record_failure(endpoint, Instant::now());
         } else {
-            endpoint.health.record_success();
+            endpoint.skipping.record_success();
         }
     }
 }
@@ -537,14 +533,14 @@ impl Upstream {
 /// Returns how long connecting to `endpoint` may take.
 ///
 /// Half of `time_left` is kept for the `next` address, if there is one. The exception is a `next`
-/// that is skipped while `endpoint` is up, because it is less likely to work.
+/// that is skipped while `endpoint` is not, because it is less likely to work.
 fn time_for_attempt(
     endpoint: &Endpoint,
     next: Option<&Arc<Endpoint>>,
     time_left: Duration,
 ) -> Duration {
     let has_fallback =
-        next.is_some_and(|next| !next.health.is_skipped() || endpoint.health.is_skipped());
+        next.is_some_and(|next| !next.skipping.is_skipped() || endpoint.skipping.is_skipped());
     if has_fallback {
         time_left / 2
     } else {
@@ -552,7 +548,7 @@ fn time_for_attempt(
     }
 }
 
-/// Records in the health of `endpoint` whether connecting to it succeeded.
+/// Records for `endpoint` whether connecting to it succeeded.
 ///
 /// If the upstream has only one address, that is not skipped, because no other could take its
 /// requests. It may already be skipped, from when DNS listed several. Its results are then recorded,
@@ -563,13 +559,13 @@ fn record_reachability(
     address_count: usize,
 ) {
     let is_only_address = address_count == 1;
-    if is_only_address && !endpoint.health.is_skipped() {
+    if is_only_address && !endpoint.skipping.is_skipped() {
         return;
     }
 
     match result {
-        Ok(_) => endpoint.health.record_reachable(),
-        Err(error) => endpoint.health.record_unreachable(error, Instant::now()),
+        Ok(_) => endpoint.skipping.record_reachable(),
+        Err(error) => endpoint.skipping.record_unreachable(error, Instant::now()),
     }
 }
 

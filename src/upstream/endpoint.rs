@@ -24,9 +24,9 @@ use tokio::sync::Notify;
 use super::{
     ConnectError, ConnectionKind, HostPolicy, HttpVersion, Purpose, Requirements, Reuse, Settings,
     Target, connect,
-    health::HealthTracker,
     http1::{Http1Checkout, Http1Connection, Uploads, pool::Pool},
     http2::{Http2Connection, Http2Pool},
+    skipping::SkipTracker,
 };
 use crate::tls;
 
@@ -53,7 +53,7 @@ pub struct Endpoint {
     /// Whether the upstream chose HTTP/1.1 when it was last offered both versions. It predicts the
     /// version of the next connection, but does not change what is offered.
     prefers_http1: AtomicBool,
-    pub(super) health: HealthTracker,
+    pub(super) skipping: SkipTracker,
     /// Brings the next health check forward.
     pub(super) check_requested: Notify,
 }
@@ -73,7 +73,7 @@ impl Endpoint {
         };
 
         let pool = Arc::new(Pool::new(target, address, settings.idle_reuse));
-        let health = HealthTracker::new(pool.address.clone());
+        let skipping = SkipTracker::new(pool.address.clone());
         Self {
             target: target.clone(),
             address,
@@ -84,7 +84,7 @@ impl Endpoint {
             http2_protected: Http2Pool::default(),
             http2_unprotected: Http2Pool::default(),
             prefers_http1: AtomicBool::new(false),
-            health,
+            skipping,
             check_requested: Notify::new(),
         }
     }

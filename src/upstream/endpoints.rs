@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use tokio::{net::lookup_host, sync::watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{ConnectError, Endpoint, Settings, Target, health::Health};
+use super::{ConnectError, Endpoint, Settings, Target, skipping::SkipState};
 
 /// The time between DNS lookups. The system resolver does not report the TTL of its answers.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
@@ -137,7 +137,8 @@ impl Endpoints {
                 continue;
             }
 
-            let may_try = !endpoint.health.is_skipped() || endpoint.health.claim_recovery_test(now);
+            let may_try =
+                !endpoint.skipping.is_skipped() || endpoint.skipping.claim_recovery_test(now);
             if may_try {
                 return Some(Arc::clone(endpoint));
             }
@@ -146,7 +147,7 @@ impl Endpoints {
     }
 
     /// Returns all addresses in the order to try them: `first`, which [`Self::take_turn`] has
-    /// returned, then those that are `Up`, then `Failing`, then `Unreachable`. If there is no
+    /// returned, then those that are `InUse`, then `Failing`, then `Unreachable`. If there is no
     /// address yet, this waits for the first DNS lookups.
     ///
     /// # Errors
@@ -166,12 +167,12 @@ impl Endpoints {
         let start = self.turn.load(Relaxed) % candidates.len();
         candidates.rotate_left(start);
 
-        // `first` sorts before all others, and `Health` sorts from best to worst. The sort keys are
-        // cached because the health can change during the sort.
+        // `first` sorts before all others, and `SkipState` sorts from best to worst. The sort keys are
+        // cached because the states can change during the sort.
         candidates.sort_by_cached_key(|endpoint| {
             let is_first = first.is_some_and(|first| Arc::ptr_eq(first, endpoint));
             let rank = if is_first { 0 } else { 1 };
-            (rank, endpoint.health.current())
+            (rank, endpoint.skipping.current())
         });
         Ok(candidates)
     }
@@ -194,26 +195,26 @@ impl Endpoints {
     /// all addresses share, or the requests themselves may cause them. Skipping more addresses
     /// would then not help.
     pub(super) fn record_failure(&self, endpoint: &Endpoint, now: Instant) {
-        let consecutive_failures = endpoint.health.record_failure();
+        let consecutive_failures = endpoint.skipping.record_failure();
         if consecutive_failures < MAX_FAILURES {
             return;
         }
 
         let _guard = self.table.failing_limit_lock.lock();
         let all = self.table.endpoints.load();
-        let count = |health| {
-            let healths = all.iter().map(|other| other.health.current());
-            healths.filter(|other| *other == health).count()
+        let count = |state| {
+            let states = all.iter().map(|other| other.skipping.current());
+            states.filter(|other| *other == state).count()
         };
-        let failing = count(Health::Failing);
-        let reachable = failing + count(Health::Up);
+        let failing = count(SkipState::Failing);
+        let reachable = failing + count(SkipState::InUse);
         let max_failing = reachable / 2;
         if failing >= max_failing {
             return;
         }
 
-        let was_up = endpoint.health.begin_outage(Health::Failing, now);
-        if was_up {
+        let was_in_use = endpoint.skipping.begin_skip(SkipState::Failing, now);
+        if was_in_use {
             tracing::warn!(
                 address = %endpoint,
                 "skipping an upstream address that keeps giving no answer or returning gateway \
@@ -351,7 +352,7 @@ mod tests {
         let first = endpoints.take_turn(start, |_| true).unwrap();
 
         first
-            .health
+            .skipping
             .record_unreachable(&ConnectError::ConnectTimeout, start);
         assert_eq!(turns(&endpoints, start, 6), "232323");
 
@@ -365,7 +366,7 @@ mod tests {
         // The delay doubles until it reaches its maximum of 30 seconds.
         assert_eq!(tested_at_seconds, [1, 2, 4, 8, 16, 32, 62, 92]);
 
-        first.health.record_reachable();
+        first.skipping.record_reachable();
         assert_eq!(turns(&endpoints, start, 6).matches('1').count(), 2);
     }
 
@@ -385,7 +386,7 @@ mod tests {
 
         // Only consecutive failures count.
         fail(first, MAX_FAILURES - 1);
-        first.health.record_success();
+        first.skipping.record_success();
         fail(first, MAX_FAILURES - 1);
         assert_eq!(turns(&endpoints, now, 5), "12345");
 
@@ -393,7 +394,7 @@ mod tests {
         for endpoint in all.iter() {
             fail(endpoint, MAX_FAILURES);
         }
-        first.health.record_reachable();
+        first.skipping.record_reachable();
         assert_eq!(turns(&endpoints, now, 3), "345");
 
         // After a second, each of those two gets one recovery test.
@@ -401,16 +402,16 @@ mod tests {
         assert_eq!(turns(&endpoints, after_delay, 8), "12345345");
 
         // A response from the application makes the first address `Up` again.
-        first.health.record_success();
+        first.skipping.record_success();
         assert_eq!(turns(&endpoints, now, 4), "1345");
 
         // Only three addresses remain reachable, so only one may be `Failing`. The second already
         // is, so the third stays up.
         fourth
-            .health
+            .skipping
             .record_unreachable(&ConnectError::ConnectTimeout, now);
         fifth
-            .health
+            .skipping
             .record_unreachable(&ConnectError::ConnectTimeout, now);
         fail(third, MAX_FAILURES);
         assert_eq!(turns(&endpoints, now, 2), "13");

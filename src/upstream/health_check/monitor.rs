@@ -8,7 +8,8 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{CheckResult, Endpoint, Upstream};
+use super::CheckResult;
+use crate::upstream::{Endpoint, Upstream};
 
 /// The time from the start of one check of an address to the start of the next.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -1,9 +1,9 @@
-//! Tracks what the results of requests show about an upstream address (passive health checks).
+//! Tracks what the results of requests show about an upstream address (passive checks).
 //!
 //! An address that fails is *skipped*, except by an occasional request, the *recovery test*.
-//! There are two kinds of outage, and each has its own proof of recovery:
+//! There are two reasons to skip, and each has its own proof of recovery:
 //!
-//! | [`Health`] | It begins when | It ends with |
+//! | [`SkipState`] | It begins when | It ends with |
 //! |---|---|---|
 //! | `Unreachable` | An attempt to connect fails. | A successful attempt to connect. |
 //! | `Failing` | Requests keep failing after they were sent. | A response from the application. |
@@ -22,14 +22,14 @@ use super::ConnectError;
 
 /// The bounds of the delay between two recovery tests. The delay equals the time for which the
 /// address has been skipped, so it doubles: the tests come 1, 2, 4, 8 seconds and so on after the
-/// outage began.
+/// skip began.
 const MIN_TEST_DELAY: Duration = Duration::from_secs(1);
 const MAX_TEST_DELAY: Duration = Duration::from_secs(30);
 
-/// Whether an address takes requests, from best to worst. One that is not `Up` is skipped.
+/// Whether an address takes requests, from best to worst. One that is not `InUse` is skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Health {
-    Up,
+pub(super) enum SkipState {
+    InUse,
     /// It accepts connections, but gives no answer or returns gateway errors. A successful attempt
     /// to connect therefore does not show recovery.
     Failing,
@@ -37,30 +37,31 @@ pub(super) enum Health {
     Unreachable,
 }
 
+/// A period in which an address is skipped.
 #[derive(Debug)]
-struct Outage {
-    health: Health,
+struct Skip {
+    state: SkipState,
     started: Instant,
     /// When one request may next try the address.
     next_test: Instant,
 }
 
 #[derive(Debug)]
-pub(super) struct HealthTracker {
+pub(super) struct SkipTracker {
     address: String,
-    /// Whether `outage` is set, readable without the lock.
+    /// Whether `skip` is set, readable without the lock.
     is_skipped: AtomicBool,
-    outage: Mutex<Option<Outage>>,
+    skip: Mutex<Option<Skip>>,
     /// The number of consecutive requests that failed after they were sent.
     failures: AtomicU32,
 }
 
-impl HealthTracker {
+impl SkipTracker {
     pub(super) fn new(address: String) -> Self {
         Self {
             address,
             is_skipped: AtomicBool::new(false),
-            outage: Mutex::default(),
+            skip: Mutex::default(),
             failures: AtomicU32::new(0),
         }
     }
@@ -69,10 +70,10 @@ impl HealthTracker {
         self.is_skipped.load(Relaxed)
     }
 
-    pub(super) fn current(&self) -> Health {
-        match &*self.outage.lock() {
-            Some(outage) => outage.health,
-            None => Health::Up,
+    pub(super) fn current(&self) -> SkipState {
+        match &*self.skip.lock() {
+            Some(skip) => skip.state,
+            None => SkipState::InUse,
         }
     }
 
@@ -80,26 +81,26 @@ impl HealthTracker {
     /// gets `true` per delay.
     #[must_use]
     pub(super) fn claim_recovery_test(&self, now: Instant) -> bool {
-        let mut guard = self.outage.lock();
-        let Some(outage) = guard.as_mut() else {
+        let mut guard = self.skip.lock();
+        let Some(skip) = guard.as_mut() else {
             return false;
         };
-        if now < outage.next_test {
+        if now < skip.next_test {
             return false;
         }
 
-        let skipped_for = now.duration_since(outage.started);
-        outage.next_test = now + skipped_for.clamp(MIN_TEST_DELAY, MAX_TEST_DELAY);
+        let skipped_for = now.duration_since(skip.started);
+        skip.next_test = now + skipped_for.clamp(MIN_TEST_DELAY, MAX_TEST_DELAY);
         true
     }
 
     pub(super) fn record_reachable(&self) {
-        self.end_outage(Health::Unreachable);
+        self.end_skip(SkipState::Unreachable);
     }
 
     pub(super) fn record_unreachable(&self, error: &ConnectError, now: Instant) {
-        let was_up = self.begin_outage(Health::Unreachable, now);
-        if was_up {
+        let was_in_use = self.begin_skip(SkipState::Unreachable, now);
+        if was_in_use {
             tracing::warn!(
                 address = %self.address,
                 %error,
@@ -113,7 +114,7 @@ impl HealthTracker {
         // Usually nothing changes. The check then avoids writes to memory that all workers share.
         if self.failures.load(Relaxed) > 0 || self.is_skipped() {
             self.failures.store(0, Relaxed);
-            self.end_outage(Health::Failing);
+            self.end_skip(SkipState::Failing);
         }
     }
 
@@ -122,16 +123,16 @@ impl HealthTracker {
         self.failures.fetch_add(1, Relaxed).saturating_add(1)
     }
 
-    /// Starts to skip the address, and returns whether it was up until now. An address that is
-    /// already skipped keeps the `health` with which its outage began.
-    pub(super) fn begin_outage(&self, health: Health, now: Instant) -> bool {
-        let mut outage = self.outage.lock();
-        if outage.is_some() {
+    /// Starts to skip the address, and returns whether it was in use until now. An address that is
+    /// already skipped keeps the `state` with which that began.
+    pub(super) fn begin_skip(&self, state: SkipState, now: Instant) -> bool {
+        let mut skip = self.skip.lock();
+        if skip.is_some() {
             return false;
         }
 
-        *outage = Some(Outage {
-            health,
+        *skip = Some(Skip {
+            state,
             started: now,
             next_test: now + MIN_TEST_DELAY,
         });
@@ -139,10 +140,10 @@ impl HealthTracker {
         true
     }
 
-    /// Stops skipping the address if its outage is of the kind `health`.
-    fn end_outage(&self, health: Health) {
-        let mut outage = self.outage.lock();
-        let ended = outage.take_if(|outage| outage.health == health);
+    /// Stops skipping the address if it is in this `state`.
+    fn end_skip(&self, state: SkipState) {
+        let mut skip = self.skip.lock();
+        let ended = skip.take_if(|skip| skip.state == state);
         if ended.is_some() {
             self.is_skipped.store(false, Relaxed);
             tracing::info!(address = %self.address, "an upstream address is reachable again");

@@ -26,7 +26,8 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::{CheckResult, Destination, Endpoint, Settings, health_check::Answer};
+use super::{CheckResult, request::Answer};
+use crate::upstream::{Destination, Endpoint, Settings};
 
 const SLOTS_PER_ADDRESS: usize = 4;
 
@@ -50,7 +51,7 @@ impl Availability {
     }
 
     /// Returns whether `endpoint` is up. So is one that nothing checks.
-    pub(super) fn is_up(&self, endpoint: &Endpoint) -> bool {
+    pub(in crate::upstream) fn is_up(&self, endpoint: &Endpoint) -> bool {
         let mut state = self.state.lock();
         state.find(endpoint).is_none_or(|address| address.is_up)
     }
@@ -114,7 +115,7 @@ impl Availability {
 
     /// Records that a request could not connect. The address stays up, but gets no waiter until a
     /// check has ended.
-    pub(super) fn record_refusal(&self, endpoint: &Endpoint) {
+    pub(in crate::upstream) fn record_refusal(&self, endpoint: &Endpoint) {
         if let Some(address) = self.state.lock().find(endpoint) {
             address.is_accepting = false;
         }

@@ -1,0 +1,190 @@
+//! One health check: a GET to one address, and its answer.
+
+use std::{sync::Arc, time::Duration};
+
+use http::{HeaderValue, Request, Response, StatusCode, header};
+use http_body_util::{BodyExt, Limited};
+use tokio::time::timeout;
+
+use crate::upstream::{
+    Connection, Endpoint, HealthUri, Purpose, RequestBody, Requirements, Reuse, Settings,
+    UpstreamBody,
+};
+
+/// How long a check may take, from connecting to the response head.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The limits for reading a response body. Only the status matters, but closing a socket with
+/// unread data resets it, which many servers log as an error.
+const MAX_BODY_BYTES: usize = 64 * 1024;
+const BODY_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// What a health check got. The text completes "the health check …".
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+pub(crate) enum Answer {
+    #[display("got status {}", _0.as_u16())]
+    Status(StatusCode),
+    /// No connection could be opened, for this reason.
+    #[display("failed: {_0}")]
+    Unreachable(String),
+    #[display("lost its connection")]
+    ConnectionLost,
+    #[display("got no answer in {TIMEOUT:?}")]
+    TimedOut,
+}
+
+impl Answer {
+    pub(crate) fn is_success(&self) -> bool {
+        matches!(self, Self::Status(status) if status.is_success())
+    }
+
+    /// Returns whether this answer marks an address down. A timeout does not, because a busy API
+    /// causes it too.
+    pub(crate) fn is_failure(&self) -> bool {
+        match self {
+            Self::Status(status) => status.is_server_error(),
+            Self::Unreachable(_) | Self::ConnectionLost => true,
+            Self::TimedOut => false,
+        }
+    }
+
+    pub(super) fn is_unreachable(&self) -> bool {
+        matches!(self, Self::Unreachable(_))
+    }
+
+    /// Returns what an operator should do about an answer other than a 2xx.
+    pub(crate) fn remedy(&self) -> &'static str {
+        if self.is_failure() {
+            "check that the API is running, and that `upstream.health_uri` works"
+        } else {
+            "only a prompt 2xx shows that the check would notice an outage: correct \
+             `upstream.health_uri`, and make it a URL if the API requires its public host or HTTPS"
+        }
+    }
+}
+
+/// The answer of one address.
+#[derive(Clone, Debug, derive_more::Display)]
+#[display("the health check of {endpoint} {answer}")]
+pub(crate) struct CheckResult {
+    pub(super) endpoint: Arc<Endpoint>,
+    pub(crate) answer: Answer,
+}
+
+impl CheckResult {
+    /// Returns whether an operator should hear of this result, given those of `all` addresses.
+    ///
+    /// A name such as `localhost` has an IPv4 and an IPv6 address, and it is normal that the API
+    /// listens on only one kind.
+    pub(crate) fn needs_attention(&self, all: &[Self]) -> bool {
+        let is_ipv6 = |result: &Self| result.endpoint.address.map(|address| address.is_ipv6());
+        let mut reachable = all
+            .iter()
+            .filter(|other| other.endpoint.target == self.endpoint.target)
+            .filter(|other| !other.answer.is_unreachable())
+            .peekable();
+        let is_unused_kind =
+            reachable.peek().is_some() && reachable.all(|other| is_ipv6(other) != is_ipv6(self));
+
+        !self.answer.is_success() && !is_unused_kind
+    }
+}
+
+impl HealthUri {
+    /// Sends one check to `endpoint`, on a connection of its own.
+    pub(super) async fn check(&self, endpoint: &Endpoint, settings: &Settings) -> Answer {
+        let response = match timeout(TIMEOUT, self.send(endpoint, settings)).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(failure)) => return failure,
+            Err(_elapsed) => return Answer::TimedOut,
+        };
+
+        let status = response.status();
+        let body = Limited::new(response.into_body(), MAX_BODY_BYTES);
+        let _ = timeout(BODY_TIMEOUT, body.collect()).await;
+
+        Answer::Status(status)
+    }
+
+    async fn send(
+        &self,
+        endpoint: &Endpoint,
+        settings: &Settings,
+    ) -> Result<Response<UpstreamBody>, Answer> {
+        // A second `Endpoint` for the address has its own pools, which end with this check.
+        let mut endpoint = Endpoint::new(&endpoint.target, endpoint.address, settings);
+        endpoint.host_override = None;
+        let request = self
+            .request(&endpoint)
+            .map_err(|error| Answer::Unreachable(error.to_string()))?;
+
+        let requirements = Requirements {
+            purpose: Purpose::Unprotected,
+            started: std::time::Instant::now(),
+            reuse: Reuse::Forbidden,
+        };
+        let inner = endpoint
+            .connect(&Arc::default(), requirements)
+            .await
+            .map_err(|error| Answer::Unreachable(error.to_string()))?;
+
+        Connection::opened(inner, &Arc::new(endpoint))
+            .send(request)
+            .await
+            .map_err(|_| Answer::ConnectionLost)
+    }
+
+    fn request(&self, endpoint: &Endpoint) -> http::Result<Request<RequestBody>> {
+        let request = match &self.origin {
+            Some(origin) => Request::builder()
+                .header(header::HOST, origin.authority.as_str())
+                .header("x-forwarded-proto", origin.scheme.as_str()),
+            None => Request::builder().header(header::HOST, endpoint.target.authority()),
+        };
+
+        let user_agent = HeaderValue::from_static("oncegate-health-check");
+        request
+            .uri(self.target.clone())
+            .header(header::USER_AGENT, user_agent)
+            .header(header::CONNECTION, "close")
+            .body(RequestBody::default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::upstream::{Target, tests::settings};
+
+    /// Returns which addresses of one name need attention. `None` stands for a refused connection.
+    fn need_attention<const N: usize>(answers: [(&str, Option<u16>); N]) -> [bool; N] {
+        let target = Target::Tcp {
+            host: "api".to_owned(),
+            port: 80,
+        };
+        let settings = settings(target.clone());
+
+        let all = answers.map(|(address, status)| CheckResult {
+            endpoint: Endpoint::new(&target, address.parse().ok(), &settings).into(),
+            answer: status.map_or(Answer::Unreachable(String::new()), |status| {
+                Answer::Status(status.try_into().unwrap())
+            }),
+        });
+        all.each_ref().map(|result| result.needs_attention(&all))
+    }
+
+    #[test]
+    fn only_an_unused_kind_of_address_may_be_unreachable() {
+        let (first, second, ipv6) = ("10.0.0.1:80", "10.0.0.2:80", "[::1]:80");
+
+        assert_eq!(
+            need_attention([(first, Some(200)), (second, None), (ipv6, None)]),
+            [false, true, false]
+        );
+        assert_eq!(need_attention([(first, None), (ipv6, None)]), [true; 2]);
+        assert_eq!(
+            need_attention([(first, Some(200)), (ipv6, Some(404))]),
+            [false, true]
+        );
+    }
+}
