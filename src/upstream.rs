@@ -46,7 +46,7 @@ pub(crate) use self::{
     body::{UpstreamBody, check_http2_end},
     endpoint::Endpoint,
     error::{ConnectError, SendError, SendState},
-    health_check::{Availability, CheckResult, Monitor, Slot, SlotResult},
+    health_check::{Availability, Monitor, Trial, TrialResult, WaitState},
     http1::tracked_io::WriteProgress,
     permits::UpstreamPermit,
     settings::{ForwardedStyle, HealthUri, HostPolicy, HttpVersion, Origin, Settings, Target},
@@ -97,10 +97,30 @@ pub(crate) enum Destination {
     Any,
     /// Those that are up.
     Up,
+    /// Those that are up in the latest configuration, which may be newer than the request.
+    UpAfterWait,
     /// This one, if it is up.
     Address(Arc<Endpoint>),
     /// This one, although it is down.
     Trial(Arc<Endpoint>),
+}
+
+impl Destination {
+    /// Returns whether addresses are excluded, which is so only for a protected request. If none of
+    /// the others accepts it, it may have another chance after a wait or a new probe.
+    pub(crate) fn is_restricted(&self) -> bool {
+        match self {
+            Self::Any => false,
+            Self::Up | Self::UpAfterWait | Self::Address(_) | Self::Trial(_) => true,
+        }
+    }
+
+    fn needs_up(&self) -> bool {
+        match self {
+            Self::Any | Self::Trial(_) => false,
+            Self::Up | Self::UpAfterWait | Self::Address(_) => true,
+        }
+    }
 }
 
 /// Whether a checkout may use a connection that existed before it began. This is a [`Freshness`]
@@ -158,8 +178,7 @@ impl Connection {
         self.is_reused
     }
 
-    /// Returns the address that the connection leads to, for [`Upstream::record_result`] and
-    /// [`Upstream::reconnect`].
+    /// Returns the address that the connection leads to, for [`Upstream::reconnect`].
     pub fn endpoint(&self) -> &Arc<Endpoint> {
         &self.endpoint
     }
@@ -270,6 +289,11 @@ impl Upstream {
         self.availability().is_some_and(|checks| checks.is_outage())
     }
 
+    /// Returns whether an outage keeps requests from `destination`.
+    pub(crate) fn is_down_for(&self, destination: &Destination) -> bool {
+        destination.needs_up() && self.is_down()
+    }
+
     fn is_up(&self, endpoint: &Endpoint) -> bool {
         self.availability()
             .is_none_or(|checks| checks.is_up(endpoint))
@@ -333,7 +357,7 @@ impl Upstream {
                 Destination::Any | Destination::Up => self
                     .endpoints
                     .take_turn(requirements.started, |endpoint| self.is_up(endpoint)),
-                Destination::Address(_) | Destination::Trial(_) => None,
+                Destination::UpAfterWait | Destination::Address(_) | Destination::Trial(_) => None,
             };
 
             // If the chosen address is skipped, this is a recovery test, which reuses nothing.
@@ -387,6 +411,7 @@ impl Upstream {
     ) -> Result<Vec<Arc<Endpoint>>, ConnectError> {
         let mut candidates = match destination {
             Destination::Any | Destination::Up => self.endpoints.candidates(chosen).await?,
+            Destination::UpAfterWait => self.availability.up_in_turn(),
             Destination::Address(only) | Destination::Trial(only) => vec![Arc::clone(only)],
         };
 
@@ -400,10 +425,7 @@ impl Upstream {
     }
 
     fn may_use(&self, endpoint: &Endpoint, destination: &Destination) -> bool {
-        match destination {
-            Destination::Any | Destination::Trial(_) => true,
-            Destination::Up | Destination::Address(_) => self.is_up(endpoint),
-        }
+        !destination.needs_up() || self.is_up(endpoint)
     }
 
     /// Tries each address until one provides a pooled or a new connection. It starts with the
@@ -442,6 +464,9 @@ impl Upstream {
             let time_limit = time_for_attempt(endpoint, candidates.get(index + 1), time_left);
             let result = self.connect_to(endpoint, requirements, time_limit).await;
             record_reachability(endpoint, &result, candidates.len());
+            if result.is_err() {
+                bring_check_forward(endpoint, destination);
+            }
 
             match result {
                 Ok(connection) => return Ok(connection),
@@ -456,8 +481,7 @@ impl Upstream {
         Err(failure.unwrap_or(ConnectError::ConnectTimeout))
     }
 
-    /// Connects to `endpoint` within `time_limit`. A failure causes a health check, but does not
-    /// make requests skip the address.
+    /// Connects to `endpoint` within `time_limit`. A failure is not recorded.
     async fn connect_to(
         &self,
         endpoint: &Arc<Endpoint>,
@@ -465,18 +489,11 @@ impl Upstream {
         time_limit: Duration,
     ) -> Result<Connection, ConnectError> {
         let connecting = endpoint.connect(&self.uploads, requirements);
-        let result = timeout(time_limit, connecting)
+        let inner = timeout(time_limit, connecting)
             .await
-            .unwrap_or(Err(ConnectError::ConnectTimeout));
+            .unwrap_or(Err(ConnectError::ConnectTimeout))?;
 
-        if result.is_err()
-            && let Some(availability) = self.availability()
-        {
-            availability.record_refusal(endpoint);
-            endpoint.check_requested.notify_one();
-        }
-
-        Ok(Connection::opened(result?, endpoint))
+        Ok(Connection::opened(inner, endpoint))
     }
 
     /// Opens a new connection to `endpoint`, and tries no other address. Use it to resend a request
@@ -498,18 +515,19 @@ impl Upstream {
             .await
     }
 
-    /// Records the `result` of [`Connection::send`] for `endpoint`.
+    /// Records the `result` of [`Connection::send`] for `endpoint`, an address of `destination`.
     ///
     /// A gateway can accept connections while the application behind it is dead. Only the results
     /// of requests reveal that, so an address whose requests keep failing is skipped. Do not pass a
     /// failure of the client's upload, which says nothing about the address.
-    pub fn record_result(
+    pub(crate) fn record_result(
         &self,
         endpoint: &Endpoint,
+        destination: &Destination,
         result: Result<&Response<UpstreamBody>, &SendError>,
     ) {
         if result.map_or(true, |response| response.status().is_server_error()) {
-            endpoint.check_requested.notify_one();
+            bring_check_forward(endpoint, destination);
         }
 
         let has_failed = match result {
@@ -527,6 +545,14 @@ impl Upstream {
         } else {
             endpoint.skipping.record_success();
         }
+    }
+}
+
+/// Asks for an early health check after a protected request has failed. Other requests do not, or
+/// a visitor who exceeds the API's rate limit would make the checks exceed it too.
+fn bring_check_forward(endpoint: &Endpoint, destination: &Destination) {
+    if destination.is_restricted() {
+        endpoint.check_requested.notify_one();
     }
 }
 

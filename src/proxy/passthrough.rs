@@ -14,7 +14,7 @@ use hyper_util::rt::TokioIo;
 use oncegate_core::idempotency::message::request::connection_lists;
 use tokio::time::Instant;
 
-pub(super) use self::sender::{failure_phase, send};
+pub(super) use self::sender::{Received, failure_phase, send};
 use self::{
     sender::{ForwardError, Sender},
     upload_progress::{TrackedUpload, UploadProgress},
@@ -274,7 +274,7 @@ async fn await_response(
     };
 
     match result {
-        Ok(response) => {
+        Ok(Received { response, .. }) => {
             span.end_with_status(response.status());
             access.record_upstream_call(Some(response.status()), started.elapsed());
 

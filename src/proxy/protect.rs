@@ -42,7 +42,10 @@ use super::{
     reply::{IdempotencyStatus, Reply, problem::Problem},
     request::RequestContext,
 };
-use crate::{telemetry::metrics::RequestOutcome, upstream::headers::RequestKind};
+use crate::{
+    telemetry::metrics::RequestOutcome,
+    upstream::{Destination, TrialResult, WaitState, headers::RequestKind},
+};
 
 /// Executes the request at most once, cancels it, or replays the response of an earlier execution.
 /// `upload` is the client's request body. `parsed` is its content, if that was already read to
@@ -58,15 +61,19 @@ pub(super) async fn protect(
     mut parsed: Option<Box<ParsedBody>>,
     access: &mut AccessLog,
 ) -> Result<Reply, ProxyError> {
+    let upstream = &context.config.upstream;
+    let mut wait = WaitState::Direct;
+
     let caller = loop {
-        match identify(context, route, access).await {
+        match identify(context, route, &wait.destination(upstream), access).await {
             Ok(Identified::Caller(caller)) => break caller,
             Ok(Identified::Denied(response)) => {
                 return Ok(Box::pin(deny(context, *response, upload)).await);
             }
             Err(Rejection::UpstreamUnreachable) => {
-                let waiting = wait_to_identify(context, route, key, upload, &mut parsed, access);
-                Box::pin(waiting).await?;
+                let waiting =
+                    wait_to_identify(context, route, key, upload, &mut parsed, wait, access);
+                wait = Box::pin(waiting).await?;
             }
             Err(cause) => return Err(context.cancel.on_unidentified(cause).into()),
         }
@@ -76,34 +83,46 @@ pub(super) async fn protect(
 
     let mut acquirer = Acquirer::new(&operation);
     loop {
-        match acquirer.acquire(access).await? {
-            Acquired::Stored(response) => return replay(&operation, response, access).await,
+        let (guard, probed) = match acquirer.acquire(&mut wait, access).await? {
+            Acquired::Stored(response) => return replay(&operation, response, wait, access).await,
             Acquired::Bypass => return Box::pin(bypass(&operation, access)).await,
-            Acquired::Claim(guard) if operation.intent == Intent::Cancel => {
+            Acquired::Claim { guard, .. } if operation.intent == Intent::Cancel => {
                 return Box::pin(cancel(context, guard, upload, access)).await;
             }
-            Acquired::Claim(guard) => match execute(&operation, guard, access).await? {
-                Executed::Reply(reply) => return Ok(*reply),
-                // The loop claims the key again. `acquire` limits the number of these restarts, and
-                // first waits if the upstream is down.
-                Executed::Unsent => {}
-            },
+            Acquired::Claim { guard, probed } => (guard, probed),
+        };
+
+        // An address may say "not executed" only because it lacks the application, so its verdict
+        // must not let another address execute.
+        let destination = probed.map_or_else(|| wait.destination(upstream), Destination::Address);
+
+        // If the request is not sent, the loop claims the key again. `acquire` limits the number of
+        // these restarts.
+        match execute(&operation, guard, destination, wait.take_trial(), access).await? {
+            Executed::Reply(reply) => return Ok(*reply),
+            Executed::StaleLease => {}
+            Executed::NotAccepted => wait = WaitState::Blocked,
         }
     }
 }
 
 /// Waits until the `forward-auth` request can be sent.
 ///
-/// The body is read first. Otherwise it could hide a disconnect, and a slow upload would later keep
-/// the request's slot from the other waiters.
+/// The body is read first. Otherwise it could hide a disconnect, and a slow upload could later keep
+/// a trial from the other waiters.
 async fn wait_to_identify(
     context: &RequestContext,
     route: &Arc<Route>,
     key: &IdempotencyKey,
     upload: &mut impl Upload,
     parsed: &mut Option<Box<ParsedBody>>,
+    mut wait: WaitState,
     access: &mut AccessLog,
-) -> Result<(), Rejection> {
+) -> Result<WaitState, Rejection> {
+    if let Some(trial) = wait.take_trial() {
+        trial.finish(TrialResult::Failed);
+    }
+
     if parsed.is_none() {
         let body = read_body(context, route.policy.max_request_body, upload, access).await?;
         *parsed = Some(Box::new(
@@ -124,7 +143,7 @@ async fn wait_to_identify(
     };
 
     context
-        .wait_for_upstream(route, need, max_wait, access)
+        .wait_for_upstream(route, wait, need, max_wait, access)
         .await
 }
 

@@ -2,7 +2,6 @@
 
 pub(crate) mod client;
 pub(super) mod key_forwarding;
-pub(super) mod ticket;
 pub(super) mod validate;
 
 use std::{
@@ -15,23 +14,15 @@ use std::{
 use http::{HeaderMap, HeaderName, Request, Uri, Version, header, request::Parts};
 use http_body_util::BodyExt;
 use oncegate_core::{
-    idempotency::{
-        CancelHeader, Overload, RequestHead, message::request::remove_headers,
-        protocol::acquire::UpstreamAccess,
-    },
+    idempotency::{CancelHeader, Overload, RequestHead, message::request::remove_headers},
     routes::Route,
 };
 
 use self::{
     client::{AbortOnDisconnect, ClientConnection, HalfCloseGrace},
-    ticket::Ticket,
     validate::{ProtocolError, ValidatedHead},
 };
-use super::{
-    ConfigSnapshot, Proxy,
-    body::Body,
-    limits::{RoutePermit, UNLIMITED},
-};
+use super::{ConfigSnapshot, Proxy, body::Body, limits::RoutePermit};
 use crate::upstream::headers::{self, ClientHop, RequestKind, RewriteError};
 
 /// The state that every stage of request handling needs.
@@ -46,8 +37,6 @@ pub(crate) struct RequestContext {
     /// The `response_timeout` of the request's route, or that of `[upstream]` until the route is
     /// known.
     pub(super) response_timeout: Duration,
-    /// Set for a protected request if the upstream has a health check.
-    pub(super) ticket: Option<Arc<Ticket>>,
 }
 
 /// A validated request head as received. It is shared with tasks that may outlive the client
@@ -99,7 +88,6 @@ impl RequestContext {
             client,
             inbound,
             cancel,
-            ticket: None,
         }
     }
 
@@ -148,28 +136,13 @@ impl RequestContext {
             .rewrite_for_upstream(&self.proxy, &self.config, head, kind)
     }
 
-    pub(super) fn upstream_access(&self) -> UpstreamAccess {
-        self.ticket
-            .as_deref()
-            .map_or(UpstreamAccess::Up, Ticket::access)
-    }
-
-    /// Returns the limit for this request's permits. There is none if its ticket keeps a place.
-    pub(super) fn max_executions(&self, route: &Route) -> usize {
-        if self.ticket.as_deref().is_some_and(Ticket::has_permit) {
-            UNLIMITED
-        } else {
-            route.policy.max_executions
-        }
-    }
-
     /// Takes one of the `max_executions` permits of `route`: for an execution, a `forward-auth` or
     /// `replay.authorize` request, a probe, or a request that bypasses the store. Without a limit,
     /// these could use up the upstream connections or memory of other routes.
     pub(super) fn route_permit(&self, route: &Route) -> Result<RoutePermit, Overload> {
         self.proxy
             .execution_limiter
-            .try_acquire(&route.name, self.max_executions(route))
+            .try_acquire(&route.name, route.policy.max_executions)
             .ok_or(Overload::Executions)
     }
 }

@@ -29,7 +29,6 @@ use super::{
         RequestContext,
         client::ClientConnection,
         is_trusted, path_and_query,
-        ticket::Ticket,
         validate::{self, ProtocolError},
     },
     shadow::{self, AdmittedKey},
@@ -160,7 +159,6 @@ pub(crate) async fn respond(
     let result = match admission {
         Admission::Reject(rejection) => Err(rejection.into()),
         Admission::Protect(key) => {
-            context.ticket = Ticket::new(&context.config.upstream, access.started);
             let protecting = protect(&context, &route, &key, &mut upload, parsed, access);
             Box::pin(protecting).await
         }

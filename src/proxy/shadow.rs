@@ -36,6 +36,7 @@ use super::{
     protect::identify::{self, Identified, from_request, with_forward_auth},
     request::{self, InboundHead, RequestContext, key_forwarding},
 };
+use crate::upstream::Destination;
 
 /// The maximum number of concurrent observations. Further requests are forwarded without one.
 const MAX_OBSERVED_REQUESTS: usize = 1024;
@@ -277,7 +278,8 @@ impl PendingCaller {
         };
 
         // The future is boxed, so that observers on other routes do not reserve memory for it.
-        match Box::pin(with_forward_auth(&context, route, credentials)).await? {
+        let lookup = with_forward_auth(&context, route, &Destination::Any, credentials);
+        match Box::pin(lookup).await? {
             Identified::Caller(caller) => Ok(caller),
             Identified::Denied(_) => Err(Rejection::CallerUnknown),
         }

@@ -38,14 +38,35 @@ impl Dialed {
     }
 }
 
-pub(super) async fn dial(endpoint: &Endpoint, alpn: &[&[u8]]) -> Result<Dialed, ConnectError> {
-    match &endpoint.target {
-        Target::Unix(path) => connect_unix(path).await.map(Dialed::without_tls),
-        Target::Tcp { .. } => connect_tcp(endpoint).await.map(Dialed::without_tls),
-        Target::Tls { host, .. } => {
-            let stream = connect_tcp(endpoint).await?;
-            start_tls(stream, host, endpoint.tls.as_ref(), alpn).await
+/// A connection that the upstream has accepted, before any TLS handshake.
+pub(super) enum Transport {
+    Tcp(TcpStream),
+    Unix(UnixStream),
+}
+
+impl Transport {
+    /// Makes the TLS handshake, if the URL of `endpoint` asks for one.
+    pub(super) async fn secure(
+        self,
+        endpoint: &Endpoint,
+        alpn: &[&[u8]],
+    ) -> Result<Dialed, ConnectError> {
+        match (self, &endpoint.target) {
+            (Self::Tcp(stream), Target::Tls { host, .. }) => {
+                start_tls(stream, host, endpoint.tls.as_ref(), alpn).await
+            }
+            (Self::Tcp(stream), Target::Tcp { .. } | Target::Unix(_)) => {
+                Ok(Dialed::without_tls(stream))
+            }
+            (Self::Unix(stream), _) => Ok(Dialed::without_tls(stream)),
         }
+    }
+}
+
+pub(super) async fn dial(endpoint: &Endpoint) -> Result<Transport, ConnectError> {
+    match &endpoint.target {
+        Target::Unix(path) => connect_unix(path).await.map(Transport::Unix),
+        Target::Tcp { .. } | Target::Tls { .. } => connect_tcp(endpoint).await.map(Transport::Tcp),
     }
 }
 

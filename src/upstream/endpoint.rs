@@ -23,7 +23,8 @@ use tokio::sync::Notify;
 
 use super::{
     ConnectError, ConnectionKind, HostPolicy, HttpVersion, Purpose, Requirements, Reuse, Settings,
-    Target, connect,
+    Target,
+    connect::{self, Transport},
     http1::{Http1Checkout, Http1Connection, Uploads, pool::Pool},
     http2::{Http2Connection, Http2Pool},
     skipping::SkipTracker,
@@ -173,16 +174,19 @@ impl Endpoint {
             }
         }
 
-        self.open(uploads, purpose).await
+        let transport = connect::dial(self).await?;
+        self.handshake(transport, uploads, purpose).await
     }
 
-    async fn open(
+    /// Makes the TLS and HTTP handshakes on a new connection.
+    pub(super) async fn handshake(
         &self,
+        transport: Transport,
         uploads: &Arc<Uploads>,
         purpose: Purpose,
     ) -> Result<ConnectionKind, ConnectError> {
         let allows_http2 = self.allows_http2(purpose);
-        let dialed = connect::dial(self, self.alpn_protocols(purpose)).await?;
+        let dialed = transport.secure(self, self.alpn_protocols(purpose)).await?;
 
         // Without TLS there is no negotiation, and HTTP/2 is allowed only if the configuration
         // requires it.

@@ -167,8 +167,8 @@ impl Endpoints {
         let start = self.turn.load(Relaxed) % candidates.len();
         candidates.rotate_left(start);
 
-        // `first` sorts before all others, and `SkipState` sorts from best to worst. The sort keys are
-        // cached because the states can change during the sort.
+        // `first` sorts before all others, and `SkipState` sorts from best to worst. The sort keys
+        // are cached because the states can change during the sort.
         candidates.sort_by_cached_key(|endpoint| {
             let is_first = first.is_some_and(|first| Arc::ptr_eq(first, endpoint));
             let rank = if is_first { 0 } else { 1 };

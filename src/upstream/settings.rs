@@ -118,7 +118,22 @@ impl Settings {
     }
 }
 
+impl HealthUri {
+    /// Returns the port, if the value is a URL that states one.
+    pub(crate) fn port(&self) -> Option<u16> {
+        self.origin.as_ref()?.authority.port_u16()
+    }
+}
+
 impl Target {
+    /// Returns the TCP port, or `None` for a Unix socket.
+    pub(crate) fn port(&self) -> Option<u16> {
+        match self {
+            Self::Tcp { port, .. } | Self::Tls { port, .. } => Some(*port),
+            Self::Unix(_) => None,
+        }
+    }
+
     /// Returns `host[:port]` with a default port omitted, or `localhost` for a Unix socket.
     pub fn authority(&self) -> String {
         match self {

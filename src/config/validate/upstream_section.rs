@@ -4,8 +4,8 @@ use std::path::Path;
 
 use super::{distinct, resolve_socket_path, route_rules, span_or_fallback, tls_section};
 use crate::{
-    config::{file, sink::Sink},
-    upstream::{self, Target},
+    config::{file, sink::Sink, value::Located},
+    upstream::{self, HealthUri, Target},
 };
 
 /// Builds the settings of `[upstream]`. Returns `None` if it has no usable URL or TLS settings.
@@ -42,6 +42,8 @@ pub(super) fn resolve(
         .map(|url| resolve_socket_path(&url.value, base_dir))
         .collect();
 
+    check_health_port(health_uri, &targets, sink);
+
     let mut tls = None;
     let uses_tls = targets
         .iter()
@@ -68,4 +70,20 @@ pub(super) fn resolve(
         health_uri: health_uri.value.clone(),
         try_duration: section.try_duration.value.0,
     })
+}
+
+/// Rejects a port that suggests that checks would go somewhere else than the requests.
+fn check_health_port(health_uri: &Located<Option<HealthUri>>, targets: &[Target], sink: &mut Sink) {
+    let Some(port) = health_uri.value.as_ref().and_then(HealthUri::port) else {
+        return;
+    };
+
+    if targets.iter().all(|target| target.port() != Some(port)) {
+        let message = format!(
+            "`upstream.health_uri` has the port {port}, but checks go to the API's own port in \
+             `upstream.url`"
+        );
+        let hint = "remove the port, and name a path that the API serves on its own port";
+        sink.error(health_uri.span.clone(), message).hint(hint);
+    }
 }

@@ -3,7 +3,6 @@
 use std::{
     collections::{BTreeMap, btree_map::Entry},
     sync::Arc,
-    time::Duration,
 };
 
 use oncegate_core::idempotency::{NotStored, RouteName};
@@ -12,18 +11,12 @@ use parking_lot::Mutex;
 /// The `limit` that disables a [`RouteLimiter`], as in `max_executions = 0`.
 pub(in crate::proxy) const UNLIMITED: usize = 0;
 
-/// How often [`RouteLimiter::acquire`] looks for a free permit. Waiting is rare, and a notification
-/// would cost every request.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
-
 /// A semaphore for each route. Routes without a limit are counted too, because a reload may add
 /// one.
 #[derive(Debug, Default)]
 pub(in crate::proxy) struct RouteLimiter {
     /// The number of permits in use, for each route that has any.
     permits: Mutex<BTreeMap<Arc<str>, usize>>,
-    /// A fair lock for each route, which orders the requests that wait for a permit.
-    queues: Mutex<BTreeMap<Arc<str>, Arc<tokio::sync::Mutex<()>>>>,
 }
 
 #[derive(Debug)]
@@ -52,23 +45,6 @@ impl RouteLimiter {
             limiter: Arc::clone(self),
             route: route.clone(),
         })
-    }
-
-    /// Waits for a permit, in the order of the calls. [`Self::try_acquire`] ignores that order.
-    pub(in crate::proxy) async fn acquire(
-        self: &Arc<Self>,
-        route: &RouteName,
-        limit: usize,
-    ) -> RoutePermit {
-        let queue = Arc::clone(self.queues.lock().entry(Arc::clone(&route.0)).or_default());
-        let _first_in_queue = queue.lock().await;
-
-        loop {
-            match self.try_acquire(route, limit) {
-                Some(permit) => return permit,
-                None => tokio::time::sleep(POLL_INTERVAL).await,
-            }
-        }
     }
 
     pub(in crate::proxy) fn is_full(&self, route: &RouteName, limit: usize) -> bool {

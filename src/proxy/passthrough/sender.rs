@@ -10,11 +10,11 @@ use http_body::Body as _;
 use super::upload_progress::UploadProgress;
 use crate::{
     BoxError,
-    proxy::{body, request::ticket::Ticket},
+    proxy::body,
     telemetry::metrics::UpstreamPhase,
     upstream::{
         ConnectError, Connection, Destination, Endpoint, Freshness, Purpose, RequestBody,
-        SendError, SendState, SlotResult, Upstream, UpstreamBody, UpstreamPermit,
+        SendError, SendState, Upstream, UpstreamBody, UpstreamPermit,
     },
 };
 
@@ -39,7 +39,7 @@ pub(in crate::proxy) struct ForwardError {
 
 impl ForwardError {
     /// Returns whether the upstream provably did not process the request.
-    pub(super) fn is_unprocessed(&self) -> bool {
+    pub(in crate::proxy) fn is_unprocessed(&self) -> bool {
         match self.state {
             SendState::NeverWritten | SendState::Refused => true,
             SendState::HeadIncomplete | SendState::ResponseLost => false,
@@ -65,6 +65,12 @@ impl From<SendError> for ForwardError {
     }
 }
 
+/// A response, and the address that it came from.
+pub(in crate::proxy) struct Received {
+    pub(in crate::proxy) response: Response<UpstreamBody>,
+    pub(in crate::proxy) endpoint: Arc<Endpoint>,
+}
+
 pub(super) struct Sender<'a> {
     pub(super) upstream: &'a Upstream,
     pub(super) destination: &'a Destination,
@@ -81,7 +87,7 @@ impl Sender<'_> {
     pub(super) async fn send(
         &self,
         request: Box<Request<RequestBody>>,
-    ) -> Result<Response<UpstreamBody>, ForwardError> {
+    ) -> Result<Received, ForwardError> {
         // Sending consumes the request, so the head of a repeatable one is copied first.
         let is_safe = matches!(
             *request.method(),
@@ -127,7 +133,7 @@ impl Sender<'_> {
         self.record_result(&endpoint, result.as_ref());
 
         let mut error = match result {
-            Ok(response) => return Ok(response),
+            Ok(response) => return Ok(Received { response, endpoint }),
             Err(error) => error,
         };
         let Some(request) = request_to_retry(&mut error, repeatable_head, is_reused) else {
@@ -142,7 +148,7 @@ impl Sender<'_> {
         purpose: Purpose,
         first_state: SendState,
         first_endpoint: &Arc<Endpoint>,
-    ) -> Result<Response<UpstreamBody>, ForwardError> {
+    ) -> Result<Received, ForwardError> {
         // `checkout` may choose any address of the upstream, which is allowed only if the request
         // was not processed. `reconnect` uses the address of the first attempt.
         let connected = match first_state {
@@ -169,7 +175,9 @@ impl Sender<'_> {
         let endpoint = Arc::clone(connection.endpoint());
         let result = connection.send(request).await;
         self.record_result(&endpoint, result.as_ref());
-        result.map_err(ForwardError::from)
+
+        let response = result?;
+        Ok(Received { response, endpoint })
     }
 
     fn checkout(
@@ -188,7 +196,7 @@ impl Sender<'_> {
         }
     }
 
-    /// Counts `result` towards the health of `endpoint`, unless the client's upload has failed,
+    /// Records `result` for `endpoint`, unless the client's upload has failed,
     /// which is not the upstream's fault.
     fn record_result(
         &self,
@@ -196,7 +204,8 @@ impl Sender<'_> {
         result: Result<&Response<UpstreamBody>, &SendError>,
     ) {
         if !self.progress.has_upload_failed() {
-            self.upstream.record_result(endpoint, result);
+            self.upstream
+                .record_result(endpoint, self.destination, result);
         }
     }
 }
@@ -235,35 +244,19 @@ fn clone_head(request: &Request<RequestBody>) -> Parts {
 /// Sends a request of the proxy's own, such as a probe, with the retry of [`Sender::send`].
 /// `permit`, if there is one, counts it towards `upstream.max_connections`.
 ///
-/// A `ticket` chooses the address, and learns the result. If the request cannot be sent, the
-/// ticket's owner has to wait for the upstream.
-///
 /// # Errors
 /// Fails if no response head arrives.
 pub(in crate::proxy) async fn send(
     upstream: &Upstream,
     permit: Option<&UpstreamPermit>,
-    ticket: Option<&Ticket>,
+    destination: &Destination,
     request: Box<Request<RequestBody>>,
-) -> Result<Response<UpstreamBody>, ForwardError> {
+) -> Result<Received, ForwardError> {
     let sender = Sender {
         upstream,
-        destination: &ticket.map_or(Destination::Any, Ticket::destination),
+        destination,
         permit,
         progress: &UploadProgress::start(),
     };
-    let Some(ticket) = ticket else {
-        return sender.send(request).await;
-    };
-
-    // A timeout drops this future, so the failure is recorded in advance.
-    ticket.record(SlotResult::Failed);
-    let result = sender.send(request).await;
-
-    match &result {
-        Ok(response) if !response.status().is_server_error() => ticket.record(SlotResult::Unused),
-        Err(error) if error.is_unprocessed() => ticket.queue(),
-        Ok(_) | Err(_) => {}
-    }
-    result
+    sender.send(request).await
 }

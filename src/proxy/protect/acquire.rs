@@ -3,9 +3,11 @@
 
 mod record_io;
 
+use std::sync::Arc;
+
 use oncegate_core::idempotency::{
     Overload, Rejection, StoredResponse,
-    protocol::acquire::{Acquire, Event, Situation, Step, UpstreamAccess},
+    protocol::acquire::{Acquire, Event, ProbeOutcome, Situation, Step, UpstreamAccess},
 };
 use tokio::time::Instant;
 
@@ -14,12 +16,17 @@ use super::{claim::ClaimGuard, operation::Operation};
 use crate::{
     proxy::{access_log::AccessLog, error::ProxyError, limits, request::RequestContext},
     runtime::boot_time::BootTime,
+    upstream::{Endpoint, WaitState},
 };
 
 #[must_use]
 pub(super) enum Acquired {
     /// The request holds the claim and must now be executed or cancelled.
-    Claim(Box<ClaimGuard>),
+    Claim {
+        guard: Box<ClaimGuard>,
+        /// The address of the API whose answer to a probe has allowed this claim, if any.
+        probed: Option<Arc<Endpoint>>,
+    },
     /// The operation has already completed with this response.
     Stored(StoredResponse),
     /// The store is unreachable and the route has `store_down = "bypass"`.
@@ -50,18 +57,22 @@ impl<'a> Acquirer<'a> {
 
     /// Runs the state machine to a result. Dropping this future releases any claim that it has
     /// written.
-    pub(super) async fn acquire(&mut self, access: &mut AccessLog) -> Result<Acquired, ProxyError> {
+    pub(super) async fn acquire(
+        &mut self,
+        wait: &mut WaitState,
+        access: &mut AccessLog,
+    ) -> Result<Acquired, ProxyError> {
         let started = Instant::now();
         let external_before = access.timings.external();
 
-        let result = self.run(access).await;
+        let result = self.run(wait, access).await;
 
         // Waits and probes are not time spent on the store.
         let waits_and_probes = access.timings.external() - external_before;
         access.timings.store += started.elapsed().saturating_sub(waits_and_probes);
 
         let label = match &result {
-            Ok(Acquired::Claim(_)) => "won",
+            Ok(Acquired::Claim { .. }) => "won",
             Ok(Acquired::Stored(_)) => "replay",
             Ok(Acquired::Bypass) => "bypassed",
             Err(ProxyError::ClientDisconnected { .. }) => "abandoned",
@@ -72,7 +83,11 @@ impl<'a> Acquirer<'a> {
         result
     }
 
-    async fn run(&mut self, access: &mut AccessLog) -> Result<Acquired, ProxyError> {
+    async fn run(
+        &mut self,
+        wait: &mut WaitState,
+        access: &mut AccessLog,
+    ) -> Result<Acquired, ProxyError> {
         let mut io = RecordIo::new(self.operation, self.last_transition);
         let mut event = Event::Start;
         // This is how long the outcome had been unknown at the latest read. A rejection uses it to
@@ -85,17 +100,25 @@ impl<'a> Acquirer<'a> {
                 access.age = current.as_ref().map(|current| current.idle);
             }
 
+            if event == Event::Probed(ProbeOutcome::Stale) {
+                *wait = WaitState::Blocked;
+            }
+
             // Rare steps are boxed to keep the per-request future small.
-            event = match self.next_step(event) {
+            event = match self.next_step(event, wait) {
                 Step::Claim { expect, previous } => io.claim(expect, previous).await?,
                 Step::Read => io.read().await,
                 Step::Renew => Box::pin(io.renew_local_claim()).await,
-                Step::Wait(timeout) => Box::pin(io.register_or_wait(timeout, access)).await?,
+                Step::Wait(timeout) => {
+                    // This wait can be long, so a trial goes to another request.
+                    drop(wait.take_trial());
+                    Box::pin(io.register_or_wait(timeout, access)).await?
+                }
                 Step::WaitForUpstream { need, max_wait } => {
-                    Box::pin(io.wait_for_upstream(need, max_wait, access)).await?
+                    Box::pin(io.wait_for_upstream(wait, need, max_wait, access)).await?
                 }
                 Step::MarkExpired(record) => Box::pin(io.mark_expired(&record)).await,
-                Step::Probe(attempt) => Box::pin(io.probe(attempt, access)).await,
+                Step::Probe(attempt) => Box::pin(io.probe(attempt, wait, access)).await,
                 Step::Resolve(record, response) => Box::pin(io.resolve(&record, response)).await,
                 Step::ConfirmCancellation(record) => {
                     Box::pin(io.confirm_cancellation(*record)).await
@@ -103,7 +126,9 @@ impl<'a> Acquirer<'a> {
                 // The claim is written. If it cannot be used, for example because a limit has been
                 // reached since, the event makes the state machine release it.
                 Step::Execute => match io.hand_over(&mut self.key_quota) {
-                    Handover::Ready(guard) => return Ok(Acquired::Claim(guard)),
+                    Handover::Ready { guard, probed } => {
+                        return Ok(Acquired::Claim { guard, probed });
+                    }
                     Handover::Refused(event) => event,
                 },
                 Step::Release => Box::pin(io.release()).await,
@@ -114,13 +139,13 @@ impl<'a> Acquirer<'a> {
         }
     }
 
-    fn next_step(&mut self, event: Event) -> Step {
+    fn next_step(&mut self, event: Event, wait: &WaitState) -> Step {
         let now = BootTime::now();
         let elapsed = now.since(self.last_transition);
         self.last_transition = now;
 
         // Waiters are sent in quick succession, which says nothing about their caller's rate.
-        let upstream = self.operation.context.upstream_access();
+        let upstream = wait.access(&self.operation.context.config.upstream);
         if upstream == UpstreamAccess::Resumed {
             self.key_quota = KeyQuota::Exempt;
         }
@@ -157,7 +182,7 @@ impl<'a> Acquirer<'a> {
         let RequestContext { proxy, config, .. } = self.operation.context;
         let route = self.operation.route;
 
-        let max_executions = self.operation.context.max_executions(route);
+        let max_executions = route.policy.max_executions;
         if proxy.execution_limiter.is_full(&route.name, max_executions) {
             return Some(Overload::Executions);
         }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http::{HeaderName, Request, Response, StatusCode, header, request};
 use oncegate_core::idempotency::{
     NotStored, Policy, RouteName, identity::caller, message::request::filter_headers,
-    policy::AuthorizeRequest, protocol::acquire::UpstreamAccess,
+    policy::AuthorizeRequest,
 };
 use tokio::time::timeout;
 
@@ -20,7 +20,7 @@ use crate::{
     },
     runtime::shutdown::Phase,
     telemetry::metrics::RequestOutcome,
-    upstream::{RequestBody, UpstreamBody, headers},
+    upstream::{Destination, RequestBody, UpstreamBody, headers},
 };
 
 /// How much of an unused body is read and discarded so that the connection can be reused.
@@ -134,13 +134,14 @@ pub(super) fn with_credentials(
 pub(super) async fn send(
     context: &RequestContext,
     route: &RouteName,
+    destination: &Destination,
     head: request::Parts,
     body_limit: u64,
     needs_body: impl Fn(StatusCode) -> bool,
 ) -> Result<AuthResponse, AuthError> {
     let response_timeout = context.config.upstream.settings().response_timeout;
     let request = Box::new(Request::from_parts(head, body::full(Bytes::new())));
-    let call = call_upstream(context, route, request, body_limit, needs_body);
+    let call = call_upstream(context, route, destination, request, body_limit, needs_body);
 
     tokio::select! {
         result = timeout(response_timeout, call) => result.unwrap_or(Err(AuthError::TimedOut)),
@@ -151,6 +152,7 @@ pub(super) async fn send(
 async fn call_upstream(
     context: &RequestContext,
     route: &RouteName,
+    destination: &Destination,
     request: Box<Request<RequestBody>>,
     body_limit: u64,
     needs_body: impl Fn(StatusCode) -> bool,
@@ -161,14 +163,16 @@ async fn call_upstream(
         .await
         .ok_or(AuthError::Overloaded)?;
 
-    let response = passthrough::send(upstream, Some(&permit), context.ticket.as_deref(), request)
-        .await
-        .map_err(|error| match context.upstream_access() {
-            UpstreamAccess::Down => AuthError::UpstreamDown,
-            UpstreamAccess::Up | UpstreamAccess::Resumed | UpstreamAccess::Trial => {
-                AuthError::failed(error)
+    let response = match passthrough::send(upstream, Some(&permit), destination, request).await {
+        Ok(received) => received.response,
+        Err(error) => {
+            let is_refused = destination.is_restricted() && error.is_unprocessed();
+            if is_refused || upstream.is_down_for(destination) {
+                return Err(AuthError::UpstreamDown);
             }
-        })?;
+            return Err(AuthError::failed(error));
+        }
+    };
 
     let status = response.status();
     if status.is_informational() {

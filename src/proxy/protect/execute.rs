@@ -51,22 +51,24 @@ use crate::{
         limits::{self, RoutePermit},
         observe::ObservedRequest,
         reply::{IdempotencyStatus, Reply, Trailers},
-        request::{InboundHead, client::HalfCloseGrace, key_forwarding, ticket::Ticket},
+        request::{InboundHead, client::HalfCloseGrace, key_forwarding},
     },
     telemetry::{
         metrics::{self, RouteEvent, RouteMetrics},
         otlp::SpanParent,
     },
-    upstream::{Destination, SlotResult, UpstreamPermit, headers::RequestKind},
+    upstream::{Destination, Trial, TrialResult, UpstreamPermit, headers::RequestKind},
 };
 
 #[must_use]
 pub(super) enum Executed {
     /// The upstream's response, whose body may still be streaming.
     Reply(Box<Reply>),
-    /// The request was not sent, because less than half of the claim's lease remained, or because
-    /// it must wait for the upstream. The claim was released, and the request can start over.
-    Unsent,
+    /// The request was not sent, because less than half of the claim's lease remained. The claim
+    /// was released, and the request can start over.
+    StaleLease,
+    /// The same, because no address of its restricted destination accepted it.
+    NotAccepted,
 }
 
 /// Counts an execution towards `max_executions` and the gauge of running executions until dropped.
@@ -90,6 +92,8 @@ struct FinishedCall {
 pub(super) async fn execute(
     operation: &Operation<'_>,
     guard: Box<ClaimGuard>,
+    destination: Destination,
+    trial: Option<Box<Trial>>,
     access: &mut AccessLog,
 ) -> Result<Executed, ProxyError> {
     let context = operation.context;
@@ -103,7 +107,7 @@ pub(super) async fn execute(
         }
     };
 
-    let execution = Execution::new(operation, guard.claim(), access);
+    let execution = Execution::new(operation, guard.claim(), destination, trial, access);
     let release_verification = ReleaseVerification::prepare(operation, guard.claim());
     let (sender, receiver) = oneshot::channel();
 
@@ -120,7 +124,7 @@ pub(super) async fn execute(
 
     let mut reply = match result? {
         Executed::Reply(reply) => reply,
-        Executed::Unsent => return Ok(Executed::Unsent),
+        unsent @ (Executed::StaleLease | Executed::NotAccepted) => return Ok(unsent),
     };
 
     key_forwarding::warn_about_resending_proxy(operation.route, reply.response.headers());
@@ -167,7 +171,8 @@ struct Execution {
     parent_span: SpanParent,
     trailer_handling: Trailers,
     inbound: Arc<InboundHead>,
-    ticket: Option<Arc<Ticket>>,
+    destination: Destination,
+    trial: Option<Box<Trial>>,
     body_hash: Option<HeaderValue>,
     echo_hash: Option<HeaderValue>,
     observed: ObservedRequest,
@@ -177,7 +182,13 @@ struct Execution {
 }
 
 impl Execution {
-    fn new(operation: &Operation<'_>, claim: &Claim, access: &AccessLog) -> Self {
+    fn new(
+        operation: &Operation<'_>,
+        claim: &Claim,
+        destination: Destination,
+        trial: Option<Box<Trial>>,
+        access: &AccessLog,
+    ) -> Self {
         let context = operation.context;
 
         Self {
@@ -188,7 +199,8 @@ impl Execution {
             parent_span: access.span.as_parent(),
             trailer_handling: operation.trailer_handling(),
             inbound: Arc::clone(&context.inbound),
-            ticket: context.ticket.clone(),
+            destination,
+            trial,
             body_hash: operation.body_hash.clone(),
             echo_hash: operation.echo_hash(),
             observed: context.proxy.observations.prepare(
@@ -216,9 +228,6 @@ impl Execution {
             _gauge: metrics::GaugeGuard::increment(&self.metrics().executing),
             _permit: guard.take_permit(),
         };
-        if let Some(ticket) = &self.ticket {
-            ticket.release_permit();
-        }
         let mut recipient = Recipient::Waiting(sender);
 
         let FinishedCall {
@@ -260,7 +269,7 @@ impl Execution {
         // The permit was held until now, so that responses cannot pile up in memory when the store
         // is slower than the upstream.
         drop(upstream_permit);
-        self.update_ticket(&result, status);
+        self.finish_trial(&result, status);
 
         self.parent_span
             .record_step("finish", write_started, status.as_str());
@@ -277,34 +286,30 @@ impl Execution {
         self.respond(recipient, result, status, timings, running);
     }
 
-    /// Tells the queue of waiters how the execution has ended.
-    fn update_ticket(&self, result: &UpstreamResult, status: IdempotencyStatus) {
-        let Some(ticket) = &self.ticket else {
+    fn finish_trial(&mut self, result: &UpstreamResult, status: IdempotencyStatus) {
+        let Some(trial) = self.trial.take() else {
             return;
         };
 
-        let slot_result = match result {
-            UpstreamResult::NotSent(NotSent::Unreachable) => {
-                ticket.record(SlotResult::Failed);
-                return ticket.queue();
-            }
+        let trial_result = match result {
             UpstreamResult::NotSent(
                 NotSent::Overloaded | NotSent::StaleLease | NotSent::Draining,
-            ) => SlotResult::Unused,
-            UpstreamResult::Lost(_) | UpstreamResult::Truncated { .. } => SlotResult::Failed,
+            ) => TrialResult::Unused,
+            UpstreamResult::NotSent(NotSent::Unreachable)
+            | UpstreamResult::Lost(_)
+            | UpstreamResult::Truncated { .. } => TrialResult::Failed,
             UpstreamResult::Complete { head, .. } | UpstreamResult::Streaming { head, .. } => {
-                if head.status.is_server_error() {
-                    SlotResult::Failed
-                } else if head.status.is_success() && status == IdempotencyStatus::Executed {
-                    SlotResult::Succeeded
+                let is_success = head.status.is_success() || head.status.is_redirection();
+                if status == IdempotencyStatus::Released {
+                    trial.result_of_release(head.status)
+                } else if status == IdempotencyStatus::Executed && is_success {
+                    TrialResult::Succeeded
                 } else {
-                    SlotResult::Answered
+                    TrialResult::Failed
                 }
             }
         };
-
-        ticket.record(slot_result);
-        ticket.release_slot();
+        trial.finish(trial_result);
     }
 
     fn metrics(&self) -> &RouteMetrics {
@@ -331,10 +336,7 @@ impl Execution {
             config: &self.config,
             guard,
             outgoing,
-            destination: self
-                .ticket
-                .as_deref()
-                .map_or(Destination::Any, Ticket::destination),
+            destination: self.destination.clone(),
             route: &self.route.name,
             policy: &self.route.policy,
             span: self.parent_span.start_upstream(method, address),
@@ -342,11 +344,6 @@ impl Execution {
         };
 
         let on_timeout = || {
-            // The call may go on until `max_execution`, which is too long to keep a slot.
-            if let Some(ticket) = &self.ticket {
-                ticket.record(SlotResult::Failed);
-                ticket.release_slot();
-            }
             recipient.answer_early(Err(ProxyError::StillRunning), started.elapsed());
         };
         let CallEnd { result, permit } = call.run(on_timeout).await;
@@ -484,7 +481,8 @@ mod tests {
             parent_span: SpanParent::default(),
             trailer_handling: Trailers::Omit,
             inbound: Arc::clone(&context.inbound),
-            ticket: None,
+            destination: Destination::Any,
+            trial: None,
             body_hash: None,
             echo_hash: None,
             observed: ObservedRequest::default(),

@@ -13,7 +13,6 @@ use oncegate_core::{
             digest::Digest,
         },
         policy::{AuthorizeRequest, ForwardAuth},
-        protocol::acquire::UpstreamAccess,
     },
     routes::Route,
 };
@@ -30,7 +29,7 @@ use crate::{
     },
     runtime::boot_time::BootTime,
     upstream::{
-        self, Upstream,
+        self, Destination, Upstream,
         headers::{ClientHop, RequestKind, rewrite_request},
     },
 };
@@ -53,6 +52,7 @@ pub(super) enum Lookup {
 pub(super) async fn look_up(
     context: &RequestContext,
     route: &Route,
+    destination: &Destination,
     settings: &ForwardAuth,
 ) -> Result<Lookup, Rejection> {
     let unavailable = |error: AuthError| {
@@ -77,7 +77,7 @@ pub(super) async fn look_up(
         return Ok(Lookup::Accepted(Some(identity)));
     }
 
-    if context.upstream_access() == UpstreamAccess::Down {
+    if context.config.upstream.is_down_for(destination) {
         return Err(Rejection::UpstreamUnreachable);
     }
     let _permit = context.route_permit(route).map_err(Rejection::Overloaded)?;
@@ -86,9 +86,22 @@ pub(super) async fn look_up(
     let needs_body =
         move |status: StatusCode| is_denial(status) || (status.is_success() && is_id_in_body);
     let sent_at = BootTime::now();
-    let response = auth_request::send(context, &route.name, head, MAX_BODY_BYTES, needs_body)
-        .await
-        .map_err(unavailable)?;
+    let result = auth_request::send(
+        context,
+        &route.name,
+        destination,
+        head,
+        MAX_BODY_BYTES,
+        needs_body,
+    )
+    .await;
+
+    if let Destination::Trial(_) = destination
+        && confirms_outage(&result)
+    {
+        return Err(Rejection::UpstreamUnreachable);
+    }
+    let response = result.map_err(unavailable)?;
 
     if is_denial(response.head.status) {
         return Ok(Lookup::Denied(Box::new(response)));
@@ -103,6 +116,15 @@ pub(super) async fn look_up(
 
     cache.insert(cache_key, identity, sent_at);
     Ok(Lookup::Accepted(Some(identity)))
+}
+
+/// Returns whether the lookup of a trial agrees with the health check.
+fn confirms_outage(result: &Result<AuthResponse, AuthError>) -> bool {
+    match result {
+        Ok(response) => response.head.status.is_server_error(),
+        Err(AuthError::TimedOut | AuthError::UpstreamDown | AuthError::Failed(_)) => true,
+        Err(AuthError::Overloaded | AuthError::Draining) => false,
+    }
 }
 
 /// The response of an endpoint to a credential that belongs to nobody.
@@ -151,8 +173,8 @@ pub(crate) async fn look_up_stranger(
 
     let upstream = Upstream::new(api.clone());
     let exchange = async {
-        let response = passthrough::send(&upstream, None, None, request).await?;
-        let (head, body) = response.into_parts();
+        let received = passthrough::send(&upstream, None, &Destination::Any, request).await?;
+        let (head, body) = received.response.into_parts();
 
         let is_id_in_body = routes.iter().any(|settings| settings.identity.reads_body());
         let body = if head.status.is_success() && is_id_in_body {

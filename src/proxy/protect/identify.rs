@@ -22,6 +22,7 @@ use super::{
 use crate::{
     jwt::{Verifier, VerifyError},
     proxy::{access_log::AccessLog, request::RequestContext},
+    upstream::Destination,
 };
 
 #[must_use]
@@ -31,10 +32,12 @@ pub(crate) enum Identified {
     Denied(Box<AuthResponse>),
 }
 
-/// Identifies the caller on an enforcing route. Does not access the store.
+/// Identifies the caller on an enforcing route. Does not access the store. A `forward-auth` lookup
+/// goes to `destination`.
 pub(crate) async fn identify(
     context: &RequestContext,
     route: &Route,
+    destination: &Destination,
     access: &mut AccessLog,
 ) -> Result<Identified, Rejection> {
     let policy = &route.policy;
@@ -44,7 +47,7 @@ pub(crate) async fn identify(
         let started = Instant::now();
 
         // The future is boxed, so that requests on other routes do not reserve memory for it.
-        let result = Box::pin(with_forward_auth(context, route, verified)).await;
+        let result = Box::pin(with_forward_auth(context, route, destination, verified)).await;
         access.timings.upstream += started.elapsed();
         return result;
     }
@@ -59,6 +62,7 @@ pub(crate) async fn identify(
 pub(crate) async fn with_forward_auth(
     context: &RequestContext,
     route: &Route,
+    destination: &Destination,
     mut verified: VerifiedIdentity,
 ) -> Result<Identified, Rejection> {
     let policy = &route.policy;
@@ -69,7 +73,7 @@ pub(crate) async fn with_forward_auth(
         // another for the operation.
         bearer_token(&context.inbound.parts.headers)?;
 
-        match forward_auth::look_up(context, route, settings).await? {
+        match forward_auth::look_up(context, route, destination, settings).await? {
             Lookup::Accepted(identity) => verified.upstream = identity,
             Lookup::Denied(response) => return Ok(Identified::Denied(response)),
         }

@@ -12,6 +12,9 @@
 //!      [`verification`] probes for an operation that has just executed, and must find it.
 //! - If the probe is *inconclusive*, the outcome remains unknown.
 //!
+//! The addresses of the API can disagree during a deploy. All requests of a probe, and the retry
+//! that it allows, therefore go to one address.
+//!
 //! A probe holds no claim, so a crash during it leaves the record unchanged.
 
 mod lookup;
@@ -39,14 +42,10 @@ use self::{lookup::Probe, requester::Requester, subject::read_subject, table::Tu
 pub(crate) use self::{subject::Subject, table::ProbeTable};
 use super::operation::Operation;
 use crate::{
-    proxy::{
-        ConfigSnapshot, Proxy,
-        random::random_pseudonym,
-        request::{InboundHead, ticket::Ticket},
-    },
+    proxy::{ConfigSnapshot, Proxy, random::random_pseudonym, request::InboundHead},
     runtime::{boot_time::BootTime, memory_budget::MemoryBudget, shutdown::Phase},
     upstream::{
-        self, Upstream, UpstreamPermit,
+        self, Destination, Endpoint, Upstream, UpstreamPermit, WaitState,
         headers::{self, ClientHop, RequestKind},
     },
 };
@@ -57,6 +56,18 @@ pub(super) struct ProbeResult<'a> {
     /// Set if this request sent the probe. Other requests for the record wait until it is dropped,
     /// so hold it until the probe's result is in the store.
     pub(super) guard: Option<ProbeGuard<'a>>,
+    /// The address of the API that has answered. A lookup service has none.
+    pub(super) address: Option<Arc<Endpoint>>,
+}
+
+impl From<Event> for ProbeResult<'_> {
+    fn from(event: Event) -> Self {
+        Self {
+            event,
+            guard: None,
+            address: None,
+        }
+    }
 }
 
 /// Probes the upstream, or waits for another request's probe of the same record. A process sends
@@ -67,56 +78,67 @@ pub(super) struct ProbeResult<'a> {
 pub(super) async fn probe<'a>(
     operation: &Operation<'a>,
     attempt: FirstAttempt,
+    wait: &WaitState,
     read_started: BootTime,
 ) -> ProbeResult<'a> {
     let Some(plan) = operation.route.policy.probe() else {
-        return ProbeResult {
-            event: Event::Probed(ProbeOutcome::Inconclusive),
-            guard: None,
-        };
+        return Event::Probed(ProbeOutcome::Inconclusive).into();
     };
 
     let probes = &operation.context.proxy.probes;
     let is_record_unchanged = match probes.try_begin(operation.claim_request.id, read_started) {
-        Turn::Granted(guard) => {
-            let outcome = send_probe(operation, plan, attempt).await;
-            return ProbeResult {
-                event: Event::Probed(outcome),
-                guard: Some(guard),
-            };
-        }
+        Turn::Granted(guard) => return send_probe(operation, plan, attempt, wait, guard).await,
         Turn::Taken(other_probe) => other_probe.ends_inconclusive().await,
         Turn::StaleRead => false,
     };
 
     // `Conflict` tells the state machine that the record may have changed since it was read.
-    let event = if is_record_unchanged {
-        Event::Probed(ProbeOutcome::Inconclusive)
+    if is_record_unchanged {
+        Event::Probed(ProbeOutcome::Inconclusive).into()
     } else {
-        Event::Conflict
-    };
-    ProbeResult { event, guard: None }
+        Event::Conflict.into()
+    }
 }
 
 /// Sends the probe, and converts its result for the state machine. Gives up when `shutdown_grace`
 /// expires.
-async fn send_probe(
-    operation: &Operation<'_>,
+async fn send_probe<'a>(
+    operation: &Operation<'a>,
     plan: &ProbePlan,
     attempt: FirstAttempt,
-) -> ProbeOutcome {
+    wait: &WaitState,
+    guard: ProbeGuard<'a>,
+) -> ProbeResult<'a> {
     let shutdown = &operation.context.proxy.shutdown;
-    let result = tokio::select! {
-        result = find_proof(operation, attempt) => result,
+    let probed = tokio::select! {
+        probed = find_proof(operation, attempt, wait) => probed,
         () = shutdown.reached(Phase::GraceExpired) => None,
     };
-    let Some(result) = result else {
+
+    let (outcome, address) = match probed {
+        Some(probed) => (to_outcome(operation, plan, probed.outcome), probed.address),
         // The process is shutting down.
-        return ProbeOutcome::Inconclusive;
+        None => (ProbeOutcome::Inconclusive, None),
     };
 
+    // A stale probe has no result to store. If it ended only after the next read, this request
+    // would take it for another one's, and read again.
+    let guard = (outcome != ProbeOutcome::Stale).then_some(guard);
+    ProbeResult {
+        event: Event::Probed(outcome),
+        guard,
+        address,
+    }
+}
+
+fn to_outcome(
+    operation: &Operation<'_>,
+    plan: &ProbePlan,
+    result: Result<Proof, Failure>,
+) -> ProbeOutcome {
     let record_id = operation.claim_request.id;
     let route = &operation.route.name;
+
     match result {
         Ok(Proof::Executed(replay)) => ProbeOutcome::Executed(replay),
         Ok(Proof::NotExecuted) => match reason_not_to_execute(operation, plan) {
@@ -130,6 +152,7 @@ async fn send_probe(
                 ProbeOutcome::Inconclusive
             }
         },
+        Err(Failure::Stale) => ProbeOutcome::Stale,
         Err(Failure::Overloaded(limit)) => ProbeOutcome::Overloaded(limit),
         Err(error @ Failure::Inconclusive(_)) => {
             tracing::warn!(
@@ -144,7 +167,8 @@ async fn send_probe(
 async fn find_proof(
     operation: &Operation<'_>,
     attempt: FirstAttempt,
-) -> Option<Result<Proof, Failure>> {
+    wait: &WaitState,
+) -> Option<Probed> {
     let Operation { context, route, .. } = *operation;
     let proxy = &context.proxy;
     let config = &context.config;
@@ -156,27 +180,21 @@ async fn find_proof(
         .acquire_permit(config.permit_share(&route.name))
         .await
     else {
-        return Some(Err(Failure::Overloaded(Overload::UpstreamConnections)));
+        return Some(Probed {
+            outcome: Err(Failure::Overloaded(Overload::UpstreamConnections)),
+            control: None,
+            address: None,
+        });
     };
 
     let inbound = &context.inbound;
-    let ticket = context.ticket.as_deref();
-    let probed = run_for_client(
-        proxy,
-        config,
-        inbound,
-        route,
-        subject,
-        Some(&permit),
-        ticket,
-    )
-    .await;
+    let probed = run_for_client(proxy, config, inbound, route, subject, Some(&permit), wait).await;
 
     // The control's verdict is kept only for the report and the metrics. If it was "executed",
     // `probed.outcome` is already a failure.
     verification::record_control(proxy, config, route, probed.control);
 
-    Some(probed.outcome)
+    Some(probed)
 }
 
 /// Returns why a retry must not be executed although the probe did not find its operation, or
@@ -206,6 +224,9 @@ pub(crate) enum Proof {
 pub(crate) enum Failure {
     #[error("{0}")]
     Inconclusive(String),
+    /// See [`ProbeOutcome::Stale`].
+    #[error("an address of the API failed during the probe")]
+    Stale,
     #[error("a resource limit was reached")]
     Overloaded(Overload),
 }
@@ -235,6 +256,7 @@ impl From<InconclusiveReason> for Failure {
 struct Probed {
     outcome: Result<Proof, Failure>,
     control: Option<Control>,
+    address: Option<Arc<Endpoint>>,
 }
 
 /// Runs the probe of `route` with the credentials of `inbound`, for a retry or a verification.
@@ -247,7 +269,7 @@ async fn run_for_client(
     route: &Arc<Route>,
     subject: Subject,
     permit: Option<&UpstreamPermit>,
-    ticket: Option<&Ticket>,
+    wait: &WaitState,
 ) -> Probed {
     let rewrite = &|head| {
         inbound
@@ -255,12 +277,11 @@ async fn run_for_client(
             .ok()
     };
     let upstream = config.probe_upstream(route);
-    // The ticket does not apply to a lookup service, which has no health check.
-    let ticket = ticket.filter(|_| upstream.availability().is_some());
     let requester = Requester {
         upstream,
         permit,
-        ticket,
+        destination: wait.destination(upstream),
+        is_refused: false,
         memory: &proxy.memory,
         route,
         head: &inbound.parts,
@@ -273,17 +294,17 @@ async fn run_for_client(
     let times_down_before = times_down();
     let outcome = probe.run(subject).await;
 
-    // The answer may come from an address that has gone down meanwhile, even if one is up now. A
-    // request that has to queue discards a verdict of "not executed", and probes again.
-    if let Some(ticket) = ticket
-        && times_down() != times_down_before
-    {
-        ticket.queue();
-    }
+    // The answer may come from an address that has gone down meanwhile, even if it is up again.
+    let is_stale = probe.requester.is_refused || times_down() != times_down_before;
+    let outcome = match outcome {
+        Ok(Proof::NotExecuted) | Err(Failure::Inconclusive(_)) if is_stale => Err(Failure::Stale),
+        outcome => outcome,
+    };
 
     Probed {
         outcome,
         control: probe.control(),
+        address: probe.requester.address(),
     }
 }
 
@@ -318,7 +339,8 @@ pub(crate) async fn run_for_operator(
     let requester = Requester {
         upstream: &upstream,
         permit: None,
-        ticket: None,
+        destination: Destination::Any,
+        is_refused: false,
         memory: &unlimited_memory,
         route,
         head,

@@ -31,6 +31,7 @@ use crate::{
         request::RequestContext,
     },
     telemetry::metrics::{RequestOutcome, RouteEvent},
+    upstream::{Destination, WaitState},
 };
 
 #[must_use]
@@ -47,12 +48,13 @@ enum Authorization {
 pub(super) async fn replay(
     operation: &Operation<'_>,
     mut stored: StoredResponse,
+    wait: WaitState,
     access: &mut AccessLog,
 ) -> Result<Reply, ProxyError> {
     let Operation { context, route, .. } = *operation;
 
     if let Some(endpoint) = &route.policy.replay.authorize {
-        match Box::pin(authorize_when_up(context, route, endpoint, access)).await? {
+        match Box::pin(authorize_when_up(context, route, endpoint, wait, access)).await? {
             Authorization::Granted => {}
             Authorization::Denied(denial) => return Ok(denial),
         }
@@ -113,22 +115,25 @@ async fn authorize_when_up(
     context: &RequestContext,
     route: &Route,
     endpoint: &AuthorizeRequest,
+    mut wait: WaitState,
     access: &mut AccessLog,
 ) -> Result<Authorization, ProxyError> {
+    let upstream = &context.config.upstream;
+
     loop {
-        while !context.upstream_access().meets(Need::Up) {
-            context
-                .wait_for_upstream(route, Need::Up, Duration::MAX, access)
+        while !wait.access(upstream).meets(Need::Up) {
+            wait = context
+                .wait_for_upstream(route, wait, Need::Up, Duration::MAX, access)
                 .await?;
         }
         let _permit = context.route_permit(route)?;
 
         let started = Instant::now();
-        let result = authorize(context, route, endpoint).await;
+        let result = authorize(context, route, &wait.destination(upstream), endpoint).await;
         access.timings.upstream += started.elapsed();
 
         match result {
-            Err(ProxyError::Rejected(Rejection::UpstreamUnreachable)) => {}
+            Err(ProxyError::Rejected(Rejection::UpstreamUnreachable)) => wait = WaitState::Blocked,
             result => return result,
         }
     }
@@ -137,6 +142,7 @@ async fn authorize_when_up(
 async fn authorize(
     context: &RequestContext,
     route: &Route,
+    destination: &Destination,
     endpoint: &AuthorizeRequest,
 ) -> Result<Authorization, ProxyError> {
     let head = auth_request::build(context, &route.policy, endpoint)
@@ -144,9 +150,16 @@ async fn authorize(
 
     let is_denial = |status: StatusCode| !status.is_success();
     let body_limit = route.policy.max_response_body;
-    let response = auth_request::send(context, &route.name, head, body_limit, is_denial)
-        .await
-        .map_err(|error| report_failure(endpoint, &error))?;
+    let response = auth_request::send(
+        context,
+        &route.name,
+        destination,
+        head,
+        body_limit,
+        is_denial,
+    )
+    .await
+    .map_err(|error| report_failure(endpoint, &error))?;
 
     if is_denial(response.head.status) {
         let denial = response.into_denial(context);

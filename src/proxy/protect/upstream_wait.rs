@@ -2,7 +2,7 @@
 //!
 //! The request has no claim meanwhile, so nothing needs to be undone however the wait ends.
 
-use std::{pin::pin, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
 use oncegate_core::{
@@ -12,17 +12,15 @@ use oncegate_core::{
 use tokio::time::{Instant, timeout};
 
 use crate::{
-    proxy::{
-        access_log::AccessLog,
-        request::{RequestContext, ticket::Ticket},
-    },
+    proxy::{access_log::AccessLog, request::RequestContext},
     runtime::shutdown::Phase,
     telemetry::metrics::{GaugeGuard, Limit},
+    upstream::{Availability, WaitState},
 };
 
 impl RequestContext {
-    /// Waits until the request may use the upstream, its `try_duration` ends or `max_wait` passes.
-    /// [`Self::upstream_access`] then shows whether it may.
+    /// Waits until the request may go on, its `try_duration` ends or `max_wait` passes, and returns
+    /// the state that follows `before`. In the last two cases, the upstream may still be down.
     ///
     /// # Errors
     /// Returns `Draining` when the listener closes. Returns `UpstreamUnreachable` if the request
@@ -30,29 +28,33 @@ impl RequestContext {
     pub(super) async fn wait_for_upstream(
         &self,
         route: &Route,
+        before: WaitState,
         need: Need,
         max_wait: Duration,
         access: &mut AccessLog,
-    ) -> Result<(), Rejection> {
-        let Some(ticket) = &self.ticket else {
+    ) -> Result<WaitState, Rejection> {
+        let upstream = &self.config.upstream;
+        let Some(availability) = upstream.availability() else {
             return Err(Rejection::UpstreamUnreachable);
         };
 
-        let started = Instant::now();
-        let deadline = ticket.arrived + self.config.upstream.settings().try_duration;
+        let (arrived, started) = (access.started, Instant::now());
+        let deadline = arrived + upstream.settings().try_duration;
         let time_left = deadline.saturating_duration_since(started);
 
         // A request without time can still be a trial that is due, but gets only one chance.
-        if time_left.is_zero() && ticket.has_queued() {
+        if time_left.is_zero() && before.has_waited() {
             return Err(Rejection::UpstreamUnreachable);
         }
-        ticket.queue();
+        // A trial that this request cannot use goes to another one.
+        drop(before);
 
+        let max_wait = max_wait.min(time_left);
         let result = tokio::select! {
             biased;
             () = self.proxy.shutdown.reached(Phase::Draining) => Err(Rejection::Draining),
             () = self.client.closed() => Err(Rejection::UpstreamUnreachable),
-            result = self.wait_in_queue(ticket, route, need, time_left.min(max_wait)) => result,
+            result = self.wait_in_queue(availability, route, arrived, need, max_wait) => result,
         };
         access.timings.waited += started.elapsed();
 
@@ -65,18 +67,20 @@ impl RequestContext {
 
     async fn wait_in_queue(
         &self,
-        ticket: &Ticket,
+        availability: &Arc<Availability>,
         route: &Route,
+        arrived: Instant,
         need: Need,
         max_wait: Duration,
-    ) -> Result<(), Rejection> {
+    ) -> Result<WaitState, Rejection> {
         let Self { proxy, config, .. } = self;
 
-        let mut resumed = pin!(self.resume(ticket, route, need));
-        if resumed.as_mut().now_or_never().is_some() {
-            return Ok(());
+        // A trial that is due needs no wait, so no limit applies to it.
+        let mut waiting = pin!(availability.wait(arrived, need));
+        if let Some(state) = waiting.as_mut().now_or_never() {
+            return Ok(state);
         }
-        if max_wait.is_zero() || !ticket.availability().admits_waiter(ticket.arrived) {
+        if max_wait.is_zero() || !availability.admits_waiter(arrived) {
             return Err(Rejection::UpstreamUnreachable);
         }
 
@@ -89,26 +93,9 @@ impl RequestContext {
         let _gauge = GaugeGuard::increment(&config.route_metrics(route).waiting);
 
         tokio::select! {
-            _ = timeout(max_wait, resumed) => Ok(()),
+            state = timeout(max_wait, waiting) => Ok(state.unwrap_or(WaitState::Resumed)),
             // When memory is low, the request gives up so that its buffered body is freed.
             () = proxy.memory.pressure() => Err(limit_reached()),
         }
-    }
-
-    /// Waits for a slot and for a place under the route's `max_executions`.
-    async fn resume(&self, ticket: &Ticket, route: &Route, need: Need) {
-        let next_slot = || ticket.availability().slot(ticket.arrived, need);
-        let limiter = &self.proxy.execution_limiter;
-        let mut next_permit = pin!(limiter.acquire(&route.name, route.policy.max_executions));
-
-        let slot = next_slot().await;
-        if let Some(permit) = next_permit.as_mut().now_or_never() {
-            return ticket.resume(slot, permit);
-        }
-
-        // The waiters of a full route must not keep the slots from those of other routes.
-        drop(slot);
-        let permit = next_permit.await;
-        ticket.resume(next_slot().await, permit);
     }
 }

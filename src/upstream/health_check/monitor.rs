@@ -2,20 +2,24 @@
 //!
 //! [`Availability`]: super::availability::Availability
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::CheckResult;
-use crate::upstream::{Endpoint, Upstream};
+use super::request::{Answer, Check, CheckResult, SLOW_AFTER};
+use crate::upstream::{Endpoint, HealthUri, Upstream};
 
-/// The time from the start of one check of an address to the start of the next.
+/// The time from the end of one check of an address to the start of the next.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The same time if a failed request asks for a check. Any client may be able to cause that.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long a check may take. Closing its connection does not stop the API's worker, so giving up
+/// early and asking again would occupy one worker after another.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Checks the addresses of an upstream until it is dropped.
 #[derive(Debug)]
@@ -72,12 +76,33 @@ impl Upstream {
         };
 
         loop {
-            let started = Instant::now();
-            let answer = uri.check(&endpoint, &self.settings).await;
-            self.availability.record_check(&endpoint, answer);
+            self.check(&endpoint, uri).await;
 
-            sleep_until(started + MIN_INTERVAL).await;
-            let _ = timeout_at(started + INTERVAL, endpoint.check_requested.notified()).await;
+            sleep(MIN_INTERVAL).await;
+            let _ = timeout(INTERVAL - MIN_INTERVAL, endpoint.check_requested.notified()).await;
+        }
+    }
+
+    async fn check(&self, endpoint: &Endpoint, uri: &HealthUri) {
+        let started = Instant::now();
+        let record = |answer| {
+            self.availability
+                .record_check(endpoint, answer, started.elapsed());
+        };
+
+        let check = match Check::connect(endpoint, &self.settings).await {
+            Ok(check) => check,
+            Err(answer) => return record(answer),
+        };
+
+        let mut sending = pin!(check.send(uri));
+        if let Ok(answer) = timeout_at(started + SLOW_AFTER, &mut sending).await {
+            return record(answer);
+        }
+
+        record(Answer::Slow);
+        if let Ok(answer) = timeout_at(started + TIMEOUT, sending).await {
+            record(answer);
         }
     }
 
@@ -91,8 +116,13 @@ impl Upstream {
         let deadline = Instant::now() + self.settings.connect_timeout;
         let _ = timeout_at(deadline, self.endpoints.wait_for_first_lookups()).await;
 
+        let answer_of =
+            async |endpoint: &Endpoint| match Check::connect(endpoint, &self.settings).await {
+                Ok(check) => check.send(uri).await,
+                Err(answer) => answer,
+            };
         let check = async |endpoint: Arc<Endpoint>| CheckResult {
-            answer: uri.check(&endpoint, &self.settings).await,
+            answer: (timeout(SLOW_AFTER, answer_of(&endpoint)).await).unwrap_or(Answer::Slow),
             endpoint,
         };
         join_all(Vec::clone(&self.endpoints.all()).into_iter().map(check)).await

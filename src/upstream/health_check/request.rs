@@ -2,17 +2,17 @@
 
 use std::{sync::Arc, time::Duration};
 
-use http::{HeaderValue, Request, Response, StatusCode, header};
+use http::{HeaderValue, Request, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use tokio::time::timeout;
 
 use crate::upstream::{
-    Connection, Endpoint, HealthUri, Purpose, RequestBody, Requirements, Reuse, Settings,
-    UpstreamBody,
+    ConnectError, Connection, Endpoint, HealthUri, Purpose, RequestBody, Settings,
+    connect::{self, Transport},
 };
 
-/// How long a check may take, from connecting to the response head.
-const TIMEOUT: Duration = Duration::from_secs(2);
+/// A check that has connected, and has no answer this long after its start, is *slow*.
+pub(super) const SLOW_AFTER: Duration = Duration::from_secs(2);
 
 /// The limits for reading a response body. Only the status matters, but closing a socket with
 /// unread data resets it, which many servers log as an error.
@@ -29,23 +29,13 @@ pub(crate) enum Answer {
     Unreachable(String),
     #[display("lost its connection")]
     ConnectionLost,
-    #[display("got no answer in {TIMEOUT:?}")]
-    TimedOut,
+    #[display("takes over {SLOW_AFTER:?}")]
+    Slow,
 }
 
 impl Answer {
     pub(crate) fn is_success(&self) -> bool {
         matches!(self, Self::Status(status) if status.is_success())
-    }
-
-    /// Returns whether this answer marks an address down. A timeout does not, because a busy API
-    /// causes it too.
-    pub(crate) fn is_failure(&self) -> bool {
-        match self {
-            Self::Status(status) => status.is_server_error(),
-            Self::Unreachable(_) | Self::ConnectionLost => true,
-            Self::TimedOut => false,
-        }
     }
 
     pub(super) fn is_unreachable(&self) -> bool {
@@ -54,12 +44,26 @@ impl Answer {
 
     /// Returns what an operator should do about an answer other than a 2xx.
     pub(crate) fn remedy(&self) -> &'static str {
-        if self.is_failure() {
-            "check that the API is running, and that `upstream.health_uri` works"
-        } else {
-            "only a prompt 2xx shows that the check would notice an outage: correct \
-             `upstream.health_uri`, and make it a URL if the API requires its public host or HTTPS"
+        match self {
+            Self::Slow => {
+                "choose a cheaper path for `upstream.health_uri`, because a slow check notices an \
+                 outage late"
+            }
+            Self::Status(status) if !status.is_server_error() => {
+                "only a 2xx shows that the check would notice an outage: correct \
+                 `upstream.health_uri`, and make it a URL if the API requires its public host or \
+                 HTTPS"
+            }
+            Self::Status(_) | Self::Unreachable(_) | Self::ConnectionLost => {
+                "check that the API is running, and that `upstream.health_uri` works"
+            }
         }
+    }
+}
+
+impl From<ConnectError> for Answer {
+    fn from(error: ConnectError) -> Self {
+        Self::Unreachable(error.to_string())
     }
 }
 
@@ -90,13 +94,49 @@ impl CheckResult {
     }
 }
 
-impl HealthUri {
-    /// Sends one check to `endpoint`, on a connection of its own.
-    pub(super) async fn check(&self, endpoint: &Endpoint, settings: &Settings) -> Answer {
-        let response = match timeout(TIMEOUT, self.send(endpoint, settings)).await {
-            Ok(Ok(response)) => response,
-            Ok(Err(failure)) => return failure,
-            Err(_elapsed) => return Answer::TimedOut,
+/// A check whose connection has been accepted.
+pub(super) struct Check {
+    /// A second `Endpoint` for the address. It has its own pools, which end with this check.
+    endpoint: Endpoint,
+    transport: Transport,
+}
+
+impl Check {
+    /// Connects to `endpoint` within `connect_timeout`. That does not include the TLS handshake,
+    /// which can be slow on an API that is merely busy.
+    pub(super) async fn connect(endpoint: &Endpoint, settings: &Settings) -> Result<Self, Answer> {
+        let mut endpoint = Endpoint::new(&endpoint.target, endpoint.address, settings);
+        endpoint.host_override = None;
+
+        let transport = timeout(settings.connect_timeout, connect::dial(&endpoint))
+            .await
+            .unwrap_or(Err(ConnectError::ConnectTimeout))?;
+        Ok(Self {
+            endpoint,
+            transport,
+        })
+    }
+
+    /// Requests `uri`. The caller applies a timeout.
+    pub(super) async fn send(self, uri: &HealthUri) -> Answer {
+        let Self {
+            endpoint,
+            transport,
+        } = self;
+
+        let request = match uri.request(&endpoint) {
+            Ok(request) => request,
+            Err(error) => return Answer::Unreachable(error.to_string()),
+        };
+
+        let uploads = Arc::default();
+        let handshake = endpoint.handshake(transport, &uploads, Purpose::Unprotected);
+        let connection = match handshake.await {
+            Ok(inner) => Connection::opened(inner, &Arc::new(endpoint)),
+            Err(error) => return error.into(),
+        };
+        let Ok(response) = connection.send(request).await else {
+            return Answer::ConnectionLost;
         };
 
         let status = response.status();
@@ -105,35 +145,9 @@ impl HealthUri {
 
         Answer::Status(status)
     }
+}
 
-    async fn send(
-        &self,
-        endpoint: &Endpoint,
-        settings: &Settings,
-    ) -> Result<Response<UpstreamBody>, Answer> {
-        // A second `Endpoint` for the address has its own pools, which end with this check.
-        let mut endpoint = Endpoint::new(&endpoint.target, endpoint.address, settings);
-        endpoint.host_override = None;
-        let request = self
-            .request(&endpoint)
-            .map_err(|error| Answer::Unreachable(error.to_string()))?;
-
-        let requirements = Requirements {
-            purpose: Purpose::Unprotected,
-            started: std::time::Instant::now(),
-            reuse: Reuse::Forbidden,
-        };
-        let inner = endpoint
-            .connect(&Arc::default(), requirements)
-            .await
-            .map_err(|error| Answer::Unreachable(error.to_string()))?;
-
-        Connection::opened(inner, &Arc::new(endpoint))
-            .send(request)
-            .await
-            .map_err(|_| Answer::ConnectionLost)
-    }
-
+impl HealthUri {
     fn request(&self, endpoint: &Endpoint) -> http::Result<Request<RequestBody>> {
         let request = match &self.origin {
             Some(origin) => Request::builder()

@@ -117,7 +117,14 @@ impl Protocol {
             }
             acquire::Step::Probe(_) => {
                 let holder = holder.expect("a probe follows a read");
-                world.set_phase(attempt, RequestPhase::Probing { holder, age: 0 });
+                world.set_phase(
+                    attempt,
+                    RequestPhase::Probing {
+                        holder,
+                        age: 0,
+                        is_stale: false,
+                    },
+                );
             }
             acquire::Step::Resolve(record, response) => {
                 let holder = record.token.0[0];
@@ -373,23 +380,36 @@ impl Protocol {
         );
     }
 
-    /// Handles a "not executed" result. It is true now, unless the upstream is down, but final only
-    /// once the request is older than `SETTLE`.
+    /// Handles a "not executed" result. It is true now, unless the probe has met an outage, but
+    /// final only once the request is older than `SETTLE`.
     pub(super) fn probe_not_executed(&self, world: &mut World, attempt: u8) {
-        let RequestPhase::Probing { holder, age } = world.phase(attempt) else {
+        let RequestPhase::Probing {
+            holder,
+            age,
+            is_stale,
+        } = world.phase(attempt)
+        else {
             return;
         };
+
+        let is_true = !is_stale && !world.is_upstream_down;
         match world.upstream_state(holder) {
-            UpstreamState::Sent { age, .. } if age >= SETTLE && !world.is_upstream_down => {
+            UpstreamState::Sent { age, .. } if age >= SETTLE && is_true => {
                 world.set_upstream_state(holder, UpstreamState::Unsent)
             }
             UpstreamState::Unsent | UpstreamState::Sent { .. } | UpstreamState::Executed { .. } => {
             }
         }
+
+        let outcome = if is_stale && self.mutant != Some(Mutant::TrustsStaleProbe) {
+            ProbeOutcome::Stale
+        } else {
+            ProbeOutcome::NotExecuted
+        };
         self.report_after(
             world,
             attempt,
-            acquire::Event::Probed(ProbeOutcome::NotExecuted),
+            acquire::Event::Probed(outcome),
             seconds(age),
         );
     }

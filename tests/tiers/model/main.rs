@@ -332,10 +332,7 @@ impl Model for Protocol {
             Step::RefuseUpstreamWait(attempt) => {
                 self.report(&mut world, attempt, acquire::Event::WaitRefused);
             }
-            Step::UpstreamGoesDown => {
-                world.budget.outages -= 1;
-                world.is_upstream_down = true;
-            }
+            Step::UpstreamGoesDown => world.begin_outage(),
             Step::UpstreamRecovers => world.is_upstream_down = false,
             Step::Crash(instance) => self.crash(&mut world, instance),
             Step::Suspend(suspension) => {
@@ -415,13 +412,16 @@ impl Protocol {
                     steps.push(Step::EndUpstreamWait(attempt, access));
                 }
             }
-            RequestPhase::Probing { holder, .. } => {
+            RequestPhase::Probing {
+                holder, is_stale, ..
+            } => {
                 steps.push(Step::ProbeFails(attempt));
                 if world.upstream_state(holder).may_have_executed() {
                     steps.push(Step::ProbeExecuted(attempt));
                 }
-                // An upstream that is down may answer 404 for an operation that it has executed.
+                // An upstream that is or was down may answer 404 for an operation that it has executed.
                 if world.is_upstream_down
+                    || is_stale
                     || !matches!(world.upstream_state(holder), UpstreamState::Executed { .. })
                 {
                     steps.push(Step::ProbeNotExecuted(attempt));

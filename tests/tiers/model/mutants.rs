@@ -55,6 +55,8 @@ pub(super) enum Mutant {
     CancelledAlthoughFenced,
     /// A request takes over on the verdict of an upstream that is down, and waits with that claim.
     WaitsWithClaim,
+    /// A probe's "not executed" counts although the upstream was down for a while during it.
+    TrustsStaleProbe,
 }
 
 impl Mutant {
@@ -118,6 +120,7 @@ impl Mutant {
             | Self::NoRestore
             | Self::WaitsForever
             | Self::WaitsWithClaim
+            | Self::TrustsStaleProbe
             | Self::RunsUnsafeClaim
             | Self::IgnoresTombstones
             | Self::CancelsWithoutProof

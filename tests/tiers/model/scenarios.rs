@@ -863,7 +863,7 @@ fn detects_false_cancellations() {
 }
 
 #[test]
-fn detects_verdict_of_an_upstream_that_is_down() {
+fn detects_verdict_of_an_upstream_that_is_or_was_down() {
     let budget = Budget {
         outages: 1,
         lease_expiries: 1,
@@ -871,9 +871,8 @@ fn detects_verdict_of_an_upstream_that_is_down() {
     };
 
     for (clients, property) in [(TWO, AT_MOST_ONCE), (WITH_CANCELLATION, CANCELLED_IS_TRUE)] {
-        assert_violates(
-            mutant_on(probe(), &clients, budget, Mutant::WaitsWithClaim),
-            property,
-        );
+        for mutant in [Mutant::WaitsWithClaim, Mutant::TrustsStaleProbe] {
+            assert_violates(mutant_on(probe(), &clients, budget, mutant), property);
+        }
     }
 }

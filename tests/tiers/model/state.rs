@@ -127,8 +127,12 @@ pub(super) enum RequestPhase {
     ClaimTimedOut { expect: Precondition, age: Age },
     /// Reading the record without claiming it.
     Reading,
-    /// Waiting for a probe sent `age` ago.
-    Probing { holder: Token, age: Age },
+    /// Waiting for a probe sent `age` ago. It `is_stale` if the upstream has gone down since.
+    Probing {
+        holder: Token,
+        age: Age,
+        is_stale: bool,
+    },
     /// Waiting for the store to save the probe's response, or to confirm a cancellation.
     Resolving,
     /// Waiting for the store to mark an expired claim as unknown.
@@ -397,6 +401,17 @@ impl World {
         if matches!(phase, RequestPhase::Executing { .. } | RequestPhase::Done) {
             *self.machine(attempt) = Acquire::default();
             self.grant(attempt, UpstreamAccess::Up);
+        }
+    }
+
+    pub(super) fn begin_outage(&mut self) {
+        self.budget.outages -= 1;
+        self.is_upstream_down = true;
+
+        for Attempt { phase, .. } in &mut self.attempts {
+            if let RequestPhase::Probing { is_stale, .. } = phase {
+                *is_stale = true;
+            }
         }
     }
 

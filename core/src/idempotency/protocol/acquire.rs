@@ -53,7 +53,7 @@ const MAX_STARTS: u8 = 4;
 const MAX_CONFLICTS: u8 = 32;
 
 /// How many times one request may probe an unknown outcome. A second probe is needed if the record
-/// changed during the first.
+/// changed during the first, or its address failed.
 const MAX_PROBES: u8 = 2;
 
 /// How many times one request may use [`Step::Renew`] to recreate a claim that the store has lost.
@@ -167,6 +167,10 @@ pub enum ProbeOutcome {
     NotExecuted,
     /// The probe failed, or its response proves nothing.
     Inconclusive,
+    /// The probe did not find the operation, but an address of the API went down meanwhile or did
+    /// not accept it. An API that is stopping or starting may answer 404 for an operation that it
+    /// has.
+    Stale,
     /// A limit prevented the probe from completing.
     Overloaded(Overload),
 }
@@ -724,7 +728,8 @@ impl Acquire {
                 self.is_execution_confirmed = true;
                 self.issue(Pending::Resolve, Step::Resolve(record, response))
             }
-            // An API that is stopping or starting may answer 404 for an operation that it has.
+            ProbeOutcome::Stale => self.claim_or_read(situation),
+            // The upstream has gone down just after the probe, which makes that stale too.
             ProbeOutcome::NotExecuted | ProbeOutcome::Inconclusive if !situation.can_probe() => {
                 self.wait_for_upstream(Some(&record), situation)
             }

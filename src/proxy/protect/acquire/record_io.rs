@@ -1,7 +1,7 @@
 //! Performs the steps of the state machine in `protocol::acquire`, and turns the result of each
 //! into the [`Event`] that the machine gets next. The machine alone chooses the order of the steps.
 
-use std::{mem, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
 use oncegate_core::idempotency::{
     Expect, Intent, Overload, Record, RecordId, Rejection, StoreFailure, StoredResponse,
@@ -28,6 +28,7 @@ use crate::{
     runtime::boot_time::BootTime,
     store::retry::swap_with_retry,
     telemetry::metrics::{GaugeGuard, Limit, ResolvedBy},
+    upstream::{Endpoint, WaitState},
 };
 
 /// What a claim replaces in the store.
@@ -75,7 +76,10 @@ pub(super) enum KeyQuota {
 
 #[must_use]
 pub(super) enum Handover {
-    Ready(Box<ClaimGuard>),
+    Ready {
+        guard: Box<ClaimGuard>,
+        probed: Option<Arc<Endpoint>>,
+    },
     /// No claim may be executed. The event tells the state machine why.
     Refused(Event),
 }
@@ -93,6 +97,8 @@ pub(super) struct RecordIo<'a> {
     /// the record wait until it is dropped. That happens only after the next `claim` or `read`, so
     /// that they find the probe's result in the store, or in `reject`.
     probe_guard: Option<ProbeGuard<'a>>,
+    /// The address of the API that has answered this request's latest probe.
+    probed: Option<Arc<Endpoint>>,
 }
 
 impl<'a> RecordIo<'a> {
@@ -104,6 +110,7 @@ impl<'a> RecordIo<'a> {
             held: None,
             waiting: None,
             probe_guard: None,
+            probed: None,
         }
     }
 
@@ -182,7 +189,11 @@ impl<'a> RecordIo<'a> {
         let refusal = match self.apply_limits(&mut held, key_quota) {
             Ok(kind) => {
                 if held.guard.register(kind) {
-                    return Handover::Ready(held.guard);
+                    let follows_probe = held.replaces == Replaces::ProbedUnknown;
+                    return Handover::Ready {
+                        guard: held.guard,
+                        probed: self.probed.take().filter(|_| follows_probe),
+                    };
                 }
                 // The store had no record of the key, yet another request in this process is still
                 // executing it. The store must have lost that request's record.
@@ -286,16 +297,7 @@ impl<'a> RecordIo<'a> {
             return Ok(self.register_waiter());
         };
 
-        let RequestContext {
-            proxy,
-            client,
-            ticket,
-            ..
-        } = self.operation.context;
-        if let Some(ticket) = ticket {
-            ticket.release_slot();
-        }
-
+        let RequestContext { proxy, client, .. } = self.operation.context;
         let _gauge = GaugeGuard::increment(&self.operation.metrics().waiting);
         let wait_started = Instant::now();
 
@@ -329,6 +331,7 @@ impl<'a> RecordIo<'a> {
 
     pub(super) async fn wait_for_upstream(
         &mut self,
+        wait: &mut WaitState,
         need: Need,
         max_wait: Duration,
         access: &mut AccessLog,
@@ -338,11 +341,16 @@ impl<'a> RecordIo<'a> {
         self.probe_guard = None;
 
         let Operation { context, route, .. } = *self.operation;
+        let before = mem::replace(wait, WaitState::Blocked);
+
         match context
-            .wait_for_upstream(route, need, max_wait, access)
+            .wait_for_upstream(route, before, need, max_wait, access)
             .await
         {
-            Ok(()) => Ok(Event::Done),
+            Ok(after) => {
+                *wait = after;
+                Ok(Event::Done)
+            }
             Err(Rejection::UpstreamUnreachable) => Ok(Event::WaitRefused),
             Err(rejection) => Err(rejection),
         }
@@ -368,7 +376,12 @@ impl<'a> RecordIo<'a> {
 
     /// Asks the upstream whether `attempt` was executed, or waits for another request that is
     /// asking already. Either counts towards the route's `max_executions`.
-    pub(super) async fn probe(&mut self, attempt: FirstAttempt, access: &mut AccessLog) -> Event {
+    pub(super) async fn probe(
+        &mut self,
+        attempt: FirstAttempt,
+        wait: &WaitState,
+        access: &mut AccessLog,
+    ) -> Event {
         let _permit = match self.operation.context.route_permit(self.operation.route) {
             Ok(permit) => permit,
             Err(limit) => return Event::Probed(ProbeOutcome::Overloaded(limit)),
@@ -377,8 +390,12 @@ impl<'a> RecordIo<'a> {
         // If another request's probe has ended since `read_started`, it may have changed the
         // record. No probe is sent then, and the event is `Conflict`.
         let started = Instant::now();
-        let ProbeResult { event, guard } =
-            probe::probe(self.operation, attempt, self.read_started).await;
+        let ProbeResult {
+            event,
+            guard,
+            address,
+        } = probe::probe(self.operation, attempt, wait, self.read_started).await;
+        self.probed = address;
         self.probe_guard = guard;
         access.timings.upstream += started.elapsed();
 

@@ -171,12 +171,13 @@ impl Execution {
                 Response::from_parts(head, body)
             }
             UpstreamResult::NotSent(reason) => {
-                let may_wait = self.ticket.is_some() && status == IdempotencyStatus::Released;
+                let may_start_over =
+                    self.destination.is_restricted() && status == IdempotencyStatus::Released;
                 return match reason {
-                    NotSent::StaleLease => Ok(Executed::Unsent),
+                    NotSent::StaleLease => Ok(Executed::StaleLease),
                     NotSent::Overloaded => Err(Overload::UpstreamConnections.into()),
                     NotSent::Draining => Err(Rejection::Draining.into()),
-                    NotSent::Unreachable if may_wait => Ok(Executed::Unsent),
+                    NotSent::Unreachable if may_start_over => Ok(Executed::NotAccepted),
                     NotSent::Unreachable => Err(Rejection::UpstreamUnreachable.into()),
                 };
             }

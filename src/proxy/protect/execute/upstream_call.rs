@@ -213,11 +213,11 @@ impl UpstreamCall<'_> {
         let upstream = &self.config.upstream;
         match wait_end {
             WaitEnd::Response(response) => {
-                upstream.record_result(&endpoint, Ok(&*response));
+                upstream.record_result(&endpoint, &self.destination, Ok(&*response));
                 Ok(response)
             }
             WaitEnd::ConnectionError(error) => {
-                upstream.record_result(&endpoint, Err(&*error));
+                upstream.record_result(&endpoint, &self.destination, Err(&*error));
                 Err(self.classify_send_error(error))
             }
             WaitEnd::GaveUp(reason) => Err(self.classify_abort(reason, write_progress).await),

@@ -28,7 +28,7 @@ use super::{
 use crate::proxy::random::random_token;
 
 pub(super) struct Probe<'a> {
-    requester: Requester<'a>,
+    pub(super) requester: Requester<'a>,
     /// The verdict of the control, once there is one. The route's report needs it even if the probe
     /// fails, so it is not part of the [`Proof`].
     control: Option<Control>,

@@ -1,5 +1,7 @@
 //! Sends one GET request of a probe, with the caller's credentials, and reads its response.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, header, request::Parts,
@@ -25,14 +27,13 @@ use crate::{
     failpoint::{self, Point},
     proxy::{
         body::{self, ResponseBuffer},
-        passthrough,
+        passthrough::{self, Received},
         protect::auth_request,
         reply::content_coding,
-        request::ticket::Ticket,
     },
     runtime::memory_budget::MemoryBudget,
     telemetry::timestamp,
-    upstream::{Upstream, UpstreamBody, UpstreamPermit},
+    upstream::{Destination, Endpoint, Upstream, UpstreamBody, UpstreamPermit},
 };
 
 /// Returns whether a probe needs the client's header `name` to look in the right data. For example,
@@ -57,7 +58,10 @@ fn selects_data(policy: &Policy, name: &HeaderName) -> bool {
 pub(super) struct Requester<'a> {
     pub(super) upstream: &'a Upstream,
     pub(super) permit: Option<&'a UpstreamPermit>,
-    pub(super) ticket: Option<&'a Ticket>,
+    /// Where the next request goes. The first answer of the API narrows this to its address.
+    pub(super) destination: Destination,
+    /// Whether a restricted `destination` has failed to accept a request.
+    pub(super) is_refused: bool,
     pub(super) memory: &'a MemoryBudget,
     pub(super) route: &'a Route,
     /// The client's request, which provides the credentials.
@@ -70,6 +74,14 @@ pub(super) struct Requester<'a> {
 }
 
 impl Requester<'_> {
+    /// Returns the address of the API that has answered, if any.
+    pub(super) fn address(&self) -> Option<Arc<Endpoint>> {
+        let Destination::Address(endpoint) = &self.destination else {
+            return None;
+        };
+        Some(Arc::clone(endpoint))
+    }
+
     /// Sends a GET for `target`, a path and query, and waits up to `response_timeout`. `label`
     /// names the request in error messages, for example as `probe.path` or `control`.
     pub(super) async fn get(
@@ -148,19 +160,26 @@ impl Requester<'_> {
         failpoint::hit(Point::ProbeRequest);
 
         let request = Box::new(Request::from_parts(head, body::full(Bytes::new())));
-        let response =
-            match passthrough::send(self.upstream, self.permit, self.ticket, request).await {
-                Ok(response) => response,
-                Err(error) => {
-                    // The error names `upstream.url` even if the request went to a lookup service,
-                    // whose URL is in `probe.upstream`.
-                    let mut cause = error.to_string();
-                    if plan.upstream.is_some() {
-                        cause = cause.replace("upstream.url", "probe.upstream");
-                    }
-                    return Err(Failure::of_request(label, &cause));
+        let result =
+            passthrough::send(self.upstream, self.permit, &self.destination, request).await;
+        let Received { response, endpoint } = match result {
+            Ok(received) => received,
+            Err(error) => {
+                self.is_refused = self.destination.is_restricted() && error.is_unprocessed();
+
+                // The error names `upstream.url` even if the request went to a lookup service,
+                // whose URL is in `probe.upstream`.
+                let mut cause = error.to_string();
+                if plan.upstream.is_some() {
+                    cause = cause.replace("upstream.url", "probe.upstream");
                 }
-            };
+                return Err(Failure::of_request(label, &cause));
+            }
+        };
+        if plan.upstream.is_none() {
+            self.destination = Destination::Address(endpoint);
+        }
+
         let received_at = timestamp::now();
         let (head, body) = response.into_parts();
 

@@ -12,17 +12,14 @@ use oncegate_core::{
     routes::Route,
 };
 use parking_lot::Mutex;
-use tokio::{sync::oneshot, time::Instant};
+use tokio::sync::oneshot;
 
 use super::{Failure, Probed, Proof, Subject, read_subject, run_for_client};
 use crate::{
-    proxy::{
-        ConfigSnapshot, Proxy,
-        protect::operation::Operation,
-        request::{InboundHead, ticket::Ticket},
-    },
+    proxy::{ConfigSnapshot, Proxy, protect::operation::Operation, request::InboundHead},
     runtime::boot_time::BootTime,
     telemetry::metrics::{ProbeVerdict, RouteEvent},
+    upstream::WaitState,
 };
 
 /// The shortest time between two verifications of a route.
@@ -209,9 +206,6 @@ impl VerificationContext {
     /// Runs the route's probe. It does not count towards `upstream.max_connections`, because a
     /// verification must not cause a client's request to be rejected or delayed.
     pub(super) async fn probe(&self, subject: Subject) -> Probed {
-        // The ticket keeps the probe from addresses that are down.
-        let ticket = Ticket::new(&self.config.upstream, Instant::now());
-
         run_for_client(
             &self.proxy,
             &self.config,
@@ -219,7 +213,7 @@ impl VerificationContext {
             &self.route,
             subject,
             None,
-            ticket.as_deref(),
+            &WaitState::Direct,
         )
         .await
     }
@@ -237,7 +231,9 @@ impl VerificationContext {
             return;
         }
 
-        let Probed { outcome, control } = self.probe(subject).await;
+        let Probed {
+            outcome, control, ..
+        } = self.probe(subject).await;
         record_control(&self.proxy, &self.config, &self.route, control);
 
         let verdict = match outcome {

@@ -2,9 +2,12 @@
 //! becomes of the requests that wait for it.
 
 use std::{
+    fs,
+    os::unix::fs::symlink,
+    path::Path,
     sync::{
         Arc,
-        atomic::{AtomicU16, Ordering::SeqCst},
+        atomic::{AtomicBool, AtomicU16, Ordering::SeqCst},
     },
     time::Instant,
 };
@@ -18,7 +21,7 @@ use crate::support::{
     proxy::{Proxy, ProxyBuilder},
     report,
     sync::Latch,
-    upstream::{Exchange, Request, Script, Upstream},
+    upstream::{BlackHole, Exchange, Request, Script, Upstream},
 };
 
 const DOWN: &str = "an upstream address is down";
@@ -31,8 +34,16 @@ struct Api {
 
 impl Api {
     fn start(health: u16, handler: impl Fn(&mut Exchange) + Send + Sync + 'static) -> Self {
+        Self::on(Upstream::payments(), health, handler)
+    }
+
+    fn on(
+        upstream: Upstream,
+        health: u16,
+        handler: impl Fn(&mut Exchange) + Send + Sync + 'static,
+    ) -> Self {
         let api = Self {
-            upstream: Upstream::payments(),
+            upstream,
             health: Arc::new(health.into()),
         };
         api.set_handler(handler);
@@ -78,6 +89,31 @@ impl Api {
     }
 }
 
+/// Returns the setting that lists all of `apis`.
+fn urls(apis: &[Api]) -> String {
+    let urls: Vec<_> = apis.iter().map(|api| api.upstream.url()).collect();
+    format!("url = {urls:?}")
+}
+
+/// Waits until a probe for the unknown outcome of `retry` would be believed. `Retry-After`
+/// disappears once `probe.settle` has passed.
+fn wait_until_settled(apis: &[Api], proxy: &Proxy, retry: &Req) {
+    for api in apis {
+        api.set_handler(|exchange| exchange.respond(400, &[], b""));
+    }
+    proxy.wait_until("probe.settle", || {
+        !proxy.send(retry).has_header("retry-after")
+    });
+}
+
+/// Starts an upstream that is reached through the symbolic `link`. Removing that refuses new
+/// connections, and leaves the open ones alone.
+fn upstream_behind(link: &Path) -> Upstream {
+    let socket = link.with_extension("sock");
+    symlink(&socket, link).unwrap();
+    Upstream::start_unix(socket, Script::pay())
+}
+
 fn is_down(proxy: &Proxy) -> bool {
     Scrape::fetch(proxy).get("oncegate_upstream_down") == 1.0
 }
@@ -114,6 +150,15 @@ fn identify_or_pay(exchange: &mut Exchange) {
     }
 }
 
+/// Returns a handler that holds `GET /hang` until `latch` opens, and executes other requests.
+fn hang_checks(latch: &Latch) -> impl Fn(&mut Exchange) + use<> {
+    let latch = latch.clone();
+    move |exchange| match exchange.request.target.as_str() {
+        "/hang" => latch.wait(),
+        _ => exchange.pay(),
+    }
+}
+
 fn with_forward_auth(builder: ProxyBuilder) -> ProxyBuilder {
     builder
         .defaults("scope = ['forward-auth']")
@@ -143,6 +188,10 @@ fn wrong_settings_name_their_remedy() {
         ("health_uri = 'health'", "starting with `/`"),
         ("health_uri = 'ftp://api/health'", "starting with `/`"),
         ("health_uri = 'https://a:b@api/'", "cannot send credentials"),
+        (
+            "health_uri = 'http://127.0.0.1:9001/ready'",
+            "checks go to the API's own port",
+        ),
     ] {
         let builder = ProxyBuilder::new("http://127.0.0.1:9").set("upstream", line);
 
@@ -171,6 +220,16 @@ fn url_sets_only_the_host_and_scheme() {
         assert_eq!(check.header("host"), Some("shop.test"));
         assert_eq!(check.header("x-forwarded-proto"), Some("https"));
     }
+}
+
+#[test]
+fn url_may_have_the_port_of_any_address() {
+    let apis = [200, 200].map(|health| Api::start(health, pay));
+    let uri = format!("health_uri = '{}/health'", apis[1].upstream.url());
+    let builder = apis[0].builder().set("upstream", &urls(&apis));
+
+    let proxy = builder.set("upstream", &uri).start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
 }
 
 #[test]
@@ -211,6 +270,31 @@ fn request_whose_connection_is_refused_waits_for_the_restart() {
 
     proxy.wait_event("an upstream address is up");
     assert_eq!(proxy.log_count("an upstream address is"), 2);
+}
+
+#[test]
+fn refused_request_tries_again_while_the_address_is_up() {
+    let directory = tempfile::tempdir().unwrap();
+    let (link, moved) = (directory.path().join("api"), directory.path().join("moved"));
+
+    // The first check never ends, so no other can mark the address down.
+    let latch = Latch::new();
+    let api = Api::on(upstream_behind(&link), 200, hang_checks(&latch));
+    let proxy = api
+        .builder()
+        .set("upstream", &format!("url = 'unix:{}'", link.display()))
+        .set("upstream", "health_uri = '/hang'")
+        .start();
+    proxy.wait_until("the slow check", || !is_down(&proxy));
+
+    fs::rename(&link, &moved).unwrap();
+    let [mut waiter] = queue(&proxy, [Req::pay("k1")]);
+    fs::rename(&moved, &link).unwrap();
+
+    expect_executed(&mut waiter);
+    assert_eq!(api.payments(), ["k1"]);
+    assert_eq!(proxy.log_count(DOWN), 0);
+    latch.open();
 }
 
 #[test]
@@ -267,26 +351,185 @@ fn broken_health_path_does_not_stop_a_working_api() {
 }
 
 #[test]
-fn hanging_health_path_is_reported_and_stops_nobody() {
+fn slow_check_runs_alone_and_its_late_answer_counts() {
     let latch = Latch::new();
     let blocker = latch.clone();
     let api = Api::start(200, move |exchange| {
-        match exchange.request.target.as_str() {
-            "/hang" => blocker.wait(),
-            _ => exchange.pay(),
+        if exchange.request.target != "/slow" {
+            return exchange.pay();
         }
+        blocker.wait();
+        exchange.respond(503, &[], b"");
     });
-    let builder = api.builder().set("upstream", "health_uri = '/hang'");
+    let builder = api.builder().set("upstream", "health_uri = '/slow'");
     let proxy = builder.start();
 
-    proxy.wait_until("the check has timed out", || {
-        report::kinds(&report::fetch(&proxy)["notes"]) == ["health-check"]
-    });
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    let notes = &report::fetch(&proxy)["notes"];
+    assert_eq!(report::kinds(notes), ["health-check"]);
+    assert!(notes.to_string().contains("takes over 2s"), "{notes}");
+
+    // `doctor` sends a check of its own, which takes longer than the interval of the proxy's.
+    let (_, rows) = doctor(&builder.file());
+    assert_eq!(check_status(&rows, "health check"), "warn");
+    assert_eq!(api.requests_to("/slow").len(), 2);
+    assert_eq!(proxy.log_count(DOWN), 0);
+
+    latch.open();
+    proxy.wait_event(DOWN);
+    assert_eq!(api.payments(), ["k1"]);
+}
+
+#[test]
+fn check_that_hangs_after_a_restart_does_not_prevent_a_trial() {
+    let latch = Latch::new();
+    let api = Api::start(200, hang_checks(&latch));
+    api.upstream.stop();
+    let proxy = api
+        .builder()
+        .set("upstream", "health_uri = '/hang'")
+        .set("upstream", "try_duration = '0s'")
+        .start();
+    proxy.wait_event(DOWN);
+
+    api.upstream.restart();
+    proxy.wait_until("a trial", || proxy.send(&Req::pay("trial")).status == 201);
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
 
-    assert_eq!(api.payments(), ["k1"]);
-    assert_eq!(proxy.log_count(DOWN), 0);
+    assert_eq!(api.payments(), ["trial", "k1"]);
+    assert_eq!(api.requests_to("/hang").len(), 1);
     latch.open();
+}
+
+#[test]
+fn trial_overrules_every_address_whose_check_gets_the_same_status() {
+    let apis = [503; 4].map(|health| Api::start(health, pay));
+    let builder = apis[0].builder().set("upstream", &urls(&apis));
+    let proxy = builder.set("upstream", "try_duration = '0s'").start();
+    proxy.wait_until("all checks", || proxy.log_count(DOWN) == 4);
+
+    for number in 0..9 {
+        let key = format!("k{number}");
+        proxy.send(&Req::pay(&key)).expect(201, "", "executed");
+    }
+
+    let mut executions = apis.each_ref().map(|api| api.upstream.executions_total());
+    executions.sort_unstable();
+    assert_eq!(executions, [2, 2, 2, 3]);
+}
+
+#[test]
+fn stored_redirect_is_a_successful_trial() {
+    let api = Api::start(500, |exchange| {
+        exchange.respond(303, &[("location", "/orders/1")], b"");
+    });
+    let proxy = api.builder().set("upstream", "try_duration = '0s'").start();
+    proxy.wait_event(DOWN);
+
+    for key in ["trial", "k1", "k2"] {
+        proxy.send(&Req::pay(key)).expect(303, "", "executed");
+    }
+    assert_eq!(api.payments(), ["trial", "k1", "k2"]);
+}
+
+#[test]
+fn stranger_whose_keys_are_released_uses_up_no_trial() {
+    let api = Api::start(500, |exchange| match exchange.request.target.as_str() {
+        "/admin" => exchange.respond(401, &[], b""),
+        _ => exchange.pay(),
+    });
+    let proxy = api.builder().set("upstream", "try_duration = '0s'").start();
+    proxy.wait_event(DOWN);
+
+    for key in ["s1", "s2", "s3"] {
+        let attack = Req::post("/admin").key(key).auth("stranger");
+        proxy.send(&attack).expect(401, "", "released");
+    }
+    assert!(is_down(&proxy));
+
+    proxy.send(&Req::pay("trial")).expect(201, "", "executed");
+    assert_eq!(api.payments(), ["s1", "s2", "s3", "trial"]);
+}
+
+#[test]
+fn trial_whose_lookup_gets_a_5xx_is_answered_like_any_request_in_an_outage() {
+    let api = Api::start(503, |exchange| exchange.respond(503, &[], b""));
+    let builder = api.builder().set("upstream", "try_duration = '0s'");
+    let proxy = with_forward_auth(builder).start();
+    proxy.wait_event(DOWN);
+
+    expect_unreachable(&proxy.send(&Req::pay("k1")));
+    assert_eq!(api.requests_to("/me").len(), 1);
+    assert!(api.payments().is_empty());
+}
+
+#[test]
+fn address_that_drops_packets_is_down_and_prevents_no_trial() {
+    let (api, black_hole) = (Api::start(500, pay), BlackHole::open());
+    let urls = [api.upstream.url(), black_hole.url()];
+    let proxy = api
+        .builder()
+        .set("upstream", &format!("url = {urls:?}"))
+        .set("upstream", "try_duration = '0s'")
+        .start();
+    proxy.wait_until("both checks", || proxy.log_count(DOWN) == 2);
+
+    for key in ["trial", "k1", "k2"] {
+        proxy.send(&Req::pay(key)).expect(201, "", "executed");
+    }
+    assert_eq!(api.payments(), ["trial", "k1", "k2"]);
+}
+
+#[test]
+fn slow_tls_handshake_does_not_mark_an_address_down() {
+    // The kernel accepts the connection, and nothing answers the handshake.
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let proxy = ProxyBuilder::new(&format!("https://{}", listener.local_addr().unwrap()))
+        .set("upstream", "health_uri = '/health'")
+        .set("upstream", "connect_timeout = '500ms'")
+        .start();
+
+    proxy.wait_until("the slow check", || !is_down(&proxy));
+    assert_eq!(proxy.log_count(DOWN), 0);
+}
+
+#[test]
+fn unprotected_requests_do_not_bring_a_check_forward() {
+    let api = Api::start(200, |exchange| exchange.respond(503, &[], b""));
+    let started = Instant::now();
+    let proxy = api.builder().start();
+
+    proxy.wait_until("three checks", || {
+        assert_eq!(proxy.send(&Req::get("/page")).status, 503);
+        api.requests_to("/health").len() >= 3
+    });
+
+    let checks = api.requests_to("/health").len() as u64;
+    assert!(checks <= 1 + started.elapsed().as_secs());
+}
+
+#[test]
+fn check_that_has_passed_and_then_gets_404_marks_the_address_down() {
+    let api = Api::start(200, not_found);
+    let builder = api.builder();
+    let proxy = builder.start();
+    api.set_health(200, &proxy);
+
+    api.health.store(404, SeqCst);
+    proxy.wait_event(DOWN);
+    let [mut waiter] = queue(&proxy, [Req::pay("k1")]);
+    assert!(api.payments().is_empty());
+
+    // Another path has never passed, so its 404 only shows that the API lacks it.
+    api.set_handler(|exchange| match exchange.request.method.as_str() {
+        "GET" => not_found(exchange),
+        _ => exchange.pay(),
+    });
+    let other_path = builder.set("upstream", "health_uri = '/'");
+    proxy.reload(&other_path).unwrap();
+
+    expect_executed(&mut waiter);
+    assert_eq!(api.payments(), ["k1"]);
 }
 
 #[test]
@@ -348,37 +591,29 @@ fn address_that_is_down_gets_only_unprotected_requests_and_only_if_all_are_down(
 }
 
 #[test]
-fn four_oldest_waiters_go_first_and_new_requests_pass_the_others() {
+fn waiters_do_not_wait_for_each_other() {
     let latch = Latch::new();
     let blocker = latch.clone();
     let api = Api::start(503, move |exchange| {
-        if exchange.request.operation() != "new" {
-            blocker.wait();
-        }
+        blocker.wait();
         exchange.pay();
     });
     let proxy = api.builder().start();
     let mut waiters = queue(&proxy, ["k1", "k2", "k3", "k4", "k5", "k6"].map(Req::pay));
 
     api.set_health(200, &proxy);
-    latch.wait_for_waiters(4);
-    proxy.send(&Req::pay("new")).expect(201, "", "executed");
-
-    let mut sent = api.payments();
-    sent.sort();
-    assert_eq!(sent, ["k1", "k2", "k3", "k4", "new"]);
-
+    latch.wait_for_waiters(6);
     latch.open();
+
     waiters.iter_mut().for_each(expect_executed);
-    assert_eq!(api.upstream.executions_total(), 7);
+    assert_eq!(api.upstream.executions_total(), 6);
 }
 
 #[test]
-fn waiters_count_only_towards_their_own_limit() {
+fn waiters_count_towards_their_own_limit_and_not_as_new_keys() {
     let api = Api::start(503, pay);
     let proxy = api
         .builder()
-        .defaults("max_executions = 1")
         .set("limits", "new_keys_per_caller = 1")
         .set("limits", "waiters = 6")
         .start();
@@ -392,29 +627,32 @@ fn waiters_count_only_towards_their_own_limit() {
 }
 
 #[test]
-fn hanging_route_does_not_block_the_waiters_of_another() {
-    for limit in ["max_executions = 1", "response_timeout = '100ms'"] {
-        let latch = Latch::new();
-        let blocker = latch.clone();
-        let api = Api::start(503, move |exchange| {
-            if exchange.request.target == "/export" {
-                blocker.wait();
-            }
-            exchange.pay();
-        });
-        let route = format!("name = 'export'\npath = '/export'\n{limit}");
-        let proxy = api.builder().route(&route).start();
+fn max_executions_applies_after_the_wait_and_only_to_its_route() {
+    let latch = Latch::new();
+    let blocker = latch.clone();
+    let api = Api::start(200, move |exchange| {
+        if exchange.request.target == "/export" {
+            blocker.wait();
+        }
+        exchange.pay();
+    });
+    let route = "name = 'export'\npath = '/export'\nmax_executions = 1";
+    let proxy = api.builder().route(route).start();
 
-        let export = |key| Req::post("/export").key(key).auth("alice");
-        let _exports = queue(&proxy, ["e1", "e2", "e3", "e4"].map(export));
-        let mut payment = Req::pay("k1").begin(proxy.address());
-        proxy.wait_for_waiters(5);
+    let export = |key| Req::post("/export").key(key).auth("alice");
+    let mut running = export("e1").begin(proxy.address());
+    latch.wait_for_waiters(1);
 
-        api.set_health(200, &proxy);
-        expect_executed(&mut payment);
-        assert_eq!(api.upstream.executions_total(), 1);
-        latch.open();
-    }
+    api.set_health(503, &proxy);
+    let [mut excess, mut payment] = queue(&proxy, [export("e2"), Req::pay("k1")]);
+    api.set_health(200, &proxy);
+
+    excess.response().expect(503, "overloaded", "not-executed");
+    expect_executed(&mut payment);
+
+    latch.open();
+    expect_executed(&mut running);
+    assert_eq!(api.payments(), ["e1", "k1"]);
 }
 
 #[test]
@@ -544,11 +782,7 @@ fn probe_that_got_404_just_before_the_wait_is_repeated() {
             .send(&payment("k1"))
             .expect(502, "outcome-unknown", "unknown");
 
-        // `Retry-After` disappears once `probe.settle` has passed, when a 404 would be believed.
-        api.set_handler(|exchange| exchange.respond(400, &[], b""));
-        proxy.wait_until("probe.settle", || {
-            !proxy.send(&payment("k1")).has_header("retry-after")
-        });
+        wait_until_settled(std::slice::from_ref(&api), &proxy, &payment("k1"));
 
         let latch = Latch::new();
         let blocker = latch.clone();
@@ -572,6 +806,81 @@ fn probe_that_got_404_just_before_the_wait_is_repeated() {
         waiter.response().expect(200, "", "replayed");
         assert_eq!(api.requests_to("/payments/").len(), probes + 1);
         assert_eq!(api.payments(), ["k1"]);
+    }
+}
+
+/// Starts a proxy for two `apis` that share a database, where `keys` have run and lost their
+/// responses.
+fn with_settled_outcomes(apis: &[Api; 2], urls: &str, has_check: bool, keys: &[&str]) -> Proxy {
+    let builder = if has_check {
+        apis[0].builder()
+    } else {
+        Proxy::builder(&apis[0].upstream)
+    };
+    let proxy = with_probe(builder.set("upstream", urls), "1s").start();
+
+    for key in keys {
+        let response = proxy.send(&Req::pay(key));
+        response.expect(502, "outcome-unknown", "unknown");
+    }
+    for key in keys {
+        wait_until_settled(apis, &proxy, &Req::pay(key));
+    }
+    proxy
+}
+
+#[test]
+fn retry_goes_to_the_address_that_its_probe_has_asked() {
+    for has_check in [false, true] {
+        let apis = [200, 200].map(|health| Api::start(health, lose_response));
+        let proxy = with_settled_outcomes(&apis, &urls(&apis), has_check, &["k1", "k2"]);
+
+        let [working, empty] = &apis;
+        working.set_handler(|exchange| match exchange.request.target.as_str() {
+            "/payments/k1" | "/payments/k2" => exchange.respond(200, &[], b"paid"),
+            _ if exchange.request.method == "GET" => not_found(exchange),
+            _ => exchange.pay(),
+        });
+        empty.set_handler(not_found);
+
+        let mut statuses = ["k1", "k2"].map(|key| proxy.send(&Req::pay(key)).status);
+        statuses.sort_unstable();
+        assert_eq!(statuses, [200, 404]);
+
+        let executions = apis.iter().map(|api| api.upstream.executions_total());
+        assert_eq!(executions.sum::<usize>(), 2);
+    }
+}
+
+#[test]
+fn probe_is_repeated_if_its_address_does_not_accept_the_retry() {
+    for has_check in [false, true] {
+        let directory = tempfile::tempdir().unwrap();
+        let links = ["a", "b"].map(|name| directory.path().join(name));
+        let apis = links
+            .each_ref()
+            .map(|link| Api::on(upstream_behind(link), 200, lose_response));
+        let urls = links
+            .each_ref()
+            .map(|link| format!("unix:{}", link.display()));
+        let proxy = with_settled_outcomes(&apis, &format!("url = {urls:?}"), has_check, &["k1"]);
+
+        // The address that gets the first probe answers 404, and accepts nothing more.
+        let is_first = Arc::new(AtomicBool::new(true));
+        for (api, link) in apis.iter().zip(links) {
+            let is_first = Arc::clone(&is_first);
+            api.set_handler(move |exchange| {
+                if is_first.swap(false, SeqCst) {
+                    fs::remove_file(&link).unwrap();
+                    exchange.respond(404, &[("connection", "close")], b"");
+                } else {
+                    exchange.respond(200, &[], b"paid");
+                }
+            });
+        }
+
+        proxy.send(&Req::pay("k1")).expect(200, "", "replayed");
+        assert_eq!(apis.iter().flat_map(Api::payments).count(), 1);
     }
 }
 

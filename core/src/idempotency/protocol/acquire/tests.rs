@@ -663,6 +663,22 @@ mod upstream_down {
     }
 
     #[test]
+    fn stale_probe_is_repeated_once_without_a_wait() {
+        let stale = || Event::Probed(ProbeOutcome::Stale);
+        let mut request = Request::probing(SETTLE);
+
+        assert_eq!(request.next(stale()), Step::Read);
+        assert_eq!(request.next(found(UNKNOWN, SETTLE)), probe());
+        assert_eq!(request.next(stale()), Step::Read);
+
+        let still_unknown = outcome_unknown(record(UNKNOWN).started_at);
+        assert_eq!(request.clone().next(found(UNKNOWN, SETTLE)), still_unknown);
+
+        request.upstream = UpstreamAccess::Down;
+        assert_eq!(request.next(found(UNKNOWN, SETTLE)), wait_for(Need::Up));
+    }
+
+    #[test]
     fn lookup_service_is_probed_but_the_takeover_waits() {
         let mut plan = samples::probe_plan(Some(SETTLE));
         plan.upstream = Some("http://lookup".into());
