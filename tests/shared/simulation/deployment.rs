@@ -49,8 +49,7 @@ fn reported_losses(proxy: &Proxy) -> Vec<String> {
 impl Deployment {
     pub(crate) fn start(plan: &Plan) -> Self {
         let clock = Instant::now();
-        let upstream =
-            RecordingUpstream::start(plan.seed, clock, plan.behaviors.clone(), plan.proxies);
+        let upstream = RecordingUpstream::start(plan, clock);
         let store = StoreServers::start(plan.store);
         let networks = store.networks(plan.proxies);
         let proxies: Vec<Proxy> = (0..plan.proxies)
@@ -153,7 +152,8 @@ impl Deployment {
 /// Returns the configuration shared by all instances.
 fn configure(plan: &Plan, upstream: &RecordingUpstream) -> ProxyBuilder {
     let millis = |time: Duration| format!("\"{}ms\"", time.as_millis());
-    let mut builder = ProxyBuilder::new(&upstream.url())
+    let mut builder = ProxyBuilder::new("")
+        .set("upstream", &format!("url = {:?}", upstream.urls()))
         .set("server", "shutdown_grace = \"2s\"")
         .set(
             "upstream",

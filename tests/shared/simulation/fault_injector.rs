@@ -43,6 +43,8 @@ pub(crate) enum Fault {
     LoseScriptReply,
     /// Makes the upstream refuse connections.
     RefuseUpstream,
+    /// Makes one address of the upstream refuse new connections.
+    RefuseAddress,
     /// Closes all upstream connections, including those with a response pending.
     DisconnectUpstream,
     /// Makes the upstream misbehave on half of all requests.
@@ -83,8 +85,9 @@ impl Fault {
         Self::DegradeUpstream,
     ];
 
-    pub(crate) const FOR_HEALTH_CHECKS: [Self; 7] = [
+    pub(crate) const FOR_HEALTH_CHECKS: [Self; 8] = [
         Self::RefuseUpstream,
+        Self::RefuseAddress,
         Self::FailHealthCheck,
         Self::DegradeUpstream,
         Self::KillProxy,
@@ -154,6 +157,7 @@ impl Fault {
             | Self::Failover
             | Self::MoveSlots => Component::Store,
             Self::RefuseUpstream
+            | Self::RefuseAddress
             | Self::DisconnectUpstream
             | Self::DegradeUpstream
             | Self::FailHealthCheck => Component::Upstream,
@@ -370,6 +374,11 @@ fn inject(plan: &Plan, deployment: &Deployment, planned: PlannedFault) -> Option
         Fault::RefuseUpstream => {
             deployment.upstream.stop();
             thread::sleep(duration / 2);
+            deployment.upstream.restart();
+        }
+        Fault::RefuseAddress => {
+            deployment.upstream.stop_listening(proxy % plan.addresses);
+            thread::sleep(duration);
             deployment.upstream.restart();
         }
         Fault::DisconnectUpstream => deployment.upstream.close_connections(),

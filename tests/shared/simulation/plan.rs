@@ -41,6 +41,8 @@ pub(crate) struct Plan {
     pub(crate) seed: u64,
     pub(crate) store: StoreKind,
     pub(crate) proxies: usize,
+    /// The number of addresses on which the upstream listens.
+    pub(crate) addresses: usize,
     /// The number of distinct keys. Each gets at least three attempts.
     pub(crate) operations: usize,
     /// For each thousand operations, the number of further ones whose client gives up.
@@ -73,6 +75,7 @@ impl Plan {
             seed: 1,
             store: StoreKind::Redis,
             proxies: 3,
+            addresses: 1,
             operations: 3_000,
             give_ups_per_mille: 0,
             faults: Fault::FOR_REDIS.to_vec(),
@@ -98,7 +101,8 @@ impl Plan {
         ];
 
         Self {
-            name: "Redis, AOF, 3 instances, health checks".to_owned(),
+            name: "Redis, AOF, 3 instances, health checks, 2 addresses".to_owned(),
+            addresses: 2,
             faults: Fault::FOR_HEALTH_CHECKS.to_vec(),
             fault_count: 3 * Fault::FOR_HEALTH_CHECKS.len(),
             config: lines.map(|line| ("upstream".to_owned(), line)).to_vec(),

@@ -18,6 +18,7 @@ use std::{
 
 use super::{
     history::{Operation, UpstreamRequest, UpstreamResponse, digest},
+    plan::Plan,
     upstream_behavior::{Behavior, BehaviorMix, MAX_RESPONSE_BODY, Reaction},
 };
 use crate::support::{
@@ -29,12 +30,17 @@ use crate::support::{
 /// The value for `upstream.health_uri`.
 pub(crate) const HEALTH_PATH: &str = "/health";
 
-/// The upstream server. Dropping it closes the listener and all connections.
+/// The upstream server. Dropping it closes the listeners and all connections.
 pub(crate) struct RecordingUpstream {
     shared: Arc<Shared>,
+    listeners: Vec<Listener>,
+}
+
+struct Listener {
     /// Keeps the port available for `restart`.
     port: ReservedPort,
     acceptor: Mutex<Option<JoinHandle<()>>>,
+    closing: Arc<AtomicBool>,
 }
 
 struct Shared {
@@ -46,7 +52,6 @@ struct Shared {
     in_flight: Watched<Vec<usize>>,
     connections: Mutex<HashMap<usize, Socket>>,
     accepted: AtomicUsize,
-    closing: AtomicBool,
     is_healthy: AtomicBool,
 }
 
@@ -59,32 +64,35 @@ struct RequestLog {
 }
 
 impl RecordingUpstream {
-    pub(crate) fn start(seed: u64, clock: Instant, behaviors: BehaviorMix, proxies: usize) -> Self {
-        let port = ReservedPort::new();
-        let listener = TcpListener::bind(port.address).unwrap();
+    pub(crate) fn start(plan: &Plan, clock: Instant) -> Self {
         let shared = Arc::new(Shared {
-            seed,
+            seed: plan.seed,
             clock,
-            behaviors: Mutex::new(behaviors),
+            behaviors: Mutex::new(plan.behaviors.clone()),
             log: Mutex::default(),
-            in_flight: Watched::new(vec![0; proxies]),
+            in_flight: Watched::new(vec![0; plan.proxies]),
             connections: Mutex::default(),
             accepted: AtomicUsize::new(0),
-            closing: AtomicBool::new(false),
             is_healthy: AtomicBool::new(true),
         });
+        let listener = |_| Listener {
+            port: ReservedPort::new(),
+            acceptor: Mutex::default(),
+            closing: Arc::default(),
+        };
+
         let upstream = Self {
             shared,
-            port,
-            acceptor: Mutex::default(),
+            listeners: (0..plan.addresses).map(listener).collect(),
         };
-        upstream.accept(listener);
+        upstream.restart();
         upstream
     }
 
     /// Returns the value for `upstream.url`.
-    pub(crate) fn url(&self) -> String {
-        format!("http://{}", self.port.address)
+    pub(crate) fn urls(&self) -> Vec<String> {
+        let url = |listener: &Listener| format!("http://{}", listener.port.address);
+        self.listeners.iter().map(url).collect()
     }
 
     pub(crate) fn set_behaviors(&self, set_behaviors: BehaviorMix) {
@@ -130,20 +138,31 @@ impl RecordingUpstream {
         counts.unwrap_or_else(|| count_all(&self.shared.in_flight.lock()))
     }
 
-    /// Closes the listener and all connections.
+    /// Closes the listeners and all connections.
     pub(crate) fn stop(&self) {
-        if let Some(acceptor) = self.acceptor.lock().unwrap().take() {
-            self.shared.closing.store(true, Ordering::SeqCst);
-            let _ = Address::Tcp(self.port.address).connect();
-            acceptor.join().unwrap();
+        for address in 0..self.listeners.len() {
+            self.stop_listening(address);
         }
         self.close_connections();
     }
 
-    /// Listens on the same port again.
+    /// Closes the listener with the index `address`. Its connections stay open.
+    pub(crate) fn stop_listening(&self, address: usize) {
+        let listener = &self.listeners[address];
+
+        if let Some(acceptor) = listener.acceptor.lock().unwrap().take() {
+            listener.closing.store(true, Ordering::SeqCst);
+            let _ = Address::Tcp(listener.port.address).connect();
+            acceptor.join().unwrap();
+        }
+    }
+
+    /// Listens on each port whose listener is closed.
     pub(crate) fn restart(&self) {
-        self.shared.closing.store(false, Ordering::SeqCst);
-        self.accept(TcpListener::bind(self.port.address).unwrap());
+        for listener in &self.listeners {
+            let mut acceptor = listener.acceptor.lock().unwrap();
+            acceptor.get_or_insert_with(|| self.accept(listener));
+        }
     }
 
     /// Closes all connections, including those with a response pending.
@@ -153,11 +172,15 @@ impl RecordingUpstream {
         }
     }
 
-    fn accept(&self, listener: TcpListener) {
+    fn accept(&self, listener: &Listener) -> JoinHandle<()> {
         let shared = Arc::clone(&self.shared);
-        *self.acceptor.lock().unwrap() = Some(thread::spawn(move || {
+        let closing = Arc::clone(&listener.closing);
+        closing.store(false, Ordering::SeqCst);
+
+        let listener = TcpListener::bind(listener.port.address).unwrap();
+        thread::spawn(move || {
             while let Ok((stream, _)) = listener.accept() {
-                if shared.closing.load(Ordering::SeqCst) {
+                if closing.load(Ordering::SeqCst) {
                     return;
                 }
                 stream.set_nodelay(true).unwrap();
@@ -178,7 +201,7 @@ impl RecordingUpstream {
                     shared.connections.lock().unwrap().remove(&number);
                 });
             }
-        }));
+        })
     }
 }
 

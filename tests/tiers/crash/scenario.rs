@@ -65,9 +65,7 @@ impl Scenario<'_> {
     }
 
     pub(crate) fn upstream_address(&self) -> SocketAddr {
-        self.deployment
-            .upstream
-            .url()
+        self.deployment.upstream.urls()[0]
             .trim_start_matches("http://")
             .parse()
             .unwrap()
