@@ -1,6 +1,7 @@
 """The API of benches/deploy, for WSGI and ASGI. `POST /payments/ID` appends the ID to the file `ledger`.
 
-Files in the working directory cause faults. `draining` fails `/health`, and `database-down` fails every request.
+Files in the working directory cause faults. `database-down` fails every request. The others affect only `/health`:
+`check-fails` fails it, `check-flaps` fails it two times in five, and `check-is-slow` delays it by 15 seconds.
 """
 
 import asyncio
@@ -8,7 +9,17 @@ import os
 import time
 from http import HTTPStatus
 
-PAYMENT_SECONDS = 0.05
+PAYMENT_SECONDS = float(os.environ["PAYMENT_SECONDS"])
+
+
+def check_health():
+    if os.path.exists("check-flaps"):
+        with open("checks", "ab", buffering=0) as checks:
+            checks.write(b".")
+            return (503 if checks.tell() % 5 < 2 else 200), 0
+    if os.path.exists("check-is-slow"):
+        return 200, 15
+    return (503 if os.path.exists("check-fails") else 200), 0
 
 
 def handle(path):
@@ -16,7 +27,7 @@ def handle(path):
     if os.path.exists("database-down"):
         return 500, 0
     if path == "/health":
-        return (503 if os.path.exists("draining") else 200), 0
+        return check_health()
 
     with open("ledger", "a") as ledger:
         ledger.write(path.removeprefix("/payments/") + "\n")

@@ -21,18 +21,14 @@ from .apps import APPS_DIR, install_python
 from .processes import BenchmarkError, Process, free_port, returns_200, version
 from .testbed import MAX_OPEN_FILES, NGINX_CONFIG
 
-PAYMENTS_PER_SECOND = 20
-
 # All times are in seconds. New payments arrive from MARGIN before an event until MARGIN after it.
 MARGIN = 5
 CLIENT_TIMEOUT = 10
 BACKOFF = (0.5, 1, 2)
 MAX_BACKOFF = 4
 
-SERVERS = {
-    "gunicorn": "gunicorn payments:wsgi --workers 4 --bind 127.0.0.1:{port}",
-    "uvicorn": "uvicorn payments:asgi --limit-concurrency 20 --lifespan off --no-access-log --port {port}",
-}
+GUNICORN = "gunicorn payments:wsgi --bind 127.0.0.1:{port} "
+UVICORN = "uvicorn payments:asgi --limit-concurrency 20 --lifespan off --no-access-log --port {port}"
 
 # Unlike config/nginx.conf, this does not tell oncegate whether a request has reached the API.
 NGINX_SITE = """
@@ -46,61 +42,69 @@ NGINX_SITE = """
 ONCEGATE_CONFIG = """
 server.listen = "127.0.0.1:{port}"
 admin.listen = "127.0.0.1:{admin}"
-upstream.url = "http://127.0.0.1:{upstream}"
+upstream.url = {urls}
 upstream.health_uri = "/health"
 """
 
 
 class Deployment(contextlib.ExitStack):
-    """An API and the proxies in front of it. Clients connect to `port`, which belongs to the last one started."""
+    """An API and the proxies in front of it. Clients connect to `ports`, which belong to the last one started."""
 
-    def __init__(self, options, server):
+    def __init__(self, options, event):
         super().__init__()
-        self.options, self.server = options, server
+        self.options, self.event = options, event
         self.directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="oncegate-bench-")))
         # nginx's worker may run as another user, and has to find the maintenance file.
         self.directory.chmod(0o755)
-        self.port = self.api_port = free_port()
-        self.api = None
+        self.ports = self.api_ports = [free_port() for _ in range(event.addresses)]
+        self.apis = []
 
     def start(self, name, arguments, port):
-        process = Process(arguments, self.directory / f"{name}.out", env={"PYTHONPATH": APPS_DIR}, cwd=self.directory)
+        environment = {"PYTHONPATH": APPS_DIR, "PAYMENT_SECONDS": str(self.event.payment_seconds)}
+        process = Process(arguments, self.directory / f"{name}.out", env=environment, cwd=self.directory)
         self.callback(process.stop)
         process.wait_until(lambda: returns_200(f"http://127.0.0.1:{port}/health"), "become healthy")
         return process
 
     def start_api(self):
-        arguments = SERVERS[self.server].format(port=self.api_port).split()
-        self.api = self.start("api", [self.options.python, "-m", *arguments], self.api_port)
+        self.apis = [
+            self.start("api", [self.options.python, "-m", *self.event.server.format(port=port).split()], port)
+            for port in self.api_ports
+        ]
 
     def start_nginx(self):
-        self.port = free_port()
-        site = NGINX_SITE.format(port=self.port, directory=self.directory, api=self.api_port)
+        self.ports = [free_port() for _ in self.api_ports]
+        sites = "".join(
+            NGINX_SITE.format(port=port, directory=self.directory, api=api)
+            for port, api in zip(self.ports, self.api_ports)
+        )
         file = self.directory / "nginx.conf"
         file.write_text(
             NGINX_CONFIG.format(
-                name="nginx", directory=self.directory, connections=1024, files=MAX_OPEN_FILES, http_config=site
+                name="nginx", directory=self.directory, connections=1024, files=MAX_OPEN_FILES, http_config=sites
             )
         )
-        self.start("nginx", ["nginx", "-p", self.directory, "-c", file], self.port)
+        self.start("nginx", ["nginx", "-p", self.directory, "-c", file], self.ports[0])
 
     def start_oncegate(self):
-        upstream, self.port = self.port, free_port()
-        config = ONCEGATE_CONFIG.format(port=self.port, admin=free_port(), upstream=upstream)
+        urls = [f"http://127.0.0.1:{port}" for port in self.ports]
+        self.ports = [free_port()]
+        config = ONCEGATE_CONFIG.format(port=self.ports[0], admin=free_port(), urls=json.dumps(urls))
         (self.directory / "oncegate.toml").write_text(config)
-        self.start("oncegate", [self.options.binary, "run"], self.port)
+        self.start("oncegate", [self.options.binary, "run"], self.ports[0])
 
     def restart(self, seconds, drain=0):
         """Fails the health check for `drain`, sends SIGTERM, and starts the API again `seconds` after that."""
         if drain:
-            (self.directory / "draining").touch()
+            (self.directory / "check-fails").touch()
             time.sleep(drain)
 
         start_at = time.monotonic() + seconds
-        self.api.stop()
+        for api in self.apis:
+            api.stop()
         sleep_until(start_at)
 
-        (self.directory / "draining").unlink(missing_ok=True)
+        (self.directory / "check-fails").unlink(missing_ok=True)
         self.start_api()
 
     def fault(self, name, seconds):
@@ -124,18 +128,25 @@ class Event(NamedTuple):
     # None stands for 110% of the failures without oncegate.
     max_failed: int | None = None
     max_left: int = 15
-    server: str = "gunicorn"
+    server: str = GUNICORN + "--workers 4"
+    addresses: int = 1
+    payments_per_second: int = 20
+    payment_seconds: float = 0.05
+    # False if only the health path is affected, so that no payment fails without oncegate.
+    is_outage: bool = True
+
+
+def deploy_by_the_guide(title, **options):
+    return Event(title, 6, lambda api: api.restart(4, drain=2), max_failed=0, max_left=0, **options)
+
+
+def broken_check(title, fault, max_failed=0, **options):
+    return Event(title, 30, lambda api: api.fault(fault, 30), max_failed, max_left=0, is_outage=False, **options)
 
 
 EVENTS = {
     "restart": Event("The API restarts in 6 s", 6, lambda api: api.restart(6), max_failed=15),
-    "drain": Event(
-        "Its health check fails 2 s before a restart of 4 s",
-        6,
-        lambda api: api.restart(4, drain=2),
-        max_failed=0,
-        max_left=0,
-    ),
+    "drain": deploy_by_the_guide("Its health check fails 2 s before a restart of 4 s"),
     "maintenance": Event("A maintenance page answers 503 for 60 s", 60, lambda api: api.fault("maintenance", 60)),
     "database": Event("Its database is down for 20 s", 20, lambda api: api.fault("database-down", 20)),
     "uvicorn": Event(
@@ -143,7 +154,30 @@ EVENTS = {
         6,
         lambda api: api.restart(6),
         max_failed=15,
-        server="uvicorn",
+        server=UVICORN,
+    ),
+    "drain-slow": deploy_by_the_guide(
+        "The second row, with payments of 500 ms and 30 threads",
+        server=GUNICORN + "--threads 30",
+        payment_seconds=0.5,
+    ),
+    "drain-busy": deploy_by_the_guide(
+        "The second row, with 100 payments a second of 200 ms, and 60 threads",
+        server=GUNICORN + "--threads 60",
+        payments_per_second=100,
+        payment_seconds=0.2,
+    ),
+    "check-flaps": broken_check("The check of a working API fails two times in five, for 30 s", "check-flaps"),
+    "check-is-slow": broken_check(
+        "The check takes 15 s, with five workers", "check-is-slow", server=GUNICORN + "--workers 5"
+    ),
+    "check-fails": broken_check(
+        "The check fails on four working addresses with one worker each, at 40 payments a second",
+        "check-fails",
+        max_failed=15,
+        server=GUNICORN + "--workers 1",
+        addresses=4,
+        payments_per_second=40,
     ),
 }
 
@@ -191,7 +225,7 @@ def pay(port, number, end):
 def send_payments(deployment, event):
     """Sends payments at a constant rate while `event` happens, and returns whether each has succeeded."""
     seconds = event.seconds + 2 * MARGIN
-    count = seconds * PAYMENTS_PER_SECOND
+    count = seconds * event.payments_per_second
     started = time.monotonic()
 
     def cause_event():
@@ -202,15 +236,16 @@ def send_payments(deployment, event):
         causing = pool.submit(cause_event)
         payments = []
         for number in range(count):
-            sleep_until(started + number / PAYMENTS_PER_SECOND)
-            payments.append(pool.submit(pay, deployment.port, number, started + seconds))
+            sleep_until(started + number / event.payments_per_second)
+            port = deployment.ports[number % len(deployment.ports)]
+            payments.append(pool.submit(pay, port, number, started + seconds))
 
         causing.result()
         return [payment.result() for payment in payments]
 
 
 def measure(options, event, with_oncegate):
-    with Deployment(options, event.server) as deployment:
+    with Deployment(options, event) as deployment:
         deployment.start_api()
         deployment.start_nginx()
         if with_oncegate:
@@ -232,7 +267,7 @@ def measure(options, event, with_oncegate):
 def compare(options, event):
     """Prints the row of `event`, and returns whether it meets its targets."""
     direct = measure(options, event, with_oncegate=False)
-    if direct.failed == 0:
+    if event.is_outage and direct.failed == 0:
         raise BenchmarkError("no payment failed without oncegate, so the run shows nothing")
     proxied = measure(options, event, with_oncegate=True)
 
@@ -254,7 +289,7 @@ def main():
     options = parser.parse_args()
     options.python = install_python(os.path.join(options.target, "bench-apps"))
 
-    servers = ", ".join(f"{name} {version(options.python, '-m', name, '--version')}" for name in SERVERS)
+    servers = ", ".join(f"{name} {version(options.python, '-m', name, '--version')}" for name in ("gunicorn", "uvicorn"))
     print(f"{datetime.date.today()}, {options.build}, {servers}, nginx {version('nginx', '-v')}\n")
     print("| Event | Payments | Failed without oncegate | With oncegate: failed; left | At most | Duplicates |")
     print("|---|---|---|---|---|---|")
