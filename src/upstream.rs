@@ -37,7 +37,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{Request, Response, header};
+use http::{Request, Response, StatusCode, header};
 use http_body_util::combinators::UnsyncBoxBody;
 use oncegate_core::idempotency::{RouteName, policy::declares_not_executed};
 use tokio::time::{timeout, timeout_at};
@@ -99,10 +99,19 @@ pub(crate) enum Destination {
     Up,
     /// Those that are up in the latest configuration, which may be newer than the request.
     UpAfterWait,
-    /// This one, if it is up.
-    Address(Arc<Endpoint>),
+    /// The one that has answered a probe, unless any address has gone down since the probe began.
+    /// Even if it is up again, that answer may have come from an API that was stopping.
+    Probed {
+        endpoint: Arc<Endpoint>,
+        /// [`Upstream::times_down`] before the probe.
+        times_down: u64,
+    },
     /// This one, although it is down.
-    Trial(Arc<Endpoint>),
+    Trial {
+        endpoint: Arc<Endpoint>,
+        /// The status that its check gets, if any.
+        check_status: Option<StatusCode>,
+    },
 }
 
 impl Destination {
@@ -111,14 +120,14 @@ impl Destination {
     pub(crate) fn is_restricted(&self) -> bool {
         match self {
             Self::Any => false,
-            Self::Up | Self::UpAfterWait | Self::Address(_) | Self::Trial(_) => true,
+            Self::Up | Self::UpAfterWait | Self::Probed { .. } | Self::Trial { .. } => true,
         }
     }
 
     fn needs_up(&self) -> bool {
         match self {
-            Self::Any | Self::Trial(_) => false,
-            Self::Up | Self::UpAfterWait | Self::Address(_) => true,
+            Self::Any | Self::Trial { .. } => false,
+            Self::Up | Self::UpAfterWait | Self::Probed { .. } => true,
         }
     }
 }
@@ -294,6 +303,11 @@ impl Upstream {
         destination.needs_up() && self.is_down()
     }
 
+    /// Returns how often the health checks have marked any address down.
+    pub(crate) fn times_down(&self) -> u64 {
+        self.availability().map_or(0, |checks| checks.times_down())
+    }
+
     fn is_up(&self, endpoint: &Endpoint) -> bool {
         self.availability()
             .is_none_or(|checks| checks.is_up(endpoint))
@@ -357,7 +371,9 @@ impl Upstream {
                 Destination::Any | Destination::Up => self
                     .endpoints
                     .take_turn(requirements.started, |endpoint| self.is_up(endpoint)),
-                Destination::UpAfterWait | Destination::Address(_) | Destination::Trial(_) => None,
+                Destination::UpAfterWait
+                | Destination::Probed { .. }
+                | Destination::Trial { .. } => None,
             };
 
             // If the chosen address is skipped, this is a recovery test, which reuses nothing.
@@ -412,7 +428,9 @@ impl Upstream {
         let mut candidates = match destination {
             Destination::Any | Destination::Up => self.endpoints.candidates(chosen).await?,
             Destination::UpAfterWait => self.availability.up_in_turn(),
-            Destination::Address(only) | Destination::Trial(only) => vec![Arc::clone(only)],
+            Destination::Probed { endpoint, .. } | Destination::Trial { endpoint, .. } => {
+                vec![Arc::clone(endpoint)]
+            }
         };
 
         candidates.retain(|endpoint| self.may_use(endpoint, destination));
@@ -425,6 +443,12 @@ impl Upstream {
     }
 
     fn may_use(&self, endpoint: &Endpoint, destination: &Destination) -> bool {
+        if let Destination::Probed { times_down, .. } = destination
+            && *times_down != self.times_down()
+        {
+            return false;
+        }
+
         !destination.needs_up() || self.is_up(endpoint)
     }
 

@@ -44,7 +44,7 @@ use super::{
 };
 use crate::{
     telemetry::metrics::RequestOutcome,
-    upstream::{Destination, TrialResult, WaitState, headers::RequestKind},
+    upstream::{TrialResult, WaitState, headers::RequestKind},
 };
 
 /// Executes the request at most once, cancels it, or replays the response of an earlier execution.
@@ -94,7 +94,7 @@ pub(super) async fn protect(
 
         // An address may say "not executed" only because it lacks the application, so its verdict
         // must not let another address execute.
-        let destination = probed.map_or_else(|| wait.destination(upstream), Destination::Address);
+        let destination = probed.unwrap_or_else(|| wait.destination(upstream));
 
         // If the request is not sent, the loop claims the key again. `acquire` limits the number of
         // these restarts.

@@ -91,6 +91,11 @@ impl FromText for HealthUri {
             (Some(_), Some(authority)) if authority.as_str().contains('@') => {
                 return Err(invalid("the health check cannot send credentials"));
             }
+            (Some(_), Some(authority))
+                if authority != authority.host() && authority.port().is_none() =>
+            {
+                return Err(invalid("the port must be a number up to 65535"));
+            }
             (Some(scheme), Some(authority)) if [Scheme::HTTP, Scheme::HTTPS].contains(&scheme) => {
                 Some(Origin { scheme, authority })
             }

@@ -3,8 +3,6 @@
 
 mod record_io;
 
-use std::sync::Arc;
-
 use oncegate_core::idempotency::{
     Overload, Rejection, StoredResponse,
     protocol::acquire::{Acquire, Event, ProbeOutcome, Situation, Step, UpstreamAccess},
@@ -16,7 +14,7 @@ use super::{claim::ClaimGuard, operation::Operation};
 use crate::{
     proxy::{access_log::AccessLog, error::ProxyError, limits, request::RequestContext},
     runtime::boot_time::BootTime,
-    upstream::{Endpoint, WaitState},
+    upstream::{Destination, WaitState},
 };
 
 #[must_use]
@@ -25,7 +23,7 @@ pub(super) enum Acquired {
     Claim {
         guard: Box<ClaimGuard>,
         /// The address of the API whose answer to a probe has allowed this claim, if any.
-        probed: Option<Arc<Endpoint>>,
+        probed: Option<Destination>,
     },
     /// The operation has already completed with this response.
     Stored(StoredResponse),

@@ -96,8 +96,8 @@ pub(super) async fn look_up(
     )
     .await;
 
-    if let Destination::Trial(_) = destination
-        && confirms_outage(&result)
+    if let Destination::Trial { check_status, .. } = destination
+        && confirms_outage(&result, *check_status)
     {
         return Err(Rejection::UpstreamUnreachable);
     }
@@ -119,9 +119,14 @@ pub(super) async fn look_up(
 }
 
 /// Returns whether the lookup of a trial agrees with the health check.
-fn confirms_outage(result: &Result<AuthResponse, AuthError>) -> bool {
+fn confirms_outage(
+    result: &Result<AuthResponse, AuthError>,
+    check_status: Option<StatusCode>,
+) -> bool {
     match result {
-        Ok(response) => response.head.status.is_server_error(),
+        Ok(AuthResponse { head, .. }) => {
+            head.status.is_server_error() || Some(head.status) == check_status
+        }
         Err(AuthError::TimedOut | AuthError::UpstreamDown | AuthError::Failed(_)) => true,
         Err(AuthError::Overloaded | AuthError::Draining) => false,
     }

@@ -45,7 +45,7 @@ use crate::{
     proxy::{ConfigSnapshot, Proxy, random::random_pseudonym, request::InboundHead},
     runtime::{boot_time::BootTime, memory_budget::MemoryBudget, shutdown::Phase},
     upstream::{
-        self, Destination, Endpoint, Upstream, UpstreamPermit, WaitState,
+        self, Destination, Upstream, UpstreamPermit, WaitState,
         headers::{self, ClientHop, RequestKind},
     },
 };
@@ -57,7 +57,7 @@ pub(super) struct ProbeResult<'a> {
     /// so hold it until the probe's result is in the store.
     pub(super) guard: Option<ProbeGuard<'a>>,
     /// The address of the API that has answered. A lookup service has none.
-    pub(super) address: Option<Arc<Endpoint>>,
+    pub(super) address: Option<Destination>,
 }
 
 impl From<Event> for ProbeResult<'_> {
@@ -256,7 +256,7 @@ impl From<InconclusiveReason> for Failure {
 struct Probed {
     outcome: Result<Proof, Failure>,
     control: Option<Control>,
-    address: Option<Arc<Endpoint>>,
+    address: Option<Destination>,
 }
 
 /// Runs the probe of `route` with the credentials of `inbound`, for a retry or a verification.
@@ -281,6 +281,7 @@ async fn run_for_client(
         upstream,
         permit,
         destination: wait.destination(upstream),
+        times_down: upstream.times_down(),
         is_refused: false,
         memory: &proxy.memory,
         route,
@@ -290,12 +291,8 @@ async fn run_for_client(
     };
     let mut probe = Probe::new(requester);
 
-    let times_down = || upstream.availability().map(|checks| checks.times_down());
-    let times_down_before = times_down();
     let outcome = probe.run(subject).await;
-
-    // The answer may come from an address that has gone down meanwhile, even if it is up again.
-    let is_stale = probe.requester.is_refused || times_down() != times_down_before;
+    let is_stale = probe.requester.is_stale();
     let outcome = match outcome {
         Ok(Proof::NotExecuted) | Err(Failure::Inconclusive(_)) if is_stale => Err(Failure::Stale),
         outcome => outcome,
@@ -340,6 +337,7 @@ pub(crate) async fn run_for_operator(
         upstream: &upstream,
         permit: None,
         destination: Destination::Any,
+        times_down: 0,
         is_refused: false,
         memory: &unlimited_memory,
         route,

@@ -35,9 +35,10 @@ impl Address {
         self.is_up
     }
 
-    /// Returns what an operator should see of the latest check, if there has been one.
+    /// Returns what an operator should see of the checks, if there has been one. A failure matters
+    /// more than its delay.
     pub(super) fn result(&self) -> Option<CheckResult> {
-        let answer = if self.is_slow {
+        let answer = if self.is_slow && self.answer.as_ref().is_none_or(Answer::is_success) {
             Answer::Slow
         } else {
             self.answer.clone()?
@@ -53,6 +54,21 @@ impl Address {
         self.answer.as_ref().filter(|last| !last.is_unreachable())
     }
 
+    /// Returns the failing answer in spite of which the address is up, if any.
+    pub(super) fn overruled_answer(&self) -> Option<&Answer> {
+        let answer = self.answer.as_ref()?;
+        (self.is_up && self.is_failure(answer)).then_some(answer)
+    }
+
+    fn is_failure(&self, answer: &Answer) -> bool {
+        match answer.status() {
+            // A server that has not deployed the application yet answers 404 to everything.
+            Some(StatusCode::NOT_FOUND) => self.has_passed,
+            Some(status) => status.is_server_error(),
+            None => true,
+        }
+    }
+
     /// Forgets the answers, which belong to another `health_uri`. Without one, the address is up.
     pub(super) fn reset(&mut self, is_checked: bool) {
         *self = Self {
@@ -66,17 +82,11 @@ impl Address {
         self.is_slow = elapsed >= SLOW_AFTER && !answer.is_unreachable();
         self.has_passed |= answer.is_success();
 
-        let is_down = match &answer {
-            Answer::Slow => return self.record_slow_check(),
-            // A server that has not deployed the application yet answers 404 to everything.
-            Answer::Status(StatusCode::NOT_FOUND) => self.has_passed,
-            Answer::Status(status) => status.is_server_error(),
-            Answer::Unreachable(_) | Answer::ConnectionLost => true,
-        };
-
-        if self.answer.as_ref() != Some(&answer) {
-            self.log_change(&answer, is_down);
-            self.is_up = !is_down;
+        if answer == Answer::Slow {
+            self.record_slow_check();
+        } else if self.answer.as_ref() != Some(&answer) {
+            self.log_change(&answer);
+            self.is_up = !self.is_failure(&answer);
             self.answer = Some(answer);
         }
     }
@@ -91,12 +101,12 @@ impl Address {
         }
     }
 
-    fn log_change(&self, answer: &Answer, is_down: bool) {
+    fn log_change(&self, answer: &Answer) {
         let address = &self.endpoint;
         let was_down = !self.is_up && self.answer.is_some();
         let was_passing = self.answer.as_ref().is_none_or(Answer::is_success);
 
-        if is_down {
+        if self.is_failure(answer) {
             if !was_down {
                 tracing::warn!(%address, health_check = %answer, "an upstream address is down");
             }
@@ -112,7 +122,7 @@ impl Address {
 
     /// Marks the address up if its check gets the `answer` that a trial has disproved.
     pub(super) fn overrule(&mut self, answer: &Answer) {
-        if self.answer.as_ref() != Some(answer) {
+        if self.is_up || self.answer.as_ref() != Some(answer) {
             return;
         }
 
@@ -183,15 +193,18 @@ mod tests {
     }
 
     #[test]
-    fn late_answer_counts_and_is_reported_as_slow() {
+    fn late_answer_counts_and_a_late_success_is_reported_as_slow() {
         let mut address = after([status(200)]);
 
-        address.record(status(503), SLOW_AFTER);
-        assert!(!address.is_up());
-        assert_eq!(address.result().unwrap().answer, Answer::Slow);
-
-        address.record(status(503), Duration::ZERO);
-        assert_eq!(address.result().unwrap().answer, status(503));
+        for (answer, elapsed, is_up, reported) in [
+            (status(503), SLOW_AFTER, false, status(503)),
+            (status(200), SLOW_AFTER, true, Answer::Slow),
+            (status(200), Duration::ZERO, true, status(200)),
+        ] {
+            address.record(answer, elapsed);
+            assert_eq!(address.is_up(), is_up);
+            assert_eq!(address.result().unwrap().answer, reported);
+        }
     }
 
     #[test]

@@ -62,7 +62,7 @@ impl Availability {
     }
 
     /// Returns how often any address has gone down so far.
-    pub(crate) fn times_down(&self) -> u64 {
+    pub(in crate::upstream) fn times_down(&self) -> u64 {
         self.state.lock().times_down
     }
 
@@ -110,12 +110,21 @@ impl Availability {
     /// Records what a check of `endpoint` has got after running for `elapsed`.
     pub(super) fn record_check(&self, endpoint: &Endpoint, answer: Answer, elapsed: Duration) {
         self.update(|state| {
+            // Otherwise an address that restarts, or whose check passes once, would stay down for
+            // as long as the others are up, because there is no trial then.
+            let is_overruled = |other: &Address| other.overruled_answer() == Some(&answer);
+            let is_disproved = state.addresses.iter().any(is_overruled);
+
             let Some(address) = state.find(endpoint) else {
                 return;
             };
 
             let was_up = address.is_up();
-            address.record(answer, elapsed);
+            address.record(answer.clone(), elapsed);
+            if is_disproved {
+                address.overrule(&answer);
+            }
+
             if was_up && !address.is_up() {
                 state.times_down += 1;
             }
@@ -425,6 +434,23 @@ mod tests {
 
         let is_up = |endpoint: &Arc<Endpoint>| api.availability.is_up(endpoint);
         assert!(api.endpoints.iter().map(is_up).eq([true, false, true]));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn answer_stays_overruled_while_any_address_keeps_it() {
+        let api = Api::answering(&[503, 503]);
+        api.trial().await.finish(TrialResult::Succeeded);
+
+        for (index, code, is_up) in [
+            (0, 502, false),
+            (0, 503, true),
+            (0, 200, true),
+            (1, 200, true),
+            (0, 503, false),
+        ] {
+            api.check(index, status(code));
+            assert_eq!(api.availability.is_up(&api.endpoints[index]), is_up);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -116,14 +116,17 @@ impl Upstream {
         let deadline = Instant::now() + self.settings.connect_timeout;
         let _ = timeout_at(deadline, self.endpoints.wait_for_first_lookups()).await;
 
-        let answer_of =
-            async |endpoint: &Endpoint| match Check::connect(endpoint, &self.settings).await {
-                Ok(check) => check.send(uri).await,
-                Err(answer) => answer,
+        let deadline = Instant::now() + SLOW_AFTER;
+        let check = async |endpoint: Arc<Endpoint>| {
+            let answer = match timeout_at(deadline, Check::connect(&endpoint, &self.settings)).await
+            {
+                Ok(Ok(check)) => timeout_at(deadline, check.send(uri))
+                    .await
+                    .unwrap_or(Answer::Slow),
+                Ok(Err(answer)) => answer,
+                Err(_elapsed) => Answer::Unreachable(format!("no connection in {SLOW_AFTER:?}")),
             };
-        let check = async |endpoint: Arc<Endpoint>| CheckResult {
-            answer: (timeout(SLOW_AFTER, answer_of(&endpoint)).await).unwrap_or(Answer::Slow),
-            endpoint,
+            CheckResult { endpoint, answer }
         };
         join_all(Vec::clone(&self.endpoints.all()).into_iter().map(check)).await
     }

@@ -76,7 +76,7 @@ impl Trial {
     /// Any stranger can get a 401, so a 4xx must not use up the trials. The exception is the status
     /// that the check gets too, which shows that the outage continues.
     pub(crate) fn result_of_release(&self, status: StatusCode) -> TrialResult {
-        if status.is_client_error() && self.answer != Answer::Status(status) {
+        if status.is_client_error() && self.answer.status() != Some(status) {
             TrialResult::Unused
         } else {
             TrialResult::Failed

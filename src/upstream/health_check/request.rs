@@ -35,7 +35,14 @@ pub(crate) enum Answer {
 
 impl Answer {
     pub(crate) fn is_success(&self) -> bool {
-        matches!(self, Self::Status(status) if status.is_success())
+        self.status().is_some_and(|status| status.is_success())
+    }
+
+    pub(super) fn status(&self) -> Option<StatusCode> {
+        match self {
+            Self::Status(status) => Some(*status),
+            Self::Unreachable(_) | Self::ConnectionLost | Self::Slow => None,
+        }
     }
 
     pub(super) fn is_unreachable(&self) -> bool {

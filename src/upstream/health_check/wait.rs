@@ -59,7 +59,10 @@ impl WaitState {
         match self {
             Self::Direct | Self::Blocked => Destination::Up,
             Self::Resumed => Destination::UpAfterWait,
-            Self::Trial(trial) => Destination::Trial(Arc::clone(&trial.endpoint)),
+            Self::Trial(trial) => Destination::Trial {
+                endpoint: Arc::clone(&trial.endpoint),
+                check_status: trial.answer.status(),
+            },
         }
     }
 

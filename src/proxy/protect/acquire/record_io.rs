@@ -1,7 +1,7 @@
 //! Performs the steps of the state machine in `protocol::acquire`, and turns the result of each
 //! into the [`Event`] that the machine gets next. The machine alone chooses the order of the steps.
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{mem, time::Duration};
 
 use oncegate_core::idempotency::{
     Expect, Intent, Overload, Record, RecordId, Rejection, StoreFailure, StoredResponse,
@@ -28,7 +28,7 @@ use crate::{
     runtime::boot_time::BootTime,
     store::retry::swap_with_retry,
     telemetry::metrics::{GaugeGuard, Limit, ResolvedBy},
-    upstream::{Endpoint, WaitState},
+    upstream::{Destination, WaitState},
 };
 
 /// What a claim replaces in the store.
@@ -78,7 +78,7 @@ pub(super) enum KeyQuota {
 pub(super) enum Handover {
     Ready {
         guard: Box<ClaimGuard>,
-        probed: Option<Arc<Endpoint>>,
+        probed: Option<Destination>,
     },
     /// No claim may be executed. The event tells the state machine why.
     Refused(Event),
@@ -98,7 +98,7 @@ pub(super) struct RecordIo<'a> {
     /// that they find the probe's result in the store, or in `reject`.
     probe_guard: Option<ProbeGuard<'a>>,
     /// The address of the API that has answered this request's latest probe.
-    probed: Option<Arc<Endpoint>>,
+    probed: Option<Destination>,
 }
 
 impl<'a> RecordIo<'a> {

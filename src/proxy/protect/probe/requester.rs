@@ -1,7 +1,5 @@
 //! Sends one GET request of a probe, with the caller's credentials, and reads its response.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, header, request::Parts,
@@ -33,7 +31,7 @@ use crate::{
     },
     runtime::memory_budget::MemoryBudget,
     telemetry::timestamp,
-    upstream::{Destination, Endpoint, Upstream, UpstreamBody, UpstreamPermit},
+    upstream::{Destination, Upstream, UpstreamBody, UpstreamPermit},
 };
 
 /// Returns whether a probe needs the client's header `name` to look in the right data. For example,
@@ -60,6 +58,8 @@ pub(super) struct Requester<'a> {
     pub(super) permit: Option<&'a UpstreamPermit>,
     /// Where the next request goes. The first answer of the API narrows this to its address.
     pub(super) destination: Destination,
+    /// [`Upstream::times_down`] before the probe.
+    pub(super) times_down: u64,
     /// Whether a restricted `destination` has failed to accept a request.
     pub(super) is_refused: bool,
     pub(super) memory: &'a MemoryBudget,
@@ -74,12 +74,15 @@ pub(super) struct Requester<'a> {
 }
 
 impl Requester<'_> {
+    /// Returns whether an answer may have come from an address that was going down, or is missing
+    /// because the address could not be used.
+    pub(super) fn is_stale(&self) -> bool {
+        self.is_refused || self.upstream.times_down() != self.times_down
+    }
+
     /// Returns the address of the API that has answered, if any.
-    pub(super) fn address(&self) -> Option<Arc<Endpoint>> {
-        let Destination::Address(endpoint) = &self.destination else {
-            return None;
-        };
-        Some(Arc::clone(endpoint))
+    pub(super) fn address(&self) -> Option<Destination> {
+        matches!(self.destination, Destination::Probed { .. }).then(|| self.destination.clone())
     }
 
     /// Sends a GET for `target`, a path and query, and waits up to `response_timeout`. `label`
@@ -177,7 +180,10 @@ impl Requester<'_> {
             }
         };
         if plan.upstream.is_none() {
-            self.destination = Destination::Address(endpoint);
+            self.destination = Destination::Probed {
+                endpoint,
+                times_down: self.times_down,
+            };
         }
 
         let received_at = timestamp::now();

@@ -188,6 +188,7 @@ fn wrong_settings_name_their_remedy() {
         ("health_uri = 'health'", "starting with `/`"),
         ("health_uri = 'ftp://api/health'", "starting with `/`"),
         ("health_uri = 'https://a:b@api/'", "cannot send credentials"),
+        ("health_uri = 'http://api:90001/'", "up to 65535"),
         (
             "health_uri = 'http://127.0.0.1:9001/ready'",
             "checks go to the API's own port",
@@ -452,15 +453,20 @@ fn stranger_whose_keys_are_released_uses_up_no_trial() {
 }
 
 #[test]
-fn trial_whose_lookup_gets_a_5xx_is_answered_like_any_request_in_an_outage() {
-    let api = Api::start(503, |exchange| exchange.respond(503, &[], b""));
-    let builder = api.builder().set("upstream", "try_duration = '0s'");
-    let proxy = with_forward_auth(builder).start();
-    proxy.wait_event(DOWN);
+fn trial_whose_lookup_agrees_with_the_check_is_answered_like_any_request_in_an_outage() {
+    for status in [503, 404] {
+        let api = Api::start(200, move |exchange| exchange.respond(status, &[], b""));
+        let builder = api.builder().set("upstream", "try_duration = '0s'");
+        let proxy = with_forward_auth(builder).start();
+        api.set_health(200, &proxy);
 
-    expect_unreachable(&proxy.send(&Req::pay("k1")));
-    assert_eq!(api.requests_to("/me").len(), 1);
-    assert!(api.payments().is_empty());
+        api.health.store(status, SeqCst);
+        proxy.wait_event(DOWN);
+
+        expect_unreachable(&proxy.send(&Req::pay("k1")));
+        assert_eq!(api.requests_to("/me").len(), 1);
+        assert!(api.payments().is_empty());
+    }
 }
 
 #[test]
@@ -882,6 +888,52 @@ fn probe_is_repeated_if_its_address_does_not_accept_the_retry() {
         proxy.send(&Req::pay("k1")).expect(200, "", "replayed");
         assert_eq!(apis.iter().flat_map(Api::payments).count(), 1);
     }
+}
+
+#[test]
+fn verdict_does_not_outlast_an_outage_before_the_retry_is_sent() {
+    let api = Api::start(200, lose_response);
+    let builder = api
+        .builder()
+        .set("upstream", "max_connections = 1")
+        .set("upstream", "connect_timeout = '1m'")
+        .set("upstream", "response_timeout = '1m'");
+    let proxy = with_probe(builder, "1s").start();
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(502, "outcome-unknown", "unknown");
+    wait_until_settled(std::slice::from_ref(&api), &proxy, &Req::pay("k1"));
+
+    let (probe_latch, other_latch) = (Latch::new(), Latch::new());
+    let (probe_blocker, other_blocker) = (probe_latch.clone(), other_latch.clone());
+    api.set_handler(move |exchange| {
+        match exchange.request.method.as_str() {
+            "GET" => probe_blocker.wait(),
+            _ => other_blocker.wait(),
+        }
+        not_found(exchange);
+    });
+    let wait_for_executing = |count| {
+        let series = r#"oncegate_executions_in_flight{route="_defaults"}"#;
+        proxy.wait_until(series, || Scrape::fetch(&proxy).get(series) == count);
+    };
+
+    // Another request gets the only connection after the probe, so the retry has to wait for it.
+    let mut retry = Req::pay("k1").begin(proxy.address());
+    probe_latch.wait_for_waiters(1);
+    let _other = Req::pay("other").begin(proxy.address());
+    wait_for_executing(1.0);
+    probe_latch.open();
+    wait_for_executing(2.0);
+    other_latch.wait_for_waiters(1);
+
+    api.set_health(503, &proxy);
+    api.set_handler(|exchange| exchange.respond(200, &[], b"paid"));
+    api.set_health(200, &proxy);
+    other_latch.open();
+
+    retry.response().expect(200, "", "replayed");
+    assert_eq!(api.payments(), ["k1", "other"]);
 }
 
 #[test]
