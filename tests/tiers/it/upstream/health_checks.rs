@@ -859,8 +859,14 @@ fn retry_goes_to_the_address_that_its_probe_has_asked() {
 }
 
 #[test]
-fn probe_is_repeated_if_its_address_does_not_accept_the_retry() {
-    for has_check in [false, true] {
+fn probe_is_repeated_if_its_address_accepts_nothing_more() {
+    // After a 404, a key in quotes gets a second lookup. Without them, the retry comes next.
+    for (has_check, key) in [
+        (false, "k1"),
+        (true, "k1"),
+        (false, "\"k1\""),
+        (true, "\"k1\""),
+    ] {
         let directory = tempfile::tempdir().unwrap();
         let links = ["a", "b"].map(|name| directory.path().join(name));
         let apis = links
@@ -885,7 +891,10 @@ fn probe_is_repeated_if_its_address_does_not_accept_the_retry() {
             });
         }
 
-        proxy.send(&Req::pay("k1")).expect(200, "", "replayed");
+        let retry = Req::pay("k1")
+            .without("idempotency-key")
+            .header("Idempotency-Key", key);
+        proxy.send(&retry).expect(200, "", "replayed");
         assert_eq!(apis.iter().flat_map(Api::payments).count(), 1);
     }
 }
