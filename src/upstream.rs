@@ -14,6 +14,7 @@
 //! overrides (`health_check`).
 
 mod body;
+pub(crate) mod coding;
 mod connect;
 mod endpoint;
 mod endpoints;

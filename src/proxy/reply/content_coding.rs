@@ -6,8 +6,6 @@
 //!    is thus detected before any header is sent, and can be replayed as stored.
 //! 3. [`DecodedBody::attach_to`] decodes it again, chunk by chunk, as the client reads it.
 
-mod coding;
-
 use std::{io::Read, mem};
 
 use bytes::Bytes;
@@ -19,7 +17,6 @@ use oncegate_core::idempotency::{
     HeaderList, Overload, StoredBody, StoredResponse, record::response::UNREQUESTED_CODING_HEADER,
 };
 
-use self::coding::{Coding, Decoder, applied};
 use crate::{
     BoxError,
     proxy::body::{Body, SEND_BUFFER_BYTES, StreamingMemory},
@@ -28,7 +25,10 @@ use crate::{
         memory_budget::{MemoryBudget, Need, Reservation},
     },
     telemetry::log::with_sources,
-    upstream::headers::{list, list_members},
+    upstream::{
+        coding::{Coding, Decoder, applied},
+        headers::{list, list_members},
+    },
 };
 
 const CHUNK_BYTES: u64 = 32 << 10;

@@ -35,7 +35,7 @@ const BASE_MEMORY: usize = 64 << 10;
 
 const BROTLI_INPUT_BUFFER_BYTES: usize = 4096;
 
-pub(super) type Decoder = Box<dyn Read + Send>;
+pub(crate) type Decoder = Box<dyn Read + Send>;
 
 /// A content coding that the proxy can decode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString)]
@@ -50,11 +50,11 @@ pub(crate) enum Coding {
 }
 
 impl Coding {
-    pub(super) fn from_name(name: &[u8]) -> Option<Self> {
+    pub(crate) fn from_name(name: &[u8]) -> Option<Self> {
         str::from_utf8(name).ok()?.parse().ok()
     }
 
-    pub(super) fn decoder(self, encoded: Bytes) -> Decoder {
+    pub(crate) fn decoder(self, encoded: Bytes) -> Decoder {
         match self {
             Self::Gzip => Box::new(MultiGzDecoder::new(encoded.reader())),
             Self::Deflate if has_zlib_header(&encoded) => {
@@ -84,7 +84,7 @@ impl Coding {
     ///
     /// # Errors
     /// Fails if `encoded` is corrupt, or decodes to more than [`MAX_DECODED_BYTES`].
-    pub(super) async fn measure(self, encoded: Bytes) -> io::Result<u64> {
+    pub(crate) async fn measure(self, encoded: Bytes) -> io::Result<u64> {
         // The decoder's buffers are outside the memory budget, so it is created inside the closure,
         // which runs only with a permit of `MEASURING`.
         let count = move || {
@@ -101,7 +101,7 @@ impl Coding {
     }
 
     /// Estimates the bytes of memory needed to produce `length` bytes of output.
-    pub(super) fn memory_for(self, length: u64) -> usize {
+    pub(crate) fn memory_for(self, length: u64) -> usize {
         let window = match self {
             Self::Gzip | Self::Deflate => DEFLATE_WINDOW,
             Self::Brotli => BROTLI_WINDOW,
@@ -116,7 +116,7 @@ impl Coding {
 }
 
 /// Returns the `names` in a `Content-Encoding` other than `identity`, which changes nothing.
-pub(super) fn applied<'a>(names: impl Iterator<Item = &'a [u8]>) -> impl Iterator<Item = &'a [u8]> {
+pub(crate) fn applied<'a>(names: impl Iterator<Item = &'a [u8]>) -> impl Iterator<Item = &'a [u8]> {
     names.filter(|name| !name.eq_ignore_ascii_case(b"identity"))
 }
 
