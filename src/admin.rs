@@ -5,19 +5,27 @@
 //! checks, `/metrics` and static files are unauthenticated. All other endpoints require the admin
 //! token and are disabled without one.
 
+pub(crate) mod age;
 pub(crate) mod api_types;
 mod audit;
 pub(crate) mod auth;
 mod console;
 mod error;
 mod extract;
+pub(crate) mod printable;
 mod problems;
 mod readiness;
 mod records;
 mod server;
 pub(crate) mod token_file;
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+};
 
 use arc_swap::ArcSwap;
 use axum::{
@@ -61,6 +69,8 @@ pub struct Settings {
     pub token: Option<String>,
     /// The file that supplies the token if `token` is `None`.
     pub token_file: Option<TokenFile>,
+    /// Whether `GET /records/{id}/response` is allowed.
+    pub show_responses: bool,
 }
 
 impl Settings {
@@ -99,6 +109,7 @@ pub(crate) struct ReloadRequest {
 
 pub(crate) struct Admin {
     auth: Arc<Auth>,
+    show_responses: AtomicBool,
     readiness_check: ReadinessCheck,
     store: Arc<Store>,
     shutdown: Shutdown,
@@ -113,7 +124,7 @@ pub(crate) struct Admin {
 }
 
 impl Admin {
-    /// Creates the admin API. It has no token until [`Self::set_token`]. `reloads` gets each
+    /// Creates the admin API. It has no token until [`Self::apply_settings`]. `reloads` gets each
     /// `POST /reload`, and `report` answers `GET /report`.
     pub(crate) fn new(
         store: Arc<Store>,
@@ -126,6 +137,7 @@ impl Admin {
         let readiness_check = ReadinessCheck::new(Arc::clone(&store), shutdown.clone());
         Arc::new(Self {
             auth: Arc::default(),
+            show_responses: AtomicBool::new(false),
             readiness_check,
             store,
             shutdown,
@@ -138,8 +150,9 @@ impl Admin {
         })
     }
 
-    /// Applies a new token. Changing the listen address requires a restart.
-    pub(crate) fn set_token(&self, settings: &Settings) {
+    /// Applies `settings`, except for the listen address, which requires a restart.
+    pub(crate) fn apply_settings(&self, settings: &Settings) {
+        self.show_responses.store(settings.show_responses, Relaxed);
         self.auth.set_token(settings.token.as_deref());
     }
 
@@ -324,6 +337,8 @@ async fn overview(State(admin): State<Arc<Admin>>) -> impl IntoResponse {
     Json(json!({
         "version": env!("CARGO_PKG_VERSION"),
         "since": timestamp::rfc3339(admin.metrics.started_at),
+        "now": timestamp::rfc3339(timestamp::now()),
+        "show_responses": admin.show_responses.load(Relaxed),
         "ready": descriptions.is_empty(),
         "reasons": descriptions,
         "routes": admin.metrics.route_totals(),

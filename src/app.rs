@@ -270,7 +270,7 @@ impl App {
             report,
             unknown,
         );
-        admin.set_token(&settings.admin);
+        admin.apply_settings(&settings.admin);
         admin.configure(&settings.store, &settings.routes, verifier.clone());
         scrape_metrics::register_server(&metrics, &server);
 

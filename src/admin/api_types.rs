@@ -4,8 +4,10 @@
 
 use std::collections::BTreeMap;
 
+use oncegate_core::idempotency::protocol::operator;
 use serde::{Deserialize, Serialize};
 
+use super::age::Age;
 pub(crate) use crate::store::backend::listing::MAX_PAGE_SIZE;
 
 /// The query string of `POST /reload`.
@@ -33,6 +35,10 @@ pub(crate) struct ListQuery {
     pub(crate) state: Option<RecordState>,
     pub(crate) route: Option<String>,
     pub(crate) search: Option<String>,
+    /// Comma-separated patterns for [`RecordInfo::upstream_status`], such as `404,5xx`.
+    pub(crate) status: Option<String>,
+    pub(crate) older_than: Option<Age>,
+    pub(crate) newer_than: Option<Age>,
     /// Whether completed records get [`RecordInfo::upstream_status`], which costs a read of each.
     pub(crate) upstream_status: Option<bool>,
     pub(crate) cursor: Option<String>,
@@ -116,6 +122,14 @@ pub(crate) struct RecordInfo {
     pub(crate) problem: Option<String>,
 }
 
+impl RecordInfo {
+    /// Returns the API's status if the record is a [stored error](operator::Seen::StoredError).
+    pub(crate) fn stored_error(&self) -> Option<u16> {
+        self.upstream_status
+            .filter(|status| self.state == RecordState::Completed && operator::is_error(*status))
+    }
+}
+
 /// The response to `GET /records/{id}`. If the record is unreadable, it has only the members of
 /// `info`.
 #[derive(Default, Serialize, Deserialize)]
@@ -145,6 +159,39 @@ pub(crate) struct ResponseInfo {
     pub(crate) reason: Option<String>,
 }
 
+/// The response to `GET /records/{id}/response`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ShownResponse {
+    pub(crate) status: u16,
+    pub(crate) content_type: Option<String>,
+    #[serde(flatten)]
+    pub(crate) body: ShownBody,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) truncated: bool,
+    /// Why the body is shown as it is stored, with its content coding.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) problem: Option<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum ShownBody {
+    /// `None` if the body was not stored.
+    #[serde(rename = "body")]
+    Text(Option<String>),
+    #[serde(rename = "body_base64")]
+    Base64(String),
+}
+
+/// The states in which a record can be resolved.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum SeenState {
+    #[default]
+    Unknown,
+    /// A [stored error](RecordInfo::stored_error).
+    Completed,
+}
+
 /// The body of `POST /records/{id}/resolve`. `status`, `body` and `content_type` describe the
 /// response to replay.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -153,6 +200,9 @@ pub(crate) struct ResolveRequest {
     pub(crate) executed: bool,
     /// If set, the record is resolved only if it still has this [`RecordInfo::attempt`].
     pub(crate) attempt: Option<String>,
+    /// The record is resolved only if it is still in this state.
+    #[serde(default)]
+    pub(crate) state: SeenState,
     pub(crate) status: Option<u16>,
     pub(crate) body: Option<String>,
     pub(crate) content_type: Option<String>,
@@ -185,8 +235,8 @@ pub(crate) struct PurgeRequest {
     /// Codes such as `404` or classes such as `4xx`.
     #[serde(default)]
     pub(crate) status: Vec<String>,
-    pub(crate) older_than_seconds: Option<u64>,
-    pub(crate) newer_than_seconds: Option<u64>,
+    pub(crate) older_than: Option<Age>,
+    pub(crate) newer_than: Option<Age>,
     #[serde(default)]
     pub(crate) dry_run: bool,
     pub(crate) reason: Option<String>,

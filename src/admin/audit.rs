@@ -69,6 +69,30 @@ pub(super) fn requested(peer: SocketAddr, action: &str, message: &str) {
     tracing::info!(target: AUDIT_TARGET, audit = true, %peer, action, "{message}");
 }
 
+/// Logs a request for a stored response, which was shown unless there is an `error`.
+pub(super) fn response_read(
+    peer: SocketAddr,
+    record_id: RecordId,
+    route: Option<&str>,
+    error: Option<&str>,
+) {
+    let message = match error {
+        None => "response read by operator",
+        Some(_) => "operator action failed",
+    };
+
+    tracing::info!(
+        target: AUDIT_TARGET,
+        audit = true,
+        %peer,
+        action = "read",
+        %record_id,
+        route,
+        error,
+        "{message}"
+    );
+}
+
 /// Logs one purge request, which deleted `purged` records before it ended or failed with `error`.
 pub(super) fn purge_ended(
     peer: SocketAddr,
@@ -85,8 +109,8 @@ pub(super) fn purge_ended(
         action = "purge",
         route = request.route,
         statuses,
-        older_than_seconds = request.older_than_seconds,
-        newer_than_seconds = request.newer_than_seconds,
+        older_than = request.older_than.map(|age| age.to_string()),
+        newer_than = request.newer_than.map(|age| age.to_string()),
         purged,
         reason = request.reason,
         error,

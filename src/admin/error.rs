@@ -112,6 +112,25 @@ impl From<ActionError> for ApiError {
                 "The outcome is already known, so the record cannot be resolved. Use `release` to \
                  delete it.",
             ),
+            ActionError::OtherAttempt => Self::conflict(
+                "The operation was attempted again after you read the record, so `attempt` no \
+                 longer matches. Your change was not applied. Check whether the new attempt was \
+                 executed.",
+            ),
+            ActionError::NotUnknown => Self::conflict(
+                "The outcome is not unknown: the API has answered with an error, which is stored. \
+                 Your change was not applied. Check again whether the operation was executed. \
+                 Then resolve it with its `attempt` and `\"state\": \"completed\"` (--attempt and \
+                 --stored-error).",
+            ),
+            ActionError::NotStoredError => Self::conflict(
+                "The record is not a stored error: its outcome is unknown. Your change was not \
+                 applied. Read the record, and check it again.",
+            ),
+            ActionError::ResponseRequired => Self::conflict(
+                "The API has refused this request with a 4xx status. If it was executed \
+                 nevertheless, supply the response that retries should get, with `status`.",
+            ),
             ActionError::Unreadable => Self::conflict(
                 "The record cannot be read. If its `problem` is that it needs a newer release or \
                  another key, use that. Otherwise `release` with `\"force\": true` deletes it, and \

@@ -9,13 +9,13 @@ use http::{StatusCode, header, request::Parts};
 use oncegate_core::idempotency::RecordId;
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::error::ApiError;
+use super::{error::ApiError, printable::escaped};
 
 /// A JSON request or response body.
 ///
-/// Unlike `axum::Json`, it ends responses with a newline and accepts any `Content-Type`, which
-/// suits `curl`. Checking that header would only block cross-site requests, which already fail
-/// because they lack the admin token.
+/// Unlike `axum::Json`, it suits `curl`: a response is safe for a terminal and ends with a newline,
+/// and a request can have any `Content-Type`. Checking that header would only block cross-site
+/// requests, which already fail because they lack the admin token.
 pub(super) struct Json<T>(pub(super) T);
 
 impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Json<T> {
@@ -45,7 +45,10 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Json<T> {
 impl<T: Serialize> IntoResponse for Json<T> {
     fn into_response(self) -> Response {
         match serde_json::to_string(&self.0) {
-            Ok(text) => ([(header::CONTENT_TYPE, "application/json")], text + "\n").into_response(),
+            Ok(text) => {
+                let headers = [(header::CONTENT_TYPE, "application/json")];
+                (headers, escaped(&text) + "\n").into_response()
+            }
             Err(error) => ApiError::internal(format!("Cannot serialize the response: {error}."))
                 .into_response(),
         }

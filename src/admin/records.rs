@@ -1,14 +1,16 @@
-//! The routes and handlers of the `/records` endpoints: list, show, resolve, release, purge and
-//! reindex.
+//! The routes and handlers of the `/records` endpoints: list, show, response, resolve, release,
+//! purge and reindex.
 //!
-//! Responses never include credentials, the fingerprint, the fencing token, or stored headers and
-//! body. The caller appears only as a hash, and the key only if it is a reference. The rules for
-//! which changes are allowed are in `idempotency::protocol::operator`.
+//! Responses never include credentials, the fingerprint, or the fencing token, and only [`response`]
+//! shows a stored body. The caller appears only as a hash, and the key only if it is a reference.
+//! The rules for which changes are allowed are in `idempotency::protocol::operator`.
 
 mod change;
+mod filter;
 mod list;
 mod purge;
 mod resolve_release;
+mod response;
 mod view;
 
 use std::{net::SocketAddr, sync::Arc};
@@ -43,6 +45,7 @@ pub(super) fn router() -> Router<Arc<Admin>> {
         .route("/records/reindex", post(reindex))
         .route("/records/purge", post(purge))
         .route("/records/{id}", get(show))
+        .route("/records/{id}/response", get(response::show))
         .route(
             "/records/{id}/resolve",
             post(resolve_or_release::<ResolveRequest>),
@@ -122,7 +125,7 @@ mod tests {
     use http::StatusCode;
     use oncegate_core::idempotency::{
         StoredBody, StoredResponse,
-        protocol::operator::{OperatorAction, Resolution},
+        protocol::operator::{OperatorAction, Resolution, Seen},
     };
     use serde::de::DeserializeOwned;
 
@@ -167,7 +170,7 @@ mod tests {
 
     #[track_caller]
     fn response_of(action: OperatorAction) -> StoredResponse {
-        let OperatorAction::Resolve(Resolution::Executed(Some(response))) = action else {
+        let OperatorAction::Resolve(_, Resolution::Executed(Some(response))) = action else {
             panic!("expected a stored response, got {action:?}");
         };
         response
@@ -183,6 +186,7 @@ mod tests {
             "state=unknown",
             "state=unreadable&limit=500",
             "route=a+b%2Fc",
+            "older_than=30m&newer_than=2026-12-01T03:00:00%2B01:00",
             "cursor=",
             "cursor=s0-1f&limit=1",
             &id_cursor,
@@ -196,6 +200,7 @@ mod tests {
             ("=x", "``"),
             ("state=expired", "state: unknown variant"),
             ("state=", "state: unknown variant"),
+            ("older_than=30", "older_than: expected a duration"),
             ("limit=0", "`limit`"),
             ("limit=501", "`limit`"),
             ("limit=many", "limit: "),
@@ -242,6 +247,8 @@ mod tests {
         let cases = [
             (r#""executed": false"#, "executed"),
             (r#""force": true"#, "`force`"),
+            (r#""state": "claimed""#, "`unknown` or `completed`"),
+            (r#""state": "completed""#, "requires `attempt`"),
             (r#""body": "x""#, "status"),
             (r#""content_type": "a/b""#, "status"),
             (r#""status": 99"#, "99"),
@@ -311,13 +318,13 @@ mod tests {
         let executed = resolve_action(r#"{"executed": true, "reason": "r"}"#);
         assert_eq!(
             executed,
-            OperatorAction::Resolve(Resolution::Executed(None))
+            OperatorAction::Resolve(Seen::Unknown(None), Resolution::Executed(None))
         );
 
         let not_executed = resolve_action(r#"{"executed": false, "reason": "r"}"#);
         assert_eq!(
             not_executed,
-            OperatorAction::Resolve(Resolution::NotExecuted)
+            OperatorAction::Resolve(Seen::Unknown(None), Resolution::NotExecuted)
         );
 
         let status_only = resolve_action(r#"{"executed": true, "status": 204, "reason": "r"}"#);

@@ -51,7 +51,7 @@ impl Fixture {
             Box::new(Report::default),
             LatestCount::default(),
         );
-        admin.set_token(&settings_with_token(token));
+        admin.apply_settings(&settings_with_token(token));
 
         Self {
             admin,
@@ -106,6 +106,7 @@ fn settings_with_token(token: Option<&str>) -> Settings {
         listen: None,
         token: token.map(str::to_owned),
         token_file: None,
+        show_responses: false,
     }
 }
 
@@ -266,13 +267,15 @@ async fn authorization_requires_single_exact_bearer_token() {
 async fn reload_replaces_token() {
     let fixture = Fixture::new(Some("old"));
 
-    fixture.admin.set_token(&settings_with_token(Some("new")));
+    fixture
+        .admin
+        .apply_settings(&settings_with_token(Some("new")));
     let with_old = fixture.post("/x", &["Bearer old"]).await;
     assert_eq!(with_old.status, StatusCode::UNAUTHORIZED);
     let with_new = fixture.post("/x", &["Bearer new"]).await;
     assert_eq!(with_new.status, StatusCode::NOT_FOUND);
 
-    fixture.admin.set_token(&settings_with_token(None));
+    fixture.admin.apply_settings(&settings_with_token(None));
     let with_removed = fixture.post("/x", &["Bearer new"]).await;
     assert_eq!(with_removed.status, StatusCode::FORBIDDEN);
 }

@@ -250,7 +250,7 @@ impl App {
 
         self.settings = new;
         self.publish_settings();
-        self.admin.set_token(&self.settings.admin);
+        self.admin.apply_settings(&self.settings.admin);
         self.admin.configure(
             &self.settings.store,
             &self.settings.routes,

@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, StatusCode, header, uri::Authority};
-use oncegate_core::idempotency::RecordId;
+use oncegate_core::idempotency::{RecordId, WallMillis};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -78,6 +78,13 @@ impl AdminClient {
             (StatusCode::NOT_FOUND, Some(_)) => Ok(None),
             (status, json) => Err(status_error(&self.address, status, json.as_ref())),
         }
+    }
+
+    /// Returns the time on the instance's clock.
+    pub(super) fn now(&self) -> Result<WallMillis, CliError> {
+        let overview: Value = self.get("/overview")?;
+        let now = overview["now"].as_str().and_then(WallMillis::from_rfc3339);
+        now.ok_or_else(|| CliError::unavailable(UNEXPECTED_RESPONSE))
     }
 
     /// Returns the pages of `GET /records` with these filters. The iterator ends after the first
@@ -212,7 +219,7 @@ pub(super) struct AdminArgs {
 
     /// Admin API address as HOST:PORT [default: admin.listen, or 127.0.0.1:9180]
     #[arg(long, value_name = "ADDR", value_parser = parse_address)]
-    admin: Option<String>,
+    pub(super) admin: Option<String>,
 
     /// Admin token. Prefer the environment variable, because other users can see command lines
     /// [default: admin.token, then admin.token_file]

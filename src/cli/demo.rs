@@ -141,7 +141,7 @@ upstream.url = "http://${API}"
 upstream.health_uri = "/health"
 # The disk is often busy after a build. With the default timeout, a slow sync would cause 503s.
 store.timeout = "5s"
-admin = { listen = "${ADMIN}", token = "${TOKEN}" }
+admin = { listen = "${ADMIN}", token = "${TOKEN}", show_responses = true }
 defaults.anonymous = "share"
 
 [[route]]

@@ -5,6 +5,7 @@ mod list;
 mod purge;
 mod record_commands;
 mod record_selector;
+mod response;
 mod shared_reference;
 mod verdict_file;
 
@@ -17,11 +18,11 @@ use super::{
     output::{self, Format},
 };
 
-/// Inspect records and resolve unknown outcomes
+/// Inspect records, and resolve unknown outcomes and stored errors
 ///
 /// oncegate stores one record for each caller and idempotency key. These commands access the
 /// records through the admin API of a running instance and require the admin token. They never show
-/// credentials or response bodies.
+/// credentials, and show a response only with `keys show --response`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     #[command(subcommand)]
@@ -109,6 +110,16 @@ mod tests {
     }
 
     #[test]
+    fn resolving_a_stored_error_requires_its_attempt() {
+        assert!(parses(
+            "resolve ID --not-executed --stored-error --attempt a --reason r"
+        ));
+        assert!(!parses(
+            "resolve ID --not-executed --stored-error --reason r"
+        ));
+    }
+
+    #[test]
     fn resolve_from_file_excludes_the_options_for_one_record() {
         assert!(parses("resolve --from f --dry-run"));
 
@@ -120,6 +131,7 @@ mod tests {
             "--body=x",
             "--route=r",
             "--attempt=a",
+            "--stored-error",
         ] {
             assert!(!parses(&format!("resolve --from f {other}")), "{other}");
         }

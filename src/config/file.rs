@@ -297,6 +297,10 @@ pub(super) struct Admin {
     /// file](configuration.md#default-paths) depends on where the configuration is.
     #[schemars(extend("default" = "oncegate.token"))]
     pub(super) token_file: Located<Option<PathBuf>>,
+    /// Whether the admin token can read stored responses, including those that were stored while
+    /// this was off. Each read is in the audit log.
+    #[schemars(extend("default" = false))]
+    pub(super) show_responses: Located<bool>,
 }
 
 /// The `[limits]` section: resource limits for one instance.

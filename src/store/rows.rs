@@ -242,8 +242,8 @@ impl RowCodec {
             // `Unreachable` could let the request bypass the store although its record exists, so
             // such errors become `Indeterminate`.
             Err(ReadError::Store(error)) => Err(error.for_existing_record()),
-            // Claims and unknown outcomes are overwritten in normal use. A completed record never
-            // is, so it must have been deleted before the new one was written.
+            // Claims and unknown outcomes are overwritten in normal use. A completed record is
+            // only by an operator's verdict. Otherwise it was deleted before the new one was written.
             Err(ReadError::Changed) => {
                 if is_completed {
                     check_may_have_expired(&stored, started)?;

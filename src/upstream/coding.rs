@@ -15,9 +15,9 @@ use crate::runtime::blocking;
 /// [`Coding::measure`] fails for a body that decodes to more than this.
 const MAX_DECODED_BYTES: u64 = 64 << 20;
 
-/// Limits the concurrent calls of [`Coding::measure`]. They cannot use the memory budget, because
-/// the memory that they need is not known in advance.
-static MEASURING: Semaphore = Semaphore::const_new(2);
+/// Limits the concurrent calls of [`Coding::measure`] and [`Coding::decode_start`]. They cannot use
+/// the memory budget, because the memory that they need is not known in advance.
+static UNBUDGETED: Semaphore = Semaphore::const_new(2);
 
 // A decoder's *window* is the recent output that it keeps, because later input can refer to it.
 
@@ -86,18 +86,31 @@ impl Coding {
     /// Fails if `encoded` is corrupt, or decodes to more than [`MAX_DECODED_BYTES`].
     pub(crate) async fn measure(self, encoded: Bytes) -> io::Result<u64> {
         // The decoder's buffers are outside the memory budget, so it is created inside the closure,
-        // which runs only with a permit of `MEASURING`.
+        // which runs only with a permit of `UNBUDGETED`.
         let count = move || {
             let mut decoder = self.decoder(encoded).take(MAX_DECODED_BYTES + 1);
             io::copy(&mut decoder, &mut io::sink())
         };
-        let length = blocking::run_limited(&MEASURING, count).await??;
+        let length = blocking::run_limited(&UNBUDGETED, count).await??;
 
         if length > MAX_DECODED_BYTES {
             let message = format!("the decoded body exceeds {} MiB", MAX_DECODED_BYTES >> 20);
             return Err(io::Error::other(message));
         }
         Ok(length)
+    }
+
+    /// Returns the first `limit` bytes of the decoded content, and does not decode the rest.
+    ///
+    /// # Errors
+    /// Fails if that part of `encoded` is corrupt.
+    pub(crate) async fn decode_start(self, encoded: Bytes, limit: usize) -> io::Result<Vec<u8>> {
+        let decode = move || {
+            let mut content = Vec::new();
+            let mut decoder = self.decoder(encoded).take(limit as u64);
+            decoder.read_to_end(&mut content).map(|_| content)
+        };
+        blocking::run_limited(&UNBUDGETED, decode).await?
     }
 
     /// Estimates the bytes of memory needed to produce `length` bytes of output.

@@ -459,6 +459,17 @@ pub(crate) fn list(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item 
     headers.get_all(name).into_iter().flat_map(list_members)
 }
 
+/// Returns the members of a comma-separated header, like [`list`] but for `stored` headers.
+pub(crate) fn stored_list(
+    stored: &[(HeaderName, HeaderValue)],
+    wanted: HeaderName,
+) -> impl Iterator<Item = &[u8]> {
+    stored
+        .iter()
+        .filter(move |(name, _)| *name == wanted)
+        .flat_map(|(_, value)| list_members(value))
+}
+
 fn only_line(headers: &HeaderMap, name: HeaderName) -> Option<&[u8]> {
     let mut lines = headers.get_all(name).into_iter();
     let first = lines.next()?;

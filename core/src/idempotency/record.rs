@@ -17,6 +17,7 @@ pub mod response;
 use std::{sync::Arc, time::Duration};
 
 use http::StatusCode;
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 use self::{details::RequestDetails, response::StoredResponse};
 use super::identity::{caller::CallerTag, fingerprint::Fingerprint, stamp::Stamp};
@@ -38,6 +39,21 @@ impl StoreTime {
 pub struct WallMillis(pub u64);
 
 impl WallMillis {
+    /// Parses a time with any offset (RFC 3339 §5.6), or returns `None` if `text` is not one. A time
+    /// before 1970 is clamped.
+    pub fn from_rfc3339(text: &str) -> Option<Self> {
+        let time = OffsetDateTime::parse(text, &Rfc3339).ok()?;
+        let millis = time.unix_timestamp_nanos() / 1_000_000;
+        Some(Self(u64::try_from(millis).unwrap_or(0)))
+    }
+
+    /// Returns the time that is `duration` earlier, but not before 1970.
+    #[must_use]
+    pub fn before(self, duration: Duration) -> Self {
+        let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        Self(self.0.saturating_sub(millis))
+    }
+
     /// Returns the time elapsed since `earlier`, or zero if the clock went backwards.
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
@@ -57,7 +73,7 @@ pub enum Resolver {
 
 impl Resolver {
     /// Returns the prefix that marks this resolver's tokens. A random token matches it with
-    /// probability 2^-32, so the prefix is used only for reporting, never for a safety decision.
+    /// probability 2^-32, so a match never allows anything. It is reported, or refuses a verdict.
     fn token_prefix(self) -> [u8; 4] {
         match self {
             Self::Operator => *b"oper",
@@ -291,6 +307,17 @@ impl Record {
             State::Claimed => false,
             State::Unknown { reason, .. } => reason != UnknownReason::LeaseExpired,
             State::Completed(_) => true,
+        }
+    }
+
+    /// Returns the status with which the API has completed the record. A cancelled or resolved
+    /// record has none, because its stored status is not the API's answer to the request.
+    pub fn api_status(&self) -> Option<StatusCode> {
+        match &self.state {
+            State::Completed(response) if response.is_cancellation() => None,
+            State::Completed(_) if self.token.resolver().is_some() => None,
+            State::Completed(response) => response.status,
+            State::Claimed | State::Unknown { .. } => None,
         }
     }
 

@@ -7,11 +7,11 @@ use oncegate_core::idempotency::{
     StoredBody, StoredResponse,
     protocol::{
         claim::Attempt,
-        operator::{OperatorAction, Resolution},
+        operator::{OperatorAction, Resolution, Seen},
     },
 };
 
-use crate::admin::api_types::{ReleaseRequest, ResolveRequest};
+use crate::admin::api_types::{ReleaseRequest, ResolveRequest, SeenState};
 
 const MAX_REASON_CHARS: usize = 500;
 
@@ -21,9 +21,6 @@ const FINAL_STATUSES: Range<u16> = 200..600;
 pub(super) struct Change {
     pub(super) action: OperatorAction,
     pub(super) reason: String,
-    /// The attempt that the operator checked, if given. It keeps the change from being applied to a
-    /// retry that has taken over the record since.
-    pub(super) attempt: Option<Attempt>,
 }
 
 impl TryFrom<ReleaseRequest> for Change {
@@ -36,7 +33,6 @@ impl TryFrom<ReleaseRequest> for Change {
         Ok(Self {
             action: OperatorAction::Release { force },
             reason,
-            attempt: None,
         })
     }
 }
@@ -58,13 +54,19 @@ impl TryFrom<ResolveRequest> for Change {
             .map(str::parse::<Attempt>)
             .transpose()
             .map_err(|error| format!("{error}."))?;
+        let seen = match (request.state, attempt) {
+            (SeenState::Unknown, _) => Seen::Unknown(attempt),
+            (SeenState::Completed, Some(attempt)) => Seen::StoredError(attempt),
+            (SeenState::Completed, None) => {
+                return Err("`\"state\": \"completed\"` requires `attempt`.".to_owned());
+            }
+        };
         let reason = check_reason(request.reason.as_deref())?;
         let resolution = resolution(request)?;
 
         Ok(Self {
-            action: OperatorAction::Resolve(resolution),
+            action: OperatorAction::Resolve(seen, resolution),
             reason,
-            attempt,
         })
     }
 }

@@ -9,11 +9,15 @@ use futures_util::future::join_all;
 use oncegate_core::idempotency::{WallMillis, record::details::RequestDetails};
 use tokio::time::Instant;
 
-use super::view;
+use super::{
+    filter::{Period, Statuses},
+    view,
+};
 use crate::{
     admin::{
         api_types::{ListQuery, MAX_PAGE_SIZE, RecordInfo, RecordPage, RecordState},
         error::ApiError,
+        printable::printable,
     },
     store::{Cursor, ListedRecord, Page, Store, StoreError, backend::Selection},
     telemetry::timestamp,
@@ -36,7 +40,9 @@ const TIME_BUDGET: Duration = Duration::from_secs(1);
 pub(super) async fn page(store: &Store, query: &ListQuery) -> Result<RecordPage, ApiError> {
     let mut cursor = parse_cursor(query.cursor.as_deref())?;
     let mut limit = check_limit(query.limit)?;
-    if query.upstream_status == Some(true) {
+    let statuses = Statuses::parse(query.status.iter().flat_map(|list| list.split(',')))?;
+    let period = Period::new(query.older_than, query.newer_than)?;
+    if needs_status(query) {
         // Reading more responses, if they are large, could outlast the client's timeout.
         limit = limit.min(DEFAULT_LIMIT);
     }
@@ -47,6 +53,7 @@ pub(super) async fn page(store: &Store, query: &ListQuery) -> Result<RecordPage,
     let mut records = Vec::new();
     for _ in 0..MAX_STORE_PAGES {
         let missing = limit - records.len();
+        let read_at = timestamp::now();
         let page = match read_page(store, query, &cursor, missing).await {
             Ok(Some(page)) => page,
             Ok(None) => return Err(invalid_cursor()),
@@ -56,12 +63,12 @@ pub(super) async fn page(store: &Store, query: &ListQuery) -> Result<RecordPage,
         };
 
         let mut matching = page.records;
-        matching.retain(|entry| matches_query(query, entry));
+        matching.retain(|entry| matches_query(query, entry) && period.may_include(entry, read_at));
         for entries in matching.chunks(CONCURRENT_RECORDS) {
             let described = entries
                 .iter()
-                .map(|entry| describe(store, query, entry, now));
-            records.extend(join_all(described).await);
+                .map(|entry| describe(store, query, &statuses, entry, now));
+            records.extend(join_all(described).await.into_iter().flatten());
         }
 
         let Some(next) = page.next else {
@@ -117,35 +124,44 @@ async fn read_page(
     Ok(Some(page))
 }
 
+fn needs_status(query: &ListQuery) -> bool {
+    query.upstream_status == Some(true) || query.status.is_some()
+}
+
+/// Returns `None` if the record does not have one of `statuses`.
 async fn describe(
     store: &Store,
     query: &ListQuery,
+    statuses: &Statuses,
     entry: &ListedRecord,
     now: WallMillis,
-) -> RecordInfo {
-    let summary = match &entry.summary {
-        Ok(summary) => summary,
-        Err(error) => return view::unreadable(&entry.id, *error),
+) -> Option<RecordInfo> {
+    let mut info = match &entry.summary {
+        Ok(summary) => view::info(&entry.id, summary, now),
+        Err(error) => view::unreadable(&entry.id, *error),
     };
 
-    let mut info = view::info(&entry.id, summary, now);
-    if query.upstream_status != Some(true) || info.state != RecordState::Completed {
-        return info;
+    // A summary lacks the status, because that is compressed or encrypted with the response.
+    if let Ok(summary) = &entry.summary
+        && info.state == RecordState::Completed
+        && needs_status(query)
+    {
+        match store.read(&entry.id).await {
+            Ok(Some(stored)) if stored.record.token == summary.token => {
+                info = view::info_with_status(&entry.id, &stored, now);
+            }
+            // The record has expired or been replaced since it was listed.
+            Ok(_) => {}
+            // The record may have one of `statuses`, so it is listed.
+            Err(error) => {
+                info.problem
+                    .get_or_insert_with(|| format!("the status cannot be read: {error}"));
+                return Some(info);
+            }
+        }
     }
 
-    // A summary lacks the status, because that is compressed or encrypted with the response.
-    match store.read(&entry.id).await {
-        Ok(Some(stored)) if stored.record.token == summary.token => {
-            view::info_with_status(&entry.id, &stored, now)
-        }
-        // The record has expired or been replaced since it was listed.
-        Ok(_) => info,
-        Err(error) => {
-            info.problem
-                .get_or_insert_with(|| format!("the status cannot be read: {error}"));
-            info
-        }
-    }
+    statuses.include(info.upstream_status).then_some(info)
 }
 
 /// Parses the `cursor` of a request. A missing or empty one stands for the start of the store.
@@ -232,5 +248,5 @@ fn searchable_values(details: &RequestDetails) -> Vec<String> {
 /// replaced as in the values that the API shows, so that a shown value can be searched for. Upper
 /// case is used, because the lower case of a Greek sigma depends on its position in the word.
 fn fold_case(text: &str) -> String {
-    view::printable(text).to_uppercase()
+    printable(text).to_uppercase()
 }

@@ -3,7 +3,7 @@
 //! Both endpoints take these steps:
 //!
 //! 1. Read the record.
-//! 2. Check that its state allows the action, and that it has the attempt that was named.
+//! 2. Check that its state allows the action, and that it is what the operator has seen.
 //! 3. Write with compare-and-swap. If the record has changed since step 1, the operator gets 409
 //!    and the newer record is preserved.
 //! 4. Log the change or the failure in the audit log.
@@ -13,10 +13,7 @@ use std::{net::SocketAddr, time::Duration};
 use http::StatusCode;
 use oncegate_core::idempotency::{
     ClaimToken, Expect, RecordId, RecordSummary, State, StoredRecord, SwapResult, Write,
-    protocol::{
-        claim::Attempt,
-        operator::{self, ActionError, Lookup, OperatorAction},
-    },
+    protocol::operator::{self, ActionError, Lookup, OperatorAction},
     record::Resolver,
 };
 
@@ -64,7 +61,6 @@ impl NewState {
 
 enum Failure {
     NotAllowed(ActionError),
-    OtherAttempt,
     Store(StoreError),
     ChangedConcurrently { current_state: &'static str },
 }
@@ -124,7 +120,7 @@ impl Change {
 
     fn audit_entry(&self, peer: SocketAddr, record_id: RecordId) -> AuditEntry<'_> {
         let (action, force) = match self.action {
-            OperatorAction::Resolve(_) => ("resolve", false),
+            OperatorAction::Resolve(..) => ("resolve", false),
             OperatorAction::Release { force } => ("release", force),
         };
 
@@ -149,15 +145,6 @@ impl Change {
     ) -> Result<NewState, Failure> {
         let (expect, write) =
             operator::decide(&self.action, current, operator_token).map_err(Failure::NotAllowed)?;
-
-        // A new attempt may start after this check. It then has another claim token, so the swap,
-        // which expects the token of `current`, fails.
-        if let Some(named_attempt) = self.attempt
-            && let Lookup::Record(stored) = current
-            && named_attempt != Attempt::new(stored.record.token, stored.record.started_at)
-        {
-            return Err(Failure::OtherAttempt);
-        }
 
         // Every write that does not complete the record leads to its deletion.
         let new_state = match write.record().map(|record| &record.state) {
@@ -278,7 +265,11 @@ impl Failure {
             Self::NotAllowed(ActionError::InProgress) => "request still in progress",
             Self::NotAllowed(ActionError::AlreadyCompleted) => "outcome already known",
             Self::NotAllowed(ActionError::Unreadable) => "record is unreadable",
-            Self::OtherAttempt => "record belongs to another attempt",
+            Self::NotAllowed(ActionError::OtherAttempt) => "record belongs to another attempt",
+            Self::NotAllowed(ActionError::NotUnknown | ActionError::NotStoredError) => {
+                "record is in another state"
+            }
+            Self::NotAllowed(ActionError::ResponseRequired) => "response required",
             Self::Store(error) => describe_write_error(error),
             Self::ChangedConcurrently { .. } => "record changed concurrently",
         }
@@ -289,11 +280,6 @@ impl From<Failure> for ApiError {
     fn from(failure: Failure) -> Self {
         match failure {
             Failure::NotAllowed(error) => error.into(),
-            Failure::OtherAttempt => Self::conflict(
-                "The operation was attempted again after you read the record, so `attempt` no \
-                 longer matches. Your change was not applied. Check whether the new attempt was \
-                 executed.",
-            ),
             Failure::Store(error) => error.into(),
             Failure::ChangedConcurrently { current_state } => Self::conflict(format!(
                 "The record changed concurrently and is now {current_state}. Your change was not \

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use oncegate_core::idempotency::{
-    RecordId, RecordSummary, State, StateKind, StoredBody, StoredRecord, StoredResponse,
-    UnknownReason, WallMillis,
+    RecordId, RecordSummary, StateKind, StoredBody, StoredRecord, StoredResponse, UnknownReason,
+    WallMillis,
     protocol::claim::Attempt,
     record::{
         Resolver,
@@ -15,7 +15,10 @@ use oncegate_core::idempotency::{
 };
 
 use crate::{
-    admin::api_types::{RecordDetails, RecordInfo, RecordState, ResponseInfo},
+    admin::{
+        api_types::{RecordDetails, RecordInfo, RecordState, ResponseInfo},
+        printable::printable,
+    },
     telemetry::timestamp::rfc3339,
 };
 
@@ -44,12 +47,8 @@ pub(super) fn info_with_status(
 ) -> RecordInfo {
     let mut info = info(id, &RecordSummary::from(stored), now);
 
-    // After a cancellation or a verdict, the stored status is not the API's answer to the request.
-    if let State::Completed(response) = &stored.record.state
-        && !response.is_cancellation()
-        && stored.record.token.resolver().is_none()
-    {
-        info.upstream_status = response.status.map(u16::from);
+    if let Some(status) = stored.record.api_status() {
+        info.upstream_status = Some(status.into());
     }
     info
 }
@@ -84,7 +83,7 @@ pub(super) fn info(id: &RecordId, summary: &RecordSummary, now: WallMillis) -> R
 /// Sets the `*_at` members. They are approximate, because they combine the age that the store
 /// reports (`idle`, the time since the last write) with this instance's wall clock.
 fn add_timestamps(info: &mut RecordInfo, summary: &RecordSummary, now: WallMillis) {
-    let changed_at = now.0.saturating_sub(millis(summary.idle));
+    let changed_at = now.before(summary.idle).0;
     let lease_expires_at = changed_at.saturating_add(millis(summary.lease));
     let expires_at = changed_at.saturating_add(millis(summary.retention));
 
@@ -118,24 +117,6 @@ fn add_request_details(info: &mut RecordInfo, details: &RequestDetails) {
         let problem = "the references cannot be decrypted with store.encryption_key";
         info.problem = Some(problem.to_owned());
     }
-}
-
-/// Replaces the characters with which a client could control a terminal, or hide or reorder the
-/// text around them.
-pub(super) fn printable(text: &str) -> String {
-    let is_unsafe = |character: char| character.is_control() || is_invisible(character);
-    text.replace(is_unsafe, "\u{FFFD}")
-}
-
-fn is_invisible(character: char) -> bool {
-    matches!(
-        character,
-        '\u{061C}' // Arabic letter mark
-        | '\u{200B}'..='\u{200F}' // Zero-width characters and direction marks
-        | '\u{2028}'..='\u{202E}' // Line and paragraph separators, and direction overrides
-        | '\u{2060}'..='\u{206F}' // Word joiner, invisible operators and direction isolates
-        | '\u{FEFF}' // Byte order mark
-    )
 }
 
 pub(super) fn unreadable(id: &RecordId, error: DecodeError) -> RecordInfo {

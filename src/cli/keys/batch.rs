@@ -1,10 +1,14 @@
 //! `oncegate keys resolve --from`: applies a file of verdicts, one record at a time.
 //!
-//! The command is safe to repeat, because the admin API rejects a verdict for any other attempt.
+//! The command is safe to repeat, because the admin API rejects a verdict for any other attempt or
+//! state.
 
 use std::{collections::HashSet, path::Path};
 
-use oncegate_core::idempotency::{RecordId, protocol::claim::Attempt};
+use oncegate_core::idempotency::{
+    RecordId,
+    protocol::{claim::Attempt, operator},
+};
 use serde_json::json;
 
 use super::{
@@ -12,7 +16,7 @@ use super::{
     verdict_file::{self, Row, Verdict},
 };
 use crate::{
-    admin::api_types::{RecordDetails, RecordState, ResolveRequest, StateChange},
+    admin::api_types::{RecordDetails, RecordState, ResolveRequest, SeenState, StateChange},
     cli::{
         Exit,
         admin_client::{AdminArgs, AdminClient},
@@ -168,7 +172,7 @@ fn stopped_at(line: usize, mut error: CliError) -> CliError {
 /// How a row's verdict relates to the current state of its record.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RowCategory {
-    /// The record still has the unknown outcome that the verdict is about.
+    /// The record still has the unknown outcome or the stored error that the verdict is about.
     Applicable,
     /// The record already agrees with the verdict, so there is nothing to do.
     AlreadyApplied,
@@ -201,12 +205,16 @@ impl RowCategory {
 }
 
 const UNREADABLE: &str = "the record is unreadable; see `oncegate keys show`";
-const LATER_ATTEMPT: &str =
-    "a later attempt also has an unknown outcome; export and check it again";
 const IN_PROGRESS: &str = "the request is still in progress";
 
 /// Compares `verdict` with its `record`, which may have changed or disappeared since the export.
 fn compare(verdict: &Verdict, record: Option<&RecordDetails>) -> RowResult {
+    if let Some(record) = record
+        && let Some(status) = record.info.stored_error()
+    {
+        return compare_with_stored_error(verdict, record, status);
+    }
+
     if verdict.request.executed {
         compare_executed(verdict, record)
     } else {
@@ -214,9 +222,46 @@ fn compare(verdict: &Verdict, record: Option<&RecordDetails>) -> RowResult {
     }
 }
 
+fn compare_with_stored_error(verdict: &Verdict, record: &RecordDetails, status: u16) -> RowResult {
+    use RowCategory::{Applicable, Failed};
+
+    if !holds_attempt(record, verdict.attempt) {
+        return Failed.because("a later attempt has stored an error; export and check it again");
+    }
+
+    let request = &verdict.request;
+    match request.state {
+        SeenState::Unknown => Failed.because(
+            "the record has stored an error, but the row's `state` is not `completed`; export and \
+             check it again",
+        ),
+        SeenState::Completed if !request.executed => Applicable.because("not executed"),
+        SeenState::Completed if request.status.is_none() && operator::needs_replacement(status) => {
+            Failed.because("`executed` needs a response to replace a 4xx; fill in `status`")
+        }
+        SeenState::Completed => Applicable.because("executed"),
+    }
+}
+
+fn compare_with_unknown(verdict: &Verdict, is_same_attempt: bool) -> RowResult {
+    use RowCategory::{Applicable, Failed};
+
+    if !is_same_attempt {
+        return Failed.because("a later attempt has an unknown outcome; export and check it again");
+    }
+
+    match verdict.request.state {
+        SeenState::Unknown if verdict.request.executed => Applicable.because("executed"),
+        SeenState::Unknown => Applicable.because("not executed"),
+        SeenState::Completed => Failed.because(
+            "the outcome is unknown, but the row's `state` is `completed`; export and check it again",
+        ),
+    }
+}
+
 fn compare_executed(verdict: &Verdict, record: Option<&RecordDetails>) -> RowResult {
     use RecordState::{Claimed, Completed, Unknown, Unreadable};
-    use RowCategory::{AlreadyApplied, Applicable, Failed};
+    use RowCategory::{AlreadyApplied, Failed};
 
     let Some(record) = record else {
         return Failed.because("the record was released or has expired, so a retry will execute");
@@ -225,8 +270,7 @@ fn compare_executed(verdict: &Verdict, record: Option<&RecordDetails>) -> RowRes
 
     match record.info.state {
         Unreadable => Failed.because(UNREADABLE),
-        Unknown if is_same_attempt => Applicable.because("executed"),
-        Unknown => Failed.because(LATER_ATTEMPT),
+        Unknown => compare_with_unknown(verdict, is_same_attempt),
         Claimed if is_same_attempt => Failed.because(IN_PROGRESS),
         Completed if record.cancelled => {
             Failed.because("the client was told that the operation is cancelled")
@@ -244,11 +288,11 @@ fn compare_executed(verdict: &Verdict, record: Option<&RecordDetails>) -> RowRes
 /// Compares the verdict "not executed" with the record as it is now.
 ///
 /// Applying this verdict deletes the record, which lets the client use the key again. A missing
-/// record, a cancellation, and a later attempt that is running or completed therefore all count as
-/// `AlreadyApplied`.
+/// record, a cancellation, and a later attempt that is running or has succeeded therefore all count
+/// as `AlreadyApplied`.
 fn compare_not_executed(verdict: &Verdict, record: Option<&RecordDetails>) -> RowResult {
     use RecordState::{Claimed, Completed, Unknown, Unreadable};
-    use RowCategory::{AlreadyApplied, Applicable, Failed};
+    use RowCategory::{AlreadyApplied, Failed};
 
     let Some(record) = record else {
         return AlreadyApplied.because("there is no record, so the key is free");
@@ -257,8 +301,7 @@ fn compare_not_executed(verdict: &Verdict, record: Option<&RecordDetails>) -> Ro
 
     match record.info.state {
         Unreadable => Failed.because(UNREADABLE),
-        Unknown if is_same_attempt => Applicable.because("not executed"),
-        Unknown => Failed.because(LATER_ATTEMPT),
+        Unknown => compare_with_unknown(verdict, is_same_attempt),
         Claimed if is_same_attempt => Failed.because(IN_PROGRESS),
         Completed if record.cancelled => {
             AlreadyApplied.because("the client has cancelled the operation")
@@ -295,7 +338,7 @@ fn has_other_response(record: &RecordDetails, request: &ResolveRequest) -> bool 
         return false;
     };
 
-    // The admin API never returns a stored body, so only its length can be compared.
+    // The stored body may not be shown, so only its length is compared.
     let body_length = request.body.as_deref().unwrap_or_default().len();
     stored.status != request.status || stored.bytes != Some(body_length)
 }

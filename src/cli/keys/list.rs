@@ -6,7 +6,10 @@ use serde_json::{Value, json};
 
 use super::{AdminArgs, CliError, Exit};
 use crate::{
-    admin::api_types::{ListQuery, RecordInfo, RecordPage, RecordState},
+    admin::{
+        age::Age,
+        api_types::{ListQuery, RecordInfo, RecordPage, RecordState},
+    },
     cli::output,
 };
 
@@ -16,7 +19,8 @@ use crate::{
 /// expired, for example after a crash, is listed as unknown.
 ///
 /// To resolve many records, export them with `--state unknown --format csv` (or json), fill in each
-/// `verdict`, and pass the file to `keys resolve --from`.
+/// `verdict`, and pass the file to `keys resolve --from`. Export stored errors with
+/// `--state completed --status 5xx` instead.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     #[command(flatten)]
@@ -34,6 +38,20 @@ pub(super) struct Args {
     /// ignoring case
     #[arg(long, value_name = "TEXT")]
     search: Option<String>,
+
+    /// Only list records that the API answered with one of these statuses, such as 400, 411-415 or
+    /// 4xx,5xx
+    #[arg(long, value_name = "STATUS", value_delimiter = ',')]
+    status: Vec<String>,
+
+    /// Only list records last written at least this long ago, such as 12h, or by this time (RFC 3339)
+    #[arg(long, value_name = "DURATION|TIME")]
+    older_than: Option<Age>,
+
+    /// Only list requests that arrived less than this long ago, or after this time, such as
+    /// 2026-12-01T03:00:00Z
+    #[arg(long, value_name = "DURATION|TIME")]
+    newer_than: Option<Age>,
 
     /// Maximum number of records to list
     #[arg(long, value_name = "N")]
@@ -57,13 +75,21 @@ enum Format {
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let client = args.connection.client()?;
     let limit = args.limit.unwrap_or(usize::MAX);
-    let filters = ListQuery {
+    let mut filters = ListQuery {
         state: args.state,
         route: args.route.clone(),
         search: args.search.clone(),
+        status: (!args.status.is_empty()).then(|| args.status.join(",")),
         upstream_status: Some(true),
         ..ListQuery::default()
     };
+
+    // An age would mean a later time for each page.
+    if args.older_than.is_some() || args.newer_than.is_some() {
+        let now = client.now()?;
+        filters.older_than = args.older_than.map(|age| Age::At(age.to_time(now)));
+        filters.newer_than = args.newer_than.map(|age| Age::At(age.to_time(now)));
+    }
 
     let mut listing = Listing::new(limit);
     for page in client.record_pages(filters) {
@@ -233,12 +259,12 @@ const LAST_COLUMNS: [&str; 14] = [
     "reason",
 ];
 
-/// Returns `{"records": [...]}`, with an empty `verdict` in each unknown record.
+/// Returns `{"records": [...]}`, with an empty `verdict` in each record that can be resolved.
 fn to_json(records: &[RecordInfo]) -> Value {
     let mut objects = Vec::new();
     for record in records {
         let mut object = json!(record);
-        if record.state == RecordState::Unknown {
+        if record.state == RecordState::Unknown || record.stored_error().is_some() {
             object["verdict"] = json!("");
         }
         objects.push(object);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use oncegate_core::idempotency::WallMillis;
 use serde_json::json;
 
 use super::{
@@ -9,7 +10,10 @@ use super::{
     list::{describe_request, status_cell},
 };
 use crate::{
-    admin::api_types::{PurgePage, PurgeRequest, RecordInfo},
+    admin::{
+        age::Age,
+        api_types::{PurgePage, PurgeRequest, RecordInfo},
+    },
     cli::{
         admin_client::AdminClient,
         output::{self, pluralize},
@@ -20,8 +24,9 @@ use crate::{
 /// Delete completed records to free space in the store
 ///
 /// Purged keys can execute again: a retry with such a key is forwarded to the API as a new request.
-/// Check the selection with --dry-run first. A record must match every filter. In-progress, unknown
-/// and unreadable records are never deleted.
+/// Check the selection with --dry-run first, and then run the command that it prints. A record must
+/// match every filter. In-progress, unknown and unreadable records are never deleted. To clear stored
+/// errors, use `keys list` and `keys resolve` instead.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("filter").required(true).multiple(true))]
 #[command(group = clap::ArgGroup::new("age").required(true))]
@@ -35,20 +40,21 @@ pub(super) struct Args {
     #[arg(long, value_name = "STATUS", value_delimiter = ',', group = "filter")]
     status: Vec<String>,
 
-    /// Only records completed at least this long ago, such as 12h
-    #[arg(long, value_name = "DURATION", value_parser = parse_seconds, group = "filter")]
-    older_than: Option<u64>,
+    /// Only records completed at least this long ago, such as 12h, or by this time (RFC 3339)
+    #[arg(long, value_name = "DURATION|TIME", group = "filter")]
+    older_than: Option<Age>,
 
-    /// Only requests that arrived less than this long ago, such as since the start of an outage
-    #[arg(long, value_name = "DURATION", value_parser = parse_seconds, groups = ["filter", "age"])]
-    newer_than: Option<u64>,
+    /// Only requests that arrived less than this long ago, or after this time, such as
+    /// 2026-12-01T03:00:00Z
+    #[arg(long, value_name = "DURATION|TIME", groups = ["filter", "age"])]
+    newer_than: Option<Age>,
 
     /// Use no --newer-than. An older record with the same status may belong to a request that had
     /// an effect
     #[arg(long, group = "age")]
     all_ages: bool,
 
-    /// List the matching records, without deleting any
+    /// List the matching records without deleting any, and print the command that deletes them
     #[arg(long)]
     dry_run: bool,
 
@@ -60,16 +66,10 @@ pub(super) struct Args {
     connection: AdminArgs,
 }
 
-fn parse_seconds(text: &str) -> Result<u64, &'static str> {
-    match humantime::parse_duration(text) {
-        Ok(duration) if duration.subsec_nanos() == 0 => Ok(duration.as_secs()),
-        Ok(_) | Err(_) => Err("expected a duration in whole seconds, such as 90s, 30m or 12h"),
-    }
-}
-
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let client = args.connection.client()?;
-    let totals = purge_all_pages(&client, args)?;
+    let mut request = args.to_request(client.now()?);
+    let totals = purge_all_pages(&client, &mut request)?;
 
     if totals.purged_by_route.is_empty()
         && let Some(route) = &args.route
@@ -77,21 +77,86 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     {
         output::print_stderr(&hint);
     }
-    Ok(output::print(&totals.to_text()))
+
+    let mut text = totals.to_text();
+    if args.dry_run {
+        text += &args.confirmation(&request);
+    }
+    Ok(output::print(&text))
 }
 
-fn purge_all_pages(client: &AdminClient, args: &Args) -> Result<Totals, CliError> {
-    let mut request = PurgeRequest {
-        route: args.route.clone(),
-        status: args.status.clone(),
-        older_than_seconds: args.older_than,
-        newer_than_seconds: args.newer_than,
-        dry_run: args.dry_run,
-        reason: args.reason.clone(),
-        cursor: None,
-    };
+impl Args {
+    /// Turns the ages into times, because an age would mean a later time for each page, and again
+    /// for the purge that follows a dry run. `now` is by the instance's clock.
+    fn to_request(&self, now: WallMillis) -> PurgeRequest {
+        let mut older_than = self.older_than.map(|age| age.to_time(now));
+        if self.dry_run {
+            // A record that is completed from now on may be missing from the list.
+            older_than = Some(older_than.map_or(now, |time| time.min(now)));
+        }
+
+        PurgeRequest {
+            route: self.route.clone(),
+            status: self.status.clone(),
+            older_than: older_than.map(Age::At),
+            newer_than: self.newer_than.map(|age| Age::At(age.to_time(now))),
+            dry_run: self.dry_run,
+            reason: self.reason.clone(),
+            cursor: None,
+        }
+    }
+
+    /// Returns the last lines of a dry run: the command that purges what `request` has listed. It
+    /// never has the token.
+    fn confirmation(&self, request: &PurgeRequest) -> String {
+        let config = self.connection.config.as_ref();
+        let options = [
+            ("config", config.map(|file| file.display().to_string())),
+            ("admin", self.connection.admin.clone()),
+            ("route", self.route.clone()),
+            (
+                "status",
+                (!self.status.is_empty()).then(|| self.status.join(",")),
+            ),
+            ("newer-than", request.newer_than.map(|age| age.to_string())),
+            ("older-than", request.older_than.map(|age| age.to_string())),
+            ("reason", self.reason.clone()),
+        ];
+
+        let mut command = "oncegate keys purge".to_owned();
+        for (name, value) in options {
+            if let Some(value) = value {
+                command += &shell_option(name, &value);
+            }
+        }
+        if self.all_ages {
+            command += " --all-ages";
+        }
+
+        match self.reason {
+            Some(_) => format!("To purge these records, run:\n  {command}\n"),
+            None => {
+                format!("To purge these records, add a --reason to:\n  {command}\n")
+            }
+        }
+    }
+}
+
+/// Formats an option for a POSIX shell, with a space before it.
+fn shell_option(name: &str, value: &str) -> String {
+    // As a separate word, such a value would be taken for another option.
+    let separator = if value.starts_with('-') { '=' } else { ' ' };
+
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.,:/".contains(&byte);
+    if !value.is_empty() && value.bytes().all(is_plain) {
+        return format!(" --{name}{separator}{value}");
+    }
+    format!(" --{name}{separator}'{}'", value.replace('\'', r"'\''"))
+}
+
+fn purge_all_pages(client: &AdminClient, request: &mut PurgeRequest) -> Result<Totals, CliError> {
     let mut totals = Totals {
-        dry_run: args.dry_run,
+        dry_run: request.dry_run,
         includes_cancellations: request.includes_cancellations(),
         ..Totals::default()
     };
@@ -195,4 +260,21 @@ fn route_hint(client: &AdminClient, route: &str) -> Option<String> {
     Some(format!(
         "hint: no enforcing route is named `{route}`; {remedy}\n"
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn option_is_quoted_only_if_a_shell_would_change_it() {
+        for (value, expected) in [
+            ("4xx,5xx", " --name 4xx,5xx"),
+            ("", " --name ''"),
+            ("Ann's $HOME", r" --name 'Ann'\''s $HOME'"),
+            ("-1", " --name=-1"),
+        ] {
+            assert_eq!(shell_option("name", value), expected);
+        }
+    }
 }

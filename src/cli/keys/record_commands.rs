@@ -8,10 +8,10 @@ use serde_json::{Map, Value, json};
 use super::{
     AdminArgs, CliError, Exit, Format, batch,
     record_selector::{RecordSelector, SelectedRecord},
-    shared_reference,
+    response, shared_reference,
 };
 use crate::{
-    admin::api_types::{ReleaseRequest, ResolveRequest, StateChange},
+    admin::api_types::{ReleaseRequest, ResolveRequest, SeenState, StateChange},
     cli::{admin_client::AdminClient, input, output},
 };
 
@@ -27,6 +27,11 @@ pub(super) struct Show {
     #[command(flatten)]
     connection: AdminArgs,
 
+    /// Print the stored response instead, with control characters escaped. Requires
+    /// admin.show_responses, and is recorded in the audit log
+    #[arg(long)]
+    response: bool,
+
     /// Output format
     #[arg(long, value_enum, default_value = "text")]
     format: Format,
@@ -35,8 +40,11 @@ pub(super) struct Show {
 impl Show {
     pub(super) fn execute(&self) -> Result<Exit, CliError> {
         let SelectedRecord { client, record_id } = self.selector.select(&self.connection)?;
-        let record: Value = client.get(&format!("/records/{record_id}"))?;
+        if self.response {
+            return response::show(&client, record_id, self.format);
+        }
 
+        let record: Value = client.get(&format!("/records/{record_id}"))?;
         match self.format {
             Format::Json => Ok(output::print_json(&record)),
             Format::Text => Ok(output::print(&describe(&record))),
@@ -44,7 +52,7 @@ impl Show {
     }
 }
 
-/// Resolve an unknown outcome as executed or not executed
+/// Resolve an unknown outcome or a stored error as executed or not executed
 ///
 /// First check in your API whether the operation ran, because oncegate cannot verify it. With
 /// --executed, retries receive the response you supply, or response-not-stored if you supply
@@ -72,7 +80,8 @@ pub(super) struct Resolve {
     /// Apply the verdicts in this CSV or JSON file (- for standard input)
     #[arg(long, value_name = "FILE", groups = ["record", "outcome"])]
     #[arg(conflicts_with_all = [
-        "attempt", "status", "body", "content_type", "caller", "client_cert", "route",
+        "attempt", "stored_error", "status", "body", "content_type", "caller", "client_cert",
+        "route",
     ])]
     from: Option<PathBuf>,
 
@@ -88,6 +97,11 @@ pub(super) struct Resolve {
     /// Fail if the operation was attempted again since `keys show` printed this attempt
     #[arg(long, value_name = "ATTEMPT")]
     attempt: Option<String>,
+
+    /// The record is completed with the API's status 400 or above, instead of unknown. To replace a
+    /// 4xx, --executed needs --status
+    #[arg(long, requires = "attempt")]
+    stored_error: bool,
 
     /// Status code to replay, 200 to 599
     #[arg(long, value_name = "N", conflicts_with = "not_executed")]
@@ -120,9 +134,15 @@ impl Resolve {
             return batch::execute(file, &options, &self.connection);
         }
 
+        let state = if self.stored_error {
+            SeenState::Completed
+        } else {
+            SeenState::Unknown
+        };
         let request = ResolveRequest {
             executed: self.executed,
             attempt: self.attempt.clone(),
+            state,
             status: self.status,
             body: self.body.as_deref().map(read_text_body).transpose()?,
             content_type: self.content_type.clone(),

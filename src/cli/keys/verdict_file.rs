@@ -13,7 +13,7 @@ use serde_json::{Value, json, value::RawValue};
 
 use self::csv_rows::read_csv;
 use crate::{
-    admin::api_types::ResolveRequest,
+    admin::api_types::{ResolveRequest, SeenState},
     cli::{error::CliError, input},
 };
 
@@ -61,6 +61,7 @@ struct RawRow {
 struct Fields {
     id: Option<String>,
     attempt: Option<String>,
+    state: Option<String>,
     verdict: Option<String>,
     status: Option<Value>,
     body: Option<String>,
@@ -171,6 +172,7 @@ impl Fields {
             .unwrap_or_default()
             .parse::<Attempt>()
             .map_err(|error| error.to_string())?;
+        let state = parse_state(trimmed(self.state.as_deref()))?;
         let status = match &self.status {
             Some(value) => parse_status(value)?,
             None => None,
@@ -182,6 +184,7 @@ impl Fields {
         let request = ResolveRequest {
             executed,
             attempt: Some(attempt.to_string()),
+            state,
             status,
             body: self.body.filter(|body| !body.is_empty()),
             content_type: trimmed(self.content_type.as_deref()).map(str::to_owned),
@@ -200,6 +203,18 @@ impl Fields {
 
 fn trimmed(field: Option<&str>) -> Option<&str> {
     field.map(str::trim).filter(|text| !text.is_empty())
+}
+
+/// A file without states is about unknown outcomes.
+fn parse_state(text: Option<&str>) -> Result<SeenState, &'static str> {
+    match text.map(str::to_ascii_lowercase).as_deref() {
+        None | Some("unknown") => Ok(SeenState::Unknown),
+        Some("completed") => Ok(SeenState::Completed),
+        Some(_) => Err(
+            "a verdict needs the `state` `unknown` or `completed`; leave it blank, or \
+                        export the record again",
+        ),
+    }
 }
 
 /// Accepts a number or text, and a zero fraction such as `201.0`, which spreadsheets add.
@@ -395,6 +410,11 @@ mod tests {
                 "\nid,attempt,verdict,Verdict\n".to_owned(),
                 2,
                 "two `verdict`",
+            ),
+            (
+                "id,attempt,verdict,state\nID1,ATT,executed,claimed".to_owned(),
+                2,
+                "`state`",
             ),
             (csv("ID2,ATT,maybe,,"), 5, "`verdict`"),
             (csv("2.2E+63,ATT,executed,,"), 5, "`id`"),

@@ -21,5 +21,6 @@ pub(in crate::config) fn resolve(section: &file::Admin, base_dir: &Path) -> admi
         listen: section.listen.value.0.clone(),
         token: section.token.value.clone().map(|token| token.0),
         token_file,
+        show_responses: section.show_responses.value,
     }
 }

@@ -27,7 +27,7 @@ use crate::{
     telemetry::log::with_sources,
     upstream::{
         coding::{Coding, Decoder, applied},
-        headers::{list, list_members},
+        headers::{list, stored_list},
     },
 };
 
@@ -314,12 +314,4 @@ fn is_zero_weight(parameter: &[u8]) -> bool {
         return false;
     };
     weight.iter().all(|byte| matches!(byte, b'0' | b'.'))
-}
-
-/// Returns the members of a comma-separated header, like [`list`] but for `stored` headers.
-fn stored_list(stored: &HeaderList, wanted: HeaderName) -> impl Iterator<Item = &[u8]> {
-    stored
-        .iter()
-        .filter(move |(name, _)| *name == wanted)
-        .flat_map(|(_, value)| list_members(value))
 }

@@ -1,9 +1,13 @@
 //! Rules for resolving and releasing records by hand.
 //!
+//! Unknown outcomes and stored errors can be resolved, but only as the operator has [`Seen`] them.
 //! Completed and unknown records can be released, but a live claim or an unreadable record requires
 //! `force`.
 
-use super::swap::{Expect, Write};
+use super::{
+    claim::Attempt,
+    swap::{Expect, Write},
+};
 use crate::idempotency::record::{
     ClaimToken, Record, State, StoredRecord,
     response::{NotStored, StoredBody, StoredResponse},
@@ -19,13 +23,35 @@ const NO_RESPONSE: StoredResponse = StoredResponse {
 /// A change that an operator requests through the admin API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OperatorAction {
-    /// Sets the result of an operation whose outcome is unknown.
-    Resolve(Resolution),
+    /// Sets the result of an operation whose record does not show whether it was executed.
+    Resolve(Seen, Resolution),
     /// Deletes the record, so that the key can execute again.
     Release {
         /// Whether to also release a live claim or an unreadable record.
         force: bool,
     },
+}
+
+/// The record as the operator saw it before checking the operation. A verdict applies to no other
+/// attempt, and to no other state of the same attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Seen {
+    /// An unknown outcome of this attempt, or of whichever attempt the record has.
+    Unknown(Option<Attempt>),
+    /// A *stored error*: the API has completed this attempt with a status that [`is_error`].
+    StoredError(Attempt),
+}
+
+/// Returns whether a record that the API has completed with `status` can be resolved.
+pub fn is_error(status: u16) -> bool {
+    status >= 400
+}
+
+/// Returns whether the verdict "executed" needs a response to replace a stored error with `status`.
+/// A 4xx is usually a definite answer, such as a declined payment. Without a response in its place,
+/// retries would be told only that the operation was executed.
+pub fn needs_replacement(status: u16) -> bool {
+    (400..500).contains(&status)
 }
 
 /// The actual outcome of an operation, as determined by an operator.
@@ -56,8 +82,16 @@ pub enum ActionError {
     NotFound,
     /// The claim is live and its holder will store the outcome. Only a forced release is allowed.
     InProgress,
-    /// The record is completed, so there is nothing to resolve.
+    /// The record is a success, a cancellation or resolved, so there is nothing to resolve.
     AlreadyCompleted,
+    /// The verdict is about another attempt.
+    OtherAttempt,
+    /// The verdict is about an unknown outcome, but the record is a stored error.
+    NotUnknown,
+    /// The verdict is about a stored error, but the record's outcome is unknown.
+    NotStoredError,
+    /// The verdict has no response, although the error [`needs_replacement`].
+    ResponseRequired,
     /// The record cannot be decoded. Only a forced release is allowed.
     Unreadable,
 }
@@ -85,28 +119,51 @@ pub fn decide(
     };
 
     // Each precondition matches the state that was read, so a response stored in the meantime is
-    // never overwritten.
+    // never overwritten. A new attempt has another token, which fails the precondition too.
     let record = &current.record;
     match record.state {
-        State::Completed(_) => on_completed(action, record),
+        State::Completed(_) => on_completed(action, record, token),
         State::Claimed if !current.is_outcome_unknown() => on_live_claim(action, record),
-        State::Claimed | State::Unknown { .. } => Ok(on_unknown_outcome(action, record, token)),
+        State::Claimed | State::Unknown { .. } => on_unknown_outcome(action, record, token),
     }
 }
 
 fn on_unreadable(action: &OperatorAction) -> Result<(Expect, Write), ActionError> {
     match action {
         OperatorAction::Release { force: true } => Ok((Expect::Unreadable, Write::Delete)),
-        OperatorAction::Release { force: false } | OperatorAction::Resolve(_) => {
+        OperatorAction::Release { force: false } | OperatorAction::Resolve(..) => {
             Err(ActionError::Unreadable)
         }
     }
 }
 
-fn on_completed(action: &OperatorAction, record: &Record) -> Result<(Expect, Write), ActionError> {
-    match action {
-        OperatorAction::Release { .. } => Ok((Expect::AnyState(record.token), Write::Delete)),
-        OperatorAction::Resolve(_) => Err(ActionError::AlreadyCompleted),
+fn on_completed(
+    action: &OperatorAction,
+    record: &Record,
+    token: ClaimToken,
+) -> Result<(Expect, Write), ActionError> {
+    let (seen, resolution) = match action {
+        OperatorAction::Release { .. } => {
+            return Ok((Expect::AnyState(record.token), Write::Delete));
+        }
+        OperatorAction::Resolve(seen, resolution) => (*seen, resolution),
+    };
+
+    let status = match record.api_status().map(u16::from) {
+        Some(status) if is_error(status) => status,
+        Some(_) | None => return Err(ActionError::AlreadyCompleted),
+    };
+    seen.check_attempt(record)?;
+
+    match (seen, resolution) {
+        (Seen::Unknown(_), _) => Err(ActionError::NotUnknown),
+        (Seen::StoredError(_), Resolution::Executed(None)) if needs_replacement(status) => {
+            Err(ActionError::ResponseRequired)
+        }
+        (Seen::StoredError(_), _) => {
+            let write = resolution.to_write(record, token);
+            Ok((Expect::Completed(record.token), write))
+        }
     }
 }
 
@@ -118,7 +175,7 @@ fn on_live_claim(action: &OperatorAction, record: &Record) -> Result<(Expect, Wr
             let write = Write::MarkUnknown(record.with_lease_expired());
             Ok((Expect::HeldBy(record.token), write))
         }
-        OperatorAction::Release { force: false } | OperatorAction::Resolve(_) => {
+        OperatorAction::Release { force: false } | OperatorAction::Resolve(..) => {
             Err(ActionError::InProgress)
         }
     }
@@ -128,18 +185,45 @@ fn on_unknown_outcome(
     action: &OperatorAction,
     record: &Record,
     token: ClaimToken,
-) -> (Expect, Write) {
+) -> Result<(Expect, Write), ActionError> {
     let write = match action {
-        OperatorAction::Release { .. } | OperatorAction::Resolve(Resolution::NotExecuted) => {
-            Write::Delete
-        }
-        OperatorAction::Resolve(Resolution::Executed(supplied)) => {
-            let response = supplied.clone().unwrap_or(NO_RESPONSE);
-            Write::Complete(record.resolved(token, response))
+        OperatorAction::Release { .. } => Write::Delete,
+        OperatorAction::Resolve(seen, resolution) => {
+            seen.check_attempt(record)?;
+            match seen {
+                Seen::Unknown(_) => resolution.to_write(record, token),
+                Seen::StoredError(_) => return Err(ActionError::NotStoredError),
+            }
         }
     };
 
-    (Expect::OutcomeUnknown(record.token), write)
+    Ok((Expect::OutcomeUnknown(record.token), write))
+}
+
+impl Seen {
+    fn check_attempt(self, record: &Record) -> Result<(), ActionError> {
+        let attempt = match self {
+            Self::Unknown(None) => return Ok(()),
+            Self::Unknown(Some(attempt)) | Self::StoredError(attempt) => attempt,
+        };
+
+        if attempt != Attempt::new(record.token, record.started_at) {
+            return Err(ActionError::OtherAttempt);
+        }
+        Ok(())
+    }
+}
+
+impl Resolution {
+    fn to_write(&self, record: &Record, token: ClaimToken) -> Write {
+        match self {
+            Self::NotExecuted => Write::Delete,
+            Self::Executed(supplied) => {
+                let response = supplied.clone().unwrap_or(NO_RESPONSE);
+                Write::Complete(record.resolved(token, response))
+            }
+        }
+    }
 }
 
 #[cfg(test)]
@@ -201,7 +285,7 @@ mod tests {
     }
 
     fn resolved_without_response() -> Record {
-        let action = OperatorAction::Resolve(Resolution::Executed(None));
+        let action = OperatorAction::Resolve(Seen::Unknown(None), Resolution::Executed(None));
 
         let decided = decide(&action, Lookup::Record(&unknown_record()), operator_token());
         let Ok((_, Write::Complete(resolved))) = decided else {
@@ -212,9 +296,12 @@ mod tests {
 
     fn actions() -> [OperatorAction; 5] {
         [
-            OperatorAction::Resolve(Resolution::NotExecuted),
-            OperatorAction::Resolve(Resolution::Executed(None)),
-            OperatorAction::Resolve(Resolution::Executed(Some(response(200, "confirmed")))),
+            OperatorAction::Resolve(Seen::Unknown(None), Resolution::NotExecuted),
+            OperatorAction::Resolve(Seen::Unknown(None), Resolution::Executed(None)),
+            OperatorAction::Resolve(
+                Seen::Unknown(None),
+                Resolution::Executed(Some(response(200, "confirmed"))),
+            ),
             OperatorAction::Release { force: false },
             OperatorAction::Release { force: true },
         ]
@@ -228,7 +315,7 @@ mod tests {
                 let expected_error = match (name, &action) {
                     ("live", OperatorAction::Release { force: true }) => None,
                     ("live", _) => Some(ActionError::InProgress),
-                    ("completed", OperatorAction::Resolve(_)) => {
+                    ("completed", OperatorAction::Resolve(..)) => {
                         Some(ActionError::AlreadyCompleted)
                     }
                     _ => None,
@@ -320,5 +407,107 @@ mod tests {
             ..original
         };
         assert_eq!(resolved, expected);
+    }
+
+    fn attempt_of(claim: &Claim) -> Attempt {
+        Attempt::new(claim.token, claim.started_at)
+    }
+
+    fn completed_with(status: u16) -> StoredRecord {
+        stored(State::Completed(response(status, "")), Duration::ZERO)
+    }
+
+    fn resolve(
+        seen: Seen,
+        resolution: Resolution,
+        current: &StoredRecord,
+    ) -> Result<(Expect, Write), ActionError> {
+        let action = OperatorAction::Resolve(seen, resolution);
+        decide(&action, Lookup::Record(current), operator_token())
+    }
+
+    #[test]
+    fn verdict_applies_only_to_the_attempt_and_state_that_were_seen() {
+        use ActionError::{NotStoredError, NotUnknown, OtherAttempt};
+
+        let same = attempt_of(&sample_claim());
+        // This attempt has the same start time, and differs only in its token.
+        let other = attempt_of(&claim(2, &policy()));
+
+        for (seen, on_unknown, on_error) in [
+            (Seen::Unknown(None), None, Some(NotUnknown)),
+            (Seen::Unknown(Some(same)), None, Some(NotUnknown)),
+            (
+                Seen::Unknown(Some(other)),
+                Some(OtherAttempt),
+                Some(OtherAttempt),
+            ),
+            (Seen::StoredError(same), Some(NotStoredError), None),
+            (
+                Seen::StoredError(other),
+                Some(OtherAttempt),
+                Some(OtherAttempt),
+            ),
+        ] {
+            for resolution in [Resolution::NotExecuted, Resolution::Executed(None)] {
+                let refusal = |current| resolve(seen, resolution.clone(), &current).err();
+                assert_eq!(refusal(unknown_record()), on_unknown, "{seen:?}");
+                assert_eq!(refusal(completed_with(500)), on_error, "{seen:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn only_an_error_of_the_api_can_be_resolved() {
+        let seen_as_it_is = |current: &StoredRecord| {
+            let attempt = Attempt::new(current.record.token, current.record.started_at);
+            resolve(Seen::StoredError(attempt), Resolution::NotExecuted, current)
+        };
+        let resolved_by = |resolver| {
+            let token = ClaimToken::for_resolver(resolver, [9; 12]);
+            let record = unknown_record().record.resolved(token, response(500, ""));
+            StoredRecord {
+                record,
+                idle: Duration::ZERO,
+            }
+        };
+        let cancellation = State::Completed(StoredResponse::cancellation());
+
+        for status in [400, 410, 500, 999] {
+            let freed = (Expect::Completed(sample_claim().token), Write::Delete);
+            assert_eq!(seen_as_it_is(&completed_with(status)), Ok(freed));
+        }
+        for current in [
+            completed_with(201),
+            completed_with(399),
+            stored(cancellation, Duration::ZERO),
+            resolved_by(Resolver::Operator),
+            resolved_by(Resolver::Probe),
+        ] {
+            let refusal = seen_as_it_is(&current).err();
+            assert_eq!(refusal, Some(ActionError::AlreadyCompleted), "{current:?}");
+        }
+    }
+
+    #[test]
+    fn executed_needs_a_response_to_replace_a_client_error() {
+        let seen = Seen::StoredError(attempt_of(&sample_claim()));
+
+        for (status, needs_response) in [(400, true), (499, true), (500, false)] {
+            let current = completed_with(status);
+            let bare = resolve(seen, Resolution::Executed(None), &current);
+            let refusal = needs_response.then_some(ActionError::ResponseRequired);
+            assert_eq!(bare.err(), refusal, "{status}");
+
+            let paid = response(201, "paid");
+            let resolved = current.record.resolved(operator_token(), paid.clone());
+            assert_eq!(
+                resolve(seen, Resolution::Executed(Some(paid)), &current),
+                Ok((
+                    Expect::Completed(current.record.token),
+                    Write::Complete(resolved)
+                ))
+            );
+        }
     }
 }

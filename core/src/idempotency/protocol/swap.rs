@@ -80,6 +80,9 @@ pub enum Expect {
     /// Used to claim the key again after a probe reports "not executed". Any write restarts this
     /// time, so a record that was rewritten after the probe was sent does not satisfy it.
     UnknownFor(ClaimToken, Duration),
+    /// The record has this token and is completed. Used only for an operator's verdict on a
+    /// [stored error](super::operator::Seen::StoredError).
+    Completed(ClaimToken),
     /// The record has this token, in any state including completed. Used only for an operator's
     /// release.
     AnyState(ClaimToken),
@@ -94,6 +97,7 @@ impl Expect {
             Self::HeldBy(token)
             | Self::OutcomeUnknown(token)
             | Self::UnknownFor(token, _)
+            | Self::Completed(token)
             | Self::AnyState(token) => Some(token),
             Self::Absent | Self::Unreadable => None,
         }
@@ -105,6 +109,7 @@ impl Expect {
             Self::Absent
             | Self::HeldBy(_)
             | Self::OutcomeUnknown(_)
+            | Self::Completed(_)
             | Self::AnyState(_)
             | Self::Unreadable => Duration::ZERO,
         }
@@ -121,7 +126,7 @@ pub enum Write {
     /// Extends the lease. Valid with `HeldBy`, until the outcome becomes unknown.
     Renew(Record),
     /// Stores the response. Valid with `HeldBy` (even after the lease expired), or with
-    /// `OutcomeUnknown` to resolve the record.
+    /// `OutcomeUnknown` or `Completed` to resolve the record.
     Complete(Record),
     /// Marks the outcome as unknown. Valid with `HeldBy`, or with `OutcomeUnknown` for an expired
     /// lease.
@@ -129,8 +134,8 @@ pub enum Write {
     /// Deletes the record.
     ///
     /// The claim holder uses `HeldBy` when the request was provably not executed. Such a write
-    /// never deletes a completed record. An operator uses `OutcomeUnknown`, `AnyState` or
-    /// `Unreadable`.
+    /// never deletes a completed record. An operator uses `OutcomeUnknown`, `Completed`, `AnyState`
+    /// or `Unreadable`.
     Delete,
     /// Puts back the record that a takeover replaced, when the request that took over was provably
     /// not executed.
@@ -225,7 +230,8 @@ pub enum WriteKind {
     Restore,
     /// Rewrites another request's expired claim as an unknown outcome.
     MarkExpired,
-    /// A probe or an operator replaces an unknown outcome with a response.
+    /// A probe or an operator replaces an unknown outcome with a response, or an operator replaces
+    /// a stored error.
     Resolution,
     /// An operator deletes a record that may belong to a running execution, so this leaves a
     /// tombstone.
@@ -445,6 +451,14 @@ impl Transition {
             Expect::UnknownFor(..) => match write {
                 Claim(_) => allow(Kind::Takeover, &[LeaseExpired, Unknown]),
                 Renew(_) | Complete(_) | MarkUnknown(_) | Delete | Restore(_) => forbid(),
+            },
+
+            // A completed record never changes without getting another token, so the swap finds the
+            // very response that the operator has judged.
+            Expect::Completed(_) => match write {
+                Complete(_) => allow(Kind::Resolution, &[Completed]),
+                Delete => allow(Kind::OperatorRelease, &[Completed]),
+                Claim(_) | Renew(_) | MarkUnknown(_) | Restore(_) => forbid(),
             },
 
             Expect::AnyState(_) => match write {

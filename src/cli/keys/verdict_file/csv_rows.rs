@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 use super::{Fields, LineError, LineIndex, RawRow};
 
 const REQUIRED_COLUMNS: [&str; 3] = ["id", "attempt", "verdict"];
-const OPTIONAL_COLUMNS: [&str; 4] = ["status", "body", "content_type", "reason"];
+const OPTIONAL_COLUMNS: [&str; 5] = ["state", "status", "body", "content_type", "reason"];
 
 /// Reads a header and the rows below it, and skips blank rows.
 pub(super) fn read_csv(bytes: &[u8]) -> Result<Vec<RawRow>, LineError> {

@@ -489,24 +489,24 @@ fn cancellation_completes_only_its_own_existing_claim() {
 /// The column `Unknown` is `Expect::OutcomeUnknown`. `UnknownFor` and `Unreadable` have tests of
 /// their own.
 #[rustfmt::skip]
-const TABLE: [(&str, [&str; 4]); 15] = [
-    //                             Absent    HeldBy    Unknown   AnyState
-    //                             123456    123456    123456    123456
-    ("absent",                   ["A.....", ".+++..", "......", "......"]),
-    ("old claim, mine",          ["A.....", ".+++..", "......", "......"]),
-    ("old unknown, mine",        ["A.....", ".+++..", "......", "......"]),
-    ("old completed, mine",      ["A.....", ".+++..", "......", "......"]),
-    ("live lease, mine",         ["......", ".AAAAA", "......", "....A."]),
-    ("expired lease, mine",      ["......", "..AAAA", "A.AAA.", "....A."]),
-    ("unknown, mine",            ["......", "..AAAA", "A.A.A.", "....A."]),
-    ("completed, mine",          ["......", "..=...", "......", "....A."]),
-    ("old claim, other",         ["A.....", ".+++..", "......", "......"]),
-    ("old unknown, other",       ["A.....", ".+++..", "......", "......"]),
-    ("old completed, other",     ["A.....", ".+++..", "......", "......"]),
-    ("live lease, other",        ["......", "......", "......", "......"]),
-    ("expired lease, other",     ["......", "......", "......", "......"]),
-    ("unknown, other",           ["......", "......", "......", "......"]),
-    ("completed, other",         ["......", "......", "......", "......"]),
+const TABLE: [(&str, [&str; 5]); 15] = [
+    //                             Absent    HeldBy    Unknown   AnyState  Completed
+    //                             123456    123456    123456    123456    123456
+    ("absent",                   ["A.....", ".+++..", "......", "......", "......"]),
+    ("old claim, mine",          ["A.....", ".+++..", "......", "......", "......"]),
+    ("old unknown, mine",        ["A.....", ".+++..", "......", "......", "......"]),
+    ("old completed, mine",      ["A.....", ".+++..", "......", "......", "......"]),
+    ("live lease, mine",         ["......", ".AAAAA", "......", "....A.", "......"]),
+    ("expired lease, mine",      ["......", "..AAAA", "A.AAA.", "....A.", "......"]),
+    ("unknown, mine",            ["......", "..AAAA", "A.A.A.", "....A.", "......"]),
+    ("completed, mine",          ["......", "..=...", "......", "....A.", "..A.A."]),
+    ("old claim, other",         ["A.....", ".+++..", "......", "......", "......"]),
+    ("old unknown, other",       ["A.....", ".+++..", "......", "......", "......"]),
+    ("old completed, other",     ["A.....", ".+++..", "......", "......", "......"]),
+    ("live lease, other",        ["......", "......", "......", "......", "......"]),
+    ("expired lease, other",     ["......", "......", "......", "......", "......"]),
+    ("unknown, other",           ["......", "......", "......", "......", "......"]),
+    ("completed, other",         ["......", "......", "......", "......", "......"]),
 ];
 
 struct Row {
@@ -590,6 +590,7 @@ fn all_transitions_match_table() {
         held_by(MINE),
         outcome_unknown(MINE),
         any_state(MINE),
+        Expect::Completed(token(MINE)),
     ];
     assert_eq!(rows.len(), TABLE.len());
 
@@ -606,7 +607,7 @@ fn all_transitions_match_table() {
             }
         }
     }
-    assert_eq!(checked, 15 * 4 * 6);
+    assert_eq!(checked, 15 * 5 * 6);
 }
 
 #[test]
@@ -785,6 +786,7 @@ impl Step {
             Expect::Absent => self.write.record().map(|record| record.token),
             Expect::OutcomeUnknown(_)
             | Expect::UnknownFor(..)
+            | Expect::Completed(_)
             | Expect::AnyState(_)
             | Expect::Unreadable => None,
         }
@@ -799,6 +801,7 @@ fn any_expect() -> impl Strategy<Value = Expect> {
             held_by(owner),
             outcome_unknown(owner),
             Expect::UnknownFor(token(owner), LEASE / 3),
+            Expect::Completed(token(owner)),
             any_state(owner),
             Expect::Unreadable,
         ]);
@@ -881,9 +884,9 @@ fn check_step(slot: &mut RecordSlot, step: &Step, now: StoreTime) -> TestCaseRes
 fn check_replacement(step: &Step, replaced: &StoredRecord) -> TestCaseResult {
     let record = &replaced.record;
 
-    // Only expiry or an operator's release removes a completed record.
+    // Only expiry or an operator removes a completed record.
     if record.state.is_completed() {
-        prop_assert!(step.is_operator_delete());
+        prop_assert!(step.is_operator_delete() || step.expect == Expect::Completed(record.token));
     }
 
     // A holder changes only its own record, and a new claim never overwrites another's.
