@@ -164,9 +164,10 @@ impl Protocol {
                 world.event = Event::UnsafeClaimReleased;
             }
             acquire::Step::Replay(response) => {
+                let is_error = response.status == Some(StatusCode::INTERNAL_SERVER_ERROR);
                 let response = response_token(&response);
                 let is_correct = world.responses[usize::from(world.period)] == Some(response)
-                    && world.upstream_state(response).may_have_executed()
+                    && (is_error || world.upstream_state(response).may_have_executed())
                     && self.kind(response) == self.kind(token);
                 world.event = if is_correct {
                     Event::Replayed
@@ -554,7 +555,7 @@ impl Protocol {
             Disposition::Complete(response) => {
                 assert_eq!(
                     response,
-                    response_for(world.token(attempt)),
+                    self.completion(world, world.token(attempt)),
                     "the stored response must be the one received"
                 );
                 StoreOp::Complete
@@ -609,7 +610,7 @@ fn to_precondition(expect: Expect) -> Precondition {
                 Age::try_from(min_age.as_millis().div_ceil(1000)).expect("ages are small");
             Precondition::UnknownFor(holder.0[0], min_age)
         }
-        Expect::HeldBy(_) | Expect::AnyState(_) | Expect::Unreadable => {
+        Expect::HeldBy(_) | Expect::Completed(_) | Expect::AnyState(_) | Expect::Unreadable => {
             panic!("a claim cannot expect {expect:?}")
         }
     }

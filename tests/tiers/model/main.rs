@@ -18,6 +18,7 @@ mod properties;
 mod scenarios;
 mod state;
 mod store;
+mod verdicts;
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -68,7 +69,7 @@ struct Protocol {
     /// Whether attempts on one instance see each other's executions, as in the proxy. Most
     /// scenarios disable this, so that every attempt competes in the store.
     tracks_local_executions: bool,
-    /// Indexed by token.
+    /// Indexed by token. The last one only lends its token to an operator's verdict.
     claims: Vec<Claim>,
     policy: Policy,
 }
@@ -84,10 +85,10 @@ impl Protocol {
             ..samples::policy()
         };
         let tokens =
-            0..MAX_CLAIMS * u8::try_from(clients.len()).expect("the client count fits in a u8");
+            0..=MAX_CLAIMS * u8::try_from(clients.len()).expect("the client count fits in a u8");
         let claims = tokens
             .map(|token| {
-                let kind = clients[usize::from(token / MAX_CLAIMS)].kind;
+                let kind = store::kind_of(clients, token);
                 let request = ClaimRequest {
                     fingerprint: Fingerprint([u8::from(kind == RequestKind::OtherRequest); 32]),
                     caller: CallerTag([u8::from(kind == RequestKind::OtherCredential); 32]),
@@ -156,6 +157,8 @@ enum Step {
     Reclaim(u8),
     Renew(u8),
     Respond(u8),
+    /// The upstream responds with 500, before or after it has executed the request.
+    Fail(u8),
     LoseResponse(u8),
     /// The upstream responds with 502, which leaves the outcome unknown.
     BadGateway(u8),
@@ -188,6 +191,13 @@ enum Step {
     /// executed. This is impossible while an instance is still waiting for the response.
     OperatorInspects,
     OperatorReleases(Token),
+    /// An operator finds out whether a request that has failed was executed.
+    OperatorChecks {
+        executed: bool,
+    },
+    /// The admin API reads the record to apply that verdict.
+    VerdictReads,
+    VerdictWrites,
 }
 
 impl Model for Protocol {
@@ -214,6 +224,8 @@ impl Model for Protocol {
             previous: vec![None; self.claims.len()],
             upstream: vec![UpstreamState::Unsent; self.claims.len()],
             operator: None,
+            failed: 0,
+            verdict: None,
             period: 0,
             takeovers: [0; 2],
             responses: [None; 2],
@@ -229,6 +241,7 @@ impl Model for Protocol {
         }
         self.store_steps(world, steps);
         self.environment_steps(world, steps);
+        self.verdict_steps(world, steps);
     }
 
     fn next_state(&self, last: &World, step: Step) -> Option<World> {
@@ -282,6 +295,13 @@ impl Model for Protocol {
                     attempt,
                     Self::response_outcome(last.token(attempt), StatusCode::CREATED),
                 );
+            }
+            Step::Fail(attempt) => {
+                let token = world.token(attempt);
+                world.budget.errors -= 1;
+                world.failed |= 1 << token;
+                let outcome = Self::response_outcome(token, StatusCode::INTERNAL_SERVER_ERROR);
+                self.finish(&mut world, attempt, outcome);
             }
             Step::LoseResponse(attempt) => self.finish(
                 &mut world,
@@ -371,6 +391,9 @@ impl Model for Protocol {
                 world.operator = None;
                 self.operator_releases(&mut world, token);
             }
+            Step::OperatorChecks { executed } => Self::operator_checks(&mut world, executed),
+            Step::VerdictReads => Self::verdict_reads(&mut world),
+            Step::VerdictWrites => self.verdict_writes(&mut world),
         }
         world.drop_noop_releases();
         Some(world)
@@ -449,6 +472,9 @@ impl Protocol {
             }
             RequestPhase::Executing { timed_out } => {
                 steps.push(Step::LoseResponse(attempt));
+                if world.budget.errors > 0 {
+                    steps.push(Step::Fail(attempt));
+                }
                 // The response must be consistent with earlier probe results.
                 match world.upstream_state(world.token(attempt)) {
                     UpstreamState::Unsent => {}

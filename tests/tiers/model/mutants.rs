@@ -57,6 +57,12 @@ pub(super) enum Mutant {
     WaitsWithClaim,
     /// A probe's "not executed" counts although the upstream was down for a while during it.
     TrustsStaleProbe,
+    /// A verdict applies to whichever attempt the record has.
+    VerdictIgnoresAttempt,
+    /// A verdict on an unknown outcome applies to an error that has arrived since.
+    VerdictIgnoresState,
+    /// A verdict on a stored error is written although the record has changed since it was read.
+    UnfencedVerdict,
 }
 
 impl Mutant {
@@ -82,6 +88,7 @@ impl Mutant {
             Expect::HeldBy(token)
             | Expect::OutcomeUnknown(token)
             | Expect::UnknownFor(token, _)
+            | Expect::Completed(token)
             | Expect::AnyState(token) => current.record.token == token,
             Expect::Unreadable => false,
             Expect::Absent => false,
@@ -107,7 +114,10 @@ impl Mutant {
                     (Expect::OutcomeUnknown(_), Write::MarkUnknown(_))
                 ) && held_by(expect)
             }
+            Self::UnfencedVerdict => matches!(expect, Expect::Completed(_)),
             Self::LeaseIsTimeToLive
+            | Self::VerdictIgnoresAttempt
+            | Self::VerdictIgnoresState
             | Self::ReleaseOnTimeout
             | Self::ReleaseOnLostResponse
             | Self::TakeoverOnHold

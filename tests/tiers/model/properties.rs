@@ -31,6 +31,7 @@ pub(super) const EXECUTION_HAS_RECORD: &str = "an execution has a record until i
 pub(super) const MISMATCH: &str = "a different request or credential is rejected in every state";
 pub(super) const CANCELLED_IS_FINAL: &str = "no execution starts after an answer `cancelled`";
 pub(super) const CANCELLED_IS_TRUE: &str = "no operation that executed is answered `cancelled`";
+pub(super) const VERDICT_AS_SEEN: &str = "a verdict applies only to the attempt and state seen";
 
 fn violates(world: &World, invariant: Invariant) -> bool {
     world.event == Event::Violated(invariant)
@@ -91,6 +92,33 @@ pub(super) fn for_protocol(protocol: &Protocol) -> Vec<Property<Protocol>> {
     all.extend(reachable_with_clients(protocol));
     if protocol.budget.outages > 0 {
         all.extend(with_outages());
+    }
+    if protocol.budget.verdicts > 0 {
+        all.extend(with_verdicts(protocol));
+    }
+    all
+}
+
+fn with_verdicts(protocol: &Protocol) -> Vec<Property<Protocol>> {
+    let mut all = vec![
+        Property::always(VERDICT_AS_SEEN, |_, world: &World| {
+            !violates(world, Invariant::VerdictAsSeen)
+        }),
+        Property::sometimes("a stored error is deleted", |_, world: &World| {
+            world.event == Event::StoredErrorResolved { executed: false }
+        }),
+        Property::sometimes("a stored error is replaced", |_, world: &World| {
+            world.event == Event::StoredErrorResolved { executed: true }
+        }),
+        Property::sometimes("a verdict finds a later attempt", |_, world: &World| {
+            world.event == Event::VerdictRefusedForLaterAttempt
+        }),
+    ];
+    if protocol.budget.lease_expiries > 0 {
+        all.push(Property::sometimes(
+            "a verdict on an unknown outcome finds a late error",
+            |_, world: &World| world.event == Event::VerdictRefusedForLateError,
+        ));
     }
     all
 }

@@ -7,7 +7,7 @@ use super::{
     properties::{
         ALL_ATTEMPTS_FINISH, AT_MOST_ONCE, CANCELLED_IS_FINAL, CANCELLED_IS_TRUE, CORRECT_REPLAY,
         EXECUTION_HAS_RECORD, FENCED, MISMATCH, NEVER_REVIVED, NO_DEADLOCK, ONE_RESPONSE,
-        RELEASED_ONLY_UNSENT, TAKEOVERS_ONLY,
+        RELEASED_ONLY_UNSENT, TAKEOVERS_ONLY, VERDICT_AS_SEEN,
     },
     *,
 };
@@ -86,10 +86,19 @@ const NO_FAULTS: Budget = Budget {
     response_timeouts: 0,
     wakes: 0,
     operators: 0,
+    errors: 0,
+    verdicts: 0,
     suspensions: 0,
     failovers: 0,
     disconnects: 0,
     outages: 0,
+};
+
+/// Both a request and its retry can fail, and the verdict on one of them is applied twice.
+const VERDICT_TWICE: Budget = Budget {
+    errors: 2,
+    verdicts: 2,
+    ..NO_FAULTS
 };
 
 /// Explores every reachable state and asserts all properties.
@@ -157,6 +166,41 @@ fn upstream_outage_with_crash_and_lease_expiry() {
                 Protocol::new(unknown.clone(), REJECT, &clients, budget),
             );
         }
+    }
+}
+
+#[test]
+fn verdict_on_a_stored_error_applied_twice() {
+    let late = Budget {
+        lease_expiries: 1,
+        ..VERDICT_TWICE
+    };
+    let faulty = Budget {
+        store_faults: 1,
+        ..late
+    };
+    let expiring = Budget {
+        retentions: 1,
+        ..VERDICT_TWICE
+    };
+    let failing_over = Budget {
+        failovers: 1,
+        ..VERDICT_TWICE
+    };
+
+    for (name, unknown, clients, budget) in [
+        (
+            "hold: lost reply, lease expiry",
+            OnUnknown::Hold,
+            &TWO[..],
+            faulty,
+        ),
+        ("retry: lease expiry", OnUnknown::Retry, &TWO, late),
+        ("hold: record expiry", OnUnknown::Hold, &TWO, expiring),
+        ("hold: failover", OnUnknown::Hold, &THREE, failing_over),
+    ] {
+        let protocol = Protocol::new(unknown, REJECT, clients, budget);
+        assert_holds(&format!("stored error, {name}"), protocol);
     }
 }
 
@@ -789,6 +833,36 @@ fn detects_renewal_recreating_a_released_claim() {
     assert_violates(
         mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::IgnoresTombstones),
         NEVER_REVIVED,
+    );
+}
+
+#[test]
+fn detects_verdict_applied_to_a_later_attempt() {
+    let protocol = mutant_on(
+        OnUnknown::Hold,
+        &THREE,
+        VERDICT_TWICE,
+        Mutant::VerdictIgnoresAttempt,
+    );
+    assert_violates(protocol, AT_MOST_ONCE);
+
+    let expiring = Budget {
+        retentions: 1,
+        ..VERDICT_TWICE
+    };
+    let protocol = mutant_on(OnUnknown::Hold, &TWO, expiring, Mutant::UnfencedVerdict);
+    assert_violates(protocol, VERDICT_AS_SEEN);
+}
+
+#[test]
+fn detects_verdict_applied_to_a_late_error() {
+    let budget = Budget {
+        lease_expiries: 1,
+        ..VERDICT_TWICE
+    };
+    assert_violates(
+        mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::VerdictIgnoresState),
+        VERDICT_AS_SEEN,
     );
 }
 

@@ -61,6 +61,9 @@ pub(super) struct World {
     pub(super) upstream: Vec<UpstreamState>,
     /// A token whose request an operator has confirmed was not and will not be executed.
     pub(super) operator: Option<Token>,
+    /// The tokens whose request the upstream has answered with 500, one bit each.
+    pub(super) failed: u16,
+    pub(super) verdict: Option<Verdict>,
     /// The number of retention periods that have ended.
     pub(super) period: u8,
     /// The number of takeovers in each period.
@@ -95,6 +98,25 @@ pub(super) struct ModelRecord {
     pub(super) token: Token,
     pub(super) state: RecordState,
     pub(super) idle: Age,
+}
+
+impl ModelRecord {
+    pub(super) fn is_completed(self) -> bool {
+        match self.state {
+            RecordState::Completed(_) => true,
+            RecordState::Claimed | RecordState::Unknown => false,
+        }
+    }
+}
+
+/// An operator's verdict on a request that has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Verdict {
+    /// The record that the operator has checked.
+    pub(super) seen: ModelRecord,
+    pub(super) executed: bool,
+    /// The record that the admin API has read, while it is applying the verdict.
+    pub(super) read: Option<ModelRecord>,
 }
 
 /// `State` without the data that no rule depends on.
@@ -215,6 +237,10 @@ pub(super) struct Budget {
     /// Wake-ups of a waiting duplicate.
     pub(super) wakes: u8,
     pub(super) operators: u8,
+    /// Responses with 500, which are stored whether or not the request was executed.
+    pub(super) errors: u8,
+    /// How often the verdict on such a request is applied.
+    pub(super) verdicts: u8,
     pub(super) suspensions: u8,
     pub(super) failovers: u8,
     /// Clients that disconnect during a cancellation.
@@ -245,6 +271,11 @@ pub(super) enum Event {
     MismatchRejected,
     OtherCredentialRejected,
     OperatorReleased,
+    StoredErrorResolved {
+        executed: bool,
+    },
+    VerdictRefusedForLaterAttempt,
+    VerdictRefusedForLateError,
     CrashedInFlight,
     /// A request was sent after it had waited for the upstream.
     SentAfterWait(UpstreamAccess),
@@ -266,7 +297,8 @@ pub(super) enum Invariant {
     Fenced,
     /// A claim is never released if its request may have executed.
     ReleasedOnlyWhenUnsent,
-    /// At most one response is stored per period, and it came from the upstream.
+    /// At most one response is stored per period, and it came from the upstream. Only an operator
+    /// replaces or deletes it, and only if it is an error.
     OneResponse,
     /// A replay is the stored response to the same request.
     CorrectReplay,
@@ -280,6 +312,8 @@ pub(super) enum Invariant {
     CancelledIsTrue,
     /// A takeover is never sent as a trial.
     TrialIsNew,
+    /// A verdict changes only the attempt and the state that the operator has seen.
+    VerdictAsSeen,
 }
 
 impl World {
@@ -385,6 +419,10 @@ impl World {
             .iter()
             .filter(|upstream_state| upstream_state.period() == Some(period))
             .count()
+    }
+
+    pub(super) fn has_failed(&self, token: Token) -> bool {
+        self.failed & (1 << token) != 0
     }
 
     pub(super) fn phase(&self, attempt: u8) -> RequestPhase {

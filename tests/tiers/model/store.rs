@@ -11,7 +11,7 @@ use oncegate_core::idempotency::{
 };
 
 use super::{
-    Mutant, Protocol, RequestKind,
+    Client, Mutant, Protocol, RequestKind,
     state::{
         Age, Command, Event, Invariant, MAX_CLAIMS, ModelRecord, Precondition, RecordState,
         RequestPhase, StoreOp, Token, World,
@@ -29,7 +29,7 @@ impl Protocol {
     }
 
     pub(super) fn kind(&self, token: Token) -> RequestKind {
-        self.clients[usize::from(token / MAX_CLAIMS)].kind
+        kind_of(&self.clients, token)
     }
 
     pub(super) fn is_cancellation(&self, token: Token) -> bool {
@@ -37,7 +37,13 @@ impl Protocol {
     }
 
     /// Returns the response with which `token` completes its claim.
-    fn completion(&self, token: Token) -> StoredResponse {
+    pub(super) fn completion(&self, world: &World, token: Token) -> StoredResponse {
+        if world.has_failed(token) {
+            return StoredResponse {
+                status: Some(StatusCode::INTERNAL_SERVER_ERROR),
+                ..response_for(token)
+            };
+        }
         if !self.is_cancellation(token) {
             return response_for(token);
         }
@@ -63,7 +69,11 @@ impl Protocol {
         world.record.map_or_else(RecordSlot::default, |stored| {
             let state = match stored.state {
                 RecordState::Claimed => State::Claimed,
-                RecordState::Completed(response) => State::Completed(self.completion(response)),
+                RecordState::Completed(response) if response == stored.token => {
+                    State::Completed(self.completion(world, response))
+                }
+                // A probe or an operator has stored this response.
+                RecordState::Completed(response) => State::Completed(response_for(response)),
                 RecordState::Unknown => State::Unknown {
                     reason: UnknownReason::ResponseLost,
                     response: None,
@@ -113,7 +123,7 @@ impl Protocol {
             StoreOp::Renew { .. } => (mine, claim.renew()),
             StoreOp::Complete => (
                 mine,
-                claim.finish(Disposition::Complete(self.completion(command.token))),
+                claim.finish(Disposition::Complete(self.completion(world, command.token))),
             ),
             StoreOp::MarkUnknown => (
                 mine,
@@ -143,7 +153,7 @@ impl Protocol {
             StoreOp::ConfirmCancellation { holder } => (
                 Expect::HeldBy(self.claim(holder).token),
                 self.claim(holder)
-                    .finish(Disposition::Complete(self.completion(holder))),
+                    .finish(Disposition::Complete(self.completion(world, holder))),
             ),
         };
         let waits = command.awaited && Transition::new(expect, &write).kind.needs_replication();
@@ -177,7 +187,7 @@ impl Protocol {
         self.check_invariants(world, expect, before.as_ref());
     }
 
-    fn swap(&self, world: &mut World, expect: Expect, write: Write) -> SwapResult {
+    pub(super) fn swap(&self, world: &mut World, expect: Expect, write: Write) -> SwapResult {
         let has_tombstone = |claim: &&Claim| world.tombstones & (1 << claim.token.0[0]) != 0;
         let tombstones = self
             .claims
@@ -218,7 +228,12 @@ impl Protocol {
     }
 
     /// Checks a write that has been applied to `world`. `before` is the record prior to the write.
-    fn check_invariants(&self, world: &mut World, expect: Expect, before: Option<&StoredRecord>) {
+    pub(super) fn check_invariants(
+        &self,
+        world: &mut World,
+        expect: Expect,
+        before: Option<&StoredRecord>,
+    ) {
         let after = self.current(world);
         if let Some(StoredRecord {
             record:
@@ -232,7 +247,8 @@ impl Protocol {
             let response = response_token(response);
             let executed = world.upstream_state(response).may_have_executed();
             let first = *world.responses[usize::from(world.period)].get_or_insert(response);
-            if first != response || !(executed || self.is_cancellation(response)) {
+            let needs_execution = !self.is_cancellation(response) && !world.has_failed(response);
+            if first != response || (needs_execution && !executed) {
                 world.event = Event::Violated(Invariant::OneResponse);
             }
         }
@@ -245,9 +261,11 @@ impl Protocol {
         {
             return;
         }
+        let was_completed = matches!(old_record.state, State::Completed(_));
         let allowed = match expect {
             Expect::Absent | Expect::Unreadable => false,
             Expect::HeldBy(token) | Expect::AnyState(token) => token == old_record.token,
+            Expect::Completed(token) => token == old_record.token && was_completed,
             Expect::OutcomeUnknown(token) | Expect::UnknownFor(token, _) => {
                 token == old_record.token && outcome_unknown
             }
@@ -255,7 +273,9 @@ impl Protocol {
         if !allowed {
             world.event = Event::Violated(Invariant::Fenced);
         }
-        if matches!(old_record.state, State::Completed(_)) {
+        let resolves_error =
+            matches!(expect, Expect::Completed(_)) && world.has_failed(old_record.token.0[0]);
+        if was_completed && !resolves_error {
             world.event = Event::Violated(Invariant::OneResponse);
         }
         match &after {
@@ -350,6 +370,12 @@ impl Protocol {
             | StoreOp::ConfirmCancellation { .. } => {}
         }
     }
+}
+
+/// The operator's token belongs to no client, and stands for the request that it resolves.
+pub(super) fn kind_of(clients: &[Client], token: Token) -> RequestKind {
+    let client = clients.get(usize::from(token / MAX_CLAIMS));
+    client.map_or(RequestKind::Retry, |client| client.kind)
 }
 
 pub(super) fn seconds(age: Age) -> Duration {
