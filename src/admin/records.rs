@@ -1,9 +1,9 @@
 //! The routes and handlers of the `/records` endpoints: list, show, response, resolve, release,
 //! purge and reindex.
 //!
-//! Responses never include credentials, the fingerprint, or the fencing token, and only [`response`]
-//! shows a stored body. The caller appears only as a hash, and the key only if it is a reference.
-//! The rules for which changes are allowed are in `idempotency::protocol::operator`.
+//! Responses never include credentials, the fingerprint, or the fencing token, and only
+//! [`response`] shows a stored body. The caller appears only as a hash, and the key only if it is a
+//! reference. The rules for which changes are allowed are in `idempotency::protocol::operator`.
 
 mod change;
 mod filter;

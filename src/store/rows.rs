@@ -243,7 +243,7 @@ impl RowCodec {
             // such errors become `Indeterminate`.
             Err(ReadError::Store(error)) => Err(error.for_existing_record()),
             // Claims and unknown outcomes are overwritten in normal use. A completed record is
-            // only by an operator's verdict. Otherwise it was deleted before the new one was written.
+            // not, so it was deleted before the new one was written, or an operator resolved it.
             Err(ReadError::Changed) => {
                 if is_completed {
                     check_may_have_expired(&stored, started)?;

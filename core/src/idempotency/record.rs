@@ -39,8 +39,8 @@ impl StoreTime {
 pub struct WallMillis(pub u64);
 
 impl WallMillis {
-    /// Parses a time with any offset (RFC 3339 §5.6), or returns `None` if `text` is not one. A time
-    /// before 1970 is clamped.
+    /// Parses a time with any offset (RFC 3339 §5.6), or returns `None` if `text` is not one. A
+    /// time before 1970 is clamped.
     pub fn from_rfc3339(text: &str) -> Option<Self> {
         let time = OffsetDateTime::parse(text, &Rfc3339).ok()?;
         let millis = time.unix_timestamp_nanos() / 1_000_000;

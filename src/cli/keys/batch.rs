@@ -254,7 +254,8 @@ fn compare_with_unknown(verdict: &Verdict, is_same_attempt: bool) -> RowResult {
         SeenState::Unknown if verdict.request.executed => Applicable.because("executed"),
         SeenState::Unknown => Applicable.because("not executed"),
         SeenState::Completed => Failed.because(
-            "the outcome is unknown, but the row's `state` is `completed`; export and check it again",
+            "the outcome is unknown, but the row's `state` is `completed`; export and check it \
+             again",
         ),
     }
 }

@@ -44,7 +44,8 @@ pub(super) struct Args {
     #[arg(long, value_name = "STATUS", value_delimiter = ',')]
     status: Vec<String>,
 
-    /// Only list records last written at least this long ago, such as 12h, or by this time (RFC 3339)
+    /// Only list records last written at least this long ago, such as 12h, or by this time
+    /// (RFC 3339)
     #[arg(long, value_name = "DURATION|TIME")]
     older_than: Option<Age>,
 

@@ -25,8 +25,8 @@ use crate::{
 ///
 /// Purged keys can execute again: a retry with such a key is forwarded to the API as a new request.
 /// Check the selection with --dry-run first, and then run the command that it prints. A record must
-/// match every filter. In-progress, unknown and unreadable records are never deleted. To clear stored
-/// errors, use `keys list` and `keys resolve` instead.
+/// match every filter. In-progress, unknown and unreadable records are never deleted. To clear
+/// stored errors, use `keys list` and `keys resolve` instead.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("filter").required(true).multiple(true))]
 #[command(group = clap::ArgGroup::new("age").required(true))]
