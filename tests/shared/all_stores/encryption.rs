@@ -1,6 +1,7 @@
 //! Rotating, removing and disabling `store.encryption_key`.
 
 use crate::support::{
+    admin::{expect_problem, get, id_of, single_record},
     backend::{Backend, each_durable_store},
     client::Req,
     encryption::{KEY, OTHER, assert_unreadable, secret_upstream, with_keys},
@@ -11,6 +12,21 @@ use crate::support::{
 fn restart_with_keys(builder: &ProxyBuilder, proxy: Proxy, keys: &str) -> Proxy {
     drop(proxy);
     with_keys(builder.clone(), keys).start()
+}
+
+fn show_response(backend: &Backend) {
+    let upstream = secret_upstream();
+    let builder = backend.proxy(&upstream);
+    let first = with_keys(builder.clone(), &format!("{KEY:?}")).start();
+    first.send(&Req::pay("k1")).expect(201, "", "executed");
+    let path = format!("/records/{}/response", id_of(&single_record(&first, "")));
+
+    let builder = builder.set("admin", "show_responses = true");
+    let showing = restart_with_keys(&builder, first, &format!("{KEY:?}"));
+    assert_eq!(get(&showing, &path).json()["body"], "secret of Bearer a");
+
+    let without_key = restart_with_keys(&builder, showing, &format!("{OTHER:?}"));
+    expect_problem(get(&without_key, &path), 409, "cannot be read");
 }
 
 fn rotate_keys(backend: &Backend) {
@@ -68,6 +84,7 @@ fn unencrypted_record(backend: &Backend) {
 }
 
 each_durable_store! {
+    operator_reads_the_decrypted_response => show_response;
     records_survive_key_rotation => rotate_keys;
     undecryptable_record_is_neither_replayed_nor_executed => remove_key;
     unencrypted_record_is_rejected_unless_allowed => unencrypted_record;

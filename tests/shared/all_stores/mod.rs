@@ -26,6 +26,7 @@ mod request_hash;
 mod secret_leaks;
 mod shadow;
 mod shutdown;
+mod stored_errors;
 mod takeover;
 mod unknown_count;
 mod upgrade;

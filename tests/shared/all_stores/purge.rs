@@ -5,8 +5,9 @@ use serde_json::json;
 use crate::support::{
     backend::{Backend, each_store},
     client::Req,
-    keys::{expect_failure, keys, purge},
+    keys::{expect_failure, expect_success, keys, purge, run_shell},
     proxy::ADMIN_TOKEN,
+    scripts::execute_and_wait,
     sync::Latch,
     upstream::{Script, Upstream},
 };
@@ -15,6 +16,7 @@ each_store! {
     only_matching_completed_records_are_purged => purge_by_filter;
     invalid_purge_deletes_nothing => invalid_purge;
     dry_run_lists_every_record => dry_run_listing;
+    command_of_a_dry_run_deletes_only_what_it_listed => dry_run_command;
 }
 
 fn purge_by_filter(backend: &Backend) {
@@ -92,10 +94,14 @@ fn purge_by_filter(backend: &Backend) {
         [1, 1, 1, 2, 2, 1]
     );
 
-    assert!(purge(&proxy, "--all-ages --older-than 0s --reason all").starts_with("purged 5 of 7"));
     assert!(
-        purge(&proxy, "--all-ages --older-than 0s --reason again").starts_with("purged 0 of 2")
+        purge(
+            &proxy,
+            "--all-ages --older-than 9999-01-01T00:00:00Z --reason all"
+        )
+        .starts_with("purged 5 of 7")
     );
+    assert!(purge(&proxy, "--newer-than 1h --reason again").starts_with("purged 0 of 2"));
     proxy
         .send(&request("/other/502"))
         .expect(409, "outcome-unknown", "unknown");
@@ -121,6 +127,68 @@ fn dry_run_listing(backend: &Backend) {
     assert_eq!(rows.count(), 140, "{output}");
     proxy.send(&Req::pay("order-0")).expect(201, "", "replayed");
     assert_eq!(upstream.executions_total(), 140);
+}
+
+fn dry_run_command(backend: &Backend) {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.respond(500, &[], b"before the commit");
+    }));
+    let proxy = backend.proxy(&upstream).start();
+    proxy.send(&Req::pay("lost")).expect(500, "", "executed");
+
+    // This request arrives before the dry runs, but is completed after them.
+    let latch = Latch::new();
+    upstream.set_script(execute_and_wait(&latch, 500, "after the commit"));
+    let mut running = Req::pay("running").begin(proxy.address());
+    latch.wait_for_waiters(1);
+
+    let commands = [
+        ("--newer-than 1h --older-than 1m", 0),
+        ("--all-ages --older-than 9999-01-01T00:00:00Z", 1),
+        ("--newer-than 1h", 1),
+    ]
+    .map(|(ages, count)| {
+        let output = purge(
+            &proxy,
+            &format!("--status 5xx {ages} --reason it's --dry-run"),
+        );
+        let summary = format!("would purge {count} of 2");
+        assert!(
+            output.starts_with(&summary) && !output.contains(ADMIN_TOKEN),
+            "{output}"
+        );
+
+        let command = output.lines().last().unwrap().to_owned();
+        assert!(
+            !command.contains(" 1h") && !command.contains(" 1m "),
+            "{command}"
+        );
+        command
+    });
+
+    latch.open();
+    running.response().expect(500, "", "executed");
+    proxy.send(&Req::pay("later")).expect(500, "", "executed");
+    for (command, count) in commands.iter().zip([0, 1, 0]) {
+        // A purge keeps a record if a slow read leaves in doubt that it is old enough.
+        let summary = format!("purged {count} of");
+        proxy.wait_until(&summary, || {
+            let output = expect_success(run_shell(&proxy, command));
+            assert!(
+                output.starts_with(&summary) || output.starts_with("purged 0 of"),
+                "{output}"
+            );
+            output.starts_with(&summary)
+        });
+    }
+
+    upstream.set_script(Script::pay());
+    let keys = ["lost", "running", "later"];
+    assert_eq!(
+        keys.map(|key| proxy.send(&Req::pay(key)).status),
+        [201, 500, 500]
+    );
+    assert_eq!(keys.map(|key| upstream.executions(key)), [1, 1, 1]);
 }
 
 fn invalid_purge(backend: &Backend) {
@@ -208,10 +276,7 @@ fn invalid_purge(backend: &Backend) {
         ("", r#"{"status":["201"]}"#),
         ("", r#"{"status":["201"],"reason":"r","dryrun":true}"#),
         ("", r#"{"status":["201"],"reason":"r","cursor":"x"}"#),
-        (
-            "",
-            r#"{"older_than_seconds":9,"newer_than_seconds":5,"reason":"r"}"#,
-        ),
+        ("", r#"{"older_than":"9s","newer_than":"5s","reason":"r"}"#),
     ] {
         assert_eq!(
             post(query, body)

@@ -58,7 +58,7 @@ impl Random {
         } else {
             claim.token
         };
-        let expect = match self.below(8) {
+        let expect = match self.below(10) {
             0 | 1 => Expect::Absent,
             2..=4 => Expect::HeldBy(expected),
             5 => Expect::OutcomeUnknown(expected),
@@ -71,6 +71,7 @@ impl Random {
                     900 * HOUR
                 },
             ),
+            7 | 8 => Expect::Completed(expected),
             _ if self.chance(4) => Expect::Unreadable,
             _ => Expect::AnyState(expected),
         };

@@ -15,6 +15,7 @@ store_tests! {
     only_the_owner_can_change_an_active_claim,
     release_deletes_the_record,
     only_an_operator_can_delete_a_completed_record,
+    verdict_replaces_or_deletes_only_the_completed_record_with_its_token,
     valid_record_is_not_deleted_as_unreadable,
     unknown_record_stores_the_upstream_response,
     renewal_does_not_revive_an_unknown_record,
@@ -299,6 +300,34 @@ async fn only_an_operator_can_delete_a_completed_record(store: Instances) {
     }
     expect_applied(swap(&store, &mine, Expect::AnyState(mine.token), Write::Delete).await);
     assert_eq!(state(&store, &mine).await, None);
+}
+
+async fn verdict_replaces_or_deletes_only_the_completed_record_with_its_token(store: Instances) {
+    let (mine, operator) = (claim(1, 1), claim(1, 2));
+    let (holder, verdict) = (Expect::HeldBy(mine.token), Expect::Completed(mine.token));
+    let replacement = complete(&operator, "paid");
+    let refuses_verdict = async || {
+        for write in [replacement.clone(), Write::Delete] {
+            expect_conflict(swap(&store, &mine, verdict, write).await).unwrap();
+        }
+    };
+
+    insert_claim(&store, &mine).await;
+    refuses_verdict().await;
+    expect_applied(swap(&store, &mine, holder, mark_unknown(&mine)).await);
+    refuses_verdict().await;
+
+    expect_applied(swap(&store, &mine, holder, complete(&mine, "error")).await);
+    expect_applied(swap(&store, &mine, verdict, replacement.clone()).await);
+    refuses_verdict().await;
+    expect_conflict(swap(&store, &mine, holder, complete(&mine, "error")).await).unwrap();
+    let replaced = replacement.record().map(|record| record.state.clone());
+    assert_eq!(state(&store, &mine).await, replaced);
+
+    let on_replacement = Expect::Completed(operator.token);
+    expect_applied(swap(&store, &mine, on_replacement, Write::Delete).await);
+    assert_eq!(state(&store, &mine).await, None);
+    assert!(expect_conflict(swap(&store, &mine, on_replacement, replacement).await).is_none());
 }
 
 async fn valid_record_is_not_deleted_as_unreadable(store: Instances) {

@@ -1,8 +1,10 @@
 //! Runs `oncegate keys`.
 
+use std::process::Command;
+
 use serde_json::Value;
 
-use crate::proxy::{ADMIN_TOKEN, CliOutput, Proxy, run_cli};
+use crate::proxy::{ADMIN_TOKEN, CliOutput, Proxy, binary, run_cli, without_settings};
 
 /// Runs `oncegate keys` with the proxy's admin address and token.
 pub fn keys(proxy: &Proxy, args: &[&str]) -> CliOutput {
@@ -45,4 +47,62 @@ pub fn purge(proxy: &Proxy, options: &str) -> String {
             .chain(options.split(' '))
             .collect::<Vec<_>>(),
     ))
+}
+
+/// Applies a verdict file in which row `n` is on line `n + 2`.
+pub fn apply_verdicts(proxy: &Proxy, rows: &[Value], flags: &[&str]) -> CliOutput {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let lines: Vec<_> = rows.iter().map(Value::to_string).collect();
+    std::fs::write(
+        file.path(),
+        format!("{{\"records\": [\n{}]}}", lines.join(",\n")),
+    )
+    .unwrap();
+    keys(
+        proxy,
+        &[
+            &[
+                "resolve",
+                "--from",
+                file.path().to_str().unwrap(),
+                "--reason",
+                "in the ledger",
+            ],
+            flags,
+        ]
+        .concat(),
+    )
+}
+
+#[track_caller]
+pub fn expect_summary(output: &CliOutput, code: i32, summary: &str) {
+    assert_eq!(output.code, code, "{output:?}");
+    assert!(
+        output.stdout.lines().last().unwrap().starts_with(summary),
+        "{output:?}"
+    );
+}
+
+/// Runs commands as a person would paste them, in the proxy's directory. `oncegate` is the binary
+/// under test, and connects to the proxy.
+pub fn run_shell(proxy: &Proxy, commands: &str) -> CliOutput {
+    let config = proxy.config.dir().join("client.toml");
+    let address = proxy.admin_address();
+    std::fs::write(&config, format!("admin.listen = {address:?}")).unwrap();
+
+    let script = format!("oncegate() {{ \"$BINARY\" \"$@\"; }}\n{commands}");
+    let output = without_settings(&mut Command::new("sh"))
+        .args(["-ec", &script])
+        .current_dir(proxy.config.dir())
+        .env("BINARY", binary())
+        .env("ONCEGATE_CONFIG", config)
+        .env("ONCEGATE_ADMIN_TOKEN", ADMIN_TOKEN)
+        .output()
+        .unwrap();
+
+    CliOutput {
+        code: output.status.code().unwrap(),
+        stdout: String::from_utf8(output.stdout).unwrap(),
+        stderr: String::from_utf8(output.stderr).unwrap(),
+    }
 }

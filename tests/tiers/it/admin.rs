@@ -5,4 +5,5 @@ mod console;
 mod metrics;
 mod openapi;
 mod records;
+mod responses;
 mod token_file;

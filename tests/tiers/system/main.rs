@@ -36,6 +36,7 @@ mod redis;
 mod security;
 mod soap_guide;
 mod store;
+mod stored_errors;
 mod topologies;
 mod tutorial;
 mod xml_comparison;

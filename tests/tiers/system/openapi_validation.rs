@@ -123,6 +123,7 @@ fn admin_document_is_valid_and_describes_real_responses() {
     let shadow = "name = \"shadow\"\npath = \"/shadow\"\nmode = \"shadow\"";
     let proxy = Proxy::builder(&upstream)
         .defaults("reference = [\"path\"]")
+        .set("admin", "show_responses = true")
         .route(shadow)
         .start();
     proxy.send(&Req::post("/shadow"));
@@ -140,7 +141,9 @@ fn admin_document_is_valid_and_describes_real_responses() {
         ("get", "/report", "", 200),
         ("get", "/records", "", 200),
         ("get", "/records/{id}", "", 200),
+        ("get", "/records/{id}/response", "", 404),
         ("post", "/records/{id}/resolve", resolve, 200),
+        ("get", "/records/{id}/response", "", 200),
         ("post", "/records/{id}/resolve", resolve, 409),
         ("get", "/records/{id}", "", 200),
         (

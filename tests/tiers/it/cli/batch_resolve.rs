@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 use crate::support::{
     admin::resolve,
     client::{Req, parallel},
-    keys::{expect_failure, expect_success, keys, records},
-    proxy::{CliOutput, Proxy},
+    keys::{apply_verdicts, expect_failure, expect_success, expect_summary, keys, records},
+    proxy::Proxy,
     scripts::execute_and_disconnect,
     upstream::{Script, Upstream},
 };
@@ -33,51 +33,17 @@ fn start(verdicts: &[&str]) -> (Upstream, Proxy, Vec<Value>) {
     (upstream, proxy, rows)
 }
 
-/// Applies a file in which row `n` is on line `n + 2`.
-fn apply(proxy: &Proxy, rows: &[Value], flags: &[&str]) -> CliOutput {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    let lines: Vec<_> = rows.iter().map(Value::to_string).collect();
-    std::fs::write(
-        file.path(),
-        format!("{{\"records\": [\n{}]}}", lines.join(",\n")),
-    )
-    .unwrap();
-    keys(
-        proxy,
-        &[
-            &[
-                "resolve",
-                "--from",
-                file.path().to_str().unwrap(),
-                "--reason",
-                "in the ledger",
-            ],
-            flags,
-        ]
-        .concat(),
-    )
-}
-
-#[track_caller]
-fn expect_summary(output: &CliOutput, code: i32, summary: &str) {
-    assert_eq!(output.code, code, "{output:?}");
-    assert!(
-        output.stdout.lines().last().unwrap().starts_with(summary),
-        "{output:?}"
-    );
-}
-
 #[test]
 fn file_is_previewed_applied_and_applied_again() {
     let (upstream, proxy, mut rows) = start(&["executed", "not-executed", ""]);
     rows[0]["status"] = json!(201);
     rows[0]["body"] = json!("paid");
     expect_summary(
-        &apply(&proxy, &rows, &["--dry-run"]),
+        &apply_verdicts(&proxy, &rows, &["--dry-run"]),
         0,
         "2 to resolve, 0 already applied, 1 skipped, 0 failed",
     );
-    let output = apply(&proxy, &rows, &[]);
+    let output = apply_verdicts(&proxy, &rows, &[]);
     expect_summary(
         &output,
         0,
@@ -95,7 +61,7 @@ fn file_is_previewed_applied_and_applied_again() {
     upstream.set_script(Script::pay());
     for status in ["executed", "replayed"] {
         expect_summary(
-            &apply(&proxy, &rows, &[]),
+            &apply_verdicts(&proxy, &rows, &[]),
             0,
             "0 resolved, 2 already applied, 1 skipped, 0 failed",
         );
@@ -117,12 +83,12 @@ fn file_is_previewed_applied_and_applied_again() {
 #[test]
 fn verdict_is_not_applied_to_a_later_attempt() {
     let (upstream, proxy, rows) = start(&["not-executed"]);
-    expect_summary(&apply(&proxy, &rows, &[]), 0, "1 resolved");
+    expect_summary(&apply_verdicts(&proxy, &rows, &[]), 0, "1 resolved");
     proxy
         .send(&Req::pay("k0"))
         .expect(502, "outcome-unknown", "unknown");
     expect_summary(
-        &apply(&proxy, &rows, &[]),
+        &apply_verdicts(&proxy, &rows, &[]),
         1,
         "0 resolved, 0 already applied, 0 skipped, 1 failed",
     );
@@ -164,7 +130,7 @@ fn verdict_is_not_applied_to_a_later_attempt() {
 #[test]
 fn contradictions_fail_without_stopping_other_rows() {
     let (_upstream, proxy, mut rows) = start(&["executed", "not-executed", "executed", ""]);
-    expect_summary(&apply(&proxy, &rows, &[]), 0, "3 resolved");
+    expect_summary(&apply_verdicts(&proxy, &rows, &[]), 0, "3 resolved");
     for (row, verdict) in rows
         .iter_mut()
         .zip(["not-executed", "executed", "executed", "executed"])
@@ -173,7 +139,7 @@ fn contradictions_fail_without_stopping_other_rows() {
     }
     rows[2]["status"] = json!(201);
     expect_summary(
-        &apply(&proxy, &rows, &[]),
+        &apply_verdicts(&proxy, &rows, &[]),
         1,
         "1 resolved, 0 already applied, 0 skipped, 3 failed",
     );
@@ -185,7 +151,7 @@ fn contradictions_fail_without_stopping_other_rows() {
 #[test]
 fn concurrent_runs_resolve_each_record_once() {
     let (_upstream, proxy, rows) = start(&["executed", "not-executed"].repeat(3));
-    let outputs = parallel(3, |_| expect_success(apply(&proxy, &rows, &[])));
+    let outputs = parallel(3, |_| expect_success(apply_verdicts(&proxy, &rows, &[])));
     assert_eq!(
         outputs.concat().matches("resolved: ").count(),
         6,
@@ -196,7 +162,7 @@ fn concurrent_runs_resolve_each_record_once() {
 #[test]
 fn malformed_file_changes_nothing_and_a_rejected_token_names_the_line() {
     let (_upstream, mut proxy, rows) = start(&["not-executed", "perhaps"]);
-    expect_failure(&apply(&proxy, &rows, &[]), 2, "line 3: `verdict`");
+    expect_failure(&apply_verdicts(&proxy, &rows, &[]), 2, "line 3: `verdict`");
     assert_eq!(records(&proxy, &["--state", "unknown"]).len(), 2);
     proxy.config = proxy
         .config
@@ -205,7 +171,11 @@ fn malformed_file_changes_nothing_and_a_rejected_token_names_the_line() {
     proxy.config.write();
     proxy.kill_9();
     proxy.restart();
-    expect_failure(&apply(&proxy, &rows[..1], &[]), 69, "stopped at line 2");
+    expect_failure(
+        &apply_verdicts(&proxy, &rows[..1], &[]),
+        69,
+        "stopped at line 2",
+    );
 }
 
 #[test]
@@ -346,12 +316,12 @@ fn response_is_not_attached_if_another_caller_has_the_reference() {
         .expect(201, "", "executed");
 
     expect_summary(
-        &apply(&proxy, &rows, &["--dry-run"]),
+        &apply_verdicts(&proxy, &rows, &["--dry-run"]),
         1,
         "2 to resolve, 0 already applied, 0 skipped, 3 failed",
     );
     expect_summary(
-        &apply(&proxy, &rows, &[]),
+        &apply_verdicts(&proxy, &rows, &[]),
         1,
         "2 resolved, 0 already applied, 0 skipped, 3 failed",
     );
@@ -376,7 +346,7 @@ fn response_is_not_attached_if_another_caller_has_the_reference() {
     expect_success(attach(victim, &["--status", "201", "--force"]));
     expect_success(attach(stranger, &[]));
     expect_summary(
-        &apply(&proxy, &rows[2..], &["--force"]),
+        &apply_verdicts(&proxy, &rows[2..], &["--force"]),
         0,
         "1 resolved, 2 already applied",
     );
