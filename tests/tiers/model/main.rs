@@ -296,13 +296,7 @@ impl Model for Protocol {
                     Self::response_outcome(last.token(attempt), StatusCode::CREATED),
                 );
             }
-            Step::Fail(attempt) => {
-                let token = world.token(attempt);
-                world.budget.errors -= 1;
-                world.failed |= 1 << token;
-                let outcome = Self::response_outcome(token, StatusCode::INTERNAL_SERVER_ERROR);
-                self.finish(&mut world, attempt, outcome);
-            }
+            Step::Fail(attempt) => self.fail(&mut world, attempt),
             Step::LoseResponse(attempt) => self.finish(
                 &mut world,
                 attempt,

@@ -1,6 +1,7 @@
 //! An operator's verdict on a request that the upstream has answered with 500. It is applied with
 //! the real `operator::decide`, at any later time, and more than once.
 
+use http::StatusCode;
 use oncegate_core::idempotency::{
     SwapResult,
     protocol::{
@@ -17,6 +18,15 @@ use super::{
 };
 
 impl Protocol {
+    pub(super) fn fail(&self, world: &mut World, attempt: u8) {
+        let token = world.token(attempt);
+        world.budget.errors -= 1;
+        world.failed |= 1 << token;
+
+        let outcome = Self::response_outcome(token, StatusCode::INTERNAL_SERVER_ERROR);
+        self.finish(world, attempt, outcome);
+    }
+
     pub(super) fn verdict_steps(&self, world: &World, steps: &mut Vec<Step>) {
         match world.verdict {
             None => self.check_steps(world, steps),
