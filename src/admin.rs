@@ -359,6 +359,9 @@ async fn report(State(admin): State<Arc<Admin>>) -> Json<Report> {
     report
         .problems
         .splice(..0, store_problems.into_iter().flatten());
+
+    let risks = admin.store.durability_risks().into_iter();
+    report.notes.extend(risks.map(problems::not_durable));
     Json(report)
 }
 

@@ -247,6 +247,13 @@ impl Store {
             .is_ok_and(|backend| backend.is_suspended_for(reason))
     }
 
+    /// See [`Backend::durability_risks`].
+    pub(crate) fn durability_risks(&self) -> Vec<String> {
+        self.backend()
+            .map(Backend::durability_risks)
+            .unwrap_or_default()
+    }
+
     /// Starts recording `metrics`, and polling the backend's health, which can suspend claims.
     ///
     /// Polls once before returning, and then in the background until the store is dropped.

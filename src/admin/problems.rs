@@ -1,4 +1,4 @@
-//! The report's problems that concern the store.
+//! The report's findings that concern the store.
 
 use std::time::Duration;
 
@@ -19,6 +19,10 @@ pub(super) fn store_unavailable(reason: NotReady) -> Finding {
     let message = format!("new keys are refused ({})", reason.description());
     Finding::new("store-unavailable", message)
         .remedy("run `oncegate doctor`, and see docs/troubleshooting.md")
+}
+
+pub(super) fn not_durable(risk: String) -> Finding {
+    Finding::new("store-not-durable", risk).remedy("correct this before you go live")
 }
 
 pub(super) fn data_loss(detected_at: Option<WallMillis>, now: WallMillis) -> Option<Finding> {

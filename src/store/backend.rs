@@ -277,6 +277,12 @@ pub trait Backend: Send + Sync + 'static {
         false
     }
 
+    /// Returns, without I/O, each known way in which the store can lose records. The log has a
+    /// warning about each of them too.
+    fn durability_risks(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Does a bounded amount of work to complete the index of unresolved rows.
     ///
     /// A backend whose index is always complete does not need to implement this.

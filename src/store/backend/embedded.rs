@@ -62,6 +62,7 @@ pub(crate) struct EmbeddedBackend {
     queue: Option<SyncSender<Command>>,
     /// `store.timeout`.
     timeout: Duration,
+    durability_risk: Option<&'static str>,
     /// This channel carries no messages. It disconnects once the writer has closed the files. The
     /// mutex is never locked, and only makes the receiver `Sync`.
     closed: Mutex<mpsc::Receiver<()>>,
@@ -110,6 +111,7 @@ impl EmbeddedBackend {
     fn start(writer: Writer, timeout: Duration) -> io::Result<Self> {
         let (queue, commands) = mpsc::sync_channel(QUEUE_CAPACITY);
         let (running, closed) = mpsc::channel();
+        let durability_risk = writer.durability_risk();
 
         thread::Builder::new()
             .name("oncegate-store".to_owned())
@@ -122,6 +124,7 @@ impl EmbeddedBackend {
         Ok(Self {
             queue: Some(queue),
             timeout,
+            durability_risk,
             closed: Mutex::new(closed),
         })
     }
@@ -253,6 +256,10 @@ impl Backend for EmbeddedBackend {
 
     async fn ping(&self) -> Result<(), StoreError> {
         self.run(|writer| writer.check_writable()).await
+    }
+
+    fn durability_risks(&self) -> Vec<String> {
+        Vec::from_iter(self.durability_risk.map(str::to_owned))
     }
 }
 

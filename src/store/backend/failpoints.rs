@@ -121,6 +121,10 @@ impl Backend for Failpoints {
         self.inner.is_suspended_for(reason)
     }
 
+    fn durability_risks(&self) -> Vec<String> {
+        self.inner.durability_risks()
+    }
+
     async fn rebuild_index(&self) -> Result<IndexProgress, StoreError> {
         self.inner.rebuild_index().await
     }

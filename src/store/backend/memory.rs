@@ -271,6 +271,10 @@ impl Backend for MemoryBackend {
     async fn health(&self) -> Result<Health, StoreError> {
         Ok(Health::default())
     }
+
+    fn durability_risks(&self) -> Vec<String> {
+        vec!["the `memory:` store loses all records when oncegate exits".to_owned()]
+    }
 }
 
 /// These tests use a shard directly, because the trait does not show the removal of expired rows.

@@ -303,6 +303,10 @@ impl Backend for PostgresBackend {
         self.check_server().await?;
         self.capacity.check_disk()
     }
+
+    fn durability_risks(&self) -> Vec<String> {
+        Vec::from_iter(self.pool.failover_risk())
+    }
 }
 
 async fn delete_expired(pool: &Pool) -> Result<(), StoreError> {

@@ -22,7 +22,7 @@ mod scan;
 mod scripts;
 mod write;
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -175,6 +175,20 @@ impl Backend for RedisBackend {
             .partitions
             .iter()
             .any(|partition| self.monitor.suspension(partition) == Some(reason))
+    }
+
+    fn durability_risks(&self) -> Vec<String> {
+        // The primaries of a cluster usually have the same settings.
+        let mut risks = BTreeSet::new();
+        for primary in self.router.primaries() {
+            let Some(conns) = primary.node.connections_if_up() else {
+                continue;
+            };
+            let warnings = conns.warnings.lock();
+            let risky = warnings.iter().filter(|found| found.is_durability_risk());
+            risks.extend(risky.map(ToString::to_string));
+        }
+        Vec::from_iter(risks)
     }
 
     async fn invalidate_index(&self) -> Result<IndexProgress, StoreError> {

@@ -4,10 +4,17 @@ use serde_json::Value;
 
 use crate::proxy::Proxy;
 
+const NOT_DURABLE: &str = "store-not-durable";
+
 /// Returns the report, after asserting that `--check` fails exactly if it has a problem.
+///
+/// Omits the note `store-not-durable`, which most tests have only because of their store or the
+/// machine's file system. [`durability_risks`] returns that note.
 pub fn fetch(proxy: &Proxy) -> Value {
     let output = proxy.report(&["--check", "--format", "json"]);
-    let report: Value = serde_json::from_str(&output.stdout).unwrap();
+    let mut report: Value = serde_json::from_str(&output.stdout).unwrap();
+    let notes = report["notes"].as_array_mut().unwrap();
+    notes.retain(|note| note["kind"] != NOT_DURABLE);
 
     let routes = report["routes"].as_array().unwrap().iter();
     let has_problem = routes
@@ -15,6 +22,18 @@ pub fn fetch(proxy: &Proxy) -> Value {
         .any(|part| !kinds(&part["problems"]).is_empty());
     assert_eq!(output.code, i32::from(has_problem), "{output:?}");
     report
+}
+
+/// Returns the messages of the notes `store-not-durable`, one per line.
+pub fn durability_risks(proxy: &Proxy) -> String {
+    let report: Value = serde_json::from_str(&report(proxy, &["--format", "json"])).unwrap();
+
+    let notes = report["notes"].as_array().unwrap().iter();
+    let messages: Vec<_> = notes
+        .filter(|note| note["kind"] == NOT_DURABLE)
+        .map(|note| note["message"].as_str().unwrap())
+        .collect();
+    messages.join("\n")
 }
 
 /// Returns the report on one route.

@@ -12,6 +12,12 @@ use rustix::fs::{Access, access};
 use super::error::FileError;
 use crate::sys::{self, FileSystem};
 
+const IN_MEMORY: &str = "the store is on an in-memory file system, so a reboot loses all keys";
+const IN_CONTAINER: &str =
+    "the store is inside the container and will be deleted with it; put it on a volume";
+const SEPARATE_WAL: &str = "the write-ahead log is on a different file system from the store and \
+     could be lost separately; mount the store's directory instead of the single file";
+
 pub(super) fn is_missing_or_empty(path: &Path) -> io::Result<bool> {
     match fs::metadata(path) {
         Ok(metadata) => Ok(metadata.len() == 0),
@@ -60,12 +66,8 @@ pub(super) fn check_file_system(file: &File) -> Result<Option<&'static str>, Fil
             "the store is on a shared file system that may not enforce locks between machines; \
              make sure that no other instance uses this file",
         )),
-        FileSystem::Memory => Ok(Some(
-            "the store is on an in-memory file system, so a reboot loses all keys",
-        )),
-        FileSystem::Container => Ok(Some(
-            "the store is inside the container and will be deleted with it; put it on a volume",
-        )),
+        FileSystem::Memory => Ok(Some(IN_MEMORY)),
+        FileSystem::Container => Ok(Some(IN_CONTAINER)),
         FileSystem::Local => Ok(None),
     }
 }
@@ -164,16 +166,28 @@ impl Files {
         let directory = parent_directory(&self.wal_path)?;
         File::open(directory)?.sync_all()?;
 
-        let wal_metadata = fs::metadata(&self.wal_path)?;
-        if wal_metadata.dev() != self.database_metadata.dev() {
-            tracing::warn!(
-                file = %self.wal_path.display(),
-                "the write-ahead log is on a different file system from the store and could be \
-                 lost separately; mount the store's directory instead of the single file"
-            );
+        self.wal_metadata = Some(fs::metadata(&self.wal_path)?);
+        if self.is_wal_separate() {
+            tracing::warn!(file = %self.wal_path.display(), "{SEPARATE_WAL}");
         }
-        self.wal_metadata = Some(wal_metadata);
         Ok(())
+    }
+
+    fn is_wal_separate(&self) -> bool {
+        self.wal_metadata
+            .as_ref()
+            .is_some_and(|wal| wal.dev() != self.database_metadata.dev())
+    }
+
+    /// Returns how the place of the files can lose records, if it is known to.
+    pub(super) fn durability_risk(&self) -> Option<&'static str> {
+        match sys::file_system(&self.database).ok()? {
+            FileSystem::Memory => Some(IN_MEMORY),
+            FileSystem::Container => Some(IN_CONTAINER),
+            FileSystem::Local | FileSystem::Shared | FileSystem::Network => {
+                self.is_wal_separate().then_some(SEPARATE_WAL)
+            }
+        }
     }
 
     pub(super) fn is_database_in_place(&self) -> bool {

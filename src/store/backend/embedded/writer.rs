@@ -208,6 +208,10 @@ impl Writer {
         }
     }
 
+    pub(super) fn durability_risk(&self) -> Option<&'static str> {
+        self.database.files.durability_risk()
+    }
+
     /// Processes commands until the store handle is dropped, then closes the database.
     pub(super) fn run(mut self, queue: &Receiver<Command>) {
         // These commands were taken from `queue`, but have not been evaluated.

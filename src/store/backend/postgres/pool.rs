@@ -205,6 +205,12 @@ impl Pool {
         }
     }
 
+    /// Returns a warning if the server of the latest connection could lose records in a failover.
+    pub(super) fn failover_risk(&self) -> Option<String> {
+        let has_risk = self.manager().problems.lock().has_failover_risk;
+        has_risk.then(|| format!("{FAILOVER_RISK}; {FAILOVER_REMEDY}"))
+    }
+
     /// Runs a statement that transfers little data. The wait for a connection and the statement may
     /// each take `store.timeout`.
     pub(super) async fn query(

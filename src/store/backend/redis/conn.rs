@@ -46,7 +46,7 @@ use self::{
     per_worker::connect_workers,
     replica_wait::ReplicaWaitQueue,
 };
-use super::info::info_field;
+use super::{info::info_field, preflight::SettingWarning};
 use crate::{
     runtime::workers,
     store::{RedisEndpoint, StoreError, error::Refusal},
@@ -116,6 +116,8 @@ pub(super) struct NodeConnections {
     /// The error with which Redis rejected the latest test of its write commands, or `None` if it
     /// accepted them. The router runs that test, and calls [`Self::set_write_error`].
     write_error: Mutex<Option<String>>,
+    /// The risky settings that the latest preflight checks found.
+    pub(super) warnings: Mutex<Vec<SettingWarning>>,
 }
 
 impl NodeConnections {
@@ -163,6 +165,7 @@ impl NodeConnections {
             per_worker,
             replicas,
             write_error: Mutex::default(),
+            warnings: Mutex::default(),
         };
         Ok((connections, drivers))
     }
@@ -206,6 +209,7 @@ impl NodeConnections {
             endpoint: _,
             run_id: _,
             write_error: _,
+            warnings: _,
         } = self;
 
         let batched = per_worker.iter().flatten().chain([small, large]);

@@ -6,6 +6,7 @@ use crate::support::{
     client::{Req, parallel},
     doctor::{check_status, doctor},
     postgres::{self, PgBouncer, PostgresServer},
+    report::durability_risks,
     upstream::Upstream,
 };
 
@@ -18,10 +19,12 @@ fn standby_is_refused_and_asynchronous_replication_gets_a_warning() {
     let config = proxy(&upstream, &primary.url());
     let warning = "a failover can lose records";
     assert_eq!(config.start().log_count(warning), 0);
+    assert_eq!(durability_risks(&config.start()), "");
 
     let standby = primary.start_standby();
     expect_refusal(&proxy(&upstream, &standby.url()), "the server is a standby");
     config.start().wait_log_text(warning);
+    assert!(durability_risks(&config.start()).contains(warning));
     assert_eq!(
         check_status(&doctor(&config.file()).1, "store replication"),
         "warn"

@@ -35,6 +35,24 @@ fn data_loss_outlasts_its_quarantine() {
 }
 
 #[test]
+fn missing_append_only_file_is_a_note_until_it_is_turned_on() {
+    let redis = RedisServer::start_with(&["--appendonly", "no"]);
+    let proxy = Proxy::builder(&Upstream::payments())
+        .store(&redis.url())
+        .start();
+
+    let risks = report::durability_risks(&proxy);
+    assert!(risks.ends_with("set appendonly yes"), "{risks}");
+    proxy.wait_log_text(&risks);
+    proxy.expect_no_problem();
+
+    redis.command(&["CONFIG", "SET", "appendonly", "yes"]);
+    proxy.wait_until("the note has ended", || {
+        report::durability_risks(&proxy).is_empty()
+    });
+}
+
+#[test]
 fn outage_gives_the_reason_of_readyz_and_counts_bypasses() {
     let (mut redis, upstream) = (RedisServer::start(), Upstream::payments());
     let proxy = Proxy::builder(&upstream)

@@ -56,6 +56,17 @@ pub(crate) enum SettingWarning {
 }
 
 impl SettingWarning {
+    /// Returns whether the setting lets Redis lose records that it has acknowledged.
+    pub(crate) fn is_durability_risk(self) -> bool {
+        match self {
+            Self::NotDurable | Self::Evicting | Self::ReplicasNotAwaited { .. } => true,
+            Self::EvictingMetadata
+            | Self::Unbounded
+            | Self::FewerReplicas { .. }
+            | Self::MoreReplicas { .. } => false,
+        }
+    }
+
     /// Returns where the setting is changed.
     pub(crate) fn remedy(self) -> &'static str {
         match self {

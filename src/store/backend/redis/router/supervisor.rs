@@ -289,6 +289,7 @@ impl Supervisor {
         // The node stays up while Redis temporarily rejects writes, because replays still work.
         conns.set_write_error(write_error);
 
+        conns.warnings.lock().clone_from(&warnings);
         for warning in warnings {
             if !self.logged_warnings.contains(&warning) {
                 self.logged_warnings.push(warning);

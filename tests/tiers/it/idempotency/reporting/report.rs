@@ -59,6 +59,8 @@ fn every_route_is_listed_with_its_requests_and_guarantee() {
     proxy.reload(&proxy.config).unwrap();
     let text = proxy.report(&[]).stdout;
     let expected = "No problems found
+  note: the `memory:` store loses all records when oncegate exits
+    correct this before you go live
 
 pay (enforce)
   executed: 1, replayed: 1, released: 0, unknown: 0, without a key: 1
@@ -104,6 +106,19 @@ fn unknown_outcomes_replace_the_line_that_finds_no_problem() {
     let text = report::report(&proxy, &["--check"]);
     assert!(text.contains("\n2 unknown outcomes to resolve\n"), "{text}");
     assert!(!text.contains("No problems"), "{text}");
+}
+
+#[test]
+fn store_file_in_memory_is_a_note() {
+    let directory = tempfile::tempdir_in("/dev/shm").unwrap();
+    let proxy = Proxy::builder(&Upstream::payments())
+        .store(&format!("file:{}/records.db", directory.path().display()))
+        .set("store", "max_size = '16MiB'")
+        .start();
+
+    let risks = report::durability_risks(&proxy);
+    assert!(risks.contains("in-memory file system"), "{risks}");
+    proxy.wait_log_text(&risks);
 }
 
 #[test]
