@@ -15,6 +15,10 @@ pub(crate) const ALL_OFF: &str = "no route enforces or shadows, so nothing is pr
 pub(crate) const ALL_OFF_REMEDY: &str =
     "set `mode` to `enforce` or `shadow` in `[defaults]` or a `[[route]]`";
 
+/// The kind of the note about replays of stored 5xx responses. It is no problem, because a stranger
+/// may be able to cause one, but the summary mentions it.
+pub(crate) const SERVER_ERRORS: &str = "server-errors";
+
 /// The report on one instance. `docs/reference/report.md` describes each member.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Report {

@@ -11,7 +11,7 @@ use super::{
     error::CliError,
     output::{self, Format},
 };
-use crate::report::{Finding, Report, Requests, RouteReport, requests};
+use crate::report::{Finding, Report, Requests, RouteReport, SERVER_ERRORS, requests};
 
 /// Show an instance's problems, and the counts of each route
 ///
@@ -70,13 +70,23 @@ fn render(report: &Report) -> String {
 }
 
 fn summary(report: &Report) -> String {
-    let unknown = output::pluralize(report.unknown_records as usize, "unknown outcome");
-
-    match (report.problem_count(), report.unknown_records) {
-        (_, 0) => problems_text(report),
-        (0, _) => format!("{unknown} to resolve"),
-        (_, _) => format!("{}, and {unknown} to resolve", problems_text(report)),
+    let mut parts = Vec::new();
+    if report.problem_count() > 0 {
+        parts.push(problems_text(report));
     }
+    if report.unknown_records > 0 {
+        let unknown = output::pluralize(report.unknown_records as usize, "unknown outcome");
+        parts.push(format!("{unknown} to resolve"));
+    }
+    if report.notes.iter().any(|note| note.kind == SERVER_ERRORS) {
+        let stored = if parts.is_empty() { "Stored" } else { "stored" };
+        parts.push(format!("{stored} server errors to check"));
+    }
+
+    if parts.is_empty() {
+        return problems_text(report);
+    }
+    parts.join(", and ")
 }
 
 fn problems_text(report: &Report) -> String {

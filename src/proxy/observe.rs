@@ -24,7 +24,7 @@ use self::duplicates::{RecentExecutions, Started};
 pub(super) use self::route::RouteObservations;
 use super::{ConfigSnapshot, request::RequestContext};
 use crate::{
-    report::{Finding, INCIDENT_PERIOD, Report, requests},
+    report::{Finding, INCIDENT_PERIOD, Report, SERVER_ERRORS, requests},
     telemetry::{
         metrics::{RouteEvent, Sample},
         timestamp,
@@ -38,7 +38,8 @@ pub(super) struct Observations {
     routes: Mutex<HashMap<(RouteName, Mode), Arc<RouteObservations>>>,
     executions: RecentExecutions,
     unmatched: Mutex<UnmatchedPaths>,
-    bypassed: Mutex<RecentCount>,
+    bypassed: Mutex<RecentCount<{ INCIDENT_PERIOD.as_secs() / 60 }>>,
+    replayed_server_errors: Mutex<RecentCount<60>>,
 }
 
 /// What [`Observations::record_execution`] needs to know about a request.
@@ -140,6 +141,11 @@ impl Observations {
         self.bypassed.lock().add(timestamp::now());
     }
 
+    /// Counts a replay of a stored 5xx response.
+    pub(super) fn record_replayed_server_error(&self) {
+        self.replayed_server_errors.lock().add(timestamp::now());
+    }
+
     /// Adds what is not about one route to `report`.
     pub(super) fn add_to(&self, report: &mut Report) {
         report.unmatched = self.unmatched.lock().busiest();
@@ -154,6 +160,19 @@ impl Observations {
             report
                 .problems
                 .push(Finding::new("bypassed", message).remedy(remedy));
+        }
+
+        let replays = self.replayed_server_errors.lock().total(timestamp::now());
+        if replays > 0 {
+            let message = format!(
+                "{} got a replay of a stored server error in the last hour",
+                requests(replays)
+            );
+            let remedy = "list the errors with `oncegate keys list --state completed --status \
+                 5xx`, and clear them (docs/guides/server-errors.md)";
+            report
+                .notes
+                .push(Finding::new(SERVER_ERRORS, message).remedy(remedy));
         }
     }
 
@@ -217,24 +236,22 @@ fn record_passthrough(context: &RequestContext, route: &Route, reason: Passthrou
     }
 }
 
-/// Counts the events of the last [`INCIDENT_PERIOD`].
+/// Counts the events of the last `MINUTES` minutes.
 #[derive(Default)]
-struct RecentCount {
+struct RecentCount<const MINUTES: u64> {
     by_minute: BTreeMap<u64, u64>,
 }
 
-impl RecentCount {
-    const MINUTES: u64 = INCIDENT_PERIOD.as_secs() / 60;
-
+impl<const MINUTES: u64> RecentCount<MINUTES> {
     fn add(&mut self, now: WallMillis) {
         *self.by_minute.entry(now.0 / 60_000).or_default() += 1;
-        if self.by_minute.len() as u64 > Self::MINUTES + 1 {
+        if self.by_minute.len() as u64 > MINUTES + 1 {
             self.by_minute.pop_first();
         }
     }
 
     fn total(&self, now: WallMillis) -> u64 {
-        let first = (now.0 / 60_000).saturating_sub(Self::MINUTES);
+        let first = (now.0 / 60_000).saturating_sub(MINUTES);
         self.by_minute.range(first..).map(|(_, count)| count).sum()
     }
 }
@@ -246,7 +263,7 @@ mod tests {
     #[test]
     fn recent_count_covers_one_day_in_bounded_memory() {
         let minute = |number: u64| WallMillis(number * 60_000);
-        let mut count = RecentCount::default();
+        let mut count = RecentCount::<1440>::default();
         for number in 0..=2000 {
             count.add(minute(number));
             count.add(minute(number));

@@ -6,6 +6,7 @@ use crate::{
     idempotency::transfers::{BY_STAMP, Transfers, transfer},
     support::{
         client::Req,
+        keys,
         metrics::Scrape,
         proxy::{Proxy, log_field, run_cli},
         report::{self, kinds, route},
@@ -106,6 +107,36 @@ fn unknown_outcomes_replace_the_line_that_finds_no_problem() {
     let text = report::report(&proxy, &["--check"]);
     assert!(text.contains("\n2 unknown outcomes to resolve\n"), "{text}");
     assert!(!text.contains("No problems"), "{text}");
+}
+
+#[test]
+fn replays_of_a_server_error_are_a_note_that_passes_the_check() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.respond(exchange.request.target[1..].parse().unwrap(), &[], b"");
+    }));
+    let proxy = Proxy::builder(&upstream).start();
+    let post = |path| Req::post(path).auth("a").key(path);
+    proxy.send(&post("/500")).expect(500, "", "executed");
+    proxy.send(&post("/402")).expect(402, "", "executed");
+    proxy.send(&post("/402")).expect(402, "", "replayed");
+    assert_eq!(report::fetch(&proxy)["notes"], json!([]));
+
+    for _ in 0..2 {
+        proxy.send(&post("/500")).expect(500, "", "replayed");
+    }
+
+    assert_eq!(kinds(&report::fetch(&proxy)["notes"]), ["server-errors"]);
+    let text = report::report(&proxy, &["--check"]);
+    let expected = "\nStored server errors to check\n  note: 2 requests got a replay";
+    assert!(text.contains(expected), "{text}");
+
+    let command = text.split("`oncegate keys ").nth(1).unwrap();
+    let args: Vec<_> = command.split('`').next().unwrap().split(' ').collect();
+    let listed = keys::records(&proxy, &args[1..]);
+    assert_eq!(listed.len(), 1);
+    assert_eq!(listed[0]["upstream_status"], 500);
+    assert_eq!(upstream.executions_total(), 2);
 }
 
 #[test]
