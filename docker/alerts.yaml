@@ -6,19 +6,18 @@
 groups:
   - name: oncegate
     rules:
-      # Instances that share a store count the same records, so use max.
-      # A probe or a late response has 15 minutes to resolve an outcome.
       - alert: OncegateClientBlocked
-        expr: >-
-          max by (job, route) (oncegate_unknown_records and oncegate_unknown_oldest_age_seconds > 900)
-          and on (job, route) increase(oncegate_requests_total{outcome="unknown_blocked"}[10m]) > 0
+        expr: sum by (job, route) (increase(oncegate_requests_total{outcome="unknown_blocked"}[5m])) > 0
+        for: 15m
         labels:
           severity: page
         annotations:
           summary: "Unknown outcomes block clients on route {{ $labels.route }}"
-          description: "Retries get 409, and the oldest unknown record is over 15 minutes old. Run `oncegate keys list --state unknown` and follow docs/guides/unknown-outcomes.md."
+          description: "Retries have been refused in every 5 minutes for 15 minutes. Run `oncegate keys list --state unknown` and follow docs/guides/unknown-outcomes.md."
           runbook: docs/troubleshooting.md#outcome-unknown
 
+      # Instances that share a store count the same records, so use max.
+      # A probe or a late response has 15 minutes to resolve an outcome.
       - alert: OncegateOutcomeUnknown
         expr: max by (job, route) (oncegate_unknown_records and oncegate_unknown_oldest_age_seconds > 900)
         labels:
@@ -107,6 +106,20 @@ groups:
           description: "A check did not find an operation that had just executed, so the probe could cause duplicates. For an hour, this instance executes no unknown outcome of the route again. Use a lookup that reads committed rows (docs/guides/probes.md)."
           runbook: docs/troubleshooting.md#a-probe-fails-its-checks
 
+      # The second term covers a replay before the instance's first scrape, where increase() sees no change.
+      - alert: OncegateServerErrorsStored
+        expr: >-
+          sum by (job, route) (
+            increase(oncegate_replayed_server_errors_total[1h]) > 0
+            or (oncegate_replayed_server_errors_total > 0 and on (job, instance) time() - process_start_time_seconds < 3600)
+          )
+        labels:
+          severity: ticket
+        annotations:
+          summary: "Retries on route {{ $labels.route }} got a stored server error in the last hour"
+          description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys list --route '{{ $labels.route }}' --state completed --status 5xx`, and follow docs/guides/server-errors.md."
+          runbook: docs/troubleshooting.md#other-responses
+
       - alert: OncegateServerErrorReplayed
         expr: sum by (job, route) (increase(oncegate_replayed_server_errors_total[5m])) > 0
         for: 15m
@@ -114,7 +127,7 @@ groups:
           severity: page
         annotations:
           summary: "Retries on route {{ $labels.route }} get a stored server error"
-          description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys purge --route '{{ $labels.route }}' --status 5xx --newer-than 1h --dry-run`, and purge only those that had no effect (docs/guides/server-errors.md)."
+          description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys list --route '{{ $labels.route }}' --state completed --status 5xx`, and follow docs/guides/server-errors.md."
           runbook: docs/troubleshooting.md#other-responses
 
       - alert: OncegateMayHaveRunTwice
@@ -242,9 +255,11 @@ groups:
           description: "Check for a slow API or a client that retries too aggressively. At the limit, further retries get 409 without waiting."
           runbook: docs/troubleshooting.md#overloaded
 
+      # Without requests, nothing resets oncegate_upstream_unreachable, so recent failures must confirm it.
       - alert: OncegateUpstreamUnreachable
         expr: |
-          sum by (job, instance) (rate(oncegate_upstream_failures_total{phase="connect"}[5m])) > 0
+          sum by (job, instance) (oncegate_upstream_unreachable) > 0
+            and sum by (job, instance) (increase(oncegate_upstream_failures_total{phase="connect"}[2m])) > 0
           or sum by (job, instance) (oncegate_upstream_down) > 0
         for: 5m
         labels:

@@ -14,19 +14,16 @@ tests:
         values: '0+60x31 0'
       - series: 'oncegate_unknown_oldest_age_seconds{job="oncegate",instance="proxy-2",route="pay"}'
         values: '0+60x31 0'
-      # Retries are refused in minutes 2 and 18.
+      # On `pay`, one of the instances refuses a retry every four minutes, from minute 2 to 22.
+      - series: 'oncegate_requests_total{job="oncegate",instance="proxy-1",route="pay",outcome="unknown_blocked"}'
+        values: '0 0 1+0x7 2+0x7 3+0x14'
       - series: 'oncegate_requests_total{job="oncegate",instance="proxy-2",route="pay",outcome="unknown_blocked"}'
-        values: '0 0 1+0x15 2+0x14'
-      - series: 'oncegate_requests_total{job="oncegate",instance="proxy-2",route="refund",outcome="unknown_blocked"}'
-        values: '0+1x32'
+        values: '0+0x5 1+0x7 2+0x7 3+0x10'
     alert_rule_test:
-      - eval_time: 5m
+      - eval_time: 16m
         alertname: OncegateClientBlocked
         exp_alerts: []
       - eval_time: 17m
-        alertname: OncegateClientBlocked
-        exp_alerts: []
-      - eval_time: 18m
         alertname: OncegateClientBlocked
         exp_alerts:
           - exp_labels:
@@ -35,7 +32,7 @@ tests:
               severity: page
             exp_annotations:
               summary: "Unknown outcomes block clients on route pay"
-              description: "Retries get 409, and the oldest unknown record is over 15 minutes old. Run `oncegate keys list --state unknown` and follow docs/guides/unknown-outcomes.md."
+              description: "Retries have been refused in every 5 minutes for 15 minutes. Run `oncegate keys list --state unknown` and follow docs/guides/unknown-outcomes.md."
               runbook: docs/troubleshooting.md#outcome-unknown
       - eval_time: 29m
         alertname: OncegateClientBlocked
@@ -56,6 +53,23 @@ tests:
               runbook: docs/troubleshooting.md#outcome-unknown
       - eval_time: 32m
         alertname: OncegateOutcomeUnknown
+        exp_alerts: []
+
+  # A record is a day old, and retries are refused only in minutes 3 to 5 and in minute 18.
+  - interval: 1m
+    input_series:
+      - series: 'oncegate_unknown_records{job="oncegate",instance="proxy-1",route="pay"}'
+        values: '1+0x30'
+      - series: 'oncegate_unknown_oldest_age_seconds{job="oncegate",instance="proxy-1",route="pay"}'
+        values: '86400+60x30'
+      - series: 'oncegate_requests_total{job="oncegate",instance="proxy-1",route="pay",outcome="unknown_blocked"}'
+        values: '0 0 0 1 2 3+0x12 4+0x12'
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: OncegateClientBlocked
+        exp_alerts: []
+      - eval_time: 19m
+        alertname: OncegateClientBlocked
         exp_alerts: []
 
   - interval: 1m
@@ -314,10 +328,46 @@ tests:
               severity: page
             exp_annotations:
               summary: "Retries on route pay get a stored server error"
-              description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys purge --route 'pay' --status 5xx --newer-than 1h --dry-run`, and purge only those that had no effect (docs/guides/server-errors.md)."
+              description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys list --route 'pay' --state completed --status 5xx`, and follow docs/guides/server-errors.md."
               runbook: docs/troubleshooting.md#other-responses
       - eval_time: 26m
         alertname: OncegateServerErrorReplayed
+        exp_alerts: []
+
+  # `pay` has one replay, in minute 2. That of `refund` precedes the first scrape.
+  - interval: 1m
+    input_series:
+      - series: 'oncegate_replayed_server_errors_total{job="oncegate",instance="proxy-1",route="pay"}'
+        values: '0 0 1+0x70'
+      - series: 'oncegate_replayed_server_errors_total{job="oncegate",instance="proxy-2",route="refund"}'
+        values: '1+0x72'
+      - series: 'process_start_time_seconds{job="oncegate",instance="proxy-2"}'
+        values: '0+0x72'
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: OncegateServerErrorsStored
+        exp_alerts:
+          - exp_labels:
+              job: oncegate
+              route: refund
+              severity: ticket
+            exp_annotations:
+              summary: "Retries on route refund got a stored server error in the last hour"
+              description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys list --route 'refund' --state completed --status 5xx`, and follow docs/guides/server-errors.md."
+              runbook: docs/troubleshooting.md#other-responses
+      - eval_time: 60m
+        alertname: OncegateServerErrorsStored
+        exp_alerts:
+          - exp_labels:
+              job: oncegate
+              route: pay
+              severity: ticket
+            exp_annotations:
+              summary: "Retries on route pay got a stored server error in the last hour"
+              description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys list --route 'pay' --state completed --status 5xx`, and follow docs/guides/server-errors.md."
+              runbook: docs/troubleshooting.md#other-responses
+      - eval_time: 63m
+        alertname: OncegateServerErrorsStored
         exp_alerts: []
 
   - interval: 1m
@@ -681,13 +731,15 @@ tests:
         values: '0+3x12 36x20'
       - series: 'oncegate_upstream_failures_total{job="oncegate",instance="proxy-1",upstream="default",phase="headers"}'
         values: '0+3x30'
+      - series: 'oncegate_upstream_unreachable{job="oncegate",instance="proxy-1"}'
+        values: '0 1x11 0x30'
       - series: 'oncegate_upstream_down{job="oncegate",instance="proxy-1"}'
         values: '0x32 1x10'
     alert_rule_test:
-      - eval_time: 0m
+      - eval_time: 5m
         alertname: OncegateUpstreamUnreachable
         exp_alerts: []
-      - eval_time: 10m
+      - eval_time: 6m
         alertname: OncegateUpstreamUnreachable
         exp_alerts: &unreachable
           - exp_labels:
@@ -698,12 +750,36 @@ tests:
               summary: "proxy-1 cannot connect to the API, or its health check fails"
               description: "Requests get 502 upstream-unreachable and are safe to retry. Check upstream.url and that the API is running."
               runbook: docs/troubleshooting.md#upstream-unreachable
-      - eval_time: 30m
+      - eval_time: 13m
         alertname: OncegateUpstreamUnreachable
         exp_alerts: []
       - eval_time: 40m
         alertname: OncegateUpstreamUnreachable
         exp_alerts: *unreachable
+
+  # The API of proxy-1 restarts twice, a minute apart. So does that of proxy-2, which gets no request
+  # afterwards. The API of proxy-3 is down for four minutes.
+  - interval: 1m
+    input_series:
+      - series: 'oncegate_upstream_failures_total{job="oncegate",instance="proxy-1",upstream="default",phase="connect"}'
+        values: '0 50 100+0x10'
+      - series: 'oncegate_upstream_unreachable{job="oncegate",instance="proxy-1"}'
+        values: '0 1 1 0x9'
+      - series: 'oncegate_upstream_failures_total{job="oncegate",instance="proxy-2",upstream="default",phase="connect"}'
+        values: '0 1 2+0x10'
+      - series: 'oncegate_upstream_unreachable{job="oncegate",instance="proxy-2"}'
+        values: '0 1x11'
+      - series: 'oncegate_upstream_failures_total{job="oncegate",instance="proxy-3",upstream="default",phase="connect"}'
+        values: '0+50x5 250+0x6'
+      - series: 'oncegate_upstream_unreachable{job="oncegate",instance="proxy-3"}'
+        values: '0 1x4 0x6'
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: OncegateUpstreamUnreachable
+        exp_alerts: []
+      - eval_time: 8m
+        alertname: OncegateUpstreamUnreachable
+        exp_alerts: []
 
   - interval: 1m
     input_series:

@@ -335,6 +335,11 @@ impl Proxy {
                 f64::from(config.upstream.is_down()),
             ),
             Sample::gauge(
+                "oncegate_upstream_unreachable",
+                "1 if the latest request that needed a connection to the API got none, otherwise 0",
+                f64::from(config.upstream.is_unreachable()),
+            ),
+            Sample::gauge(
                 "oncegate_jwks_refresh_failing",
                 "1 if refreshing the JWT verification keys (jwt.jwks) is failing, otherwise 0",
                 f64::from(is_jwks_failing),

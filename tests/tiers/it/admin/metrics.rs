@@ -163,6 +163,7 @@ fn unreachable_upstream_is_counted_as_connect_failure() {
         scrape.get("oncegate_upstream_failures_total{upstream=\"default\",phase=\"connect\"}"),
         2.0
     );
+    assert_eq!(scrape.get("oncegate_upstream_unreachable"), 1.0);
 }
 
 #[test]

@@ -294,7 +294,7 @@ fn dashboard_and_alert_queries_match_real_series() {
         prometheus.wait_for(&query);
     }
 
-    // These alerts would fire once the unknown outcomes are old enough.
+    // These alerts would fire after 15 minutes.
     for alert in ["OncegateOutcomeUnknown", "OncegateClientBlocked"] {
         let (_, query) = alerts()
             .into_iter()
