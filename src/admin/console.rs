@@ -57,9 +57,9 @@ const FILES: &[StaticFile] = &[
         content: include_str!("console/overview.js"),
     },
     StaticFile {
-        path: "/ui/queue.js",
+        path: "/ui/records.js",
         media_type: JAVASCRIPT,
-        content: include_str!("console/queue.js"),
+        content: include_str!("console/records.js"),
     },
     StaticFile {
         path: "/ui/record.js",

@@ -3,7 +3,7 @@
 import { forgetToken, request, storeToken, storedToken } from "./api.js";
 import { byId } from "./dom.js";
 import { POLL_SECONDS, refreshOverview, refreshUnknownCount } from "./overview.js";
-import { loadQueue } from "./queue.js";
+import { loadQueue } from "./records.js";
 
 const PRINTABLE_ASCII = /^[!-~]+$/;
 
