@@ -71,6 +71,16 @@ const FILES: &[StaticFile] = &[
         media_type: JAVASCRIPT,
         content: include_str!("console/resolve.js"),
     },
+    StaticFile {
+        path: "/ui/search.js",
+        media_type: JAVASCRIPT,
+        content: include_str!("console/search.js"),
+    },
+    StaticFile {
+        path: "/ui/table.js",
+        media_type: JAVASCRIPT,
+        content: include_str!("console/table.js"),
+    },
 ];
 
 /// Returns the routes for the console's files, and redirects to them from `/` and `/ui`.

@@ -19,14 +19,15 @@ class ApiError extends Error {
 
 /**
  * Sends a GET, or a POST if `body` is given, and returns the JSON response. A 401 for the stored
- * token also fires `unauthorized` on the window.
+ * token also fires `unauthorized` on the window. `signal` can abort the request.
  */
-export async function request(path, { body, token = storedToken() } = {}) {
+export async function request(path, { body, token = storedToken(), signal } = {}) {
+  const timeout = AbortSignal.timeout(TIMEOUT_MS);
   const response = await fetch(`../${path}`, {
     method: body ? "POST" : "GET",
     headers: { Authorization: `Bearer ${token}`, "Content-Type": "application/json" },
     body: JSON.stringify(body),
-    signal: AbortSignal.timeout(TIMEOUT_MS),
+    signal: signal ? AbortSignal.any([signal, timeout]) : timeout,
   }).catch(() => {
     throw new ApiError(0, "oncegate did not respond. Check that it is running and reachable.");
   });
@@ -43,14 +44,24 @@ export async function request(path, { body, token = storedToken() } = {}) {
   throw new ApiError(response.status, message);
 }
 
+/** Returns the record with this ID, or null if there is none. */
+export async function findRecord(id, signal) {
+  try {
+    return await request(`records/${id}`, { signal });
+  } catch (error) {
+    if (error.status === 404) return null;
+    throw error;
+  }
+}
+
 /**
  * Yields pages of the records that match the query parameters in `filter`. The last page has no
  * `cursor`.
  */
-export async function* recordPages(filter) {
+export async function* recordPages(filter, signal) {
   const query = new URLSearchParams({ ...filter, limit: PAGE_SIZE });
   for (;;) {
-    const page = await request(`records?${query}`);
+    const page = await request(`records?${query}`, { signal });
     yield page;
     if (!page.cursor) return;
     query.set("cursor", page.cursor);

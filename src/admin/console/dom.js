@@ -16,13 +16,20 @@ export function svgElement(tag, attributes, ...children) {
   return fill(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
 }
 
+const escapeCharacter = (character) => `\\u{${character.codePointAt(0).toString(16)}}`;
+
 /**
  * Shows text from a client. Invisible characters are escaped, because they could disguise one value
  * as another.
  */
 export function untrusted(text) {
-  const escape = (character) => `\\u{${character.codePointAt(0).toString(16)}}`;
-  return element("bdi", {}, text.replace(/[\p{Cc}\p{Cf}]/gu, escape));
+  return element("bdi", {}, text.replace(/[\p{Cc}\p{Cf}]/gu, escapeCharacter));
+}
+
+/** Like `untrusted`, for a block of text that keeps its line breaks and tabs. */
+export function untrustedBlock(text) {
+  const visible = text.replace(/(?!\r?\n|\t)[\p{Cc}\p{Cf}]/gu, escapeCharacter);
+  return element("pre", { tabindex: 0 }, visible);
 }
 
 /** The route name under which the admin API reports the requests that match no route. */
@@ -30,18 +37,6 @@ const DEFAULTS = "_defaults";
 
 /** Returns the name under which a route is shown. */
 export const routeLabel = (name) => (name === DEFAULTS ? "All other requests" : name);
-
-/**
- * Fills a table's `body`. Each cell gets its column's heading as a label, which a narrow screen
- * shows instead.
- */
-export function showRows(body, rows) {
-  const headings = body.closest("table").tHead.rows[0].cells;
-  for (const row of rows) {
-    for (const cell of row.cells) cell.dataset.label = headings[cell.cellIndex].textContent;
-  }
-  body.replaceChildren(...rows);
-}
 
 export function countRecords(count) {
   const noun = count === 1 ? "record" : "records";
@@ -62,5 +57,13 @@ export function relativeTime(timestamp) {
   const unit = LARGER_UNITS.find((larger) => Math.abs(seconds) >= larger.seconds) ?? SECOND;
 
   const text = RELATIVE_TIME.format(Math.trunc(seconds / unit.seconds), unit.name);
+  return element("time", { datetime: timestamp, title: timestamp }, text);
+}
+
+const LOCAL_TIME = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium" });
+
+/** Shows an RFC 3339 timestamp in the browser's time zone. */
+export function localTime(timestamp) {
+  const text = LOCAL_TIME.format(Date.parse(timestamp));
   return element("time", { datetime: timestamp, title: timestamp }, text);
 }

@@ -2,17 +2,17 @@
 
 import { forgetToken, request, storeToken, storedToken } from "./api.js";
 import { byId } from "./dom.js";
-import { POLL_SECONDS, refreshOverview, refreshUnknownCount } from "./overview.js";
-import { loadQueue } from "./records.js";
+import { POLL_SECONDS, refreshOverview } from "./overview.js";
+import { closeRecords, isRecordsPage, openRecords } from "./records.js";
 
 const PRINTABLE_ASCII = /^[!-~]+$/;
 
 let pollTimer;
 
-/** Returns the URL fragment of the page to show, or null if the operator has not signed in. */
+/** Returns the name of the page to show, or null if the operator has not signed in. */
 function currentPage() {
   if (!storedToken()) return null;
-  return location.hash === "#unknown" ? "#unknown" : "#overview";
+  return isRecordsPage(location.hash) ? "records" : "overview";
 }
 
 function showPage() {
@@ -20,19 +20,22 @@ function showPage() {
 
   byId("sign-in").hidden = Boolean(page);
   byId("nav").hidden = !page;
-  byId("overview-page").hidden = page !== "#overview";
-  byId("unknown-page").hidden = page !== "#unknown";
+  byId("overview-page").hidden = page !== "overview";
+  byId("records-page").hidden = page !== "records";
 
-  for (const link of byId("nav").querySelectorAll("a")) link.ariaCurrent = link.hash === page;
+  for (const link of byId("nav").querySelectorAll("a")) {
+    link.ariaCurrent = link.dataset.page === page;
+  }
   for (const dialog of document.querySelectorAll("dialog")) dialog.close();
 
   if (!page) byId("token").focus();
-  if (page === "#unknown") loadQueue();
+  closeRecords();
+  if (page === "records") openRecords(location.hash);
 }
 
 async function poll() {
   if (!storedToken()) return;
-  await Promise.all([refreshOverview(), refreshUnknownCount()]);
+  await refreshOverview();
 
   // Signing in again can start a second poll while one is pending.
   clearTimeout(pollTimer);
@@ -73,7 +76,7 @@ addEventListener("unauthorized", () => {
   showPage();
 });
 addEventListener("hashchange", showPage);
-addEventListener("resolved", refreshUnknownCount);
+addEventListener("resolved", refreshOverview);
 
 showPage();
 poll();

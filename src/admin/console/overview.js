@@ -1,7 +1,7 @@
 // The overview page. The server keeps only totals, so the timelines are built from successive
 // polls.
 
-import { recordPages, request } from "./api.js";
+import { request } from "./api.js";
 import { byId, element, relativeTime, routeLabel, svgElement } from "./dom.js";
 
 export const POLL_SECONDS = 5;
@@ -12,6 +12,20 @@ const BAR_WIDTH_RATIO = 0.8;
 /** The counts that a timeline shows. Each is also the CSS class that gives it a color. */
 const SERIES_NAMES = ["executed", "replayed", "released", "rejected", "unknown", "cancelled"];
 
+const SENT_AGAIN = "a retry is sent to the API again, so the request may run twice.";
+const ONLY_CONFIRMED =
+  "oncegate asks the API whether the request ran. If it did, a retry gets the result. " +
+  "Otherwise a person must decide.";
+
+/** Each `kind` of the report's `lost_response`, for a reader who does not know oncegate's terms. */
+const AFTER_NO_ANSWER = {
+  unprotected: SENT_AGAIN,
+  "executes-again": SENT_AGAIN,
+  unchecked: ONLY_CONFIRMED,
+  "confirms-only": ONLY_CONFIRMED,
+  automatic: "oncegate asks the API whether the request ran, and sends a retry only if it did not.",
+};
+
 /** Recent `/overview` responses, oldest first, each with its arrival `time` in seconds. */
 let samples = [];
 
@@ -21,6 +35,7 @@ export async function refreshOverview() {
     const [overview, report] = await Promise.all([request("overview"), request("report")]);
     addSample(overview);
     showFindings(report, overview);
+    showUnknownCount(report.unknown_records);
     showInstance(overview);
     showRoutes(report.routes, overview.configuration.routes);
   } catch (error) {
@@ -33,27 +48,9 @@ export async function refreshOverview() {
   byId("overview-page").classList.toggle("stale", Boolean(failure));
 }
 
-/**
- * Counts the unknown records. Reads only the first page, so that polling stays cheap during an
- * incident.
- */
-export async function refreshUnknownCount() {
-  let count = "?";
-  try {
-    const firstPage = await recordPages({ state: "unknown" }).next();
-    const { records, cursor } = firstPage.value;
-    count = cursor ? `${records.length}+` : `${records.length}`;
-    byId("unknown-detail").textContent = cursor
-      ? "This count is incomplete. Open the list to load more records."
-      : "Unknown outcomes from all instances that share this store";
-  } catch (error) {
-    byId("unknown-detail").textContent = error.message;
-  }
-
-  const isNone = count === "0";
-  showFigure("unknown-count", count, isNone ? "success" : "warning");
-  byId("unknown-badge").textContent = count;
-  byId("unknown-badge").hidden = isNone;
+function showUnknownCount(count) {
+  byId("unknown-badge").textContent = count.toLocaleString();
+  byId("unknown-badge").hidden = !count;
 }
 
 /** Sets the large text of a tile. `tone` is the CSS class that gives it a color. */
@@ -72,14 +69,21 @@ function showFindings({ problems, notes, routes, unknown_records: unknown }, { r
 
   if (unknown) {
     const text = `${unknown.toLocaleString()} unknown outcome${unknown === 1 ? "" : "s"} to resolve`;
-    nodes.push(element("strong", { class: "notice warning" }, text));
-  } else if (!nodes.length) {
+    nodes.push(banner("#unknown", text));
+  }
+  if (notes.some(({ kind }) => kind === "server-errors")) {
+    nodes.push(banner("#errors", "Stored server errors to check"));
+  }
+
+  if (!nodes.length) {
     // Green would distract from a note such as an unreachable API.
     const tone = ready && !notes.length ? "success" : "neutral";
     nodes.push(element("strong", { class: `notice ${tone}` }, "No problems found"));
   }
   byId("findings").replaceChildren(...nodes, ...notes.map(note));
 }
+
+const banner = (href, text) => element("a", { class: "notice warning", href }, text);
 
 function showInstance({ ready, reasons, version, since, routes, configuration: { store } }) {
   showFigure("health", ready ? "Ready" : "Not ready", ready ? "neutral" : "error");
@@ -117,9 +121,17 @@ function routeCard(route, { methods, host, path }) {
     ...countsChart(counts(route).filter(({ count }) => count > 0)),
     ...headers,
     ...timeline(route.name, samples.at(-1).time),
-    finding("After no answer from the API", "", route.lost_response),
+    ...afterNoAnswer(route.lost_response),
     ...route.notes.map(note),
   );
+}
+
+/** Says what a retry gets if the API does not answer. Returns no nodes for the default. */
+function afterNoAnswer({ kind, message }) {
+  if (kind === "operator") return [];
+
+  const label = element("strong", {}, "If the API does not answer: ");
+  return [element("p", { title: message }, label, AFTER_NO_ANSWER[kind] ?? message)];
 }
 
 function counts({ requests, shadow }) {

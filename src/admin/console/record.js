@@ -1,30 +1,68 @@
 // Describes one record, and shows the details dialog.
 
-import { byId, element, routeLabel, untrusted } from "./dom.js";
+import { request } from "./api.js";
+import { byId, element, routeLabel, untrusted, untrustedBlock } from "./dom.js";
 
-const CAUSES = {
-  response_lost: "No answer",
-  upstream_timeout: "API timed out",
+const UNKNOWN_CAUSES = {
+  response_lost: "no answer",
+  upstream_timeout: "the API timed out",
+  upstream_status: "unclear answer",
   lease_expired: "oncegate crashed or stalled",
   shutdown: "oncegate shut down",
-  internal_error: "Error in oncegate",
+  internal_error: "error in oncegate",
 };
 
-/** Says why the outcome of a record is unknown. */
-export function cause({ unknown_reason, upstream_status }) {
-  if (upstream_status) return `API returned ${upstream_status}`;
-  return CAUSES[unknown_reason] ?? unknown_reason;
+/** Says in plain words what has happened to a record's request. */
+export function stateText(record) {
+  switch (record.state) {
+    case "claimed":
+      return "In progress";
+    case "unknown":
+      return `Unknown: ${UNKNOWN_CAUSES[record.unknown_reason] ?? record.unknown_reason}`;
+    case "completed":
+      return completedText(record);
+    default:
+      return "Cannot be read";
+  }
 }
 
-/** Returns `[source, value]` pairs. */
-export const references = (record) => Object.entries(record.references ?? {});
+function completedText({ cancelled, resolved_by_operator, resolved_by_probe, upstream_status }) {
+  if (cancelled) return "Cancelled, and never ran";
+  if (resolved_by_operator) return "Marked as executed by an operator";
+  if (resolved_by_probe) return "Executed, as the API confirmed later";
+  if (upstream_status >= 500) return "Server error";
+  if (upstream_status >= 400) return "Rejected by the API";
+  // This does not say "succeeded", because an API can report a failure inside a 200.
+  return "Completed";
+}
+
+const isStoredError = (record) => record.state === "completed" && record.upstream_status >= 400;
+
+export const isStoredRejection = (record) => isStoredError(record) && record.upstream_status < 500;
+
+/** Returns whether an operator can mark `record` as executed or as not executed. */
+export const isResolvable = (record) => record.state === "unknown" || isStoredError(record);
+
+/**
+ * Returns `[source, value]` pairs in the order of the route's `reference`. The key comes last,
+ * because it is usually random.
+ */
+export function references(record) {
+  const { key, ...others } = record.references ?? {};
+  return Object.entries(key ? { ...others, key } : others);
+}
+
+export const referenceValues = (record) => references(record).map(([, value]) => value);
 
 export const shortId = (record) => record.id.slice(0, 12);
 
-export const referenceValues = (record) => Object.values(record.references ?? {});
-
 /** Names a record by its references, or by its ID if it has none. */
 export const displayName = (record) => referenceValues(record).join(" ") || shortId(record);
+
+export const RECORD_PREFIX = "#record/";
+
+/** Returns the URL that opens `record` in the console. */
+export const recordUrl = (record) => new URL(`./${RECORD_PREFIX}${record.id}`, location).href;
 
 /**
  * Resolves to the operator's choice: "executed", "not-executed", or "" if the dialog was only
@@ -34,16 +72,18 @@ export function showDetails(record) {
   const fields = [
     ...references(record),
     ["Stamp", record.stamp],
+    ["State", stateText(record)],
+    ["API status", record.upstream_status?.toString()],
     ["Problem", record.problem],
     ["Route", routeLabel(record.route)],
     ["Method", record.method],
     ["Path", record.path],
-    ["Cause", `${cause(record)} (${record.unknown_reason})`],
     ["Received", record.since],
-    ["Expires", `${record.expires_at}; a later retry executes`],
+    ["Expires", record.expires_at && `${record.expires_at}; a later retry executes`],
     ["Request ID", record.request_id],
     ["Trace ID", record.trace_id],
     ["Record ID", record.id],
+    ["Link", recordUrl(record)],
   ];
 
   const nodes = [];
@@ -54,10 +94,47 @@ export function showDetails(record) {
   }
   byId("details-fields").replaceChildren(...nodes);
 
+  const hasResponse = record.upstream_status || (record.response?.status && !record.cancelled);
+  byId("details-response").replaceChildren(...(hasResponse ? [responseButton(record)] : []));
+
   const dialog = byId("details");
+  for (const button of dialog.querySelectorAll(".verdict")) button.hidden = !isResolvable(record);
   dialog.returnValue = "";
   dialog.showModal();
   return new Promise((resolve) => {
     dialog.addEventListener("close", () => resolve(dialog.returnValue), { once: true });
   });
+}
+
+/**
+ * Returns a button that replaces itself with the stored response, each read of which is audited. If
+ * the dialog shows another record by then, the button is no longer in the page, so nothing appears.
+ */
+function responseButton(record) {
+  const button = element("button", { type: "button" }, "Show the response");
+  button.addEventListener("click", async () => {
+    button.disabled = true;
+    try {
+      button.replaceWith(responseView(await request(`records/${record.id}/response`)));
+    } catch (error) {
+      button.replaceWith(element("p", { class: "notice error", role: "alert" }, error.message));
+    }
+  });
+  return button;
+}
+
+function responseView({ status, content_type, body, body_base64, truncated, problem }) {
+  const title = element("h2", {}, `Stored response: ${status} `, untrusted(content_type ?? ""));
+  const text = body ?? body_base64;
+
+  const remarks = [
+    text === undefined && "The body was not stored.",
+    text === "" && "The body is empty.",
+    body_base64 && "The body is not text, and is shown in Base64.",
+    truncated && "Only the first 1 MiB is shown.",
+    problem,
+  ];
+  const notes = remarks.filter(Boolean).map((remark) => element("p", { class: "muted" }, remark));
+
+  return element("div", { class: "stack" }, title, ...notes, text ? untrustedBlock(text) : "");
 }

@@ -1,240 +1,205 @@
-// The list of unknown records. It never refreshes by itself, so rows do not move while the operator
-// selects them.
+// The page "Records". It never refreshes by itself, so rows do not move while the operator selects
+// them.
 
-import { recordPages } from "./api.js";
-import {
-  byId,
-  countRecords,
-  element,
-  relativeTime,
-  routeLabel,
-  showRows,
-  untrusted,
-} from "./dom.js";
-import { cause, displayName, references, referenceValues, shortId, showDetails } from "./record.js";
-import { confirmResolution } from "./resolve.js";
+import { findRecord } from "./api.js";
+import { byId, countRecords } from "./dom.js";
+import { RECORD_PREFIX } from "./record.js";
+import { isRecordId, listWarning, matchingPages, parseList, quote } from "./search.js";
+import { addRows, listedRecords, openRecord, removeRows } from "./table.js";
 
 /** No further page is loaded once this many records match. */
 const ROW_LIMIT = 1000;
 const SEARCH_DELAY_MS = 200;
-const EXPIRY_WARNING_MS = 3_600_000;
-/** How many values a warning about a list names. */
-const MAX_NAMED_VALUES = 20;
-/** Matches one value of a list. Group 1 captures a quoted value, and group 2 a plain one. */
-const LIST_VALUE = /"((?:[^"]|"")+)"|([^,\s][^,]*)/g;
+
+const NO_RECORD = "A refused request leaves no record, and records expire.";
+
+/** The views, by URL fragment. A scan reads the whole store, so it starts only when asked. */
+const VIEWS = {
+  "#unknown": {
+    filter: { state: "unknown" },
+    isScan: false,
+    description:
+      "These requests may or may not have been executed. " +
+      "Look each one up in your backend, then record the result.",
+    empty: "There are no unknown outcomes.",
+    noMatch: "No unknown record matches",
+  },
+  "#errors": {
+    filter: { state: "completed", status: "5xx" },
+    isScan: true,
+    description:
+      "Retries of these requests get the stored 5xx, and they may or may not have had an effect. " +
+      "Look each one up in your backend, then record the result.",
+    empty: "There are no stored server errors.",
+    noMatch: "No stored server error matches",
+  },
+  "#all": {
+    filter: {},
+    isScan: true,
+    description: "Find out what happened to an order, and what its client was told.",
+    empty: `There are no records. ${NO_RECORD}`,
+    noMatch: "No record matches",
+  },
+};
 
 const search = byId("search");
 
-/** The listed records, each with its `checkbox`. */
-let rows = [];
-/** Identifies the latest load, so that a slow earlier one cannot overwrite its result. */
-let latestLoad = 0;
+let view = VIEWS["#unknown"];
+let loading = new AbortController();
 
-/** Lists the unknown records that match the search, after `delayMs` without another call. */
-export async function loadQueue(delayMs = 0) {
-  latestLoad += 1;
-  const load = latestLoad;
-  const isCurrent = () => load === latestLoad;
+/** Aborts the loads that are running, so that they cannot change the page any more. */
+function stopLoading() {
+  loading.abort();
+  loading = new AbortController();
+}
 
-  show({ placeholder: "Loading…" });
+export const isRecordsPage = (hash) => hash in VIEWS || hash.startsWith(RECORD_PREFIX);
+
+/** Shows the view or the record that the URL fragment `hash` names. */
+export async function openRecords(hash) {
+  const viewHash = hash in VIEWS ? hash : "#all";
+  view = VIEWS[viewHash];
+
+  for (const link of byId("views").children) link.ariaCurrent = link.hash === viewHash;
+  byId("view-description").textContent = view.description;
+  byId("start").textContent = view.isScan ? "Search" : "Refresh";
+
+  if (hash !== viewHash) {
+    search.value = hash.slice(RECORD_PREFIX.length);
+  } else if (isRecordId(search.value.trim())) {
+    search.value = "";
+  }
+
+  if (isRecordId(search.value)) {
+    const signal = await load();
+    const [record] = listedRecords();
+    if (record && !signal.aborted) openRecord(record);
+  } else if (view.isScan) {
+    showStatus({ placeholder: "Choose Search to read the store. A large one can take a minute." });
+  } else {
+    load();
+  }
+}
+
+/** Stops any load, and empties the page. */
+export function closeRecords() {
+  stopLoading();
+  removeRows();
+  byId("resolved").textContent = "";
+  byId("failures").replaceChildren();
+}
+
+/**
+ * Lists the records that match the search, after `delayMs` without another call. Returns the signal
+ * that tells whether this load was aborted.
+ */
+async function load(delayMs = 0) {
+  stopLoading();
+  const { signal } = loading;
+
+  removeRows();
+  showStatus({ placeholder: "Loading…" });
   await new Promise((resolve) => setTimeout(resolve, delayMs));
-  if (!isCurrent()) return;
 
-  let state;
+  const query = search.value.trim();
   try {
-    state = await findRecords(search.value.trim(), isCurrent);
+    signal.throwIfAborted();
+    await (isRecordId(query) ? loadById(query, signal) : loadMatches(query, signal));
   } catch (error) {
-    state = { error: `Cannot list the records: ${error.message}` };
+    if (!signal.aborted) showStatus({ error: listError(error) });
   }
-  if (isCurrent()) show(state);
+  return signal;
 }
 
-/** Returns the values by which a list can select `record`. */
-function identifiers(record) {
-  const { id, stamp, path, request_id, trace_id } = record;
-  return [id, stamp, path, request_id, trace_id, ...referenceValues(record)];
+async function loadById(id, signal) {
+  const record = await findRecord(id.toLowerCase(), signal);
+  signal.throwIfAborted();
+
+  const hint = "To search for it as a reference, put it in double quotes.";
+  addRows(record ? [record] : []);
+  showStatus({ placeholder: `No record has this ID. ${NO_RECORD} ${hint}` });
 }
 
-/**
- * Quotes a value as in CSV. Otherwise the reference `x,order-2` would select another client's
- * `order-2`.
- */
-function quote(value) {
-  if (!/[,"]/.test(value)) return value;
-  return `"${value.replaceAll('"', '""')}"`;
-}
+async function loadMatches(query, signal) {
+  let scanned = 0;
+  const progress = () => (view.isScan ? `Read ${countRecords(scanned)}` : "");
+  const showProgress = () => {
+    if (view.isScan) showStatus({ progress: progress(), placeholder: "Searching…", canStop: true });
+  };
 
-/** Returns the set of values in a comma-separated list, and reverses `quote` for each. */
-function parseList(query) {
-  const values = new Set();
-  for (const [, quoted, plain] of query.matchAll(LIST_VALUE)) {
-    values.add(quoted ? quoted.replaceAll('""', '"') : plain.trim());
-  }
-  return values;
-}
+  showProgress();
+  for await (const page of matchingPages(view.filter, query, signal)) {
+    signal.throwIfAborted();
+    addRows(page.records);
+    scanned += page.scanned;
 
-/** Searches the unknown records for `query`, and returns the argument for `show`. */
-async function findRecords(query, isCurrent) {
-  // A query with commas is a list of whole values, which this page compares itself. The server
-  // searches for substrings, so `order-1` would also select `order-10`.
-  const list = query.includes(",") ? parseList(query) : null;
-  const filter = { state: "unknown" };
-  if (query && !list) filter.search = query;
-
-  const found = new Map();
-  let isPartial = false;
-  for await (const page of recordPages(filter)) {
-    for (const record of page.records) {
-      const isSelected = !list || identifiers(record).some((value) => list.has(value));
-      if (isSelected) found.set(record.id, record);
+    if (page.cursor && listedRecords().length >= ROW_LIMIT) {
+      const warning = "There may be more records. Narrow the search, or resolve these first.";
+      showStatus({ progress: progress(), warning });
+      return;
     }
-
-    isPartial = Boolean(page.cursor);
-    if (found.size >= ROW_LIMIT || !isCurrent()) break;
+    showProgress();
   }
 
-  const records = [...found.values()];
-  records.sort((one, other) => Date.parse(one.since) - Date.parse(other.since));
-
-  if (!records.length) return { placeholder: emptyPlaceholder(query, list) };
-  if (isPartial) {
-    const warning = "There may be more records. Resolve these first, or narrow the search.";
-    return { records, warning };
-  }
-  return { records, warning: list ? listWarning(list, records) : "" };
-}
-
-function emptyPlaceholder(query, list) {
-  if (!query) return "There are no unknown outcomes.";
-
-  const hint = list ? " Put double quotes around a reference that contains a comma." : "";
-  return `No unknown record matches this search.${hint}`;
-}
-
-/**
- * Names the values in `list` that do not match exactly one of `records`. Clients choose references,
- * so one value can match the records of several callers.
- */
-function listWarning(list, records) {
-  const matchCounts = new Map();
-  for (const record of records) {
-    for (const value of new Set(identifiers(record))) {
-      const count = matchCounts.get(value) ?? 0;
-      matchCounts.set(value, count + 1);
-    }
-  }
-
-  const ambiguous = [...list].filter((value) => matchCounts.get(value) > 1);
-  const unmatched = [...list].filter((value) => !matchCounts.has(value));
-  return (
-    nameValues("Several records match", ambiguous) +
-    nameValues("No unknown record matches", unmatched)
-  );
-}
-
-/** Returns a sentence that starts with `label` and names `values`, or "" if there are none. */
-function nameValues(label, values) {
-  if (!values.length) return "";
-
-  const named = values.slice(0, MAX_NAMED_VALUES).join(", ");
-  const omitted = values.length - MAX_NAMED_VALUES;
-  const more = omitted > 0 ? ` and ${omitted} more` : "";
-  return `${label} ${named}${more}. `;
-}
-
-function show({ records = [], placeholder = "", warning = "", error = "" }) {
-  byId("queue-placeholder").textContent = placeholder;
-  byId("queue-warning").textContent = warning;
-  byId("queue-error").textContent = error;
-  byId("queue-table").hidden = !records.length;
-
-  rows = records.map((record) => ({ record, checkbox: selectionCheckbox(record) }));
-  showRows(byId("queue-rows"), rows.map(tableRow));
-  updateSelection();
-}
-
-function selectionCheckbox(record) {
-  return element("input", { type: "checkbox", "aria-label": `Select ${displayName(record)}` });
-}
-
-function tableRow({ record, checkbox }) {
-  const method = element("span", { class: "muted" }, record.method ?? "");
-  const expiresSoon = Date.parse(record.expires_at) - Date.now() < EXPIRY_WARNING_MS;
-
-  return element(
-    "tr",
-    {},
-    element("td", {}, checkbox),
-    element("td", {}, ...referenceLines(record)),
-    element("td", {}, method, ` ${routeLabel(record.route)}`),
-    element("td", {}, cause(record)),
-    element("td", {}, relativeTime(record.since)),
-    element("td", { class: expiresSoon ? "error" : "" }, relativeTime(record.expires_at)),
-    element("td", {}, detailsButton(record)),
-  );
-}
-
-/** Returns one node per reference, or a substitute if the record has no readable reference. */
-function referenceLines(record) {
-  const pairs = references(record);
-  if (pairs.length) {
-    return pairs.map(([source, value]) => element("div", { title: source }, untrusted(value)));
-  }
-
-  const title = record.problem ?? "Set `reference` on the route to store an order ID";
-  const text = record.problem ? "Cannot be decrypted" : untrusted(record.path ?? "None");
-  return [element("span", { class: "muted", title }, text)];
-}
-
-function detailsButton(record) {
-  const button = element("button", { class: "link", title: "Show details" }, shortId(record));
-  button.addEventListener("click", async () => {
-    const choice = await showDetails(record);
-    if (choice) confirmResolution([record], choice === "executed");
+  const list = parseList(query);
+  const records = listedRecords();
+  showStatus({
+    progress: progress() && `${progress()}. The search has finished.`,
+    placeholder: records.length ? "" : noMatchText(query, list),
+    warning: list && records.length ? listWarning(list, records) : "",
   });
-  return button;
 }
 
-const selectedRecords = () => rows.filter((row) => row.checkbox.checked).map((row) => row.record);
+function noMatchText(query, list) {
+  if (!query) return view.empty;
 
-function updateSelection() {
-  const count = selectedRecords().length;
-  const summary = `${count} of ${countRecords(rows.length)} selected`;
-
-  byId("selection").textContent = rows.length ? summary : "";
-  byId("select-all").checked = count > 0 && count === rows.length;
-  byId("select-all").indeterminate = count > 0 && count < rows.length;
-  byId("selected-executed").disabled = count === 0;
-  byId("selected-not-executed").disabled = count === 0;
+  const sentences = [`${view.noMatch} ${list ? "this list" : `“${query}”`}.`];
+  if (view.isScan) sentences.push(NO_RECORD);
+  if (list) sentences.push("Put double quotes around a reference that contains a comma.");
+  return sentences.join(" ");
 }
 
-byId("queue-table").addEventListener("change", ({ target }) => {
-  if (target === byId("select-all")) {
-    for (const row of rows) row.checkbox.checked = target.checked;
+/** Sets the messages above the table. `placeholder` appears only if the table has no rows. */
+function showStatus({ progress = "", placeholder = "", warning = "", error = "", canStop = false }) {
+  byId("scanned").textContent = progress;
+  byId("records-placeholder").textContent = listedRecords().length ? "" : placeholder;
+  byId("records-warning").textContent = warning;
+  byId("records-error").textContent = error;
+  byId("stop").hidden = !canStop;
+}
+
+/** Replaces the rows of `records` with what the store has now, without another scan. */
+async function reread(records) {
+  const { signal } = loading;
+  removeRows(records);
+
+  try {
+    for (const { id } of records) {
+      const record = await findRecord(id, signal);
+      if (record) addRows([record]);
+    }
+  } catch (error) {
+    if (!signal.aborted) byId("records-error").textContent = listError(error);
   }
-  updateSelection();
-});
+}
 
-// The arrow keys move the focus to the checkbox of the previous or next row.
-byId("queue-table").addEventListener("keydown", (event) => {
-  const step = { ArrowUp: -1, ArrowDown: 1 }[event.key];
-  const row = event.target.closest("tr");
-  if (!step || !row) return;
+const listError = (error) => `Cannot list the records: ${error.message}`;
 
+byId("search-form").addEventListener("submit", (event) => {
   event.preventDefault();
-  const neighbor = row.closest("table").rows[row.rowIndex + step];
-  neighbor?.querySelector("input").focus();
+  load();
 });
 
-byId("selected-executed").addEventListener("click", () =>
-  confirmResolution(selectedRecords(), true),
-);
-byId("selected-not-executed").addEventListener("click", () =>
-  confirmResolution(selectedRecords(), false),
-);
-byId("refresh").addEventListener("click", () => loadQueue());
+byId("stop").addEventListener("click", () => {
+  stopLoading();
+  const warning = "The search was stopped, so there may be matches that it has not found.";
+  showStatus({ progress: byId("scanned").textContent, warning });
+  search.focus();
+});
 
-search.addEventListener("input", () => loadQueue(SEARCH_DELAY_MS));
+search.addEventListener("input", () => {
+  if (!view.isScan) load(SEARCH_DELAY_MS);
+});
 
 // A pasted spreadsheet column becomes a list. The browser would replace its line breaks with
 // spaces.
@@ -245,12 +210,12 @@ search.addEventListener("paste", (event) => {
   event.preventDefault();
   const list = text.split(/\r?\n/).map(quote).join(", ");
   search.setRangeText(list, search.selectionStart, search.selectionEnd, "end");
-  loadQueue();
+  if (!view.isScan) load();
 });
 
 // The slash key moves the focus to the search field.
 addEventListener("keydown", (event) => {
-  if (event.key !== "/" || byId("unknown-page").hidden) return;
+  if (event.key !== "/" || byId("records-page").hidden) return;
   if (event.target.closest("dialog, #search")) return;
 
   event.preventDefault();
@@ -258,7 +223,8 @@ addEventListener("keydown", (event) => {
   search.select();
 });
 
-addEventListener("resolved", () => {
+addEventListener("resolved", ({ detail: records }) => {
   search.focus();
-  loadQueue();
+  if (view.isScan) reread(records);
+  else load();
 });

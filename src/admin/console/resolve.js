@@ -1,13 +1,16 @@
 // The confirmation dialog that resolves records. It fires `resolved` on the window when it has
-// finished.
+// finished, with those records as `detail`.
 
 import { recordPages, request } from "./api.js";
 import { byId, countRecords, element, untrusted } from "./dom.js";
-import { displayName, referenceValues } from "./record.js";
+import { displayName, isStoredRejection, referenceValues } from "./record.js";
 
 const RECORD_CHANGED =
   "Your verdict was not applied, because the record changed after you listed it. " +
-  "Another operator may have resolved it; see the audit log.";
+  "A response may have arrived, or another operator may have resolved it; see the audit log.";
+
+const NEEDS_RESPONSE =
+  "The API answered with a 4xx. Enter the response that retries should get instead.";
 
 const dialog = byId("resolve");
 const fields = byId("resolve-fields");
@@ -61,8 +64,13 @@ function updateForm() {
   const status = byId("status").value;
   const body = byId("body").value;
 
-  byId("consequence").textContent = consequence(pending.executed, status, body);
-  byId("status").required = Boolean(body);
+  // Without a response, a declined payment would be reported to its client as executed.
+  const needsResponse = pending.executed && pending.records.some(isStoredRejection);
+  byId("status").required = needsResponse || Boolean(body);
+  byId("status-optional").hidden = needsResponse;
+
+  byId("consequence").textContent =
+    needsResponse && !status ? NEEDS_RESPONSE : consequence(pending.executed, status, body);
 
   try {
     if (body) JSON.parse(body);
@@ -100,8 +108,9 @@ async function resolveAll({ records, executed }, change) {
     byId("progress").max = records.length;
     byId("progress").value = index;
 
-    // `attempt` prevents the verdict from being applied to a later execution of the same key.
-    const body = { ...change, executed, attempt: record.attempt };
+    // These keep the verdict from applying to a later attempt, or to a response that arrived later.
+    const seen = { attempt: record.attempt, state: record.state };
+    const body = { ...change, executed, ...seen };
     try {
       await request(`records/${record.id}/resolve`, { body });
       resolved += 1;
@@ -219,7 +228,7 @@ dialog.addEventListener("submit", async (event) => {
 
   setBusy(false);
   dialog.close();
-  dispatchEvent(new Event("resolved"));
+  dispatchEvent(new CustomEvent("resolved", { detail: pending.records }));
 });
 dialog.addEventListener("input", updateForm);
 byId("cancel").addEventListener("click", () => dialog.close());

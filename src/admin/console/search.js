@@ -1,0 +1,103 @@
+// Finds the records that match the text in the search box.
+
+import { findRecord, recordPages } from "./api.js";
+import { referenceValues } from "./record.js";
+
+/** How many values a warning about a list names. */
+const MAX_NAMED_VALUES = 20;
+/** Matches one value of a list. Group 1 captures a quoted value, and group 2 a plain one. */
+const LIST_VALUE = /"((?:[^"]|"")+)"|([^,\s][^,]*)/g;
+
+export const isRecordId = (query) => /^[0-9a-f]{64}$/i.test(query);
+
+/**
+ * Returns the set of values in a comma-separated list, and reverses `quote` for each. Returns null
+ * if `query` is neither a list nor one quoted value.
+ */
+export function parseList(query) {
+  if (!/,|^".+"$/.test(query)) return null;
+
+  const values = new Set();
+  for (const [, quoted, plain] of query.matchAll(LIST_VALUE)) {
+    values.add(quoted ? quoted.replaceAll('""', '"') : plain.trim());
+  }
+  return values;
+}
+
+/**
+ * Quotes a value as in CSV. Otherwise the reference `x,order-2` would select another client's
+ * `order-2`.
+ */
+export function quote(value) {
+  if (!/[,"]/.test(value)) return value;
+  return `"${value.replaceAll('"', '""')}"`;
+}
+
+/**
+ * Yields pages, as `recordPages` does, of the records that match both `query` and the query
+ * parameters in `filter`.
+ */
+export async function* matchingPages(filter, query, signal) {
+  // The server searches for substrings, so `order-1` would also select `order-10`. A list has whole
+  // values, which are therefore compared here.
+  const list = parseList(query);
+  const isListed = (record) => !list || identifiers(record).some((value) => list.has(value));
+
+  // The status costs the server another read of each record that it returns.
+  const parameters = list ? filter : { ...filter, upstream_status: true };
+  if (query && !list) parameters.search = query;
+
+  for await (const page of recordPages(parameters, signal)) {
+    const records = [];
+    for (const record of page.records.filter(isListed)) {
+      records.push(await withOutcome(record, signal));
+    }
+    yield { ...page, records };
+  }
+}
+
+/**
+ * Reads a completed record again if it was listed without a status, because a listing does not say
+ * whether it was cancelled or resolved.
+ */
+async function withOutcome(record, signal) {
+  if (record.state !== "completed" || record.upstream_status || record.problem) return record;
+  return (await findRecord(record.id, signal)) ?? record;
+}
+
+/** Returns the values by which a list can select `record`. */
+function identifiers(record) {
+  const { id, stamp, path, request_id, trace_id } = record;
+  return [id, stamp, path, request_id, trace_id, ...referenceValues(record)];
+}
+
+/**
+ * Names the values in `list` that do not match exactly one of `records`. Clients choose references,
+ * so one value can match the records of several callers.
+ */
+export function listWarning(list, records) {
+  const matchCounts = new Map();
+  for (const record of records) {
+    for (const value of new Set(identifiers(record))) {
+      const count = matchCounts.get(value) ?? 0;
+      matchCounts.set(value, count + 1);
+    }
+  }
+
+  const ambiguous = [...list].filter((value) => matchCounts.get(value) > 1);
+  const unmatched = [...list].filter((value) => !matchCounts.has(value));
+  return (
+    nameValues("Several records match", ambiguous) +
+    nameValues("No record in this view matches", unmatched)
+  );
+}
+
+/** Returns a sentence that starts with `label` and names `values`, or "" if there are none. */
+function nameValues(label, values) {
+  if (!values.length) return "";
+
+  const named = values.slice(0, MAX_NAMED_VALUES).join(", ");
+  const omitted = values.length - MAX_NAMED_VALUES;
+  const more = omitted > 0 ? ` and ${omitted} more` : "";
+  return `${label} ${named}${more}. `;
+}

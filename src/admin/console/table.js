@@ -1,0 +1,158 @@
+// The table of records, and the selection of its rows.
+
+import {
+  byId,
+  countRecords,
+  element,
+  localTime,
+  relativeTime,
+  routeLabel,
+  untrusted,
+} from "./dom.js";
+import {
+  displayName,
+  isResolvable,
+  recordUrl,
+  references,
+  shortId,
+  showDetails,
+  stateText,
+} from "./record.js";
+import { confirmResolution } from "./resolve.js";
+
+const EXPIRY_WARNING_MS = 3_600_000;
+
+/** The rows, oldest first. Each has its `record`, its `node`, and a `checkbox` if it can have one. */
+let rows = [];
+
+export const listedRecords = () => rows.map((row) => row.record);
+
+/** Adds a row for each of `records` that has none yet. The other rows keep their selection. */
+export function addRows(records) {
+  for (const record of records) {
+    if (rows.some((row) => row.record.id === record.id)) continue;
+
+    const row = newRow(record);
+    const later = rows.findIndex((other) => other.record.since > record.since);
+    byId("rows").insertBefore(row.node, rows[later]?.node ?? null);
+    rows.splice(later < 0 ? rows.length : later, 0, row);
+  }
+  updateSelection();
+}
+
+/** Removes the rows of `records`, by default all of them. */
+export function removeRows(records = listedRecords()) {
+  const ids = new Set(records.map((record) => record.id));
+  for (const row of rows) {
+    if (ids.has(row.record.id)) row.node.remove();
+  }
+
+  rows = rows.filter((row) => !ids.has(row.record.id));
+  updateSelection();
+}
+
+/** Shows the details of `record`, and then the confirmation if the operator chooses a verdict. */
+export async function openRecord(record) {
+  const choice = await showDetails(record);
+  if (choice) confirmResolution([record], choice === "executed");
+}
+
+function newRow(record) {
+  const attributes = { type: "checkbox", "aria-label": `Select ${displayName(record)}` };
+  const checkbox = isResolvable(record) ? element("input", attributes) : null;
+
+  const method = element("span", { class: "muted" }, record.method ?? "");
+  const timeLeft = Date.parse(record.expires_at) - Date.now();
+  const isUrgent = record.state === "unknown" && timeLeft < EXPIRY_WARNING_MS;
+
+  // An unreadable record has neither a route nor times.
+  const expiry = record.expires_at ? relativeTime(record.expires_at) : "";
+  const node = element(
+    "tr",
+    {},
+    element("td", {}, checkbox ?? ""),
+    element("td", {}, ...referenceLines(record)),
+    element("td", {}, method, ` ${routeLabel(record.route ?? "")}`),
+    element("td", {}, stateText(record)),
+    element("td", {}, record.upstream_status ?? element("span", { class: "muted" }, "None")),
+    element("td", {}, record.since ? localTime(record.since) : ""),
+    element("td", { class: isUrgent ? "error" : "" }, expiry),
+    element("td", {}, detailsLink(record)),
+  );
+
+  // A narrow screen shows these labels instead of the headings.
+  const headings = byId("records-table").querySelectorAll("th");
+  for (const cell of node.cells) cell.dataset.label = headings[cell.cellIndex].textContent;
+
+  return { record, node, checkbox };
+}
+
+/** Returns one node per reference, or a substitute if the record has no readable reference. */
+function referenceLines(record) {
+  const lines = references(record).map(([source, value], index) =>
+    element("div", { class: index ? "muted" : "lead", title: source }, untrusted(value)),
+  );
+  if (lines.length) return lines;
+
+  const title = record.problem ?? "Set `reference` on the route to store an order ID";
+  const text = record.problem ? "Cannot be read" : untrusted(record.path ?? "None");
+  return [element("span", { class: "muted", title }, text)];
+}
+
+function detailsLink(record) {
+  const attributes = { class: "link", title: "Show details", href: recordUrl(record) };
+  const link = element("a", attributes, shortId(record));
+
+  // Following the link in this tab would discard the results of a scan.
+  link.addEventListener("click", (event) => {
+    if (event.ctrlKey || event.metaKey || event.shiftKey) return;
+    event.preventDefault();
+    openRecord(record);
+  });
+  return link;
+}
+
+const selectableRows = () => rows.filter((row) => row.checkbox);
+const selectedRecords = () => rows.filter((row) => row.checkbox?.checked).map((row) => row.record);
+
+function updateSelection() {
+  const count = selectedRecords().length;
+  const selectable = selectableRows().length;
+  const summary = `${count} of ${countRecords(selectable)} selected`;
+
+  byId("records-table").hidden = !rows.length;
+  byId("selection").textContent = selectable ? summary : "";
+  byId("select-all").hidden = !selectable;
+  byId("select-all").checked = count > 0 && count === selectable;
+  byId("select-all").indeterminate = count > 0 && count < selectable;
+
+  for (const button of [byId("selected-executed"), byId("selected-not-executed")]) {
+    button.hidden = !selectable;
+    button.disabled = count === 0;
+  }
+}
+
+byId("records-table").addEventListener("change", ({ target }) => {
+  if (target === byId("select-all")) {
+    for (const row of selectableRows()) row.checkbox.checked = target.checked;
+  }
+  updateSelection();
+});
+
+// The arrow keys move the focus to the previous or next row.
+byId("records-table").addEventListener("keydown", (event) => {
+  const step = { ArrowUp: -1, ArrowDown: 1 }[event.key];
+  const row = event.target.closest("tr");
+  if (!step || !row) return;
+
+  event.preventDefault();
+  const neighbor = row.closest("table").rows[row.rowIndex + step];
+  neighbor?.querySelector("input, a").focus();
+});
+
+byId("selected-executed").addEventListener("click", () =>
+  confirmResolution(selectedRecords(), true),
+);
+byId("selected-not-executed").addEventListener("click", () =>
+  confirmResolution(selectedRecords(), false),
+);
