@@ -4,7 +4,6 @@ import argparse
 import contextlib
 import os
 import shutil
-import sqlite3
 import statistics
 import sys
 import time
@@ -12,6 +11,7 @@ import time
 from .load import LoadRunner, post
 from .postgres import CONNECTIONS, Postgres, temporary_testbed
 from .processes import BenchmarkError, free_port, returns_200
+from .records import copy_in_file
 from .testbed import Server
 
 # The targets: the rate of copies relative to that of first executions, and the peak memory in MiB.
@@ -63,13 +63,7 @@ def create_source(testbed, namespace, path, records):
     with Instance(testbed, f"file:{file}", namespace).running() as server:
         if post(server.port, path, KEY) != 200:
             raise BenchmarkError(f"the request to {path} failed")
-    with contextlib.closing(sqlite3.connect(file)) as database, database:
-        database.execute("PRAGMA cache_size = -200000")
-        [(*columns, head, tail)] = database.execute("SELECT state, updated_at, expires_at, head, tail FROM records")
-        ids = (os.urandom(32) for _ in range(records - 1))
-        # Bytes 34 to 50 of a record repeat the start of its ID.
-        rows = ((id, *columns, head[:34] + id[:16] + head[50:], tail) for id in ids)
-        database.executemany("INSERT INTO records VALUES (?, ?, ?, ?, ?, ?)", rows)
+    copy_in_file(file, records - 1)
     return file
 
 

@@ -64,10 +64,11 @@ INSERT INTO minimal VALUES (sha256(int8send(:key)), now(), NULL) ON CONFLICT DO 
 UPDATE minimal SET response = :response WHERE id = sha256(int8send(:key));
 """
 
-# Copies of one real record under other IDs. Nothing decodes them.
+# Copies of one real record under other IDs. Bytes 34 to 50 of a record repeat the start of its ID.
 FILL = """
 INSERT INTO oncegate.records
-SELECT namespace, id, state, route, token, started_at, written_at, lease_ends_at, expires_at, NULL, NULL, record
+SELECT namespace, id, state, route, token, started_at, written_at, lease_ends_at, expires_at, NULL, NULL,
+    overlay(record PLACING substring(id FOR 16) FROM 35)
 FROM (SELECT namespace, state, route, token, started_at, written_at, lease_ends_at, expires_at, record
       FROM oncegate.records WHERE state = 'completed' AND namespace = 'oncegate' LIMIT 1) AS sample,
     (SELECT sha256(int8send(-n)) AS id FROM generate_series(1, {records}::bigint) n) AS ids

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from .load import LoadRunner, Measurement
-from .postgres import CONNECTIONS, Postgres, run
+from .postgres import CONNECTIONS, FILL, Postgres, run
 from .processes import BenchmarkError
 
 # More connections make larger batches, which fill a store sooner.
@@ -24,6 +24,27 @@ FILL_MARGIN = 1.8
 MIN_RETENTION = 21
 # Deletion comes in bursts, so the run during expiry is this many times as long as the others.
 EXPIRY_FACTOR = 3
+
+# Each store's `copy_record` repeats its only record under other IDs, while oncegate is stopped. Bytes 34 to 50 of a
+# record repeat the start of its ID. On Redis, the copies keep the first byte of the ID, which selects the key's prefix.
+COPY_IN_REDIS = """
+local key = redis.call('KEYS', '*:' .. string.rep('[0-9a-f]', 64))[1]
+local record, ttl = redis.call('GET', key), redis.call('PTTL', key)
+for number = 1, tonumber(ARGV[1]) do
+    local id = (key:sub(-64, -63) .. redis.sha1hex(number):rep(2)):sub(1, 64)
+    local start = id:sub(1, 32):gsub('..', function(digits) return string.char(tonumber(digits, 16)) end)
+    redis.call('SET', key:sub(1, -65) .. id, record:sub(1, 34) .. start .. record:sub(51), 'PX', ttl)
+end
+"""
+
+
+def copy_in_file(file, copies):
+    with contextlib.closing(sqlite3.connect(file)) as database, database:
+        database.execute("PRAGMA cache_size = -200000")
+        [(*columns, head, tail)] = database.execute("SELECT state, updated_at, expires_at, head, tail FROM records")
+        ids = (os.urandom(32) for _ in range(copies))
+        rows = ((id, *columns, head[:34] + id[:16] + head[50:], tail) for id in ids)
+        database.executemany("INSERT INTO records VALUES (?, ?, ?, ?, ?, ?)", rows)
 
 
 class EmbeddedStore:
@@ -41,6 +62,9 @@ class EmbeddedStore:
         with contextlib.closing(sqlite3.connect(self.file)) as database:
             return database.execute("SELECT count(*) FROM records").fetchone()[0]
 
+    def copy_record(self, copies):
+        copy_in_file(self.file, copies)
+
 
 class PostgresStore:
     name = "PostgreSQL"
@@ -55,6 +79,9 @@ class PostgresStore:
     def count(self):
         return int(self.server.sql("SELECT count(*) FROM oncegate.records"))
 
+    def copy_record(self, copies):
+        self.server.sql(FILL.format(records=copies), "VACUUM ANALYZE oncegate.records", "CHECKPOINT")
+
 
 class RedisStore:
     name = "Redis"
@@ -68,6 +95,9 @@ class RedisStore:
     def count(self):
         """Counts the keys with a TTL. All but a few are records."""
         return self.info(",expires=")
+
+    def copy_record(self, copies):
+        run(["redis-cli", "-e", "-u", self.url, "EVAL", COPY_IN_REDIS, "0", str(copies)])
 
     def info(self, label):
         return int(re.search(label + r"(\d+)", run(["redis-cli", "-u", self.url, "INFO"])).group(1))

@@ -1,4 +1,4 @@
-"""Measures scaling with the number of connections, instances and records. Run it with benches/scaling."""
+"""Measures scaling with the number of connections, instances and records, and a search. Run it with benches/scaling."""
 
 import argparse
 import concurrent.futures
@@ -12,6 +12,7 @@ from .postgres import CONNECTIONS, temporary_testbed
 from .processes import BenchmarkError
 from .records import EXPIRY_FACTOR, FILL_CONNECTIONS, STORES, Growth
 from .report import WORKLOADS, median
+from .search import MAX_RATIO, Search
 from .testbed import MAX_CONNECTIONS, MAX_OPEN_FILES, Server
 
 REPORT_PATH = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "SCALING.md")
@@ -35,6 +36,21 @@ RECORD_COLUMNS = {
     "store MiB": lambda sample: f"{sample.size / 2**20:,.0f}",
     "bytes per record": lambda sample: f"{sample.size / sample.records:,.0f}",
 }
+
+SEARCH_COLUMNS = {
+    "seconds, idle": lambda result: f"{result.idle_seconds:.1f}",
+    "records/s, idle": lambda result: f"{result.records / result.idle_seconds:,.0f}",
+    "records/s, during payments": lambda result: f"{result.busy_rate:,.0f}",
+    "payments/s, no search": lambda result: f"{median(result.without_search, 'rate'):,.0f}",
+    "payments/s, search": lambda result: f"{median(result.with_search, 'rate'):,.0f}",
+    "p99 µs, no search": lambda result: f"{median(result.without_search, 'p99'):,.0f}",
+    "p99 µs, search": lambda result: f"{median(result.with_search, 'p99'):,.0f}",
+    "p99 ratio": lambda result: f"{p99_ratio(result):.2f}",
+}
+
+
+def p99_ratio(result):
+    return median(result.with_search, "p99") / median(result.without_search, "p99")
 
 
 class ScalingRunner(LoadRunner):
@@ -148,9 +164,31 @@ def records(_runner, options):
     return section("Records", options.build, method, rows, RECORD_COLUMNS)
 
 
-def section(title, build, method, rows, columns):
+def search(_runner, options):
+    rows = {}
+    for store in STORES:
+        with temporary_testbed(options.binary) as testbed:
+            result = Search(testbed, store(testbed), options.records).measure(options.rounds, options.seconds)
+        rows[f"{store.name} | {result.records:,}"] = result
+        cells = (f"{cell(result)} {name}" for name, cell in SEARCH_COLUMNS.items())
+        print(store.name, *cells, sep="; ", file=sys.stderr)
+    method = (
+        f"one instance with one worker, which serves both the search and the payments, on {os.cpu_count()} cores that "
+        "it shares with the store, the upstream and the load generator. The records are copies of one with two "
+        "references and a 200-byte response, inserted in bulk. The search sends the console's requests, and finds one "
+        f"order. It first reads the whole store while that is idle. Then {options.rounds} runs of first executions "
+        f"without a search alternate with as many during one, each on {CONNECTIONS} connections for {options.seconds} "
+        f"s. The target is a p99 ratio of at most {MAX_RATIO}."
+    )
+    text = section("Search", options.build, method, rows, SEARCH_COLUMNS, varied="records")
+    if any(p99_ratio(result) > MAX_RATIO for result in rows.values()):
+        sys.exit(f"{text}\n\nmissed the target: a search raised the p99 of payments more than {MAX_RATIO} times")
+    return text
+
+
+def section(title, build, method, rows, columns, varied=None):
     lines = [f"## {title}", "", f"Measured on {datetime.date.today():%Y-%m-%d}: {method} Build: {build}.", ""]
-    lines += [f"| | {title.lower()} | {' | '.join(columns)} |", "|---" * (len(columns) + 2) + "|"]
+    lines += [f"| | {varied or title.lower()} | {' | '.join(columns)} |", "|---" * (len(columns) + 2) + "|"]
     lines += [
         f"| {name} | {' | '.join(cell(results) for cell in columns.values())} |" for name, results in rows.items()
     ]
@@ -168,7 +206,7 @@ def write(sections):
 
 def main():
     parser = argparse.ArgumentParser(prog="benches/scaling")
-    scenarios = {"connections": connections, "instances": instances, "records": records}
+    scenarios = {"connections": connections, "instances": instances, "records": records, "search": search}
     parser.add_argument("scenarios", nargs="+", choices=scenarios)
     parser.add_argument("--binary", required=True, type=os.path.abspath)
     parser.add_argument("--build", default="custom binary", help="description of the binary, for the report")

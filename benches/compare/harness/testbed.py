@@ -106,6 +106,7 @@ timeout = "{timeout}"
 [defaults]
 lease = "{lease}"
 max_response_body = "2MiB"
+{defaults}
 [[route]]
 name = "large"
 path = "/large/{{size}}"
@@ -206,7 +207,7 @@ class Testbed:
         file = self.write(f"haproxy-{port}.conf", text)
         return Server("HAProxy", self.start(["haproxy", "-f", file, "-db"], f"haproxy-{port}", port), port, h2)
 
-    def oncegate(self, store, upstream=None, binary=None, workers="1", timeout="1s", lease="5s"):
+    def oncegate(self, store, upstream=None, binary=None, workers="1", timeout="1s", lease="5s", defaults=""):
         """Starts oncegate with the "memory", "redis" or "embedded" store, or with a store's URL."""
         port, admin = free_port(), free_port()
         url = {
@@ -225,6 +226,7 @@ class Testbed:
                 connections=MAX_CONNECTIONS,
                 timeout=timeout,
                 lease=lease,
+                defaults=defaults,
             ),
         )
         arguments = [binary or self.binary, "run", "--config", file]
