@@ -23,7 +23,7 @@ async function open(browser, options = {}) {
 
 const button = (page, name) => page.getByRole("button", { name, exact: true });
 const waitForText = (page, text) => page.getByText(text).filter({ visible: true }).first().waitFor();
-const listedReferences = (page) => page.locator("#queue-rows bdi").allTextContents();
+const listedReferences = (page) => page.locator("#rows .lead").allTextContents();
 const screenshot = (page, name) => page.screenshot({ path: `${screenshotDir}/${name}.png`, caret: "initial" });
 
 const waitForFigure = (page, id, text) => page.locator(`#${id}`).getByText(text, { exact: true }).waitFor();
@@ -48,10 +48,32 @@ async function signIn(page, value = token) {
 
 const goTo = (page, name) => page.getByRole("navigation").getByRole("link", { name }).click();
 
+const chooseView = (page, name) => page.getByRole("group").getByRole("link", { name }).click();
+
+/** Returns the text of the cells in the only row, from the reference to the API's status. */
+async function onlyRow(page) {
+  assert.equal(await page.locator("#rows tr").count(), 1);
+  const [, ...cells] = await page.locator("#rows td").allInnerTexts();
+  return cells.slice(0, 4).map((text) => text.trim());
+}
+
+/** Returns an array to which each later request for a list of records is added. */
+function recordListings(page) {
+  const listings = [];
+  page.on("request", (request) => request.url().includes("/records?") && listings.push(request.url()));
+  return listings;
+}
+
+async function scanFor(page, text) {
+  await page.getByLabel("Search").fill(text);
+  await button(page, "Search").click();
+  await waitForText(page, "The search has finished.");
+}
+
 async function openQueue(browser, count, options) {
   const page = await open(browser, options);
   await signIn(page);
-  await goTo(page, "Unknown outcomes");
+  await goTo(page, "Records");
   await waitForText(page, `0 of ${count} record`);
   return page;
 }
@@ -75,7 +97,7 @@ const scenarios = {
     // The last line is one reference, and must not select `order-2`.
     await page.evaluate((text) => navigator.clipboard.writeText(text), `${argument}\norder-99\nx",order-2\n`);
     await press(page, "Control+V");
-    await waitForText(page, 'No unknown record matches order-99, x",order-2.');
+    await waitForText(page, 'No record in this view matches order-99, x",order-2.');
     await prepareVerdict(page, "executed");
     await page.getByLabel("Status to replay").fill("201");
     await waitForText(page, "They will get status 201");
@@ -110,7 +132,7 @@ const scenarios = {
     let resume;
     const resumed = new Promise((done) => (resume = done));
     await page.route(/\/records\?/, (route) => resumed.then(() => route.continue()));
-    await goTo(page, "Unknown outcomes");
+    await goTo(page, "Records");
     await page.getByRole("status").getByText("Loading…").waitFor();
     resume();
     await waitForText(page, "There are no unknown outcomes.");
@@ -144,6 +166,107 @@ const scenarios = {
     // The first Enter has no effect, because the reason is missing.
     await press(page, "Enter", ..."booked", "Tab", ..."201", "Tab", ...'{"id":7}', "Tab", "Tab", "Enter");
     await waitForText(page, "Marked 1 record as executed.");
+  },
+
+  async support(browser) {
+    const page = await open(browser);
+    const listings = recordListings(page);
+    await signIn(page);
+    await page.getByRole("link", { name: "Stored server errors to check" }).waitFor();
+    assert.equal(await page.getByText("No problems found").count(), 0);
+    await screenshot(page, "server-errors-banner");
+    await page.getByRole("link", { name: "Stored server errors to check" }).click();
+    await chooseView(page, "All");
+    await page.getByLabel("Search").fill("order-1");
+    await waitForText(page, "Choose Search");
+    assert.deepEqual(listings, []);
+
+    await scanFor(page, "order-1");
+    await waitForText(page, "Read 4 records.");
+    assert.deepEqual(await onlyRow(page), ["order-1\nweb\npaid", "create-payment", "Completed", "201"]);
+    assert.equal(await page.locator("#rows input").count(), 0);
+    const link = await page.getByTitle("Show details").getAttribute("href");
+    assert.ok(!link.includes(token));
+
+    await scanFor(page, "order-404");
+    await waitForText(page, "No record matches “order-404”. A refused request leaves no record");
+
+    // A colleague opens the link in another browser.
+    const colleague = await open(browser);
+    const colleagueListings = recordListings(colleague);
+    await colleague.goto(link);
+    await signIn(colleague);
+    await button(colleague, "Show the response").click();
+    await waitForText(colleague, "Stored response: 201 text/html");
+    const body = "<script>alert(1)</script><img src=x onerror=alert(2)>\n\\u{1b}[2J\\u{202e}paid";
+    assert.equal(await colleague.locator("#details pre").textContent(), body);
+    assert.equal(await colleague.locator("body script, img[onerror]").count(), 0);
+    assert.equal(await button(colleague, "Mark as not executed").count(), 0);
+    assert.deepEqual(colleagueListings, []);
+    await screenshot(colleague, "response");
+
+    await chooseView(page, "Server errors");
+    await scanFor(page, "");
+    assert.deepEqual((await listedReferences(page)).sort(), ["order-2", "order-3"]);
+    await screenshot(page, "server-errors");
+    const scans = listings.length;
+    await page.getByLabel("Select order-2").check();
+    await button(page, "Mark as not executed").click();
+    await page.getByLabel("Reason").fill("checked the ledger");
+    await button(page, "Mark 1 record as not executed").click();
+    await waitForText(page, "Marked 1 record as not executed.");
+    await prepareVerdict(page, "executed");
+    await button(page, "Mark 1 record as executed").click();
+    await waitForText(page, "Marked as executed by an operator");
+    assert.deepEqual(await listedReferences(page), ["order-3"]);
+    assert.equal(listings.length, scans);
+
+    // A declined payment cannot be marked as executed without a response.
+    await chooseView(page, "All");
+    await scanFor(page, "order-4");
+    assert.deepEqual((await onlyRow(page)).slice(2), ["Rejected by the API", "402"]);
+    await prepareVerdict(page, "executed");
+    assert.ok(await page.getByLabel("Status to replay").evaluate((input) => input.validity.valueMissing));
+    await button(page, "Cancel").click();
+
+    await scanFor(page, "order-3");
+    assert.deepEqual((await onlyRow(page)).slice(2), ["Marked as executed by an operator", "None"]);
+  },
+
+  async stoppedScan(browser) {
+    const page = await open(browser);
+    await signIn(page);
+    await goTo(page, "Records");
+    await waitForText(page, "There are no unknown outcomes.");
+    await chooseView(page, "All");
+
+    // A page ends after one match, and the second page never arrives.
+    await page.route(/\/records\?/, (route) => {
+      const url = route.request().url();
+      if (!url.includes("cursor=")) route.continue({ url: url.replace("limit=500", "limit=1") });
+    });
+    await button(page, "Search").click();
+    await waitForText(page, /^Read 1 record$/);
+    assert.equal((await onlyRow(page))[2], "Completed");
+    await screenshot(page, "scanning");
+
+    await page.getByTitle("Show details").click();
+    await button(page, "Show the response").click();
+    await page.getByRole("alert").getByText("admin.show_responses").waitFor();
+    await press(page, "Escape");
+
+    await button(page, "Stop").click();
+    await waitForText(page, "The search was stopped");
+    assert.equal((await onlyRow(page))[2], "Completed");
+
+    // The page that arrives has no match, which must not be reported before the end.
+    await page.getByLabel("Search").fill("order-404, order-405");
+    await button(page, "Search").click();
+    await waitForText(page, /^Read 1 record$/);
+    await waitForText(page, "Searching…");
+    await button(page, "Stop").click();
+    await waitForText(page, "The search was stopped");
+    assert.equal(await page.getByText("No record matches").count(), 0);
   },
 
   async twoOperators(browser) {
@@ -181,7 +304,7 @@ const scenarios = {
     const page = await open(browser);
     await signIn(page);
     await waitForText(page, "Unknown1Rejected: outcome-unknown1");
-    await page.locator("#findings .warning", { hasText: "1 unknown outcome to resolve" }).waitFor();
+    await page.locator("#findings a[href='#unknown']", { hasText: "1 unknown outcome to resolve" }).waitFor();
     assert.equal(await page.getByText("No problems found").count(), 0);
     assert.equal(await page.locator(".timeline").count(), 0);
 
@@ -190,7 +313,8 @@ const scenarios = {
     await waitForText(page, "Executed8Replayed3Unknown1Rejected: key-reused2Rejected: outcome-unknown1");
     await waitForFigure(page, "replayed", "3");
     await page.locator(".timeline rect.replayed").first().waitFor();
-    await waitForText(page, "an operator decides");
+    const afterNoAnswer = page.locator("#routes article", { hasText: "If the API does not answer" }).locator("h3");
+    assert.deepEqual(await afterNoAnswer.allTextContents(), ["create-refund shadow"]);
     await waitForText(page, "Without a key1Requests without a key had the header x-idempotency-key");
     const titles = await page.locator("#overview-page h3").allTextContents();
     assert.deepEqual(titles, ["create-payment enforce", "create-refund shadow", "All other requests enforce"]);
@@ -225,9 +349,19 @@ const scenarios = {
   },
 
   async demo(browser) {
-    const page = await openQueue(browser, 6, { viewport: { width: 1240, height: 520 } });
+    const page = await openQueue(browser, 6, { viewport: { width: 1240, height: 660 } });
     for (const order of [1004, 1005, 1007]) await page.getByLabel(`Select order-${order}`).check();
-    await screenshot(page, "queue");
+    await screenshot(page, "unknown");
+
+    await chooseView(page, "All");
+    await scanFor(page, "order-100");
+    await screenshot(page, "all");
+    await page.locator("#rows tr", { hasText: "Completed" }).first().getByTitle("Show details").click();
+    await button(page, "Show the response").click();
+    await waitForText(page, "Stored response: 201");
+    await press(page, "Escape");
+    await chooseView(page, "Unknown");
+    await waitForText(page, "0 of 6 records");
 
     await expectToFitPhone(page);
     await screenshot(page, "narrow");

@@ -12,6 +12,7 @@ use serde_json::json;
 
 use crate::{
     support::{
+        backend::{Backend, on_stores},
         client::Req,
         proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder, binary},
         redis::RedisServer,
@@ -137,6 +138,71 @@ fn markup_in_a_reference_is_text_and_the_keyboard_resolves_it() {
         json!({ "id": 7 })
     );
     assert_eq!(upstream.executions("k"), 1);
+}
+
+on_stores!(
+    [memory, embedded, postgres, redis],
+    order_is_found_and_a_stored_500_is_cleared => find_orders_and_clear_errors
+);
+
+fn find_orders_and_clear_errors(backend: &Backend) {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        match exchange.request.operation().as_str() {
+            "paid" => {
+                let body = "<script>alert(1)</script><img src=x onerror=alert(2)>\n\
+                    \x1b[2J\u{202e}paid";
+                exchange.execute();
+                exchange.respond(201, &[("Content-Type", "text/html")], body.as_bytes());
+            }
+            "committed" => {
+                exchange.execute();
+                exchange.respond(500, &[], b"");
+            }
+            "declined" => exchange.respond(402, &[], b""),
+            _ => exchange.respond(500, &[], b""),
+        }
+    }));
+    // The order ID is neither the first reference, nor the first in alphabetical order.
+    let route = "name = 'create-payment'\npath = '/pay'\n\
+        reference = ['key', 'json:/order_id', 'header:X-Channel']";
+    let proxy = backend
+        .proxy(&upstream)
+        .set("admin", "show_responses = true")
+        .route(route)
+        .start();
+
+    let paid = payment("paid", "order-1").header("X-Channel", "web");
+    let rolled_back = payment("rolled-back", "order-2");
+    let committed = payment("committed", "order-3");
+    let declined = payment("declined", "order-4");
+    proxy.send(&paid).expect(201, "", "executed");
+    proxy.send(&rolled_back).expect(500, "", "executed");
+    proxy.send(&rolled_back).expect(500, "", "replayed");
+    proxy.send(&committed).expect(500, "", "executed");
+    proxy.send(&declined).expect(402, "", "executed");
+    upstream.set_script(Script::pay());
+
+    browse("support", &proxy, "");
+
+    proxy.send(&paid).expect(201, "", "replayed");
+    proxy.send(&rolled_back).expect(201, "", "executed");
+    proxy
+        .send(&committed)
+        .expect(409, "response-not-stored", "executed");
+    proxy.send(&declined).expect(402, "", "replayed");
+    let executions = ["paid", "rolled-back", "committed", "declined"];
+    assert_eq!(executions.map(|key| upstream.executions(key)), [1, 1, 1, 0]);
+}
+
+#[test]
+fn scan_shows_its_first_matches_and_can_be_stopped() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).start();
+    for key in ["k1", "k2", "k3"] {
+        proxy.send(&Req::pay(key)).expect(201, "", "executed");
+    }
+
+    browse("stoppedScan", &proxy, "");
 }
 
 #[test]
