@@ -49,6 +49,8 @@ pub(crate) struct ListQuery {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct RecordPage {
     pub(crate) records: Vec<RecordInfo>,
+    /// How many records were read for this page, including those that did not match.
+    pub(crate) scanned: usize,
     pub(crate) cursor: Option<String>,
 }
 

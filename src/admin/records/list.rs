@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use oncegate_core::idempotency::{WallMillis, record::details::RequestDetails};
-use tokio::time::Instant;
+use tokio::{task::yield_now, time::Instant};
 
 use super::{
     filter::{Period, Statuses},
@@ -27,7 +27,11 @@ const DEFAULT_LIMIT: usize = 100;
 
 /// The maximum number of store pages that one list request scans. If few records match the filter,
 /// the client gets a short page and a cursor to continue from.
-const MAX_STORE_PAGES: usize = 8;
+const MAX_STORE_PAGES: usize = 64;
+
+/// The most records in one store page of a scan. With one worker, proxied requests wait while a
+/// page is decoded and filtered.
+const SCAN_PAGE_SIZE: usize = 100;
 
 /// How many records are read at once. A read loads the stored response, which competes with replays
 /// for memory.
@@ -50,6 +54,7 @@ pub(super) async fn page(store: &Store, query: &ListQuery) -> Result<RecordPage,
     let started = Instant::now();
     let now = timestamp::now();
 
+    let mut scanned = 0;
     let mut records = Vec::new();
     for _ in 0..MAX_STORE_PAGES {
         let missing = limit - records.len();
@@ -61,6 +66,7 @@ pub(super) async fn page(store: &Store, query: &ListQuery) -> Result<RecordPage,
             // The client gets the partial result, and can resume from the cursor.
             Err(_) => break,
         };
+        scanned += page.records.len();
 
         let mut matching = page.records;
         matching.retain(|entry| matches_query(query, entry) && period.may_include(entry, read_at));
@@ -74,6 +80,7 @@ pub(super) async fn page(store: &Store, query: &ListQuery) -> Result<RecordPage,
         let Some(next) = page.next else {
             return Ok(RecordPage {
                 records,
+                scanned,
                 cursor: None,
             });
         };
@@ -85,10 +92,14 @@ pub(super) async fn page(store: &Store, query: &ListQuery) -> Result<RecordPage,
         if has_enough || started.elapsed() >= TIME_BUDGET {
             break;
         }
+
+        // The memory store never waits, so its scan would not let other tasks run.
+        yield_now().await;
     }
 
     Ok(RecordPage {
         records,
+        scanned,
         cursor: Some(cursor.to_string()),
     })
 }
@@ -111,15 +122,16 @@ async fn read_page(
         // The index never returns such a cursor, so an earlier page has fallen back to a scan.
         Cursor::Scan { .. } => true,
     };
+    let scan_limit = limit.min(SCAN_PAGE_SIZE);
     if !is_indexed || continues_scan {
-        return store.list(Selection::All, cursor, limit).await;
+        return store.list(Selection::All, cursor, scan_limit).await;
     }
 
     let Some(page) = store.list(Selection::Unresolved, cursor, limit).await? else {
         return Ok(None);
     };
     if !page.is_complete {
-        return store.list(Selection::All, &Cursor::Start, limit).await;
+        return store.list(Selection::All, &Cursor::Start, scan_limit).await;
     }
     Ok(Some(page))
 }

@@ -525,6 +525,10 @@ fn pages(backend: &Backend) {
         times.len()
     );
 
+    let unmatched = get(&proxy, "/records?state=unknown&search=absent").json();
+    assert_eq!(unmatched["records"], json!([]));
+    assert!(unmatched["scanned"].as_u64().unwrap() >= 7, "{unmatched}");
+
     assert_eq!(list_all(&proxy, "state=unknown").len(), 7);
     assert_eq!(list_all(&proxy, "route=refund+%26+more").len(), 7);
     assert_eq!(
