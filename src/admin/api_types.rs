@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use oncegate_core::idempotency::protocol::operator;
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 
 use super::age::Age;
 pub(crate) use crate::store::backend::listing::MAX_PAGE_SIZE;
@@ -103,9 +104,10 @@ pub(crate) struct RecordInfo {
     pub(crate) trace_id: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) stamp: Option<String>,
-    /// The value of each reference, by where it was read from, such as `json:/order_id`.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) references: BTreeMap<String, String>,
+    /// The value of each reference, by where it was read from, such as `json:/order_id`. The values
+    /// are strings, in the order of the route's `reference`.
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    pub(crate) references: Map<String, Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) unknown_reason: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -129,6 +131,10 @@ impl RecordInfo {
     pub(crate) fn stored_error(&self) -> Option<u16> {
         self.upstream_status
             .filter(|status| self.state == RecordState::Completed && operator::is_error(*status))
+    }
+
+    pub(crate) fn reference_values(&self) -> impl Iterator<Item = &str> {
+        self.references.values().filter_map(Value::as_str)
     }
 }
 

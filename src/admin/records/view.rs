@@ -106,12 +106,16 @@ fn add_request_details(info: &mut RecordInfo, details: &RequestDetails) {
     info.stamp = details.stamp.map(|stamp| stamp.to_string());
 
     for reference in details.references.readable() {
-        let source = printable(&reference.source);
         let value = printable(&reference.value);
-        info.references.insert(source, value);
+
+        // The setting `keep_path` stores the path as a reference with a reserved source name.
+        if reference.source == KEPT_PATH {
+            info.path = Some(value);
+        } else {
+            let source = printable(&reference.source);
+            info.references.insert(source, value.into());
+        }
     }
-    // The setting `keep_path` stores the path as a reference with a reserved source name.
-    info.path = info.references.remove(KEPT_PATH);
 
     if let References::Encrypted(_) = details.references {
         let problem = "the references cannot be decrypted with store.encryption_key";

@@ -223,7 +223,7 @@ pub(super) fn describe_request(record: &RecordInfo) -> String {
     if let Some(path) = &record.path {
         parts.push(format!("{path:?}"));
     }
-    for (source, value) in &record.references {
+    for (source, value) in record.references.keys().zip(record.reference_values()) {
         parts.push(format!("{source}={value:?}"));
     }
     if let Some(stamp) = &record.stamp {

@@ -37,8 +37,7 @@ pub(super) fn find(
     for page in client.record_pages(ListQuery::default()) {
         for other in page?.records {
             let holders_of_same_value = other
-                .references
-                .values()
+                .reference_values()
                 .filter_map(|value| holders_by_value.get(&normalize(value)))
                 .flatten();
             for holder in holders_of_same_value {
@@ -67,7 +66,7 @@ fn read_references(
             continue;
         };
 
-        for value in record.references.values() {
+        for value in record.reference_values() {
             let holders = holders_by_value.entry(normalize(value)).or_default();
             holders.push(Holder {
                 id,
