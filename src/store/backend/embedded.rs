@@ -36,7 +36,7 @@ use self::{
     database::Database,
     error::FileError,
     tables::Load,
-    writer::{Command, Purpose, ReplyReceiver, WriteRequest, Writer},
+    writer::{Command, Operation, Purpose, ReplyReceiver, WriteRequest, Writer},
 };
 use super::{
     Backend, Change, Part, Row, RowPage, Selection, When, Written,
@@ -134,6 +134,14 @@ impl EmbeddedBackend {
         &self,
         operation: impl FnOnce(&mut Writer) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
+        self.run_as(Command::Immediate, operation).await
+    }
+
+    async fn run_as<T: Send + 'static>(
+        &self,
+        command: fn(Operation) -> Command,
+        operation: impl FnOnce(&mut Writer) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
         let (reply_to, reply) = oneshot::channel();
         let run_and_reply = move |writer: &mut Writer| {
             let result = operation(writer);
@@ -141,7 +149,7 @@ impl EmbeddedBackend {
             let _ = reply_to.send(result);
         };
 
-        self.enqueue(Command::Immediate(Box::new(run_and_reply)))?;
+        self.enqueue(command(Box::new(run_and_reply)))?;
         self.wait_for(reply).await
     }
 
@@ -221,9 +229,8 @@ impl Backend for EmbeddedBackend {
             let step_limit = remaining.min(ROWS_PER_LIST_STEP);
             remaining -= step_limit;
 
-            let step = self
-                .run(move |writer| writer.list(which, after, step_limit))
-                .await?;
+            let list = move |writer: &mut Writer| writer.list(which, after, step_limit);
+            let step = self.run_as(Command::AfterCommit, list).await?;
             records.extend(step.records);
 
             after = step.continue_after;

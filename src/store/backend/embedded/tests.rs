@@ -9,6 +9,7 @@ mod io_errors;
 use std::{collections::BTreeMap, fs, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
+use futures_util::future::poll_immediate;
 use http::StatusCode;
 use oncegate_core::idempotency::{
     CallerTag, ClaimToken, Expect, Fingerprint, Record, RouteName, State, StoreTime, StoredBody,
@@ -340,6 +341,27 @@ fn queued_swaps_on_one_record_apply_in_order() {
     // Each claim is applied only if the record is absent: at the start, and after the deletion.
     let applied = replies.map(|reply| is_applied(reply).unwrap());
     assert_eq!(applied, [true, false, true, true, false]);
+}
+
+#[tokio::test]
+async fn listing_does_not_delay_the_commit_of_queued_writes() {
+    let dir = tempdir().unwrap();
+    let backend = start_backend(open_database(&dir));
+
+    // The writer is held, so that the listing and the write after it arrive in one batch.
+    let (resume, resumed) = mpsc::channel();
+    let hold = Box::new(move |_: &mut Writer| resumed.recv().unwrap());
+    backend.enqueue(Command::Immediate(hold)).unwrap();
+
+    let mut listing = backend.scan(Selection::All, &Cursor::Start, 1);
+    assert!(poll_immediate(&mut listing).await.is_none());
+    let mut writes = QueuedWrites::with_max_claim_delay(HOUR);
+    let _reply = writes.push(1, claim_write(1));
+    backend.enqueue(writes.commands.remove(0)).unwrap();
+    resume.send(()).unwrap();
+
+    // A listing sees only committed records.
+    assert_eq!(listing.await.unwrap().unwrap().records.len(), 1);
 }
 
 #[test]

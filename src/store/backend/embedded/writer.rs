@@ -120,8 +120,13 @@ pub(super) enum Command {
     Write(Box<WriteRequest>),
     /// Any other operation, such as [`Writer::read`]. It does not wait for the batch, and sends its
     /// own reply.
-    Immediate(Box<dyn FnOnce(&mut Writer) + Send>),
+    Immediate(Operation),
+    /// A step of a listing, which waits for the batch to be committed. Its reply leads straight to
+    /// the next step, so the queue might otherwise never be empty, which would delay the commit.
+    AfterCommit(Operation),
 }
+
+pub(super) type Operation = Box<dyn FnOnce(&mut Writer) + Send>;
 
 /// A change that is waiting for its commit.
 struct StagedChange {
@@ -284,6 +289,7 @@ impl Writer {
     ) -> rusqlite::Result<()> {
         let mut batch = Batch::default();
         let mut postponed = Vec::new();
+        let mut after_commit = Vec::new();
 
         for _ in 0..MAX_BATCH_COMMANDS {
             let next = backlog.pop_front().or_else(|| queue.try_recv().ok());
@@ -294,6 +300,7 @@ impl Writer {
                 }
                 Some(Command::Write(request)) => self.stage_write(*request, &mut batch),
                 Some(Command::Immediate(operation)) => operation(self),
+                Some(Command::AfterCommit(operation)) => after_commit.push(operation),
                 None => break,
             }
             if batch.bytes >= MAX_BATCH_BYTES {
@@ -305,7 +312,12 @@ impl Writer {
         for request in postponed.into_iter().rev() {
             backlog.push_front(Command::Write(request));
         }
-        self.commit(batch)
+        self.commit(batch)?;
+
+        for operation in after_commit {
+            operation(self);
+        }
+        Ok(())
     }
 
     /// Adds the write to `batch` if it can be applied, and otherwise replies at once.
@@ -475,7 +487,7 @@ pub(super) struct ListStep {
     pub(super) continue_after: Option<RecordId>,
 }
 
-/// The operations for [`Command::Immediate`]. They see only committed records.
+/// The operations for a [`Command`] other than a write. They see only committed records.
 impl Writer {
     /// Returns the row for `id`, unless it has expired.
     pub(super) fn read(&mut self, id: &RecordId, load: Load) -> Result<Option<Row>, StoreError> {
