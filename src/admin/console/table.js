@@ -22,7 +22,7 @@ import { confirmResolution } from "./resolve.js";
 
 const EXPIRY_WARNING_MS = 3_600_000;
 
-/** The rows, oldest first. Each has its `record`, its `node`, and a `checkbox` if it can have one. */
+/** The rows, oldest first. Each has its `record`, its `node`, and a `checkbox` if resolvable. */
 let rows = [];
 
 export const listedRecords = () => rows.map((row) => row.record);
@@ -61,7 +61,6 @@ function newRow(record) {
   const attributes = { type: "checkbox", "aria-label": `Select ${displayName(record)}` };
   const checkbox = isResolvable(record) ? element("input", attributes) : null;
 
-  const method = element("span", { class: "muted" }, record.method ?? "");
   const timeLeft = Date.parse(record.expires_at) - Date.now();
   const isUrgent = record.state === "unknown" && timeLeft < EXPIRY_WARNING_MS;
 
@@ -72,7 +71,7 @@ function newRow(record) {
     {},
     element("td", {}, checkbox ?? ""),
     element("td", {}, ...referenceLines(record)),
-    element("td", {}, method, ` ${routeLabel(record.route ?? "")}`),
+    element("td", {}, routeLabel(record.route ?? "")),
     element("td", {}, stateText(record)),
     element("td", {}, record.upstream_status ?? element("span", { class: "muted" }, "None")),
     element("td", {}, record.since ? localTime(record.since) : ""),

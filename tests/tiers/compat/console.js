@@ -349,12 +349,12 @@ const scenarios = {
   },
 
   async demo(browser) {
-    const page = await openQueue(browser, 6, { viewport: { width: 1240, height: 660 } });
-    for (const order of [1004, 1005, 1007]) await page.getByLabel(`Select order-${order}`).check();
+    const page = await openQueue(browser, 6, { viewport: { width: 1240, height: 640 } });
     await screenshot(page, "unknown");
 
     await chooseView(page, "All");
     await scanFor(page, "order-100");
+    for (const order of [1004, 1005, 1007]) await page.getByLabel(`Select order-${order}`).check();
     await screenshot(page, "all");
     await page.locator("#rows tr", { hasText: "Completed" }).first().getByTitle("Show details").click();
     await button(page, "Show the response").click();
