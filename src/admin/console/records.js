@@ -124,7 +124,8 @@ async function loadMatches(query, signal) {
   let scanned = 0;
   const progress = () => (view.isScan ? `Read ${countRecords(scanned)}` : "");
   const showProgress = () => {
-    if (view.isScan) showStatus({ progress: progress(), placeholder: "Searching…", canStop: true });
+    if (!view.isScan) return;
+    showStatus({ progress: progress(), placeholder: "Searching…", canStop: true });
   };
 
   showProgress();
@@ -160,7 +161,7 @@ function noMatchText(query, list) {
 }
 
 /** Sets the messages above the table. `placeholder` appears only if the table has no rows. */
-function showStatus({ progress = "", placeholder = "", warning = "", error = "", canStop = false }) {
+function showStatus({ progress = "", placeholder = "", warning = "", error = "", canStop }) {
   byId("scanned").textContent = progress;
   byId("records-placeholder").textContent = listedRecords().length ? "" : placeholder;
   byId("records-warning").textContent = warning;
