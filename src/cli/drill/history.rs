@@ -3,6 +3,8 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
+    ops::Range,
+    time::Instant,
 };
 
 use http::Response;
@@ -27,6 +29,27 @@ pub(super) struct Write {
     pub(super) endpoint: String,
     pub(super) fields: Fields,
     pub(super) answer: Answer,
+    /// From when the relay had the request until it had the answer.
+    pub(super) period: Range<Instant>,
+}
+
+impl Write {
+    /// Returns whether `self` can have got `in-progress` because `execution` was running.
+    ///
+    /// The drill does not know where the key is, so it compares the requests. Headers such as a
+    /// request ID often change between attempts, and count only if `self` may have timed out.
+    fn is_concurrent_retry_of(&self, execution: &Self, may_be_timeout: bool) -> bool {
+        let overlaps =
+            self.period.start < execution.period.end && execution.period.start < self.period.end;
+
+        let is_ignored = |name: &&str| !may_be_timeout && name.starts_with("header:");
+        overlaps
+            && self
+                .fields
+                .differences(&execution.fields)
+                .iter()
+                .all(is_ignored)
+    }
 }
 
 pub(super) struct Answer {
@@ -41,9 +64,10 @@ pub(super) struct Answer {
 #[derive(Clone, Copy)]
 enum Doubt {
     None,
-    /// A request with this key was still running. It may be this one, if a timeout of oncegate or
-    /// of a hop has ended the wait for it.
-    InProgress,
+    /// A request with this key was still running. After a 504, it may be this one.
+    InProgress {
+        may_be_timeout: bool,
+    },
     Inconclusive,
 }
 
@@ -71,7 +95,9 @@ impl Answer {
 
         let doubt = match mark {
             Some("unknown") => Doubt::Inconclusive,
-            Some("in-progress") => Doubt::InProgress,
+            Some("in-progress") => Doubt::InProgress {
+                may_be_timeout: status == 504,
+            },
             Some("not-executed" | "released" | "mismatch") => Doubt::None,
             Some(_) | None if response.status().is_server_error() => Doubt::Inconclusive,
             Some(_) | None => Doubt::None,
@@ -198,11 +224,10 @@ impl History {
     fn may_hide_execution(&self, write: &Write) -> bool {
         match write.answer.doubt {
             Doubt::None => false,
-            // The drill does not know where the key is. Only the execution of an identical request,
-            // as after a double click, shows that the running operation has been counted.
-            Doubt::InProgress => !self
+            // The running operation is counted only if the drill has seen its execution.
+            Doubt::InProgress { may_be_timeout } => !self
                 .successes(Success::Executed)
-                .any(|(_, execution)| execution.fields.differences(&write.fields).is_empty()),
+                .any(|(_, execution)| write.is_concurrent_retry_of(execution, may_be_timeout)),
             Doubt::Inconclusive => true,
         }
     }
@@ -355,6 +380,7 @@ mod tests {
         ] {
             let request = Request::post(target).body("".into()).unwrap();
             history.push(Write {
+                period: Instant::now()..Instant::now(),
                 endpoint: request.uri().path().to_owned(),
                 fields: Fields::of(&request),
                 answer: answer(status, mark),

@@ -1,6 +1,12 @@
 //! The HTTP relay between a drill's client and its target.
 
-use std::{error::Error as _, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    error::Error as _,
+    io,
+    net::SocketAddr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -179,6 +185,7 @@ impl Relay {
         let fields = Fields::of(&request);
 
         let running = self.running.token();
+        let started = Instant::now();
         let (answer, mut response) = match self.forward(request, address).await {
             Ok(response) => (Answer::of(&response), response),
             Err(error) => (Answer::missing(), bad_gateway(error)),
@@ -187,6 +194,7 @@ impl Relay {
             endpoint,
             fields,
             answer,
+            period: started..Instant::now(),
         });
         drop(running);
 

@@ -361,7 +361,9 @@ fn new_key_after_the_response_timeout_does_not_pass() {
 
 #[test]
 fn double_click_passes_with_either_conflict_status() {
-    for status in [409, 504] {
+    let traced = Req::pay("k").header("X-Request-Id", "2");
+
+    for (status, second) in [(409, traced), (504, Req::pay("k"))] {
         let (upstream, latch) = Upstream::with_latch();
         let proxy = Proxy::builder(&upstream)
             .defaults(&format!("conflict_status = {status}"))
@@ -370,7 +372,7 @@ fn double_click_passes_with_either_conflict_status() {
 
         let mut first = Req::pay("k").begin(&drill.address);
         upstream.wait_requests(1);
-        let second = Req::pay("k").send(&drill.address);
+        let second = second.send(&drill.address);
         second.expect(status, "in-progress", "in-progress");
 
         latch.open();
@@ -574,7 +576,7 @@ fn answer_that_may_hide_an_execution_is_inconclusive() {
 
         attempt(&drill, &Req::pay("k"));
         target.set_script(answering(201, Some("executed")));
-        attempt(&drill, &Req::pay("another"));
+        attempt(&drill, &Req::pay("k"));
 
         drill.end_command(1).expect_failures(failures);
     }
