@@ -129,6 +129,11 @@ fn unknown_key_hint(name: &str, table: &Value, path: &str) -> Option<String> {
     {
         return Some(hint);
     }
+    if path.is_empty() && keys(&route_schema()["properties"][name]).next().is_some() {
+        return Some(format!(
+            "write `[route.{name}]` for the route above it, or `[defaults.{name}]` for all routes"
+        ));
+    }
     if let Some(suggestion) = closest_match(name, valid_names.iter().copied()) {
         return Some(format!("did you mean `{suggestion}`?"));
     }
@@ -146,7 +151,7 @@ fn unknown_key_hint(name: &str, table: &Value, path: &str) -> Option<String> {
 fn rule_hint(name: &str, rules: &Value) -> Option<String> {
     match name {
         "ttl" | "expiry" | "expiration" => Some("did you mean `retention`?".to_owned()),
-        "upstream" | "url" => {
+        "upstream" => {
             let hint = "a deployment has one API, which all routes share; run another oncegate \
                         for another API";
             Some(hint.to_owned())
@@ -263,6 +268,12 @@ mod tests {
         ] {
             assert_eq!(hint(path, name), "", "{name}");
         }
+    }
+
+    #[test]
+    fn table_of_a_route_at_the_top_level_is_first_sent_to_its_route() {
+        let hint = unknown_key_hint("key", &SCHEMA, "").unwrap();
+        assert!(hint.starts_with("write `[route.key]`"), "{hint}");
     }
 
     #[test]
