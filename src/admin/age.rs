@@ -7,6 +7,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::telemetry::timestamp;
 
+/// humantime panics if the parts of a duration add up to 2^64 seconds, which takes a longer text.
+const MAX_DURATION_LENGTH: usize = 16;
+
 /// A duration such as `30m`, or a time in RFC 3339.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Age {
@@ -31,9 +34,12 @@ impl FromStr for Age {
             return Ok(Self::At(time));
         }
 
-        humantime::parse_duration(text).map(Self::Ago).map_err(
-            |_| "expected a duration such as 30m or 12h, or a time such as 2026-12-01T03:00:00Z",
-        )
+        if text.len() <= MAX_DURATION_LENGTH
+            && let Ok(duration) = humantime::parse_duration(text)
+        {
+            return Ok(Self::Ago(duration));
+        }
+        Err("expected a duration such as 30m or 12h, or a time such as 2026-12-01T03:00:00Z")
     }
 }
 
@@ -77,6 +83,11 @@ mod tests {
             let time = text.parse::<Age>().unwrap().to_time(now);
             assert_eq!(Age::At(time).to_string(), expected);
         }
+    }
+
+    #[test]
+    fn overflow_is_an_error() {
+        assert!("18446744073709551615s1000ms".parse::<Age>().is_err());
     }
 
     #[test]

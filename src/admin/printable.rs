@@ -30,7 +30,9 @@ fn is_unsafe(character: char) -> bool {
 fn is_invisible(character: char) -> bool {
     matches!(
         character,
-        '\u{061C}' // Arabic letter mark
+        '\u{00AD}' // Soft hyphen
+        | '\u{061C}' // Arabic letter mark
+        | '\u{180E}' // Mongolian vowel separator
         | '\u{200B}'..='\u{200F}' // Zero-width characters and direction marks
         | '\u{2028}'..='\u{202E}' // Line and paragraph separators, and direction overrides
         | '\u{2060}'..='\u{206F}' // Word joiner, invisible operators and direction isolates
