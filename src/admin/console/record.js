@@ -1,6 +1,6 @@
 // Describes one record, and shows the details dialog.
 
-import { request } from "./api.js";
+import { findRecord, request } from "./api.js";
 import { byId, element, routeLabel, untrusted, untrustedBlock } from "./dom.js";
 
 const UNKNOWN_CAUSES = {
@@ -115,7 +115,11 @@ function responseButton(record) {
   button.addEventListener("click", async () => {
     button.disabled = true;
     try {
-      button.replaceWith(responseView(await request(`records/${record.id}/response`)));
+      const response = await request(`records/${record.id}/response`);
+      if ((await findRecord(record.id))?.attempt !== record.attempt) {
+        throw new Error("The record has changed since it was listed. Search for it again.");
+      }
+      button.replaceWith(responseView(response));
     } catch (error) {
       button.replaceWith(element("p", { class: "notice error", role: "alert" }, error.message));
     }

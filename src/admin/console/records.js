@@ -12,6 +12,7 @@ const ROW_LIMIT = 1000;
 const SEARCH_DELAY_MS = 200;
 
 const NO_RECORD = "A refused request leaves no record, and records expire.";
+const LOOK_UNDER_ALL = "Other records are under All.";
 
 /** The views, by URL fragment. A scan reads the whole store, so it starts only when asked. */
 const VIEWS = {
@@ -23,6 +24,7 @@ const VIEWS = {
       "Look each one up in your backend, then record the result.",
     empty: "There are no unknown outcomes.",
     noMatch: "No unknown record matches",
+    noMatchHint: LOOK_UNDER_ALL,
   },
   "#errors": {
     filter: { state: "completed", status: "5xx" },
@@ -32,13 +34,15 @@ const VIEWS = {
       "Look each one up in your backend, then record the result.",
     empty: "There are no stored server errors.",
     noMatch: "No stored server error matches",
+    noMatchHint: LOOK_UNDER_ALL,
   },
   "#all": {
     filter: {},
     isScan: true,
-    description: "Find out what happened to an order, and what its client was told.",
+    description: "Find out what happened to an order, and what the API answered.",
     empty: `There are no records. ${NO_RECORD}`,
     noMatch: "No record matches",
+    noMatchHint: NO_RECORD,
   },
 };
 
@@ -85,6 +89,10 @@ export async function openRecords(hash) {
 export function closeRecords() {
   stopLoading();
   removeRows();
+  clearVerdictResults();
+}
+
+function clearVerdictResults() {
   byId("resolved").textContent = "";
   byId("failures").replaceChildren();
 }
@@ -154,8 +162,7 @@ async function loadMatches(query, signal) {
 function noMatchText(query, list) {
   if (!query) return view.empty;
 
-  const sentences = [`${view.noMatch} ${list ? "this list" : `“${query}”`}.`];
-  if (view.isScan) sentences.push(NO_RECORD);
+  const sentences = [`${view.noMatch} ${list ? "this list" : `“${query}”`}.`, view.noMatchHint];
   if (list) sentences.push("Put double quotes around a reference that contains a comma.");
   return sentences.join(" ");
 }
@@ -188,6 +195,7 @@ const listError = (error) => `Cannot list the records: ${error.message}`;
 
 byId("search-form").addEventListener("submit", (event) => {
   event.preventDefault();
+  clearVerdictResults();
   load();
 });
 
