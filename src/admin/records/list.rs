@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use oncegate_core::idempotency::{WallMillis, record::details::RequestDetails};
+use oncegate_core::idempotency::WallMillis;
 use tokio::{task::yield_now, time::Instant};
 
 use super::{
@@ -39,6 +39,10 @@ pub(super) const CONCURRENT_RECORDS: usize = 16;
 
 /// A list request fetches no further pages after this time.
 const TIME_BUDGET: Duration = Duration::from_secs(1);
+
+/// The shortest text that is searched for inside an ID. IDs are random, so a shorter one, such as
+/// an order's number, would occur in those of unrelated records.
+const MIN_PART_OF_ID: usize = 12;
 
 /// Returns the next records that match `query`. The page can be short even if more records follow.
 pub(super) async fn page(store: &Store, query: &ListQuery) -> Result<RecordPage, ApiError> {
@@ -223,37 +227,31 @@ fn matches_query(query: &ListQuery, entry: &ListedRecord) -> bool {
     }
 }
 
-/// Returns whether `text` occurs in the record ID, request ID, trace ID, stamp or a reference,
-/// ignoring case.
+/// Returns whether `text` occurs in a reference or names one of the record's IDs, ignoring case.
 fn matches_search(text: &str, entry: &ListedRecord) -> bool {
-    let mut values = vec![entry.id.to_string()];
-    if let Ok(summary) = &entry.summary
-        && let Some(details) = &summary.details
-    {
-        values.extend(searchable_values(details));
-    }
-
+    let summary = entry.summary.as_ref().ok();
+    let details = summary.and_then(|summary| summary.details.as_ref());
     let wanted = fold_case(text.trim());
-    values
-        .iter()
-        .any(|value| fold_case(value).contains(&wanted))
-}
 
-fn searchable_values(details: &RequestDetails) -> Vec<String> {
-    let mut values = Vec::new();
-    if let Some(request_id) = &details.request_id {
-        values.push(request_id.clone());
+    if let Some(details) = details {
+        for reference in details.references.readable() {
+            if fold_case(&reference.value).contains(&wanted) {
+                return true;
+            }
+        }
     }
-    if let Some(trace_id) = details.trace_id {
-        values.push(hex::encode(trace_id));
+
+    let mut ids = vec![entry.id.to_string()];
+    if let Some(details) = details {
+        ids.extend(details.request_id.clone());
+        ids.extend(details.trace_id.map(hex::encode));
+        ids.extend(details.stamp.map(|stamp| stamp.to_string()));
     }
-    if let Some(stamp) = details.stamp {
-        values.push(stamp.to_string());
-    }
-    for reference in details.references.readable() {
-        values.push(reference.value.clone());
-    }
-    values
+
+    let may_be_part = wanted.is_empty() || wanted.len() >= MIN_PART_OF_ID;
+    ids.iter()
+        .map(|id| fold_case(id))
+        .any(|id| id == wanted || (may_be_part && id.contains(&wanted)))
 }
 
 /// Prepares `text` for a comparison that ignores case. Control and invisible characters are

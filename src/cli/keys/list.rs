@@ -34,8 +34,8 @@ pub(super) struct Args {
     #[arg(long, value_name = "NAME")]
     route: Option<String>,
 
-    /// Only list records with this text in a reference, stamp, request ID, trace ID or record ID,
-    /// ignoring case
+    /// Only list records with this text in a reference, ignoring case. Also finds a stamp, request
+    /// ID, trace ID or record ID, given whole or at least 12 characters of it
     #[arg(long, value_name = "TEXT")]
     search: Option<String>,
 
@@ -190,16 +190,24 @@ fn table_rows(records: &[RecordInfo]) -> String {
         let since = record.since.as_deref().unwrap_or("-");
         let route = record.route.as_deref().unwrap_or("-");
         let status = status_cell(record.upstream_status);
-        // This column says why the outcome is unknown, or else why the record cannot be read.
-        let reason = match &record.unknown_reason {
-            Some(reason) => reason,
-            None => record.problem.as_deref().unwrap_or_default(),
-        };
+        let reason = describe_reason(record);
         let request = describe_request(record);
 
         text += &table_row([&record.id, state, since, route, &status, reason, &request]);
     }
     text
+}
+
+/// Says why the outcome is unknown, why the record cannot be read, or why it has no status.
+fn describe_reason(record: &RecordInfo) -> &str {
+    if let Some(reason) = record.unknown_reason.as_ref().or(record.problem.as_ref()) {
+        return reason;
+    }
+
+    if record.state == RecordState::Completed && record.upstream_status.is_none() {
+        return "cancelled or resolved";
+    }
+    ""
 }
 
 fn table_row([id, state, since, route, status, reason, request]: [&str; 7]) -> String {

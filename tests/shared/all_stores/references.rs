@@ -108,6 +108,7 @@ fn crash(backend: &Backend) {
         ("REQ-9", 1),
         (&TRACE_ID[4..20], 1),
         (&id[9..30], 1),
+        (&id[9..20], 0),
         ("order_id", 0),
     ] {
         assert_eq!(
