@@ -5,7 +5,7 @@ use crate::support::{
     backend::{Backend, each_durable_store, each_store},
     cancel::{cancel, expect_cancelled, payment, with_verified_callers},
     encryption::{KEY, with_keys},
-    keys::purge,
+    keys::{expect_success, keys, purge},
     probe::{by_method, lose_request, not_found, with_probe},
     upstream::Upstream,
 };
@@ -45,6 +45,9 @@ fn absent_record(backend: &Backend) {
     let record = get(&proxy, &format!("/records/{id}")).json();
     assert_eq!(record["state"], "completed");
     assert_eq!(record["cancelled"], true);
+
+    let table = expect_success(keys(&proxy, &["list"]));
+    assert!(table.contains("cancelled or resolved"), "{table}");
 
     // A release that does not know the mark replays this response.
     assert_eq!(record["response"]["stored"], true);
