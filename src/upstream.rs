@@ -10,8 +10,8 @@
 //! responsible for resending a request, and for all timeouts except `connect_timeout`.
 //!
 //! Two things keep requests from an address. Failed requests make the others *skip* it while there
-//! is an alternative (`skipping`). Only a health check can mark it *down*, which no protected request
-//! overrides (`health_check`).
+//! is an alternative (`skipping`). Only a health check can mark it *down*, which no protected
+//! request overrides (`health_check`).
 
 mod body;
 pub(crate) mod coding;

@@ -436,7 +436,7 @@ impl Protocol {
                 if world.upstream_state(holder).may_have_executed() {
                     steps.push(Step::ProbeExecuted(attempt));
                 }
-                // An upstream that is or was down may answer 404 for an operation that it has executed.
+                // An upstream that is or was down may answer 404 for an executed operation.
                 if world.is_upstream_down
                     || is_stale
                     || !matches!(world.upstream_state(holder), UpstreamState::Executed { .. })
