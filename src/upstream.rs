@@ -116,8 +116,8 @@ pub(crate) enum Destination {
 }
 
 impl Destination {
-    /// Returns whether addresses are excluded, which is so only for a protected request. If none of
-    /// the others accepts it, it may have another chance after a wait or a new probe.
+    /// Returns whether addresses are excluded, which is so only for a protected request. Such a
+    /// request starts over, after a wait or a new probe, if no allowed address accepts it.
     pub(crate) fn is_restricted(&self) -> bool {
         match self {
             Self::Any => false,

@@ -98,7 +98,8 @@ pub(super) async fn protect(
 
         // If the request is not sent, the loop claims the key again. `acquire` limits the number of
         // these restarts.
-        match execute(&operation, guard, destination, wait.take_trial(), access).await? {
+        let trial = wait.take_trial();
+        match execute(&operation, guard, destination, trial, access).await? {
             Executed::Reply(reply) => return Ok(*reply),
             Executed::StaleLease => {}
             Executed::NotAccepted => wait = WaitState::Blocked,
@@ -119,6 +120,7 @@ async fn wait_to_identify(
     mut wait: WaitState,
     access: &mut AccessLog,
 ) -> Result<WaitState, Rejection> {
+    // A request that has a trial gets here only if its lookup has confirmed the outage.
     if let Some(trial) = wait.take_trial() {
         trial.finish(TrialResult::Failed);
     }

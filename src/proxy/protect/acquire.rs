@@ -98,6 +98,7 @@ impl<'a> Acquirer<'a> {
                 access.age = current.as_ref().map(|current| current.idle);
             }
 
+            // An address has just failed, so the next probe waits for the health check to notice.
             if event == Event::Probed(ProbeOutcome::Stale) {
                 *wait = WaitState::Blocked;
             }

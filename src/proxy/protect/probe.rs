@@ -121,8 +121,8 @@ async fn send_probe<'a>(
         None => (ProbeOutcome::Inconclusive, None),
     };
 
-    // A stale probe has no result to store. If it ended only after the next read, this request
-    // would take it for another one's, and read again.
+    // A stale probe has no result to store. Its guard is dropped before the next read, or the table
+    // would report that read as older than the probe, and refuse the next one.
     let guard = (outcome != ProbeOutcome::Stale).then_some(guard);
     ProbeResult {
         event: Event::Probed(outcome),

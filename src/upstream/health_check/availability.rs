@@ -134,7 +134,7 @@ impl Availability {
     /// Waits until a request that `arrived` then may go on. Dropping the future leaves the queue.
     pub(crate) async fn wait(self: &Arc<Self>, arrived: Instant, need: Need) -> WaitState {
         let wakeup = Arc::new(Notify::new());
-        let position = (self.state.lock().queue).insert(arrived, need, Arc::clone(&wakeup));
+        let position = self.state.lock().queue.insert(arrived, need, &wakeup);
         let _queued = Queued {
             availability: self,
             position,

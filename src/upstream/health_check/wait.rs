@@ -101,7 +101,12 @@ struct Waiter {
 }
 
 impl Queue {
-    pub(super) fn insert(&mut self, arrived: Instant, need: Need, wakeup: Arc<Notify>) -> Position {
+    pub(super) fn insert(
+        &mut self,
+        arrived: Instant,
+        need: Need,
+        wakeup: &Arc<Notify>,
+    ) -> Position {
         let serial = self.next_serial;
         self.next_serial += 1;
 
@@ -109,7 +114,7 @@ impl Queue {
         let waiter = Waiter {
             need,
             resume_at: Instant::now() + RETRY_DELAY,
-            wakeup,
+            wakeup: Arc::clone(wakeup),
         };
         self.waiters.insert(position, waiter);
         position
