@@ -74,15 +74,18 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Returns `token_file`, unless the API is disabled or has a `token` already.
+    pub(crate) fn needed_token_file(&self) -> Option<&TokenFile> {
+        let is_needed = self.listen.is_some() && self.token.is_none();
+        self.token_file.as_ref().filter(|_| is_needed)
+    }
+
     /// If the API is enabled, sets a missing `token` from `token_file`, creating that if necessary.
     /// Blocks on file I/O.
     ///
     /// A failure is only logged, because the proxy can serve requests without the admin API.
     pub fn load_token_file(&mut self) {
-        if self.listen.is_none() || self.token.is_some() {
-            return;
-        }
-        let Some(file) = &self.token_file else {
+        let Some(file) = self.needed_token_file() else {
             return;
         };
 

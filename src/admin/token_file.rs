@@ -39,6 +39,8 @@ pub struct TokenFile {
 pub(crate) enum TokenFileError {
     #[error(transparent)]
     Io(#[from] io::Error),
+    #[error("the file is empty or blank; delete it to get a new token")]
+    Blank,
     #[error(
         "expected one line of printable ASCII without spaces; delete the file to get a new token"
     )]
@@ -74,10 +76,19 @@ impl TokenFile {
 
         let text = io::read_to_string(file)?;
         let token = text.trim();
-        if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+        if token.is_empty() {
+            return Err(TokenFileError::Blank);
+        }
+        if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(TokenFileError::Malformed);
         }
         Ok(token.to_owned())
+    }
+
+    /// Returns whether this is a trusted file with nothing but whitespace in it.
+    pub(crate) fn is_blank(&self) -> bool {
+        // A pipe can be read only once, and must still have its token at startup.
+        self.path.is_file() && matches!(self.read(), Err(TokenFileError::Blank))
     }
 
     /// Like [`Self::read`], but first creates a missing file, readable only by its owner.

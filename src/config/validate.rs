@@ -95,6 +95,9 @@ fn build_settings(
     let jwt = jwt_section::resolve(file, base_dir, sink);
     let telemetry = telemetry_section::resolve(&file.telemetry, sink);
 
+    let admin = admin_section::resolve(&file.admin, base_dir);
+    admin_section::check_token_file(&file.admin, &admin, sink);
+
     let mut all_routes = vec![&defaults];
     all_routes.extend(routes.iter().flatten());
     let proxy = proxy_settings::resolve(file, listen, lookup_services, &all_routes, base_dir, sink);
@@ -115,7 +118,7 @@ fn build_settings(
         store,
         routes: route_table,
         jwt,
-        admin: admin_section::resolve(&file.admin, base_dir),
+        admin,
         log: log::Settings {
             level: file.log.level.value,
             format: file.log.format.value,

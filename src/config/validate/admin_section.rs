@@ -4,7 +4,7 @@ use std::path::Path;
 
 use crate::{
     admin::{self, token_file::TokenFile},
-    config::{file, layers::SYSTEM_TOKEN_FILE},
+    config::{file, layers::SYSTEM_TOKEN_FILE, sink::Sink},
 };
 
 pub(in crate::config) fn resolve(section: &file::Admin, base_dir: &Path) -> admin::Settings {
@@ -22,5 +22,18 @@ pub(in crate::config) fn resolve(section: &file::Admin, base_dir: &Path) -> admi
         token: section.token.value.clone().map(|token| token.0),
         token_file,
         show_responses: section.show_responses.value,
+    }
+}
+
+/// Reports a blank token file, as for every other file that a setting names. A reload would
+/// otherwise turn off the admin API while a platform is rewriting the secret.
+pub(super) fn check_token_file(section: &file::Admin, settings: &admin::Settings, sink: &mut Sink) {
+    if let Some(file) = settings.needed_token_file()
+        && file.is_blank()
+    {
+        let span = section.token_file.span.clone();
+        let message = format!("the token file {} is empty or blank", file.path.display());
+        let hint = "write a token to it, or delete it to get a new token";
+        sink.error(span, message).hint(hint);
     }
 }

@@ -127,12 +127,12 @@ fn configured_token_takes_precedence() {
 
 #[test]
 fn unusable_token_file_disables_only_the_admin_api() {
-    for file in ["missing/token", "empty"] {
+    for file in ["missing/token", "malformed"] {
         let upstream = Upstream::payments();
         let builder = Proxy::builder(&upstream)
             .set("admin", "token = \"\"")
             .set("admin", &format!("token_file = {file:?}"));
-        fs::write(builder.dir().join("empty"), "\n").unwrap();
+        fs::write(builder.dir().join("malformed"), "two words").unwrap();
         let proxy = builder.start();
         proxy.wait_log_text("cannot use admin.token_file");
         assert_eq!(admin_status(&proxy, ""), 403);

@@ -357,14 +357,18 @@ fn reload_of_an_unchanged_file_says_so_and_rereads_secrets() {
 
 #[test]
 fn reload_with_an_empty_secret_file_is_refused() {
-    let config = Proxy::builder(&Upstream::payments()).set("admin", "token = '${file:token}'");
-    std::fs::write(config.dir().join("token"), ADMIN_TOKEN).unwrap();
-    let proxy = config.start();
+    for setting in ["token = '${file:token}'", "token_file = 'token'"] {
+        let config = Proxy::builder(&Upstream::payments())
+            .set("admin", "token = ''")
+            .set("admin", setting);
+        std::fs::write(config.dir().join("token"), ADMIN_TOKEN).unwrap();
+        let proxy = config.start();
 
-    std::fs::write(config.dir().join("token"), "\n").unwrap();
-    proxy.reload(&config).unwrap_err();
+        std::fs::write(config.dir().join("token"), "\n").unwrap();
+        proxy.reload(&config).unwrap_err();
 
-    proxy.wait_log_text("token is empty or blank");
-    let records = Req::get("/records").auth(ADMIN_TOKEN).send(proxy.admin());
-    assert_eq!(records.status, 200);
+        proxy.wait_log_text("token is empty or blank");
+        let records = Req::get("/records").auth(ADMIN_TOKEN).send(proxy.admin());
+        assert_eq!(records.status, 200, "{setting}");
+    }
 }

@@ -99,6 +99,7 @@ fn empty_or_blank_file_is_an_error_that_names_it() {
         "store = { url = 'redis://127.0.0.1:9', password = '${file:blank.txt}' }",
         "store.url = 'postgres://app@db/app?sslmode=verify-full&sslrootcert=blank.txt'",
         "admin.token = '${file:blank.txt}'",
+        "admin.token_file = 'blank.txt'",
         "defaults.scope = ['jwt:sub']\n\
          jwt = { jwks = 'file:blank.txt', issuer = 'a', audience = ['b'] }",
         "server.tls = { cert = '${file:blank.txt}', key = '${file:blank.txt}' }",
