@@ -236,6 +236,12 @@ fn evaluate(inner: &str, context: &Context<'_>) -> Result<String, ParseError> {
     match ((context.env)(name), default) {
         // As in a POSIX shell, the default also replaces an empty variable.
         (Some(value), Some(default)) if value.is_empty() => Ok(default.to_owned()),
+        // An empty variable is refused for the same reason as an empty file.
+        (Some(value), None) if value.trim().is_empty() => {
+            let message = format!("the environment variable `{name}` is empty or blank");
+            let hint = format!("give it a value, or allow an empty one: `${{{name}:-}}`");
+            Err(ParseError::new(message).hint(hint))
+        }
         (Some(value), _) => Ok(value),
         (None, Some(default)) => Ok(default.to_owned()),
         (None, None) => {
@@ -305,6 +311,7 @@ mod tests {
             "A" => Some("one".to_owned()),
             "_B2" => Some("two".to_owned()),
             "EMPTY" => Some(String::new()),
+            "BLANK" => Some(" \n".to_owned()),
             "DOLLAR" => Some("${A}".to_owned()),
             _ => None,
         };
@@ -328,7 +335,18 @@ mod tests {
     fn expands_variables_at_any_position() {
         assert_eq!(expanded("${A}"), "one");
         assert_eq!(expanded("a ${A}${_B2} b ${A}"), "a onetwo b one");
-        assert_eq!(expanded("${EMPTY}|"), "|");
+    }
+
+    #[test]
+    fn empty_or_blank_variable_needs_a_default() {
+        for name in ["EMPTY", "BLANK"] {
+            assert_eq!(
+                failure(&format!("${{{name}}}")).error.message,
+                format!("the environment variable `{name}` is empty or blank")
+            );
+        }
+
+        assert_eq!(expanded("${EMPTY:-}|${BLANK:-}"), "| \n");
     }
 
     #[test]
