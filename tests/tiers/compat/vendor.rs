@@ -108,6 +108,11 @@ fn printed_file() -> String {
     code_blocks(GUIDE, "toml").remove(0)
 }
 
+fn printed_hook(proxy: &Proxy) -> String {
+    let address = proxy.address().tcp().to_string();
+    code_blocks(GUIDE, "python")[0].replace("127.0.0.1:8080", &address)
+}
+
 fn url(proxy: &Proxy) -> String {
     format!("http://{}", proxy.address().tcp())
 }
@@ -152,8 +157,7 @@ fn vendor_answers_404_without_the_host_setting() {
 fn signature_is_valid_only_with_the_printed_hook() {
     let vendor = Vendor::start();
     let proxy = vendor.oncegate(&printed_file());
-    let address = proxy.address().tcp().to_string();
-    let hook = code_blocks(GUIDE, "python")[0].replace("127.0.0.1:8080", &address);
+    let hook = printed_hook(&proxy);
 
     assert_eq!(job(["botocore", &url(&proxy), "", "without-hook"]), "403");
 
@@ -162,4 +166,17 @@ fn signature_is_valid_only_with_the_printed_hook() {
         assert_eq!(job(["botocore", &vendor_url, &hook, "k"]), "sms_1");
     }
     assert_eq!(vendor.api.executions_total(), 1);
+}
+
+#[test]
+fn jobs_that_share_a_client_each_send_their_own_key() {
+    let vendor = Vendor::start();
+    let proxy = vendor.oncegate(&printed_file());
+    let (vendor_url, hook) = (vendor.api.https_url(), printed_hook(&proxy));
+
+    let together = job(["botocore", &vendor_url, &hook, "a,b"]);
+    let retries = ["a", "b"].map(|key| job(["botocore", &vendor_url, &hook, key]));
+
+    assert_eq!(together, retries.join(" "));
+    assert_eq!(vendor.api.executions_total(), 2);
 }
