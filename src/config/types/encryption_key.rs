@@ -27,11 +27,12 @@ impl FromText for SecretKey {
     /// Accepts standard and URL-safe base64, with or without padding. Ignores surrounding
     /// whitespace.
     fn parse(text: &str) -> Result<Self, ParseError> {
-        let unpadded = text.trim().trim_end_matches('=');
-        if unpadded.is_empty() {
+        // Blank text is an invalid key, because it is more likely a secret that was not written.
+        if text.is_empty() {
             return Ok(Self(None));
         }
 
+        let unpadded = text.trim().trim_end_matches('=');
         let in_standard_alphabet = unpadded.replace('-', "+").replace('_', "/");
         let Ok(bytes) = BASE64_STANDARD_NO_PAD.decode(in_standard_alphabet) else {
             return Err(ParseError::new("the key is not valid base64").hint(GENERATE_KEY_HINT));
@@ -165,6 +166,12 @@ mod tests {
             None,
         ];
         assert_eq!(keyring(&list), Keyring::new(expected));
+    }
+
+    #[test]
+    fn blank_key_does_not_turn_encryption_off() {
+        let output = rendered_error("'${KEY:-}'", &|_| Some(" \n".to_owned()));
+        assert!(output.contains("must be 32 bytes, found 0"), "{output}");
     }
 
     #[test]
