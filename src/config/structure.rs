@@ -156,6 +156,11 @@ fn rule_hint(name: &str, rules: &Value) -> Option<String> {
                         for another API";
             Some(hint.to_owned())
         }
+        "store" => {
+            let hint = "a deployment has one store, which all routes share; `outcome.store` lists \
+                        the statuses to store";
+            Some(hint.to_owned())
+        }
         // `outcome` may be a preset, and TOML then rejects `outcome.release_if`.
         "release_if" | "unknown_if" => {
             Some(format!("`{name}` belongs in `outcome`; {COMBINATION_HINT}"))
@@ -277,8 +282,9 @@ mod tests {
     }
 
     #[test]
-    fn route_cannot_have_its_own_upstream() {
+    fn route_cannot_have_its_own_upstream_or_store() {
         assert!(hint("route", "upstream").starts_with("a deployment has one API"));
+        assert!(hint("route", "store").starts_with("a deployment has one store"));
     }
 
     #[test]
