@@ -473,11 +473,13 @@ impl From<&StoredRecord> for RecordSummary {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
     use crate::idempotency::{
         StoredBody, StoredResponse,
         record::response::NotStored,
-        samples::{claim, policy},
+        samples::{claim, policy, record},
     };
 
     fn records() -> Vec<Record> {
@@ -519,5 +521,71 @@ mod tests {
             let summary = RecordSummary::new(&record, record.retention);
             assert_eq!(summary.state, StateKind::from(&record.state));
         }
+    }
+
+    #[test]
+    fn wall_time_is_parsed_with_its_offset() {
+        for (text, millis) in [
+            ("1970-01-01T01:00:02.250+01:00", Some(2250)),
+            ("1969-12-31T23:59:59Z", Some(0)),
+            ("1970-01-01T00:00:02", None),
+        ] {
+            assert_eq!(WallMillis::from_rfc3339(text), millis.map(WallMillis));
+        }
+    }
+
+    #[test]
+    fn wall_time_arithmetic_stops_at_zero() {
+        let (earlier, later) = (WallMillis(2000), WallMillis(5000));
+
+        assert_eq!(later.before(Duration::from_secs(3)), earlier);
+        assert_eq!(later.before(Duration::MAX), WallMillis(0));
+        assert_eq!(later.since(earlier), Duration::from_secs(3));
+        assert_eq!(earlier.since(later), Duration::ZERO);
+    }
+
+    #[test]
+    fn only_the_shadow_name_marks_a_shadow_record() {
+        assert!(RouteName::from(RouteName::SHADOW).is_shadow());
+        assert!(!RouteName::from(RouteName::DEFAULTS).is_shadow());
+    }
+
+    #[test]
+    fn labels_omit_the_data_of_a_variant() {
+        let reason = UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY);
+
+        assert_eq!(reason.label(), "upstream_status");
+        assert_eq!(StateKind::Unknown(reason).label(), "unknown");
+    }
+
+    #[test]
+    fn detached_record_does_not_share_the_buffer() {
+        let buffer = Bytes::from(b"hello".to_vec());
+        let mut record = record(State::Completed(StoredResponse {
+            status: None,
+            headers: Vec::new(),
+            body: StoredBody::Full {
+                bytes: buffer.clone(),
+                trailers: Vec::new(),
+            },
+        }));
+
+        record.detach_response();
+
+        assert!(buffer.is_unique());
+    }
+
+    #[test]
+    fn resolved_record_drops_the_details_that_only_an_operator_needed() {
+        let mut unknown = record(State::Claimed).with_lease_expired();
+        unknown.details = Some(Arc::new(RequestDetails {
+            request_id: Some("request-1".to_owned()),
+            ..RequestDetails::default()
+        }));
+        let token = ClaimToken::for_resolver(Resolver::Operator, [0; 12]);
+
+        let resolved = unknown.resolved(token, StoredResponse::cancellation());
+
+        assert_eq!(resolved.details, None);
     }
 }

@@ -326,7 +326,12 @@ mod tests {
 
         // 0xE9 is `é` in ISO-8859-1, and is not valid UTF-8 on its own.
         let latin1 = declared("ISO-8859-1", b"\xE9");
-        let long_latin1 = declared("ISO-8859-1", &vec![0xE9; MAX_CONVERTED_BYTES]);
+        let padded_latin1 = |length| {
+            let mut body = declared("ISO-8859-1", b"\xE9");
+            body.resize(length, b' ');
+            body
+        };
+        let long_declaration = format!("ISO-8859-1'{} standalone='yes", " ".repeat(1024));
         let utf8_declared_as_latin1 = declared("ISO-8859-1", "é".as_bytes());
         let utf16: Vec<u8> = "\u{feff}<r>1</r>"
             .encode_utf16()
@@ -346,7 +351,12 @@ mod tests {
             (XML, declared("UTF-7", b"1"), Err(Encoded)),
             (XML_IN_UTF16, b"<r>1</r>".to_vec(), Err(Encoded)),
             ("text/plain", utf16, Err(Encoded)),
-            (XML, long_latin1, Err(TooLarge)),
+            (XML_IN_UTF8, declared("ISO-8859-1", b"1"), found("1")),
+            (XML, declared("US-ASCII", b"1"), found("1")),
+            (XML, declared("US-ASCII", "é".as_bytes()), Err(Encoded)),
+            (XML, declared(&long_declaration, b"1"), Err(Malformed)),
+            (XML, padded_latin1(MAX_CONVERTED_BYTES), found("é")),
+            (XML, padded_latin1(MAX_CONVERTED_BYTES + 1), Err(TooLarge)),
         ] {
             let extracted = read_as(content_type, "/r", &body);
             assert_eq!(extracted, expected, "{content_type}");
