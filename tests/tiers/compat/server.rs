@@ -35,10 +35,15 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        if let Ok(None) = self.0.try_wait() {
-            // SIGKILL would leave worker processes running.
-            let _ = kill_process(Pid::from_child(&self.0), Signal::TERM);
-            let _ = self.0.wait();
+        // SIGKILL would leave worker processes running. SIGTERM is repeated, because nginx misses
+        // one that arrives just before it waits for events.
+        let mut next_signal = Instant::now();
+        while let Ok(None) = self.0.try_wait() {
+            if Instant::now() >= next_signal {
+                let _ = kill_process(Pid::from_child(&self.0), Signal::TERM);
+                next_signal += Duration::from_secs(5);
+            }
+            thread::sleep(Duration::from_millis(20));
         }
     }
 }
