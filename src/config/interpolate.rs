@@ -239,8 +239,7 @@ fn evaluate(inner: &str, context: &Context<'_>) -> Result<String, ParseError> {
         // An empty variable is refused for the same reason as an empty file.
         (Some(value), None) if value.trim().is_empty() => {
             let message = format!("the environment variable `{name}` is empty or blank");
-            let hint = format!("give it a value, or allow an empty one: `${{{name}:-}}`");
-            Err(ParseError::new(message).hint(hint))
+            Err(ParseError::new(message).hint("give it a value"))
         }
         (Some(value), _) => Ok(value),
         (None, Some(default)) => Ok(default.to_owned()),

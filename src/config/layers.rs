@@ -33,6 +33,8 @@ pub(crate) const FILE_VARIABLE: &str = "ONCEGATE_CONFIG";
 /// The variable that selects the defaults of the container image, which sets it to `container`.
 const DEFAULTS_VARIABLE: &str = "ONCEGATE_DEFAULTS";
 
+const ENCRYPTION_VARIABLE: &str = "ONCEGATE_ENCRYPTION_KEY";
+
 /// Each variable and the key that it sets.
 const VARIABLES: [(&str, &str); 13] = [
     ("ONCEGATE_LISTEN", "server.listen"),
@@ -43,7 +45,7 @@ const VARIABLES: [(&str, &str); 13] = [
     ("ONCEGATE_STORE", "store.url"),
     ("ONCEGATE_STORE_PASSWORD", "store.password"),
     ("ONCEGATE_WAIT_REPLICAS", "store.wait_replicas"),
-    ("ONCEGATE_ENCRYPTION_KEY", "store.encryption_key"),
+    (ENCRYPTION_VARIABLE, "store.encryption_key"),
     ("ONCEGATE_HASH_KEY", "store.hash_key"),
     ("ONCEGATE_ADMIN_TOKEN", "admin.token"),
     ("ONCEGATE_ADMIN_TOKEN_FILE", "admin.token_file"),
@@ -200,12 +202,28 @@ impl ConfigSource {
     /// Merges the other layers into the file's tree, whose references must not have been expanded
     /// yet.
     pub(super) fn merge(&self, root: &mut DeTable<'_>, sink: &mut Sink) {
-        // The first two steps append variables to the text that diagnostics quote. They precede
+        // The first three steps append variables to the text that diagnostics quote. They precede
         // `merge_flags`, so that the variables form one part of that text, and the flags another.
         self.merge_variables(root, sink);
+        self.check_encryption_variable(root, sink);
         self.check_defaults_variable(sink);
         self.merge_flags(root, sink);
         self.merge_defaults(root);
+    }
+
+    /// Warns if an empty variable leaves encryption off, because a secret that was never written
+    /// looks the same.
+    fn check_encryption_variable(&self, root: &DeTable<'_>, sink: &mut Sink) {
+        let store = root.get("store").map(Spanned::get_ref);
+        let has_key = store.is_some_and(|store| store.get("encryption_key").is_some());
+
+        if self.variables.contains_key(ENCRYPTION_VARIABLE) && !has_key {
+            let span = append_variable(ENCRYPTION_VARIABLE, sink);
+            let message =
+                format!("{ENCRYPTION_VARIABLE} is empty, so responses are stored unencrypted");
+            sink.warning(Some(span), message)
+                .hint("give it a key, or remove the variable");
+        }
     }
 
     fn check_defaults_variable(&self, sink: &mut Sink) {

@@ -166,6 +166,21 @@ fn every_variable_sets_its_key_and_is_never_quoted() {
 }
 
 #[test]
+fn empty_encryption_variable_gets_a_warning_unless_the_file_has_a_key() {
+    let variables = [UPSTREAM, ("ONCEGATE_ENCRYPTION_KEY", "")];
+
+    let loaded = load_file("", &variables).unwrap();
+    assert_eq!(
+        warnings(&loaded),
+        ["ONCEGATE_ENCRYPTION_KEY is empty, so responses are stored unencrypted"]
+    );
+
+    let (key, hash_key) = ("A".repeat(43), "E".repeat(43));
+    let file = format!("[store]\nencryption_key = '{key}'\nhash_key = '{hash_key}'");
+    assert_eq!(warnings(&load_file(&file, &variables).unwrap()), [""; 0]);
+}
+
+#[test]
 fn overridden_secrets_are_not_quoted() {
     let text = "[store]\nurl = 'redis://:S3@a'\npassword = 'S3'\n[admin]\ntoken = 'S3'";
     let variables = [
