@@ -8,6 +8,7 @@ use sha2::{Digest, Sha256};
 
 use crate::{
     support::{
+        client::Req,
         proxy::Proxy,
         repo::code_blocks,
         tls::TestCa,
@@ -29,9 +30,15 @@ impl Vendor {
         ca.issue("vendor", "127.0.0.1");
         let api = Upstream::start_tls(ca.server_config("vendor", &[], false), Script::pay());
 
-        let host = api.address().to_string();
-        api.set_script(Script::on_request(move |exchange| serve(exchange, &host)));
-        Self { api, ca }
+        let vendor = Self { api, ca };
+        vendor.serve_messages();
+        vendor
+    }
+
+    fn serve_messages(&self) {
+        let host = self.api.address().to_string();
+        let script = Script::on_request(move |exchange| serve(exchange, &host));
+        self.api.set_script(script);
     }
 
     /// Starts oncegate with `file`. The variable `HTTPS_PROXY` must have no effect.
@@ -117,7 +124,7 @@ fn url(proxy: &Proxy) -> String {
     format!("http://{}", proxy.address().tcp())
 }
 
-/// Runs one attempt of a job, and returns the message's ID or the status of the error.
+/// Runs one attempt of a job, and returns the message's ID, or the error's code or status.
 fn job(arguments: [&str; 4]) -> String {
     let output = tools::stdout(tools::python().arg("vendor/worker.py").args(arguments));
     output.trim().to_owned()
@@ -142,6 +149,20 @@ fn retried_job_sends_one_message_even_with_a_new_token() {
     for name in requests[0].header_names() {
         assert!(!name.to_lowercase().contains("forwarded"), "{name}");
     }
+}
+
+#[test]
+fn key_protects_every_method_that_writes() {
+    let vendor = Vendor::start();
+    let proxy = vendor.oncegate(&printed_file());
+
+    for method in ["POST", "PUT", "PATCH", "DELETE"] {
+        let request = Req::new(method, "/v1/bots").auth("token").key(method);
+        for _ in 0..2 {
+            assert_eq!(proxy.send(&request).status, 200, "{method}");
+        }
+    }
+    assert_eq!(vendor.api.executions_total(), 4);
 }
 
 #[test]
@@ -179,4 +200,22 @@ fn jobs_that_share_a_client_each_send_their_own_key() {
 
     assert_eq!(together, retries.join(" "));
     assert_eq!(vendor.api.executions_total(), 2);
+}
+
+#[test]
+fn throttled_call_is_sent_again_with_the_aws_route() {
+    let vendor = Vendor::start();
+    let proxy = vendor.oncegate(&(printed_file() + &code_blocks(GUIDE, "toml fragment")[0]));
+    let (vendor_url, hook) = (vendor.api.https_url(), printed_hook(&proxy));
+    let attempt = || job(["botocore", &vendor_url, &hook, "k"]);
+
+    vendor.api.set_script(Script::on_request(|exchange| {
+        let json = [("Content-Type", "application/x-amz-json-1.0")];
+        exchange.respond(400, &json, br#"{"__type": "ThrottlingException"}"#);
+    }));
+    assert_eq!(attempt(), "ThrottlingException");
+
+    vendor.serve_messages();
+    assert_eq!([attempt(), attempt()], ["sms_1"; 2]);
+    assert_eq!(vendor.api.executions_total(), 1);
 }
