@@ -52,9 +52,11 @@ fn with_two_servers(test: impl Fn(Backend, Backend) + Sync) {
 /// Returns a relay that leads to `server`, and a configuration that uses it.
 fn behind_relay(server: &Backend, upstream: &Upstream) -> (FaultRelay, ProxyBuilder) {
     let relay = FaultRelay::start(server.address());
+    // A claim that a switch interrupts is retried for four timeouts, which must end before the
+    // client's deadline.
     let mut config = Proxy::builder(upstream)
         .store(&server.url_through(&relay))
-        .set("store", "timeout = '5s'");
+        .set("store", "timeout = '4s'");
     if let Backend::Redis(_) = server {
         config = config.set("store", "quarantine = '1s'");
     }
