@@ -211,13 +211,16 @@ impl ConfigSource {
         self.merge_defaults(root);
     }
 
-    /// Warns if an empty variable leaves encryption off, because a secret that was never written
-    /// looks the same.
+    /// Warns if [`ENCRYPTION_VARIABLE`] is empty and the file has no key. The variable then counts
+    /// as unset, but the likely cause is a secret that was never filled in.
     fn check_encryption_variable(&self, root: &DeTable<'_>, sink: &mut Sink) {
+        let variable = self.variables.get(ENCRYPTION_VARIABLE);
+        let is_empty = variable.is_some_and(String::is_empty);
+
         let store = root.get("store").map(Spanned::get_ref);
         let has_key = store.is_some_and(|store| store.get("encryption_key").is_some());
 
-        if self.variables.contains_key(ENCRYPTION_VARIABLE) && !has_key {
+        if is_empty && !has_key {
             let span = append_variable(ENCRYPTION_VARIABLE, sink);
             let message =
                 format!("{ENCRYPTION_VARIABLE} is empty, so responses are stored unencrypted");

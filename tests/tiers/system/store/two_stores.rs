@@ -52,8 +52,8 @@ fn with_two_servers(test: impl Fn(Backend, Backend) + Sync) {
 /// Returns a relay that leads to `server`, and a configuration that uses it.
 fn behind_relay(server: &Backend, upstream: &Upstream) -> (FaultRelay, ProxyBuilder) {
     let relay = FaultRelay::start(server.address());
-    // A claim that a switch interrupts is retried for four timeouts, which must end before the
-    // client's deadline.
+    // If the relay closes a connection during a claim, oncegate retries the claim for four times
+    // `store.timeout`. That must be less than the test client's `DEADLINE`.
     let mut config = Proxy::builder(upstream)
         .store(&server.url_through(&relay))
         .set("store", "timeout = '4s'");
