@@ -9,6 +9,7 @@ use ipnet::IpNet;
 use oncegate_core::{
     idempotency::{
         FieldSource,
+        identity::caller::is_tool_header,
         policy::{ScopeSource, risk::Risk},
     },
     routes::{Reachability, Route},
@@ -49,6 +50,7 @@ pub(super) fn report_warnings(
     check_upstream(file, sink);
     check_store(file, settings, env, sink);
     check_jwt(file, settings, sink);
+    check_tool_headers(file, sink);
     check_unused_tables(file, sink);
     check_trusted_proxies(file, settings, sink);
 
@@ -106,6 +108,18 @@ fn check_jwt(file: &ConfigFile, settings: &Settings, sink: &mut Sink) {
         let hint = "use an `https://` URL: an attacker who replaces the keys in transit can \
                     impersonate any caller";
         sink.warning(jwks.span.clone(), message).hint(hint);
+    }
+}
+
+fn check_tool_headers(file: &ConfigFile, sink: &mut Sink) {
+    for entry in file.scope_sources() {
+        if let ScopeSource::Header(name) | ScopeSource::TrustedHeader(name) = &entry.value
+            && is_tool_header(name)
+        {
+            let message = format!("`{name}` changes between attempts, so a retry executes again");
+            let hint = "remove it from `scope`";
+            sink.warning(entry.span.clone(), message).hint(hint);
+        }
     }
 }
 

@@ -102,6 +102,7 @@ pub(super) fn build(
 ///
 /// - the query parameters and headers that identify the caller, such as `Authorization`;
 /// - all cookies;
+/// - the headers that a tool has added, because the upstream may require a platform's signature;
 /// - the forwarding headers, such as `X-Forwarded-For`.
 ///
 /// Returns `None` if the added query parameters make the URI too long.
@@ -119,7 +120,10 @@ pub(super) fn with_credentials(
 
     let credentials = caller::credential_headers(policy, &head.headers);
     let is_included = |name: &HeaderName| {
-        *name == header::COOKIE || credentials.contains_key(name) || headers::is_forwarding(name)
+        *name == header::COOKIE
+            || credentials.contains_key(name)
+            || caller::is_tool_header(name)
+            || headers::is_forwarding(name)
     };
     head.headers = filter_headers(&head.headers, is_included);
 

@@ -12,6 +12,7 @@ mod query_scope;
 mod replay_authorization;
 mod scope;
 mod suspected_duplicates;
+mod tool_headers;
 mod trusted_header;
 
 use crate::support::{

@@ -41,6 +41,14 @@ const PER_REQUEST_WORDS: &[&str] = &[
 
 const CSRF_WORDS: &[&str] = &["antiforgery", "csrf", "nonce", "requesttoken", "xsrf"];
 
+/// Whole names that look like credentials, but that a tool adds unasked and that say nothing about
+/// the user. Adding one changes caller tags, as `docs/upgrading.md` allows.
+const TOOL_HEADERS: &[&str] = &[
+    "postman-token",
+    "x-vercel-proxy-signature",
+    "x-vercel-proxy-signature-ts",
+];
+
 /// Only this many letters and digits at the end of a name are examined, which bounds the work for a
 /// very long name.
 const MAX_EXAMINED_LETTERS: usize = 64;
@@ -65,6 +73,7 @@ pub(super) fn classify(name: &HeaderName) -> Option<Kind> {
         "host" | "user-agent" | "connection" | "accept" | "accept-encoding" | "accept-language"
         | "content-type" | "content-length" | "idempotency-key" | "cookie" | "traceparent"
         | "via" | "x-forwarded-for" | "x-forwarded-proto" | "x-request-id" => None,
+        _ if is_tool_header(name) => None,
         name => classify_by_words(name),
     }
 }
@@ -116,6 +125,12 @@ fn contains_any(name: &str, words: &[&str]) -> bool {
 /// Returns whether the header's name marks it as a credential, as opposed to a tenant ID.
 pub fn is_credential_header(name: &HeaderName) -> bool {
     classify(name) == Some(Kind::Credential)
+}
+
+/// Returns whether a tool adds the header with a new value each time, as Postman does with
+/// `Postman-Token`.
+pub fn is_tool_header(name: &HeaderName) -> bool {
+    TOOL_HEADERS.contains(&name.as_str())
 }
 
 /// Returns whether the header is a CSRF token, such as WordPress's `X-WP-Nonce`, without which the
@@ -172,6 +187,14 @@ mod tests {
     }
 
     #[test]
+    fn only_the_whole_name_of_a_tool_header_is_exempt() {
+        assert_kind(&TOOL_HEADERS.join(" "), None);
+
+        let similar = "X-Postman-Api-Key X-Postman-Token Postman-Token-Id X-Vercel-Signature";
+        assert_kind(similar, Some(Kind::Credential));
+    }
+
+    #[test]
     fn csrf_headers_are_recognized() {
         for (name, expected) in [
             ("X-CSRFToken", true),
@@ -184,13 +207,14 @@ mod tests {
 
     #[test]
     fn reference_lists_every_word() {
-        let page = include_str!("../../../../../docs/reference/callers.md");
+        let page = include_str!("../../../../../docs/reference/callers.md").to_lowercase();
         let lists = [
             CREDENTIAL_ENDINGS,
             CREDENTIAL_WORDS,
             TENANT_ENDINGS,
             QUALIFIERS,
             PER_REQUEST_WORDS,
+            TOOL_HEADERS,
         ];
 
         for word in lists.concat() {
