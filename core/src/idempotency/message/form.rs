@@ -7,9 +7,6 @@ use super::{
     to_text,
 };
 
-/// The longest multipart boundary. RFC 2046 allows 70 bytes, but some clients send more.
-const MAX_BOUNDARY_BYTES: usize = 256;
-
 const MAX_PART_HEAD_BYTES: usize = 16 << 10;
 
 /// The decoded value of one field, or `None` if it is absent.
@@ -22,7 +19,7 @@ pub(super) fn find_all(body: &Body<'_>, names: &[&str]) -> Result<Vec<Value>, Ex
 
     if body.media_type.starts_with(b"multipart/") {
         let boundary = body.parameter("boundary")?.unwrap_or_default();
-        if boundary.is_empty() || boundary.len() > MAX_BOUNDARY_BYTES {
+        if boundary.is_empty() || boundary.len() > multipart::MAX_BOUNDARY_BYTES {
             return Err(ExtractError::Malformed);
         }
         return find_in_multipart(body.content, &boundary, names);

@@ -9,6 +9,9 @@
 
 use memchr::memmem::{Finder, find};
 
+/// The longest boundary. RFC 2046 allows 70 bytes, but some clients send more.
+pub(crate) const MAX_BOUNDARY_BYTES: usize = 256;
+
 const CRLF: &[u8] = b"\r\n";
 
 /// The bytes of a multipart body that are outside its parts.

@@ -5,12 +5,17 @@ use http::{HeaderMap, header};
 
 use crate::idempotency::{
     identity::digest::Digest,
-    message::request::{split_unquoted, trim_ows, unquote},
+    message::{
+        multipart::MAX_BOUNDARY_BYTES,
+        request::{split_unquoted, trim_ows, unquote},
+    },
 };
 
 const BOUNDARY: &[u8] = b"boundary";
-/// The longest boundary, in bytes (RFC 2046 §5.1.1).
-const MAX_BOUNDARY_BYTES: usize = 70;
+
+/// The punctuation that RFC 2046 §5.1.1 allows in a boundary, and then the rest of that in a token
+/// (RFC 9110 §5.6.2), which hand-written clients use too.
+const BOUNDARY_PUNCTUATION: &[u8] = b"'()+_,-./:=? !#$%&*^`|~";
 
 pub(super) struct ContentType<'a> {
     values: Vec<&'a [u8]>,
@@ -135,7 +140,8 @@ fn may_be_boundary(parameter: &[u8]) -> bool {
 
 fn is_valid_boundary(boundary: &[u8]) -> bool {
     let has_valid_length = (1..=MAX_BOUNDARY_BYTES).contains(&boundary.len());
-    let is_permitted = |byte: &u8| byte.is_ascii_alphanumeric() || b"'()+_,-./:=? ".contains(byte);
+    let is_permitted =
+        |byte: &u8| byte.is_ascii_alphanumeric() || BOUNDARY_PUNCTUATION.contains(byte);
 
     has_valid_length && !boundary.ends_with(b" ") && boundary.iter().all(is_permitted)
 }
@@ -184,8 +190,13 @@ mod tests {
             assert_eq!(boundary(&[line]).as_deref(), Some("abc"), "{line}");
         }
 
-        let longest = "b".repeat(70);
-        for (written, expected) in [("\"a b:c\"", "a b:c"), ("a=b", "a=b"), (&longest, &longest)] {
+        let longest = "b".repeat(256);
+        for (written, expected) in [
+            ("\"a b:c\"", "a b:c"),
+            ("a=b", "a=b"),
+            ("!#$%&*^`|~", "!#$%&*^`|~"),
+            (&longest, &longest),
+        ] {
             let line = format!("multipart/form-data; boundary={written}");
             assert_eq!(boundary(&[&line]).as_deref(), Some(expected));
         }
@@ -216,7 +227,7 @@ mod tests {
             assert_eq!(boundary(&[line]), None, "{line}");
         }
 
-        let too_long = format!("multipart/form-data; boundary={}", "b".repeat(71));
+        let too_long = format!("multipart/form-data; boundary={}", "b".repeat(257));
         assert_eq!(boundary(&[&too_long]), None);
 
         let valid = "multipart/form-data; boundary=a";

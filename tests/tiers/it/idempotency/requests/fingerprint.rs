@@ -237,6 +237,33 @@ fn multipart_boundary_is_ignored_except_in_raw_mode() {
 }
 
 #[test]
+fn boundary_of_a_hand_written_client_is_ignored() {
+    let upload = |boundary: &str| {
+        let content_type = format!("multipart/form-data;boundary={boundary}");
+        let part = "Content-Disposition: form-data; name=\"a\"\r\n\r\n1";
+        let body = format!("--{boundary}\r\n{part}\r\n--{boundary}--\r\n");
+        post_body(&content_type, "k", &body)
+    };
+
+    for source in ["header:Idempotency-Key", "request-hash"] {
+        let upstream = Upstream::payments();
+        let proxy = Proxy::builder(&upstream)
+            .route(&format!(
+                "name = 'pay'\npath = '/pay'\nkey.sources = ['{source}']"
+            ))
+            .start();
+
+        proxy
+            .send(&upload("*****1*****"))
+            .expect(201, "", "executed");
+        for boundary in ["*****2*****", &"7".repeat(77), &"8".repeat(256)] {
+            proxy.send(&upload(boundary)).expect(201, "", "replayed");
+        }
+        assert_eq!(upstream.executions_total(), 1);
+    }
+}
+
+#[test]
 fn body_none_ignores_only_the_body() {
     assert_fingerprints(
         r#"{ body = "none" }"#,
