@@ -1,14 +1,14 @@
 //! The `detail` texts of problem documents. Those that depend on the exact cause or on the route's
 //! settings are functions.
 
-use http::HeaderMap;
+use http::{HeaderMap, header};
 use oncegate_core::idempotency::{
     FieldSource, InvalidRequest, Overload, Policy, WallMillis,
     identity::{
         caller::{compared_headers, is_credential_header},
         key::KeyError,
     },
-    policy::{OnUnknown, ScopeSource},
+    policy::{Anonymous, OnUnknown, ScopeSource},
     protocol::rejection::CancelRejection,
 };
 
@@ -21,6 +21,10 @@ pub(super) const LOOP_DETECTED: &str = "The request has already passed through t
 
 pub(super) const REQUEST_TIMEOUT: &str = "The request body was not received in time. This request \
      was not executed; retry with the same idempotency key.";
+
+const ANONYMOUS_WITH_COOKIE: &str = "An anonymous request with an idempotency key cannot have \
+     cookies, because one could be a user's session. This request was not executed; resend it \
+     without cookies, and with the same key.";
 
 pub(super) const KEY_REUSED: &str = "This idempotency key was already used for a request that may \
      have been executed, and that differs in its method, host, path, query or body, or in a header \
@@ -153,6 +157,12 @@ pub(super) fn response_not_stored(policy: &Policy) -> String {
 
 /// Names the credentials that `scope` expects, and those in `headers` that it does not.
 pub(super) fn caller_unknown(policy: &Policy, headers: &HeaderMap) -> String {
+    // This may be the retry of an anonymous request whose response has set a cookie. With a
+    // credential, it would have another caller and execute again.
+    if policy.scope.anonymous == Anonymous::Share && headers.contains_key(header::COOKIE) {
+        return ANONYMOUS_WITH_COOKIE.to_owned();
+    }
+
     let sources = &policy.scope.sources;
     let expected: Vec<String> = sources.iter().map(ToString::to_string).collect();
 

@@ -258,3 +258,43 @@ fn basic_credentials_identify_caller() {
         .send(&request("Basic YTpj"))
         .expect(201, "", "executed");
 }
+
+#[test]
+fn anonymous_retry_that_returns_a_cookie_is_told_to_omit_it() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("anonymous = 'share'")
+        .start();
+    let request = Req::post("/pay").key("k1");
+    proxy.send(&request).expect(201, "", "executed");
+
+    let response = proxy.send(&request.clone().header("Cookie", "visitor=1"));
+    let text = response
+        .expect(400, "caller-unknown", "not-executed")
+        .text();
+    assert!(text.contains("resend it without cookies"), "{text}");
+    assert!(
+        !text.contains("credential") && !text.contains("header:"),
+        "{text}"
+    );
+
+    proxy.send(&request).expect(201, "", "replayed");
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn global_key_is_not_executed_again_when_a_listed_cookie_appears() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("anonymous = 'share'")
+        .defaults("scope = ['cookie:session']")
+        .defaults("key.uniqueness = 'global'")
+        .start();
+    let request = Req::post("/pay").key("k1");
+
+    proxy.send(&request).expect(201, "", "executed");
+    proxy
+        .send(&request.header("Cookie", "session=1"))
+        .expect(409, "caller-changed", "mismatch");
+    assert_eq!(upstream.executions_total(), 1);
+}
