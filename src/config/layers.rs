@@ -33,6 +33,7 @@ pub(crate) const FILE_VARIABLE: &str = "ONCEGATE_CONFIG";
 /// The variable that selects the defaults of the container image, which sets it to `container`.
 const DEFAULTS_VARIABLE: &str = "ONCEGATE_DEFAULTS";
 
+const STORE_VARIABLE: &str = "ONCEGATE_STORE";
 const ENCRYPTION_VARIABLE: &str = "ONCEGATE_ENCRYPTION_KEY";
 
 /// Each variable and the key that it sets.
@@ -42,7 +43,7 @@ const VARIABLES: [(&str, &str); 13] = [
     ("ONCEGATE_SHUTDOWN_DELAY", "server.shutdown_delay"),
     ("ONCEGATE_UPSTREAM", "upstream.url"),
     ("ONCEGATE_HEALTH_URI", "upstream.health_uri"),
-    ("ONCEGATE_STORE", "store.url"),
+    (STORE_VARIABLE, "store.url"),
     ("ONCEGATE_STORE_PASSWORD", "store.password"),
     ("ONCEGATE_WAIT_REPLICAS", "store.wait_replicas"),
     (ENCRYPTION_VARIABLE, "store.encryption_key"),
@@ -63,6 +64,11 @@ const STORE_NOT_SET_IN_KUBERNETES: &str = "`store.url` must be set in Kubernetes
     would execute again\n  hint: set $ONCEGATE_STORE or `store.url` to a PostgreSQL or \
     Redis URL, or to `file:/var/lib/oncegate/oncegate.db` on a persistent volume if there \
     is only one replica";
+
+const STORE_VARIABLE_IS_EMPTY: &str = "ONCEGATE_STORE is empty, and nothing else sets `store.url`: \
+    with the default, each instance would keep its records in its own file, and a retry that \
+    reaches another one would execute again\n  hint: set it to a PostgreSQL or Redis URL, or \
+    remove the variable if there is only one instance";
 
 /// The inputs that the configuration is loaded from. They contain secrets, so the type does not
 /// implement `Debug`.
@@ -175,7 +181,8 @@ impl ConfigSource {
     /// Checks that an instance may run, given whether any layer sets `store.url`.
     ///
     /// # Errors
-    /// Returns a message with a hint if a container would use the default store.
+    /// Returns a message with a hint if the default store would be used in a container, or in
+    /// place of a variable that was probably meant to name a shared one.
     pub(crate) fn check_store_is_set(&self, has_store_url: bool) -> Result<(), &'static str> {
         if has_store_url {
             return Ok(());
@@ -186,6 +193,9 @@ impl ConfigSource {
         }
         if self.variable(DEFAULTS_VARIABLE).is_some() {
             return Err(STORE_NOT_SET_IN_CONTAINER);
+        }
+        if self.variables.contains_key(STORE_VARIABLE) {
+            return Err(STORE_VARIABLE_IS_EMPTY);
         }
         Ok(())
     }

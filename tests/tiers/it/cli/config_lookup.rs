@@ -252,6 +252,25 @@ fn run_needs_an_explicit_store_in_the_image() {
 }
 
 #[test]
+fn empty_store_variable_is_an_error_unless_a_flag_or_the_file_names_a_store() {
+    let upstream = Upstream::payments();
+    let url = upstream.url();
+    let config = Proxy::builder(&upstream).env("ONCEGATE_STORE", "");
+    let args = [&FREE_PORTS[..], &["--upstream", &url]].concat();
+
+    let output = run_cli_with_env(config.dir(), &args, &[("ONCEGATE_STORE", "")]);
+    assert_eq!(output.code, 78);
+    assert!(
+        output.stderr.contains("ONCEGATE_STORE is empty"),
+        "{output:?}"
+    );
+    assert!(!config.dir().join("oncegate.db").exists());
+
+    Proxy::spawn_with(&config, &[&args[..], &["--store", "memory:"]].concat()).wait_ready();
+    config.start();
+}
+
+#[test]
 fn reload_needs_an_explicit_store_in_kubernetes() {
     let upstream = Upstream::payments();
     let builder = Proxy::builder(&upstream).env("KUBERNETES_SERVICE_HOST", "10.0.0.1");
