@@ -36,6 +36,7 @@ use super::{
     value::{List, Located, remove_defaults},
 };
 use crate::{
+    jwt::Secret,
     proxy::ListenAddress,
     store::{Credentials, Location},
     telemetry::log::Format,
@@ -260,10 +261,13 @@ pub(super) struct Store {
 /// The `[jwt]` section: verification of JWT Bearer tokens.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Jwt {
-    /// Location of the JSON Web Key Set: an `https://` URL, or `file:PATH`. The setting is required
-    /// if a scope uses `jwt:CLAIM`. A URL is refreshed every 1 to 10 minutes. A file is refreshed
-    /// every 2 seconds.
+    /// Location of the JSON Web Key Set: an `https://` URL, or `file:PATH`. A scope with
+    /// `jwt:CLAIM` requires either this or `secret`. A URL is refreshed every 1 to 10 minutes. A
+    /// file is refreshed every 2 seconds.
     pub(super) jwks: Located<Option<JwksLocation>>,
+    /// Shared secret whose UTF-8 bytes verify HS256, HS384 and HS512 tokens. It should have at
+    /// least 32 bytes, and cannot be combined with `jwks`. An empty value means no secret.
+    pub(super) secret: Located<Option<Secret>>,
     /// Required value of the `iss` claim. An empty value accepts any issuer.
     pub(super) issuer: Located<Option<String>>,
     /// Audiences, one of which the `aud` claim must contain. An empty list accepts any audience.

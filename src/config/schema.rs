@@ -192,7 +192,7 @@ pub(super) fn all_keys() -> Vec<DeclaredKey> {
 /// quotes the file masks the values of other keys.
 pub(super) fn is_public_setting(name: &str) -> bool {
     // `key` covers `encryption_key`, `hash_key` and the private key of a TLS table.
-    const SECRET_SUFFIXES: [&str; 4] = ["token", "key", "password", "sentinel_auth"];
+    const SECRET_SUFFIXES: [&str; 5] = ["token", "key", "password", "secret", "sentinel_auth"];
     static NAMES: LazyLock<Vec<&str>> =
         LazyLock::new(|| all_keys().into_iter().map(|key| key.name).collect());
 

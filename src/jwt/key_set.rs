@@ -14,7 +14,7 @@ use jsonwebtoken::{
 use serde::Deserialize as _;
 use serde_json::Value;
 
-/// The accepted signature algorithms. `none` and HMAC are deliberately excluded.
+/// The algorithms that a JWKS can verify. `none` and HMAC are deliberately excluded.
 pub(super) const ALGORITHMS: [Algorithm; 5] = [ES256, ES384, RS256, PS256, EdDSA];
 
 /// Maximum number of keys in a JWKS. It limits CPU use, because a token without a key ID (`kid`) is

@@ -99,6 +99,10 @@ impl KeyCache {
         })
     }
 
+    pub(super) fn source(&self) -> &JwksSource {
+        &self.shared.source
+    }
+
     /// Returns the cached keys, unless they are older than [`MAX_KEY_AGE`].
     pub(super) fn cached(&self) -> Option<Arc<CachedKeys>> {
         let cached = self.shared.cached.load_full()?;

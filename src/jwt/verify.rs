@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use jsonwebtoken::{Algorithm, Header, Validation, errors::ErrorKind};
+use jsonwebtoken::{
+    Algorithm, AlgorithmFamily, DecodingKey, Header, Validation, errors::ErrorKind,
+};
 use oncegate_core::idempotency::identity::caller::{ClaimValue, VerifiedToken};
 use serde::{
     Deserialize, Deserializer,
@@ -17,6 +19,26 @@ const LEEWAY_SECS: u64 = 30;
 
 /// Bounds the parsing work that an unauthenticated client can cause.
 const MAX_TOKEN_BYTES: usize = 16 << 10;
+
+/// A secret that is shared with the issuer (`jwt.secret`). Its UTF-8 bytes are the HMAC key.
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("Secret(…)")]
+pub struct Secret(pub(crate) String);
+
+impl Secret {
+    /// Like [`verify`], for a token that is signed with HS256, HS384 or HS512. Its `kid` is ignored.
+    pub(crate) fn verify(
+        &self,
+        token: &[u8],
+        rules: &ClaimRules,
+    ) -> Result<VerifiedToken, TokenError> {
+        let header = parse_header(token, is_hmac)?;
+
+        let key = DecodingKey::from_secret(self.0.as_bytes())?;
+        let decoded = jsonwebtoken::decode::<Claims>(token, &key, &rules.validation(header.alg))?;
+        decoded.claims.into_identity(header.alg)
+    }
+}
 
 /// The issuer and audience that a token must have.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -70,7 +92,7 @@ pub enum TokenError {
     UnknownKey,
     /// The key selected by `kid` does not support the token's algorithm.
     AlgorithmMismatch,
-    /// The signature does not match the key selected by `kid`.
+    /// The signature does not match the secret, or the key selected by `kid`.
     InvalidSignature,
     /// The token has no `kid`, and its signature matches no key.
     NoMatchingKey,
@@ -164,7 +186,7 @@ impl<'de> Visitor<'de> for Claims {
 
 impl Claims {
     /// Returns the issuer and the claims that can identify a caller.
-    fn into_identity(self) -> Result<VerifiedToken, TokenError> {
+    fn into_identity(self, algorithm: Algorithm) -> Result<VerifiedToken, TokenError> {
         let issuer = match self.0.get("iss") {
             None => String::new(),
             Some(Value::String(issuer)) => issuer.clone(),
@@ -177,7 +199,11 @@ impl Claims {
             .into_iter()
             .filter_map(|(name, value)| Some((name, identifying_value(value)?)))
             .collect();
-        Ok(VerifiedToken { issuer, claims })
+        Ok(VerifiedToken {
+            issuer,
+            claims,
+            is_hmac: is_hmac(algorithm),
+        })
     }
 }
 
@@ -207,7 +233,7 @@ pub(crate) fn verify(
     rules: &ClaimRules,
 ) -> Result<VerifiedToken, TokenError> {
     // Keys supplied by the token itself (`jwk`, `jku`, `x5c`) are ignored.
-    let header = parse_header(token)?;
+    let header = parse_header(token, uses_public_key)?;
     let kid = header.kid.as_deref();
 
     let candidates: Vec<_> = keys
@@ -226,7 +252,7 @@ pub(crate) fn verify(
     for key in candidates {
         let decoded = jsonwebtoken::decode::<Claims>(token, &key.public_key, &validation);
         match decoded.map_err(TokenError::from) {
-            Ok(decoded) => return decoded.claims.into_identity(),
+            Ok(decoded) => return decoded.claims.into_identity(header.alg),
             // Another candidate may have signed the token.
             Err(TokenError::InvalidSignature) => {}
             Err(error) => return Err(error),
@@ -239,14 +265,22 @@ pub(crate) fn verify(
     }
 }
 
+fn is_hmac(algorithm: Algorithm) -> bool {
+    algorithm.family() == AlgorithmFamily::Hmac
+}
+
+fn uses_public_key(algorithm: Algorithm) -> bool {
+    ALGORITHMS.contains(&algorithm)
+}
+
 /// Returns the token's header, unless the token is too long or needs something unsupported.
-fn parse_header(token: &[u8]) -> Result<Header, TokenError> {
+fn parse_header(token: &[u8], is_accepted: fn(Algorithm) -> bool) -> Result<Header, TokenError> {
     if token.len() > MAX_TOKEN_BYTES {
         return Err(TokenError::Malformed);
     }
 
     let header = jsonwebtoken::decode_header(token)?;
-    if !ALGORITHMS.contains(&header.alg) {
+    if !is_accepted(header.alg) {
         return Err(TokenError::UnsupportedAlgorithm);
     }
     // No extensions are supported, so any `crit` header must be rejected (RFC 7515 §4.1.11).
@@ -263,9 +297,9 @@ fn parse_header(token: &[u8]) -> Result<Header, TokenError> {
 /// # Errors
 /// Fails if the token cannot be parsed.
 pub(crate) fn unverified_claims(token: &[u8]) -> Result<VerifiedToken, TokenError> {
-    parse_header(token)?;
+    let header = parse_header(token, |alg| is_hmac(alg) || uses_public_key(alg))?;
     let claims: Claims = jsonwebtoken::dangerous::insecure_decode_claims(token)?;
-    claims.into_identity()
+    claims.into_identity(header.alg)
 }
 
 #[cfg(test)]

@@ -28,7 +28,7 @@ use crate::{
     app::rejection_status,
     cli::{derive_id, output::pluralize},
     config::{Settings, format_duration, format_size},
-    jwt::{self, JwksSource, KeySet},
+    jwt::{self, JwksSource, KeySet, TokenError, Trust},
 };
 
 const SHADOW_NOTE: &str = "forwarded unchanged and counted; the result in enforce mode would be:";
@@ -462,17 +462,26 @@ fn authenticate(
         return Err(Rejection::IdentityUnavailable);
     };
 
-    let (claims, note) = match &jwt_settings.jwks {
-        JwksSource::File(path) => {
+    let (claims, note) = match &jwt_settings.trust {
+        Trust::Secret(secret) => (
+            secret.verify(token, &jwt_settings.rules),
+            "the token is verified",
+        ),
+        Trust::Jwks(JwksSource::File(path)) => {
             let text = std::fs::read(path).map_err(|_| Rejection::IdentityUnavailable)?;
             let keys = KeySet::parse(&text).map_err(|_| Rejection::IdentityUnavailable)?;
             let claims = jwt::verify(token, &keys, &jwt_settings.rules);
             (claims, "the token is verified")
         }
-        JwksSource::Url(_) => (
-            jwt::unverified_claims(token),
-            "the token was NOT verified: `explain` does not fetch keys from a jwt.jwks URL",
-        ),
+        Trust::Jwks(JwksSource::Url(_)) => {
+            let claims = match jwt::unverified_claims(token) {
+                Ok(claims) if claims.is_hmac => Err(TokenError::UnsupportedAlgorithm),
+                decoded => decoded,
+            };
+            let note =
+                "the token was NOT verified: `explain` does not fetch keys from a jwt.jwks URL";
+            (claims, note)
+        }
     };
     credentials.token = Some(claims.map_err(jwt::VerifyError::Rejected)?);
 

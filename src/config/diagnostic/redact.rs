@@ -135,6 +135,8 @@ mod tests {
             "hash_key",
             "key",
             "password",
+            "secret",
+            "jwt.secret",
             "sentinel_auth",
             "admin",
         ];

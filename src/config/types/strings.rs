@@ -1,5 +1,5 @@
-//! Values that remain strings once their syntax is checked: names, the admin token, and addresses
-//! that another component parses again.
+//! Values that remain strings once their syntax is checked: names, secrets, and addresses that
+//! another component parses again.
 
 use std::path::PathBuf;
 
@@ -9,7 +9,7 @@ use oncegate_core::idempotency::RouteName;
 use super::address::parse_host_port;
 use crate::{
     config::value::{FromText, ParseError},
-    format_host_port,
+    format_host_port, jwt,
 };
 
 const OTLP_HTTP_PORT: u16 = 4318;
@@ -83,6 +83,21 @@ impl FromText for AdminToken {
             let hint =
                 "use printable ASCII without spaces, such as the output of `openssl rand -hex 32`";
             return Err(ParseError::new(message).hint(hint));
+        }
+
+        Ok(Self(text.to_owned()))
+    }
+}
+
+impl FromText for jwt::Secret {
+    const EXPECTED: &'static str = "a secret";
+    const ERRORS_OMIT_INPUT: bool = true;
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        // Blank text is probably a secret that was never filled in, and anyone could sign with it.
+        if text.trim().is_empty() {
+            let hint = "use the text with which your API signs its tokens";
+            return Err(ParseError::new("the secret is blank").hint(hint));
         }
 
         Ok(Self(text.to_owned()))

@@ -9,8 +9,8 @@ use http::Uri;
 use oncegate_core::idempotency::policy::ScopeSource;
 
 use crate::{
-    config::{file::ConfigFile, sink::Sink, types::JwksLocation},
-    jwt::{self, KeySet},
+    config::{file::ConfigFile, sink::Sink, types::JwksLocation, value::later_span},
+    jwt::{self, KeySet, Trust},
     tls,
 };
 
@@ -22,27 +22,36 @@ pub(super) fn resolve(
     sink: &mut Sink,
 ) -> Option<jwt::Settings> {
     let jwt = &file.jwt;
+    if jwt.jwks.value.is_some() && jwt.secret.value.is_some() {
+        let span = later_span(jwt.jwks.span.as_ref(), jwt.secret.span.as_ref());
+        let message = "`jwt.secret` cannot be combined with `jwt.jwks`";
+        let hint = "keep `secret` if your tokens' `alg` is HS256, HS384 or HS512, and otherwise \
+                    `jwks`; for both kinds, use `scope = [\"forward-auth\"]`";
+        sink.error(span, message).hint(hint);
+        return None;
+    }
+
     let first_use = file
         .scope_sources()
         .find(|source| matches!(source.value, ScopeSource::Jwt(_)))?;
 
-    let Some(location) = &jwt.jwks.value else {
+    let trust = match (&jwt.secret.value, &jwt.jwks.value) {
+        (Some(secret), _) => Ok(Trust::Secret(secret.clone())),
+        (None, Some(JwksLocation::File(path))) => file_source(base_dir.join(path)).map(Trust::Jwks),
+        (None, Some(JwksLocation::Url(uri))) => url_source(uri).map(Trust::Jwks),
         // An invalid value is `None` too, but it has its own error.
-        if !sink.is_invalid(&jwt.jwks) {
+        (None, None) if sink.is_invalid(&jwt.jwks) || sink.is_invalid(&jwt.secret) => return None,
+        (None, None) => {
             let entry = &first_use.value;
-            let message = format!("`{entry}` requires `jwt.jwks` to verify tokens");
-            let hint = "set `jwks = \"https://idp.example/.well-known/jwks.json\"` in `[jwt]`";
+            let message = format!("`{entry}` requires `jwt.jwks` or `jwt.secret` to verify tokens");
+            let hint = "in `[jwt]`, set `jwks = \"https://idp.example/.well-known/jwks.json\"`, or \
+                        `secret = \"${JWT_SIGNING_KEY}\"` for HS256";
             sink.error(first_use.span.clone(), message).hint(hint);
+            return None;
         }
-        return None;
     };
-
-    let source = match location {
-        JwksLocation::File(path) => file_source(base_dir.join(path)),
-        JwksLocation::Url(uri) => url_source(uri),
-    };
-    let jwks = match source {
-        Ok(jwks) => jwks,
+    let trust = match trust {
+        Ok(trust) => trust,
         Err(message) => {
             sink.error(jwt.jwks.span.clone(), message);
             return None;
@@ -54,7 +63,7 @@ pub(super) fn resolve(
         issuer: jwt.issuer.value.clone(),
         audience: audiences.map(|audience| audience.value.clone()).collect(),
     };
-    Some(jwt::Settings { jwks, rules })
+    Some(jwt::Settings { trust, rules })
 }
 
 fn file_source(path: PathBuf) -> Result<jwt::JwksSource, String> {

@@ -20,17 +20,20 @@ use crate::{
     config::{
         Settings,
         de::default_file,
-        file::{ConfigFile, Rules},
+        file::{ConfigFile, Jwt, Rules},
         interpolate::Env,
         sink::Sink,
         types::{Pem, WhenUnknown},
     },
-    jwt,
+    jwt::{JwksSource, Trust},
     report::{ALL_OFF, ALL_OFF_REMEDY},
     store::{Location, RedisEndpoint},
     telemetry::timestamp::{self, format_unix},
     tls::{Client, ExpiryStatus, Validity, server::Server},
 };
+
+/// The shortest key that RFC 7518 §3.2 allows for HS256.
+const MIN_SECRET_BYTES: usize = 32;
 
 pub(super) fn report_warnings(
     file: &ConfigFile,
@@ -82,25 +85,43 @@ fn is_loopback(host: &str) -> bool {
 }
 
 fn check_jwt(file: &ConfigFile, settings: &Settings, sink: &mut Sink) {
-    let jwks = &file.jwt.jwks;
+    let Jwt { jwks, secret, .. } = &file.jwt;
 
-    let Some(jwt_settings) = &settings.jwt else {
-        if jwks.value.is_some() {
-            let message = "`jwt.jwks` has no effect: no scope uses a JWT claim";
-            let hint = "set `scope = [\"jwt:sub\"]`, or remove `jwks`";
-            sink.warning(jwks.span.clone(), message).hint(hint);
+    match settings.jwt.as_ref().map(|jwt| &jwt.trust) {
+        Some(Trust::Jwks(source)) => check_jwks(&file.jwt, source, sink),
+        Some(Trust::Secret(text)) => {
+            if text.0.len() < MIN_SECRET_BYTES {
+                let message = format!("`jwt.secret` is shorter than {MIN_SECRET_BYTES} bytes");
+                let hint = "whoever has one token can try to guess it; give your API and oncegate \
+                            a secret from `openssl rand -hex 32`";
+                sink.warning(secret.span.clone(), message).hint(hint);
+            }
         }
-        return;
-    };
+        None => {
+            let (name, span) = match (&jwks.value, &secret.value) {
+                (Some(_), None) => ("jwks", &jwks.span),
+                (None, Some(_)) => ("secret", &secret.span),
+                // Both together have their own error.
+                (None, None) | (Some(_), Some(_)) => return,
+            };
+            let message = format!("`jwt.{name}` has no effect: no scope uses a JWT claim");
+            let hint = format!("set `scope = [\"jwt:sub\"]`, or remove `{name}`");
+            sink.warning(span.clone(), message).hint(hint);
+        }
+    }
+}
 
-    if jwt_settings.rules.audience.is_empty() {
+fn check_jwks(section: &Jwt, source: &JwksSource, sink: &mut Sink) {
+    let jwks = &section.jwks;
+
+    if section.audience.value.is_empty() {
         let message = "without `jwt.audience`, tokens issued for other services are accepted";
         let hint =
             "set `audience = [\"…\"]` in `[jwt]` to the `aud` claim of tokens issued for this API";
         sink.warning(jwks.span.clone(), message).hint(hint);
     }
 
-    if let jwt::JwksSource::Url(url) = &jwt_settings.jwks
+    if let JwksSource::Url(url) = source
         && url.tls.is_none()
         && !is_loopback(&url.host)
     {

@@ -206,7 +206,8 @@ fn warn_if_unverified_jwt(caller: &Caller) {
             "callers are sending JWTs that oncegate does not verify, so a retry with a refreshed \
              token gets 409 caller-changed instead of a replay, or executes again if the claim \
              that identifies the user (such as `id`) changes with each token; set scope = \
-             [\"jwt:sub\"] and configure [jwt] to verify them, or use scope = [\"forward-auth\"]"
+             [\"jwt:sub\"] (or your tokens' own claims) with jwt.jwks or jwt.secret to verify \
+             them, or use scope = [\"forward-auth\"]"
         );
     }
 }

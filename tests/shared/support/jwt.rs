@@ -152,13 +152,16 @@ pub fn unsigned(header: &str, claims: &str) -> String {
     )
 }
 
-/// Signs a token with HMAC-SHA256.
-pub fn hs256(header: &Value, claims: &Value, secret: &[u8]) -> String {
+/// Signs a token with the HMAC that `header` names, or else with HMAC-SHA256.
+pub fn hmac_token(header: &Value, claims: &Value, secret: &[u8]) -> String {
+    let algorithm = match header["alg"].as_str() {
+        Some("HS384") => hmac::HMAC_SHA384,
+        Some("HS512") => hmac::HMAC_SHA512,
+        _ => hmac::HMAC_SHA256,
+    };
+
     let signed = unsigned(&header.to_string(), &claims.to_string());
-    let tag = hmac::sign(
-        &hmac::Key::new(hmac::HMAC_SHA256, secret),
-        signed.as_bytes(),
-    );
+    let tag = hmac::sign(&hmac::Key::new(algorithm, secret), signed.as_bytes());
     format!("{signed}.{}", URL_SAFE_NO_PAD.encode(tag.as_ref()))
 }
 

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::{assert_compared, jwt_proxy, write_keys};
 use crate::support::{
     client::{Req, Response},
-    jwt::{AUDIENCE, ISSUER, Signer, claims, claims_with, hs256, jwks, now, unsigned},
+    jwt::{AUDIENCE, ISSUER, Signer, claims, claims_with, hmac_token, jwks, now, unsigned},
     proxy::{Proxy, run_cli_in},
     upstream::Upstream,
 };
@@ -142,7 +142,7 @@ fn invalid_tokens(trusted: &Signer, p384: &Signer, rsa: &Signer) -> Vec<(&'stati
         ),
         (
             "HS256 with a public key",
-            hs256(
+            hmac_token(
                 &json!({"alg": "HS256", "kid": "k"}),
                 &good,
                 public.as_bytes(),
@@ -150,7 +150,7 @@ fn invalid_tokens(trusted: &Signer, p384: &Signer, rsa: &Signer) -> Vec<(&'stati
         ),
         (
             "HS256 with the RSA key",
-            hs256(
+            hmac_token(
                 &json!({"alg": "HS256", "kid": "rsa"}),
                 &good,
                 modulus.as_bytes(),
@@ -158,11 +158,11 @@ fn invalid_tokens(trusted: &Signer, p384: &Signer, rsa: &Signer) -> Vec<(&'stati
         ),
         (
             "HS256 with a secret of the key set",
-            hs256(&json!({"alg": "HS256", "kid": "oct"}), &good, b"secret"),
+            hmac_token(&json!({"alg": "HS256", "kid": "oct"}), &good, b"secret"),
         ),
         (
             "ES256 over a secret of the key set",
-            hs256(&json!({"alg": "ES256", "kid": "oct"}), &good, b"secret"),
+            hmac_token(&json!({"alg": "ES256", "kid": "oct"}), &good, b"secret"),
         ),
         ("an untrusted key with a known kid", attacker.token(&good)),
         (

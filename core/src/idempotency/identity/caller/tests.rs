@@ -141,6 +141,7 @@ fn verified(issuer: &str, claims: &[(&str, ClaimValue)]) -> VerifiedIdentity {
         token: Some(VerifiedToken {
             issuer: issuer.to_owned(),
             claims,
+            is_hmac: false,
         }),
         ..VerifiedIdentity::default()
     }

@@ -1,0 +1,193 @@
+//! `jwt.secret`: tokens that are signed with a shared secret.
+
+use serde_json::{Value, json};
+
+use super::show_record;
+use crate::support::{
+    client::Req,
+    jwt::{AUDIENCE, ISSUER, Signer, claims, claims_with, hmac_token, now},
+    proxy::{CliOutput, Proxy, ProxyBuilder, run_cli_in},
+    shadow::{PAY, send_and_count},
+    upstream::Upstream,
+};
+
+/// This has 32 bytes, but fewer characters. Its spaces count too.
+const SECRET: &str = " é-shared-only-with-the-issuer ";
+const OTHER_SECRET: &str = "another-secret-of-sufficient-length";
+
+fn with_secret(upstream: &Upstream, secret: &str) -> ProxyBuilder {
+    Proxy::builder(upstream)
+        .defaults("scope = ['jwt:sub']")
+        .set("jwt", &format!("secret = '{secret}'"))
+}
+
+fn token(claims: &Value, secret: &str) -> String {
+    hmac_token(&json!({"alg": "HS256"}), claims, secret.as_bytes())
+}
+
+fn payment(user: &str, secret: &str) -> Req {
+    Req::pay("k1").auth(&token(&claims(user), secret))
+}
+
+fn run(config: &ProxyBuilder, args: &[&str]) -> CliOutput {
+    config.write();
+    run_cli_in(
+        config.dir(),
+        &[args, &["--config", config.file().to_str().unwrap()]].concat(),
+    )
+}
+
+#[test]
+fn renewed_token_gets_the_replay_with_any_hmac_and_key_id() {
+    let upstream = Upstream::payments();
+    let proxy = with_secret(&upstream, SECRET).start();
+    proxy
+        .send(&payment("alice", SECRET))
+        .expect(201, "", "executed");
+
+    for alg in ["HS256", "HS384", "HS512"] {
+        let header = json!({"alg": alg, "kid": "any"});
+        let renewed = hmac_token(&header, &claims("alice"), SECRET.as_bytes());
+        proxy
+            .send(&Req::pay("k1").auth(&renewed))
+            .expect(201, "", "replayed");
+    }
+    assert_eq!(upstream.executions_total(), 1);
+
+    proxy
+        .send(&payment("bob", SECRET))
+        .expect(201, "", "executed");
+    assert_eq!(upstream.executions_total(), 2);
+}
+
+#[test]
+fn invalid_token_gets_no_replay() {
+    let upstream = Upstream::payments();
+    let proxy = with_secret(&upstream, SECRET)
+        .set("jwt", &format!("issuer = '{ISSUER}'"))
+        .set("jwt", &format!("audience = ['{AUDIENCE}']"))
+        .start();
+    proxy
+        .send(&payment("alice", SECRET))
+        .expect(201, "", "executed");
+
+    let with_claim = |name, value| token(&claims_with("alice", name, value), SECRET);
+    let with_header = |header| hmac_token(&header, &claims("alice"), SECRET.as_bytes());
+    for invalid in [
+        token(&claims("alice"), SECRET.trim()),
+        token(&claims("alice"), ""),
+        Signer::es256("k").token(&claims("alice")),
+        with_header(json!({"alg": "none"})),
+        with_header(json!({"alg": "RS256"})),
+        with_header(json!({"alg": "HS256", "crit": ["b64"]})),
+        with_claim("exp", Value::Null),
+        with_claim("exp", json!(now() - 60)),
+        with_claim("nbf", json!(now() + 600)),
+        with_claim("iss", json!(format!("{ISSUER}other"))),
+        with_claim("aud", json!("other")),
+        with_claim("sub", Value::Null),
+    ] {
+        proxy
+            .send(&Req::pay("k1").auth(&invalid))
+            .expect(401, "caller-unknown", "not-executed");
+    }
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn reload_applies_a_new_secret_and_keeps_the_records() {
+    let upstream = Upstream::payments();
+    let config = with_secret(&upstream, SECRET)
+        .store("file:store.db")
+        .set("log", "level = 'trace'");
+    let proxy = config.start();
+    proxy
+        .send(&payment("alice", SECRET))
+        .expect(201, "", "executed");
+
+    let rotated = config.set("jwt", &format!("secret = '{OTHER_SECRET}'"));
+    proxy.reload(&rotated).unwrap();
+
+    proxy
+        .send(&payment("alice", SECRET))
+        .expect(401, "caller-unknown", "not-executed");
+    proxy
+        .send(&payment("alice", OTHER_SECRET))
+        .expect(201, "", "replayed");
+    assert_eq!(upstream.executions_total(), 1);
+    assert_eq!(
+        [SECRET, OTHER_SECRET].map(|secret| proxy.log_count(secret)),
+        [0, 0]
+    );
+}
+
+#[test]
+fn shadow_mode_shows_a_wrong_secret() {
+    let upstream = Upstream::payments();
+    let proxy = with_secret(&upstream, OTHER_SECRET).route(PAY).start();
+
+    let (status, counts) = send_and_count(&proxy, &payment("alice", SECRET));
+
+    assert_eq!(status, 201);
+    assert_eq!(counts["would_reject"], json!({"caller-unknown": 1}));
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn diagnostics_name_the_mistake_and_mask_the_secret() {
+    let upstream = Upstream::payments();
+    let config = |secret| with_secret(&upstream, secret);
+    let jwks = "jwks = 'https://idp.test/keys'";
+
+    let valid = run(&config(SECRET), &["check"]);
+    assert!(
+        valid.code == 0 && !valid.stderr.contains("jwt"),
+        "{valid:?}"
+    );
+
+    for (config, code, message) in [
+        (config(SECRET.trim_end()), 0, "shorter than 32 bytes"),
+        (config(SECRET).defaults("scope = []"), 0, "has no effect"),
+        (config(SECRET).set("jwt", jwks), 78, "cannot be combined"),
+        (config("").set("jwt", jwks), 0, "without `jwt.audience`"),
+        (config(""), 78, "requires `jwt.jwks` or `jwt.secret`"),
+        (config(" "), 78, "the secret is blank"),
+    ] {
+        let output = run(&config, &["check"]);
+
+        assert!(
+            output.code == code && output.stderr.contains(message),
+            "{output:?}"
+        );
+        assert!(!format!("{output:?}").contains("shared-only"), "{output:?}");
+    }
+}
+
+#[test]
+fn commands_find_the_record_of_a_token() {
+    let upstream = Upstream::payments();
+    let proxy = with_secret(&upstream, SECRET).start();
+    proxy
+        .send(&payment("alice", SECRET))
+        .expect(201, "", "executed");
+    let forwarded = upstream.last_request();
+    let record_id = forwarded.header("idempotency-record-id").unwrap();
+
+    let header = |secret| format!("Authorization: Bearer {}", token(&claims("alice"), secret));
+    let shown = show_record(&proxy, &["--caller", &header(SECRET)]);
+    assert!(shown.stdout.contains(record_id), "{shown:?}");
+
+    let with_jwks = with_secret(&upstream, "").set("jwt", "jwks = 'https://idp.test/keys'");
+    for (config, secret, expected) in [
+        (&proxy.config, SECRET, record_id),
+        (&proxy.config, OTHER_SECRET, "not signed by a trusted key"),
+        (&with_jwks, SECRET, "algorithm is not supported"),
+    ] {
+        let key = "Idempotency-Key: k1";
+        let output = run(
+            config,
+            &["explain", "POST", "/pay", "-H", key, "-H", &header(secret)],
+        );
+        assert!(output.stdout.contains(expected), "{output:?}");
+    }
+}
