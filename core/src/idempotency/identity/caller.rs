@@ -39,7 +39,7 @@ pub use self::{
 use self::{
     credential::{Credential, ScopeValue, all_cookies, scope_values},
     headers::compared_values,
-    jwt::Issuer,
+    jwt::{Issuer, stable_issuer},
 };
 use super::{digest::Digest, key::IdempotencyKey, keyring::HashKey};
 use crate::idempotency::policy::{Anonymous, ForwardAuth, ScopeRules, ScopeSource, Uniqueness};
@@ -137,7 +137,8 @@ impl CallerDigests {
                 match &claims.issuer {
                     Issuer::Text(issuer) => {
                         self.id.part(b"jwt");
-                        self.id.part(issuer.as_bytes());
+                        self.id
+                            .part(stable_issuer(issuer, claims.is_hmac).as_bytes());
                     }
                     Issuer::Other(json) => {
                         self.id.part(b"jwt of an issuer in JSON");
@@ -165,9 +166,14 @@ impl CallerDigests {
                 self.add_to_both(name);
                 self.tag.part(all_names);
             }
-            Credential::VerifiedClaim { issuer, value } => {
+            Credential::VerifiedClaim { token, value } => {
                 self.add_to_both(b"verified jwt");
-                self.add_to_both(issuer.as_bytes());
+
+                // The path of an issuer may name a tenant, so a replay needs all of it.
+                self.id
+                    .part(stable_issuer(&token.issuer, token.is_hmac).as_bytes());
+                self.tag.part(token.issuer.as_bytes());
+
                 self.add_to_both(value.kind().as_bytes());
                 self.add_to_both(value.text().as_bytes());
             }

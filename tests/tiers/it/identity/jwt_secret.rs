@@ -191,3 +191,26 @@ fn commands_find_the_record_of_a_token() {
         assert!(output.stdout.contains(expected), "{output:?}");
     }
 }
+
+#[test]
+fn token_from_another_endpoint_of_the_issuer_does_not_execute_again() {
+    for scope in ["header:Authorization", "jwt:sub"] {
+        let upstream = Upstream::payments();
+        let proxy = with_secret(&upstream, SECRET)
+            .defaults(&format!("scope = ['{scope}']"))
+            .start();
+        let send = |issuer: &str| {
+            let claims = claims_with("alice", "iss", json!(issuer));
+            proxy.send(&Req::pay("k1").auth(&token(&claims, SECRET)))
+        };
+
+        send("https://shop.example/api/login").expect(201, "", "executed");
+        send("https://shop.example/api/refresh").expect(409, "caller-changed", "mismatch");
+        assert_eq!(upstream.executions_total(), 1);
+
+        for other in ["https://other.example/api/login", "keys/a", "keys/b"] {
+            send(other).expect(201, "", "executed");
+        }
+        assert_eq!(upstream.executions_total(), 4);
+    }
+}

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use http::{HeaderMap, HeaderName, header};
 
 use super::{
-    CallerError, ClaimValue, ClientCertificate, UpstreamIdentity, VerifiedIdentity,
+    CallerError, ClaimValue, ClientCertificate, UpstreamIdentity, VerifiedIdentity, VerifiedToken,
     jwt::{self, UnverifiedJwt},
     signed::{self, Signer},
 };
@@ -34,7 +34,7 @@ pub(super) enum Credential<'a> {
     },
     /// The claim of a verified JWT that `scope` lists, which survives a refresh of the token.
     VerifiedClaim {
-        issuer: &'a str,
+        token: &'a VerifiedToken,
         value: &'a ClaimValue,
     },
 }
@@ -133,8 +133,7 @@ fn read_credential<'a>(
         ScopeSource::Jwt(name) => {
             let token = verified.token.as_ref().ok_or(CallerError::Unverified)?;
             let value = token.claim(name).ok_or(CallerError::Unverified)?;
-            let issuer = &token.issuer;
-            Ok(Some(Credential::VerifiedClaim { issuer, value }))
+            Ok(Some(Credential::VerifiedClaim { token, value }))
         }
         ScopeSource::Header(name) if name == header::COOKIE => {
             Ok(all_cookies(headers).and_then(Credential::from_text))

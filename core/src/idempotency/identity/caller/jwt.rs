@@ -24,6 +24,7 @@ pub(super) struct UnverifiedJwt {
     /// The `sub` claim, or a substitute made from claims such as `user_id`. Empty if the token has
     /// neither.
     pub(super) subject: String,
+    pub(super) is_hmac: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -48,6 +49,23 @@ impl Issuer {
     }
 }
 
+/// Returns the part of `issuer` that enters the record ID.
+///
+/// An API that signs its own tokens with an HMAC may name the endpoint that issued each one, such
+/// as `https://shop.example/login` and then `https://shop.example/refresh`. Only the scheme and
+/// authority of such a URL count. Any other issuer counts in full, because it may name a tenant or
+/// the caller.
+pub(super) fn stable_issuer(issuer: &str, is_hmac: bool) -> &str {
+    if is_hmac
+        && let Some((scheme, rest)) = issuer.split_once("://")
+        && (scheme.eq_ignore_ascii_case("http") || scheme.eq_ignore_ascii_case("https"))
+        && let Some(authority_length) = rest.find(['/', '?'])
+    {
+        return &issuer[..scheme.len() + "://".len() + authority_length];
+    }
+    issuer
+}
+
 /// Parses a header or cookie value that ends with a JWT, such as `TOKEN`, `DPoP TOKEN` or
 /// `Token token="TOKEN"`.
 ///
@@ -67,10 +85,7 @@ pub(super) fn parse_unverified(credential: &[u8]) -> Option<UnverifiedJwt> {
         return None;
     }
 
-    let header = without_scheme(scheme_and_header)?;
-
-    // The header is decoded only to check that the credential is a JWT.
-    decode_object::<AnyObject>(header)?;
+    let is_hmac = names_hmac(without_scheme(scheme_and_header)?)?;
     let claims = decode_object::<Claims>(payload)?;
 
     let subject = if let Value::String(subject) = claims.sub
@@ -87,7 +102,17 @@ pub(super) fn parse_unverified(credential: &[u8]) -> Option<UnverifiedJwt> {
     Some(UnverifiedJwt {
         issuer: Issuer::from_claim(claims.iss),
         subject,
+        is_hmac,
     })
+}
+
+/// Returns whether the `alg` of an encoded header is an HMAC (RFC 7518 §3.2), or `None` if the
+/// header is not a JSON object.
+fn names_hmac(header: &[u8]) -> Option<bool> {
+    match decode_object(header) {
+        Some(Header { alg }) => Some(matches!(alg.as_str(), "HS256" | "HS384" | "HS512")),
+        None => decode_object(header).map(|AnyObject {}| false),
+    }
 }
 
 /// Removes Base64 padding, which some issuers add, such as AWS load balancers.
@@ -116,6 +141,11 @@ pub(super) fn strip_bearer(authorization: &[u8]) -> Option<&[u8]> {
         return None;
     }
     Some(rest.trim_ascii_start())
+}
+
+#[derive(Deserialize)]
+struct Header {
+    alg: String,
 }
 
 #[derive(Deserialize)]

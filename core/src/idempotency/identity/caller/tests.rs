@@ -1013,12 +1013,53 @@ fn unusual_but_well_formed_jwt_is_parsed() {
         let expected = UnverifiedJwt {
             issuer: Issuer::Text("i".to_owned()),
             subject: "7".to_owned(),
+            is_hmac: false,
         };
         assert_eq!(
             jwt::parse_unverified(value.as_bytes()),
             Some(expected),
             "{case}"
         );
+    }
+}
+
+#[test]
+fn only_an_http_issuer_loses_its_path_and_query() {
+    for (issuer, stable) in [
+        ("https://shop.test/api/login", "https://shop.test"),
+        ("HTTP://shop.test:81?next=/é", "HTTP://shop.test:81"),
+        ("https://shop.test", "https://shop.test"),
+        ("spiffe://shop.test/alice", "spiffe://shop.test/alice"),
+        ("consumers/alice", "consumers/alice"),
+    ] {
+        assert_eq!(jwt::stable_issuer(issuer, true), stable);
+    }
+}
+
+#[test]
+fn path_of_an_issuer_changes_the_record_id_unless_the_token_has_an_hmac() {
+    let issuers = ["https://shop.test/login", "https://shop.test/refresh"];
+
+    for (alg, is_hmac) in [
+        ("HS256", true),
+        ("HS384", true),
+        ("HS512", true),
+        ("RS256", false),
+    ] {
+        let unverified = issuers.map(|issuer| {
+            let payload = format!(r#"{{"iss":"{issuer}","sub":"7"}}"#);
+            authorized(&token(&format!(r#"{{"alg":"{alg}"}}"#), &payload, "s"))
+        });
+        let verified = issuers.map(|issuer| {
+            let mut identity = verified(issuer, &[("sub", text_claim("7"))]);
+            identity.token.as_mut().unwrap().is_hmac = is_hmac;
+            identify_verified(&rules([claim("sub")]), &[], &identity).unwrap()
+        });
+
+        for [first, renewed] in [unverified, verified] {
+            assert_eq!(record_id(&first) == record_id(&renewed), is_hmac, "{alg}");
+            assert_ne!(first.tag, renewed.tag, "{alg}");
+        }
     }
 }
 
