@@ -4,7 +4,9 @@
 //! address is up, there is an `outage`, and protected requests `wait`. `availability` keeps all of
 //! that under one lock.
 //!
-//! None of this decides whether a request may execute. That still takes a claim.
+//! A request still needs a claim to execute, but probes rely on [`Availability::times_down`]. An
+//! API that is going down may deny an operation that it has executed, so a probe's "not found"
+//! counts only while that number has not changed.
 
 mod address;
 mod availability;

@@ -3,36 +3,51 @@
 use std::{sync::Arc, time::Duration};
 
 use http::StatusCode;
+use tokio::time::Instant;
 
 use super::request::{Answer, CheckResult, SLOW_AFTER};
 use crate::upstream::Endpoint;
 
 /// An address is not up until its first check has ended or turned out to be slow. From then on,
-/// each answer that differs from the previous one marks it up or down. A trial can therefore
-/// overrule an answer for as long as that stays the same.
+/// each answer marks it up or down. It is also up while it gets the *overruled* answer, which a
+/// trial has disproved.
 #[derive(Debug)]
 pub(super) struct Address {
     pub(super) endpoint: Arc<Endpoint>,
-    is_up: bool,
+    is_marked_up: bool,
     answer: Option<Answer>,
     is_slow: bool,
     /// Whether the check has ever got a 2xx, which shows that its path exists.
     has_passed: bool,
+    /// Since when every answer has been a 2xx.
+    passing_since: Option<Instant>,
 }
 
 impl Address {
     pub(super) fn new(endpoint: Arc<Endpoint>) -> Self {
         Self {
             endpoint,
-            is_up: false,
+            is_marked_up: false,
             answer: None,
             is_slow: false,
             has_passed: false,
+            passing_since: None,
         }
     }
 
-    pub(super) fn is_up(&self) -> bool {
-        self.is_up
+    pub(super) fn is_up(&self, overruled: Option<&Answer>) -> bool {
+        self.is_marked_up || overruled.is_some_and(|answer| self.fails_with(answer))
+    }
+
+    /// Returns whether the address is marked down, and `answer` is its latest.
+    pub(super) fn fails_with(&self, answer: &Answer) -> bool {
+        !self.is_marked_up && self.answer.as_ref() == Some(answer)
+    }
+
+    /// Returns for how long every answer has been a 2xx.
+    pub(super) fn passing_for(&self) -> Duration {
+        self.passing_since
+            .map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Returns what an operator should see of the checks, if there has been one. A failure matters
@@ -54,12 +69,6 @@ impl Address {
         self.answer.as_ref().filter(|last| !last.is_unreachable())
     }
 
-    /// Returns the failing answer in spite of which the address is up, if any.
-    pub(super) fn overruled_answer(&self) -> Option<&Answer> {
-        let answer = self.answer.as_ref()?;
-        (self.is_up && self.is_failure(answer)).then_some(answer)
-    }
-
     fn is_failure(&self, answer: &Answer) -> bool {
         match answer.status() {
             // A server that has not deployed the application yet answers 404 to everything.
@@ -72,21 +81,24 @@ impl Address {
     /// Forgets the answers, which belong to another `health_uri`. Without one, the address is up.
     pub(super) fn reset(&mut self, is_checked: bool) {
         *self = Self {
-            is_up: self.is_up || !is_checked,
+            is_marked_up: self.is_marked_up || !is_checked,
             ..Self::new(Arc::clone(&self.endpoint))
         };
     }
 
     /// Records what a check has got after running for `elapsed`.
-    pub(super) fn record(&mut self, answer: Answer, elapsed: Duration) {
+    pub(super) fn record(&mut self, answer: Answer, elapsed: Duration, overruled: Option<&Answer>) {
         self.is_slow = elapsed >= SLOW_AFTER && !answer.is_unreachable();
         self.has_passed |= answer.is_success();
 
         if answer == Answer::Slow {
             self.record_slow_check();
         } else if self.answer.as_ref() != Some(&answer) {
-            self.log_change(&answer);
-            self.is_up = !self.is_failure(&answer);
+            self.log_change(&answer, overruled);
+            self.is_marked_up = !self.is_failure(&answer);
+            self.passing_since = answer
+                .is_success()
+                .then(|| self.passing_since.unwrap_or_else(Instant::now));
             self.answer = Some(answer);
         }
     }
@@ -94,21 +106,23 @@ impl Address {
     /// A slow check marks nothing down, because a busy API causes it too.
     fn record_slow_check(&mut self) {
         match self.answer {
-            None => self.is_up = true,
+            None => self.is_marked_up = true,
             // This check has connected, so the address can have a trial.
             Some(Answer::Unreachable(_)) => self.answer = Some(Answer::Slow),
             Some(Answer::Status(_) | Answer::ConnectionLost | Answer::Slow) => {}
         }
     }
 
-    fn log_change(&self, answer: &Answer) {
+    fn log_change(&self, answer: &Answer, overruled: Option<&Answer>) {
         let address = &self.endpoint;
-        let was_down = !self.is_up && self.answer.is_some();
+        let was_down = !self.is_up(overruled) && self.answer.is_some();
         let was_passing = self.answer.as_ref().is_none_or(Answer::is_success);
 
         if self.is_failure(answer) {
-            if !was_down {
-                tracing::warn!(%address, health_check = %answer, "an upstream address is down");
+            if overruled == Some(answer) {
+                self.log_overruled(answer);
+            } else if !was_down {
+                self.log_down(answer);
             }
         } else if !answer.is_success() {
             tracing::warn!(
@@ -120,13 +134,12 @@ impl Address {
         }
     }
 
-    /// Marks the address up if its check gets the `answer` that a trial has disproved.
-    pub(super) fn overrule(&mut self, answer: &Answer) {
-        if self.is_up || self.answer.as_ref() != Some(answer) {
-            return;
-        }
+    pub(super) fn log_down(&self, answer: &Answer) {
+        let address = &self.endpoint;
+        tracing::warn!(%address, health_check = %answer, "an upstream address is down");
+    }
 
-        self.is_up = true;
+    pub(super) fn log_overruled(&self, answer: &Answer) {
         tracing::warn!(
             address = %self.endpoint, health_check = %answer,
             "an upstream address is up, because a trial was executed although the health check \
@@ -152,7 +165,7 @@ mod tests {
 
         let mut address = Address::new(endpoint.into());
         for answer in answers {
-            address.record(answer, Duration::ZERO);
+            address.record(answer, Duration::ZERO, None);
         }
         address
     }
@@ -160,7 +173,7 @@ mod tests {
     #[test]
     fn each_answer_marks_the_address_up_or_down() {
         let mut address = after([]);
-        assert!(!address.is_up());
+        assert!(!address.is_up(None));
 
         for (answer, is_up) in [
             (Answer::Slow, true),
@@ -176,8 +189,8 @@ mod tests {
             (status(404), false),
             (status(400), true),
         ] {
-            address.record(answer.clone(), Duration::ZERO);
-            assert_eq!(address.is_up(), is_up, "{answer}");
+            address.record(answer.clone(), Duration::ZERO, None);
+            assert_eq!(address.is_up(None), is_up, "{answer}");
         }
     }
 
@@ -186,10 +199,10 @@ mod tests {
         let mut address = after([status(200), status(404)]);
 
         address.reset(true);
-        assert!(!address.is_up());
+        assert!(!address.is_up(None));
 
-        address.record(status(404), Duration::ZERO);
-        assert!(address.is_up());
+        address.record(status(404), Duration::ZERO, None);
+        assert!(address.is_up(None));
     }
 
     #[test]
@@ -201,8 +214,8 @@ mod tests {
             (status(200), SLOW_AFTER, true, Answer::Slow),
             (status(200), Duration::ZERO, true, status(200)),
         ] {
-            address.record(answer, elapsed);
-            assert_eq!(address.is_up(), is_up);
+            address.record(answer, elapsed, None);
+            assert_eq!(address.is_up(None), is_up);
             assert_eq!(address.result().unwrap().answer, reported);
         }
     }
@@ -211,15 +224,15 @@ mod tests {
     fn trial_overrules_an_answer_until_a_later_one_differs() {
         let mut address = after([status(500), Answer::Slow]);
         assert_eq!(address.disputable_answer(), Some(&status(500)));
-        address.overrule(&status(500));
+        let overruled = Some(&status(500));
 
         for answer in [status(500), Answer::Slow, status(500)] {
-            address.record(answer, Duration::ZERO);
-            assert!(address.is_up());
+            address.record(answer, Duration::ZERO, overruled);
+            assert!(address.is_up(overruled));
         }
 
-        address.record(status(502), Duration::ZERO);
-        assert!(!address.is_up());
+        address.record(status(502), Duration::ZERO, overruled);
+        assert!(!address.is_up(overruled));
     }
 
     #[test]
@@ -228,11 +241,11 @@ mod tests {
 
         let mut address = after([REFUSED, Answer::Slow]);
         let answer = address.disputable_answer().unwrap().clone();
-        address.overrule(&answer);
-        address.record(Answer::Slow, SLOW_AFTER);
-        assert!(address.is_up());
+        let overruled = Some(&answer);
+        address.record(Answer::Slow, SLOW_AFTER, overruled);
+        assert!(address.is_up(overruled));
 
-        address.record(REFUSED, Duration::ZERO);
-        assert!(!address.is_up());
+        address.record(REFUSED, Duration::ZERO, overruled);
+        assert!(!address.is_up(overruled));
     }
 }

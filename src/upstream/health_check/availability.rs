@@ -1,4 +1,6 @@
 //! The shared state of the health checks: the addresses, the current outage and the waiters.
+//!
+//! Probes rely on `times_down`, so it must count every way in which an address goes down.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,6 +20,10 @@ use super::{
 };
 use crate::upstream::{Endpoint, HealthUri, Settings};
 
+/// How long one address's checks must all get a 2xx to end the overruling. A single 2xx is not
+/// enough, because a broken check may pass now and then.
+const CHECK_WORKS_AFTER: Duration = Duration::from_secs(8);
+
 /// Which addresses are up, and who waits for one. It outlasts reloads.
 #[derive(Debug, Default)]
 pub(crate) struct Availability {
@@ -29,6 +35,9 @@ struct State {
     health_uri: Option<HealthUri>,
     try_duration: Duration,
     addresses: Vec<Address>,
+    /// The failing answer that a trial has disproved. It applies to every address, because one that
+    /// gets it later would have no trial while the others are up.
+    overruled: Option<Answer>,
     /// Rotates the addresses among waiters and trials.
     turn: usize,
     times_down: u64,
@@ -51,14 +60,22 @@ impl Availability {
 
     /// Returns whether `endpoint` is up. So is one that nothing checks.
     pub(in crate::upstream) fn is_up(&self, endpoint: &Endpoint) -> bool {
-        let mut state = self.state.lock();
-        state.find(endpoint).is_none_or(|address| address.is_up())
+        let state = self.state.lock();
+        let address = state
+            .addresses
+            .iter()
+            .find(|address| *address.endpoint == *endpoint);
+        address.is_none_or(|address| address.is_up(state.overruled.as_ref()))
     }
 
     /// Returns the addresses that are up, beginning with another one each time.
     pub(in crate::upstream) fn up_in_turn(&self) -> Vec<Arc<Endpoint>> {
-        let if_up = |address: &Address| address.is_up().then(|| Arc::clone(&address.endpoint));
-        self.state.lock().in_turn(if_up)
+        let mut state = self.state.lock();
+        let up = state
+            .up()
+            .map(|address| Arc::clone(&address.endpoint))
+            .collect();
+        state.in_turn(up)
     }
 
     /// Returns how often any address has gone down so far.
@@ -96,7 +113,11 @@ impl Availability {
             }
 
             let is_checked = settings.health_uri.is_some();
-            if !is_checked || settings.health_uri != state.health_uri {
+            let has_new_uri = is_checked && settings.health_uri != state.health_uri;
+            if has_new_uri {
+                state.end_overruling();
+            }
+            if has_new_uri || !is_checked {
                 for address in &mut state.addresses {
                     address.reset(is_checked);
                 }
@@ -110,23 +131,19 @@ impl Availability {
     /// Records what a check of `endpoint` has got after running for `elapsed`.
     pub(super) fn record_check(&self, endpoint: &Endpoint, answer: Answer, elapsed: Duration) {
         self.update(|state| {
-            // Otherwise an address that restarts, or whose check passes once, would stay down for
-            // as long as the others are up, because there is no trial then.
-            let is_overruled = |other: &Address| other.overruled_answer() == Some(&answer);
-            let is_disproved = state.addresses.iter().any(is_overruled);
-
+            let overruled = state.overruled.clone();
             let Some(address) = state.find(endpoint) else {
                 return;
             };
 
-            let was_up = address.is_up();
-            address.record(answer.clone(), elapsed);
-            if is_disproved {
-                address.overrule(&answer);
-            }
+            let is_success = answer.is_success();
+            let was_up = address.is_up(overruled.as_ref());
+            address.record(answer, elapsed, overruled.as_ref());
 
-            if was_up && !address.is_up() {
+            if was_up && !address.is_up(overruled.as_ref()) {
                 state.times_down += 1;
+            } else if is_success && address.passing_for() >= CHECK_WORKS_AFTER {
+                state.end_overruling();
             }
         });
     }
@@ -170,11 +187,15 @@ impl Availability {
             return Next::WaitUntil(due);
         }
 
-        let disputable = state.in_turn(|address| {
-            let answer = address.disputable_answer()?;
-            Some((Arc::clone(&address.endpoint), answer.clone()))
-        });
-        let Some((endpoint, answer)) = disputable.into_iter().next() else {
+        let disputable = state
+            .addresses
+            .iter()
+            .filter_map(|address| {
+                let answer = address.disputable_answer()?;
+                Some((Arc::clone(&address.endpoint), answer.clone()))
+            })
+            .collect();
+        let Some((endpoint, answer)) = state.in_turn(disputable).into_iter().next() else {
             return Next::WaitForChange;
         };
 
@@ -201,11 +222,7 @@ impl Availability {
             match trial.result {
                 TrialResult::Unused if outage == trial.after => state.outage = Some(trial.before),
                 TrialResult::Unused | TrialResult::Failed => {}
-                TrialResult::Succeeded => {
-                    for address in &mut state.addresses {
-                        address.overrule(&trial.answer);
-                    }
-                }
+                TrialResult::Succeeded => state.overrule(&trial.answer),
             }
         });
     }
@@ -215,8 +232,14 @@ impl Availability {
         let mut state = self.state.lock();
         change(&mut state);
 
+        if let Some(answer) = &state.overruled
+            && state.failing_with(answer).next().is_none()
+        {
+            state.overruled = None;
+        }
+
         let now = Instant::now();
-        if !state.addresses.iter().any(Address::is_up) {
+        if state.up().next().is_none() {
             state.outage.get_or_insert(Outage::begin(now));
             if let Some((_, wakeup)) = state.queue.trial_candidate() {
                 wakeup.notify_one();
@@ -234,10 +257,41 @@ impl State {
         addresses.find(|address| *address.endpoint == *endpoint)
     }
 
-    /// Returns what `select` makes of the addresses, beginning with another one each time.
-    fn in_turn<T>(&mut self, select: impl Fn(&Address) -> Option<T>) -> Vec<T> {
-        let mut selected: Vec<_> = self.addresses.iter().filter_map(select).collect();
+    fn up(&self) -> impl Iterator<Item = &Address> {
+        self.addresses
+            .iter()
+            .filter(|address| address.is_up(self.overruled.as_ref()))
+    }
 
+    fn failing_with(&self, answer: &Answer) -> impl Iterator<Item = &Address> {
+        self.addresses
+            .iter()
+            .filter(|address| address.fails_with(answer))
+    }
+
+    fn overrule(&mut self, answer: &Answer) {
+        for address in self.failing_with(answer) {
+            address.log_overruled(answer);
+        }
+        self.overruled = Some(answer.clone());
+    }
+
+    /// Lets the addresses that get the overruled answer go down.
+    fn end_overruling(&mut self) {
+        let Some(answer) = self.overruled.take() else {
+            return;
+        };
+
+        for address in &self.addresses {
+            if address.fails_with(&answer) {
+                address.log_down(&answer);
+                self.times_down += 1;
+            }
+        }
+    }
+
+    /// Rotates a selection of the addresses, so that it begins with another one each time.
+    fn in_turn<T>(&mut self, mut selected: Vec<T>) -> Vec<T> {
         if let Some(first) = self.turn.checked_rem(selected.len()) {
             selected.rotate_left(first);
             self.turn = self.turn.wrapping_add(1);
@@ -280,13 +334,7 @@ mod tests {
         /// Returns an API with an address for each status, and a `try_duration` of 8 seconds.
         fn answering(statuses: &[u16]) -> Self {
             let target = |index: usize| Target::Unix(index.to_string().into());
-            let settings = Settings {
-                health_uri: Some(HealthUri {
-                    target: PathAndQuery::from_static("/"),
-                    origin: None,
-                }),
-                ..settings(target(0))
-            };
+            let settings = checking(Some("/"));
 
             let api = Self {
                 availability: Arc::default(),
@@ -326,6 +374,16 @@ mod tests {
 
         fn is_trial_due(&self) -> bool {
             self.trial().now_or_never().is_some()
+        }
+    }
+
+    fn checking(path: Option<&'static str>) -> Settings {
+        Settings {
+            health_uri: path.map(|path| HealthUri {
+                target: PathAndQuery::from_static(path),
+                origin: None,
+            }),
+            ..settings(Target::Unix("api".into()))
         }
     }
 
@@ -451,6 +509,52 @@ mod tests {
             api.check(index, status(code));
             assert_eq!(api.availability.is_up(&api.endpoints[index]), is_up);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn overruling_ends_once_an_address_has_got_only_2xx_for_8_seconds() {
+        let api = Api::answering(&[503, 503, 503]);
+        api.trial().await.finish(TrialResult::Succeeded);
+
+        for (seconds, code) in [(0, 200), (7, 503), (1, 200), (7, 301), (1, 200), (7, 204)] {
+            sleep(SECOND * seconds).await;
+            api.check(0, status(code));
+        }
+        sleep(SECOND).await;
+        api.check(0, Answer::Slow);
+        assert_eq!(api.availability.up_in_turn().len(), 3);
+        assert_eq!(api.availability.times_down(), 0);
+
+        api.check(0, status(200));
+        api.check(1, status(503));
+        assert_eq!(api.availability.up_in_turn(), api.endpoints[..1]);
+        assert_eq!(api.availability.times_down(), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn overruled_addresses_go_down_if_a_reload_sets_another_uri() {
+        for (path, times_down) in [(Some("/"), 0), (Some("/other"), 2), (None, 0)] {
+            let api = Api::answering(&[503, 503]);
+            api.trial().await.finish(TrialResult::Succeeded);
+
+            api.availability
+                .set_addresses(&api.endpoints, &checking(path));
+
+            assert_eq!(api.availability.times_down(), times_down);
+            assert_eq!(api.availability.is_outage(), times_down > 0);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn overruling_ends_when_its_last_address_is_removed() {
+        let api = Api::answering(&[503, 502]);
+        api.trial().await.finish(TrialResult::Succeeded);
+
+        api.availability
+            .set_addresses(&api.endpoints[1..], &checking(Some("/")));
+        api.check(1, status(503));
+
+        assert!(api.availability.is_outage());
     }
 
     #[tokio::test(start_paused = true)]

@@ -420,6 +420,27 @@ fn trial_overrules_every_address_whose_check_gets_the_same_status() {
 }
 
 #[test]
+fn broken_address_goes_down_again_once_the_check_of_another_passes() {
+    let apis = [
+        Api::start(503, pay),
+        Api::start(503, |exchange| exchange.respond(500, &[], b"")),
+    ];
+    let [working, broken] = &apis;
+    let builder = working.builder().set("upstream", &urls(&apis));
+    let proxy = builder.set("upstream", "try_duration = '0s'").start();
+    proxy.wait_until("both checks", || proxy.log_count(DOWN) == 2);
+    proxy.send(&Req::pay("trial")).expect(201, "", "executed");
+
+    working.health.store(200, SeqCst);
+    proxy.wait_until("the end of the overruling", || proxy.log_count(DOWN) == 3);
+
+    for key in ["k1", "k2", "k3", "k4"] {
+        proxy.send(&Req::pay(key)).expect(201, "", "executed");
+    }
+    assert_eq!((working.payments().len(), broken.payments().len()), (5, 0));
+}
+
+#[test]
 fn stored_redirect_is_a_successful_trial() {
     let api = Api::start(500, |exchange| {
         exchange.respond(303, &[("location", "/orders/1")], b"");
