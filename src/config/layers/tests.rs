@@ -472,7 +472,7 @@ error: `8080` has no host
 2 | --listen 8080
   |          ^^^^
   |
-  = help: did you mean `127.0.0.1:8080`?
+  = help: use `0.0.0.0:8080` for all interfaces, or `127.0.0.1:8080` for this machine only
 
 error: the URL has no valid HOST:PORT
  --> command line:3:9

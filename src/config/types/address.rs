@@ -26,7 +26,7 @@ const IPV4_MAPPED_PREFIX_LEN: u8 = 96;
 
 impl FromText for ListenAddress {
     const EXPECTED: &'static str =
-        "an address like \"127.0.0.1:8080\" or \"unix:/run/oncegate.sock\"";
+        "an address like \"0.0.0.0:8080\" or \"unix:/run/oncegate.sock\"";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
         if let Some(path) = text.strip_prefix("unix:") {
@@ -140,10 +140,7 @@ pub(super) fn parse_host_port(
     };
 
     if host.is_empty() {
-        let hint = format!(
-            "use `0.0.0.0:{port}` for all interfaces, or `127.0.0.1:{port}` for this machine only"
-        );
-        return Err(ParseError::new(format!("`{text}` has no host")).hint(hint));
+        return Err(missing_host_error(text, port));
     }
 
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._:".contains(&byte);
@@ -190,13 +187,17 @@ fn parse_port(text: &str) -> Result<u16, ParseError> {
 /// Returns the error for an address that consists only of `host`. A number was probably meant as
 /// the port.
 fn incomplete_address_error(text: &str, host: &str) -> ParseError {
-    let is_number = !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_digit());
-    if is_number {
-        let hint = format!("did you mean `127.0.0.1:{host}`?");
-        ParseError::new(format!("`{text}` has no host")).hint(hint)
-    } else {
-        ParseError::new(format!("`{text}` has no port")).hint("use HOST:PORT")
+    match parse_digits(host) {
+        Some(port) => missing_host_error(text, port),
+        None => ParseError::new(format!("`{text}` has no port")).hint("use HOST:PORT"),
     }
+}
+
+fn missing_host_error(text: &str, port: u16) -> ParseError {
+    let hint = format!(
+        "use `0.0.0.0:{port}` for all interfaces, or `127.0.0.1:{port}` for this machine only"
+    );
+    ParseError::new(format!("`{text}` has no host")).hint(hint)
 }
 
 /// Parses a number like [`str::parse`], but rejects a sign.

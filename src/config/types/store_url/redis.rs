@@ -140,7 +140,8 @@ fn split_url<'t>(
         return Err(ParseError::new(message).hint(syntax_hint));
     };
     if url.contains(['?', '#']) {
-        let hint = "percent-encode a `?` or `#` in a password: `%3F`, `%23`";
+        let hint = "remove the options, such as `?family=0`, and percent-encode a `?` or `#` in a \
+                    password: `%3F`, `%23`";
         return Err(ParseError::new("the URL must not have a query or fragment").hint(hint));
     }
 

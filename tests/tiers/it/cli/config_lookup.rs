@@ -271,6 +271,26 @@ fn empty_store_variable_is_an_error_unless_a_flag_or_the_file_names_a_store() {
 }
 
 #[test]
+fn hints_for_the_values_of_a_hosting_platform_work_in_the_image() {
+    let dir = tempfile::tempdir().unwrap();
+
+    for (name, value, hint) in [
+        ("ONCEGATE_LISTEN", ":8080", "0.0.0.0:8080"),
+        ("ONCEGATE_LISTEN", "8080", "0.0.0.0:8080"),
+        ("ONCEGATE_STORE", "redis://a?family=0", "remove the options"),
+    ] {
+        let variables = [("ONCEGATE_DEFAULTS", "container"), (name, value)];
+        let output = run_cli_with_env(dir.path(), &["run"], &variables);
+
+        assert!(
+            output.code == 78 && output.stderr.contains(hint),
+            "{output:?}"
+        );
+        assert!(!output.stderr.contains("127.0.0.1"), "{output:?}");
+    }
+}
+
+#[test]
 fn reload_needs_an_explicit_store_in_kubernetes() {
     let upstream = Upstream::payments();
     let builder = Proxy::builder(&upstream).env("KUBERNETES_SERVICE_HOST", "10.0.0.1");
