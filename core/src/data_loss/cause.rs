@@ -33,7 +33,8 @@ pub enum LossCause {
     Evicted,
     /// The Redis clock jumped forward, expiring records early.
     #[error(
-        "the Redis clock jumped forward by more than a minute, so records expired early: configure \
+        "the Redis clock jumped forward by more than a minute, so records may have expired early. \
+         That is harmless if a paused VM has resumed, as when a laptop wakes. Otherwise, configure \
          the host to slew its clock instead of stepping it"
     )]
     ClockJump,

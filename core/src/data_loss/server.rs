@@ -152,6 +152,16 @@ mod tests {
     }
 
     #[test]
+    fn paused_vm_counts_as_a_clock_jump_whose_message_names_it() {
+        let mut history = history_after(clock(100), Eviction::Forbidden);
+
+        let loss = history.observe(clock(221), 2 * SECOND, Eviction::Forbidden);
+
+        assert_eq!(loss, Some(ClockJump));
+        assert!(ClockJump.to_string().contains("harmless if a paused VM"));
+    }
+
+    #[test]
     fn only_a_forward_clock_jump_is_data_loss() {
         // At the first poll, the Redis clock showed 100 s. It may gain 60 s on the local clock.
         for (server_secs, local_elapsed_secs, expected) in [
