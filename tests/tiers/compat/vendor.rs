@@ -215,6 +215,14 @@ fn throttled_call_is_sent_again_with_the_aws_route() {
     }));
     assert_eq!(attempt(), "ThrottlingException");
 
+    // Services such as SNS answer in XML, of which this client reports only the status.
+    vendor.api.set_script(Script::on_request(|exchange| {
+        let error = br#"<ErrorResponse xmlns="http://sns.amazonaws.com/doc/2010-03-31/">
+            <Error><Type>Sender</Type><Code>Throttling</Code></Error></ErrorResponse>"#;
+        exchange.respond(400, &[("Content-Type", "text/xml")], error);
+    }));
+    assert_eq!(attempt(), "400");
+
     vendor.serve_messages();
     assert_eq!([attempt(), attempt()], ["sms_1"; 2]);
     assert_eq!(vendor.api.executions_total(), 1);
