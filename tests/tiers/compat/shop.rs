@@ -15,14 +15,21 @@ pub(crate) struct Shop {
     server: Option<Server>,
     port: ReservedPort,
     dir: TempDir,
+    variables: Vec<(&'static str, String)>,
 }
 
 impl Shop {
     pub(crate) fn start() -> Self {
+        Self::with_variables(Vec::new())
+    }
+
+    /// Starts the application with further environment variables.
+    pub(crate) fn with_variables(variables: Vec<(&'static str, String)>) -> Self {
         let mut shop = Self {
             server: None,
             port: ReservedPort::new(),
             dir: tempfile::tempdir().unwrap(),
+            variables,
         };
         shop.restart();
         shop
@@ -56,6 +63,7 @@ impl Shop {
                 "--bind",
                 &self.port.address.to_string(),
             ])
+            .envs(self.variables.clone())
             .env("DJANGO_SETTINGS_MODULE", "shop.settings")
             .env("SHOP_STATE_DIR", self.dir.path());
         self.server = Some(Server::start(&mut gunicorn, self.port.address));
@@ -63,7 +71,11 @@ impl Shop {
 
     /// Returns the configuration of a proxy in front of the application.
     pub(crate) fn proxy(&self) -> ProxyBuilder {
-        ProxyBuilder::new(&format!("http://{}", self.port.address))
+        ProxyBuilder::new(&self.url())
+    }
+
+    pub(crate) fn url(&self) -> String {
+        format!("http://{}", self.port.address)
     }
 
     /// Returns the number of payments made. Payment N has the ID `pay_N`.

@@ -34,3 +34,6 @@ LOGGING = {
     "handlers": {"stderr": {"class": "logging.StreamHandler", "level": "ERROR"}},
     "root": {"handlers": ["stderr"]},
 }
+
+# The test of a guide adds the settings that the guide prints.
+exec(os.environ.get("SHOP_SETTINGS", ""))
