@@ -13,7 +13,7 @@ use oncegate_core::{
             stamp::Insertion,
         },
         message::{JsonPointer, Message},
-        policy::{BodyFormat, KeySource, ScopeRules, ScopeSource},
+        policy::{Anonymous, BodyFormat, KeySource, ScopeRules, ScopeSource},
         protocol::rejection::Rejection,
         record::reference,
     },
@@ -592,17 +592,20 @@ fn fingerprint_inputs(policy: &Policy, request: &ExplainRequest) -> String {
 /// Returns the status, problem type and reason of a rejection, such as `400 key-missing (…)`.
 fn describe_rejection(rejection: &Rejection, policy: &Policy) -> String {
     let status = rejection_status(rejection, policy).as_u16();
-    let reason = rejection_reason(rejection);
+    let reason = rejection_reason(rejection, policy);
     format!("{status} {} ({reason})", rejection.label())
 }
 
 /// Explains a rejection. Rejections that need a running proxy or a store never occur in `explain`,
 /// so only their label is returned.
-fn rejection_reason(rejection: &Rejection) -> String {
+fn rejection_reason(rejection: &Rejection, policy: &Policy) -> String {
     let reason = match rejection {
         Rejection::KeyMissing => "the route has key.required = true, but the request has no key",
         Rejection::KeyInvalid(KeyError::Pattern) => "the key does not match key.pattern",
         Rejection::KeyInvalid(error) => &format!("the key is invalid: {error}"),
+        Rejection::CallerUnknown if policy.scope.anonymous == Anonymous::Share => {
+            "anonymous = \"share\" does not apply to a request with cookies or an unnamed certificate"
+        }
         Rejection::CallerUnknown => {
             "the request has no credential listed in `scope`; add one with -H or --client-cert"
         }

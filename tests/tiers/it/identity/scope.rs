@@ -138,7 +138,10 @@ fn anonymous_share_rejects_requests_with_cookies() {
 #[test]
 fn visitor_is_not_told_to_add_a_cookie_that_the_scope_lists() {
     let upstream = Upstream::payments();
-    for anonymous in ["reject", "share"] {
+    for (anonymous, remedy) in [
+        ("reject", "cookie:session. Sign in"),
+        ("share", "resend it without cookies"),
+    ] {
         let proxy = Proxy::builder(&upstream)
             .defaults("scope = ['cookie:session']")
             .defaults(&format!("anonymous = '{anonymous}'"))
@@ -147,7 +150,7 @@ fn visitor_is_not_told_to_add_a_cookie_that_the_scope_lists() {
         let response = proxy.send(&Req::post("/pay").key("k1").header("Cookie", "theme=dark"));
         response.expect(400, "caller-unknown", "not-executed");
         let text = response.text();
-        assert!(text.contains("cookie:session. Sign in"), "{text}");
+        assert!(text.contains(remedy), "{text}");
         assert!(!text.contains("must add"), "{text}");
     }
     assert_eq!(upstream.executions_total(), 0);
