@@ -100,6 +100,13 @@ impl FromText for jwt::Secret {
             return Err(ParseError::new("the secret is blank").hint(hint));
         }
 
+        // Anyone could sign with a path or a public key too.
+        if text.starts_with("file:") || text.contains("-----BEGIN ") {
+            let message = "the secret looks like a path or a PEM key";
+            let hint = "read a file with `${file:PATH}`; public keys belong in `jwt.jwks`";
+            return Err(ParseError::new(message).hint(hint));
+        }
+
         Ok(Self(text.to_owned()))
     }
 }

@@ -152,6 +152,8 @@ fn diagnostics_name_the_mistake_and_mask_the_secret() {
         (config("").set("jwt", jwks), 0, "without `jwt.audience`"),
         (config(""), 78, "requires `jwt.jwks` or `jwt.secret`"),
         (config(" "), 78, "the secret is blank"),
+        (config("file:/run/secret"), 78, "looks like a path"),
+        (config("-----BEGIN PUBLIC KEY-----"), 78, "or a PEM key"),
     ] {
         let output = run(&config, &["check"]);
 
