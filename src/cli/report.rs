@@ -219,7 +219,7 @@ fn reason_hint(reason: &str) -> &'static str {
     match reason {
         "key-reused" => " (same key, different request)",
         "key-missing" => " (key.required)",
-        "caller-unknown" => " (none of the credentials listed in `scope`)",
+        "caller-unknown" => " (no credential listed in `scope`, or an invalid token)",
         "caller-changed" => " (key first used with a different credential or tenant header)",
         "outcome-unknown" => " (the original may or may not have executed)",
         "request-too-large" => " (max_request_body)",
