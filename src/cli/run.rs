@@ -21,6 +21,9 @@ use crate::{
 /// A flag overrides an ONCEGATE_* variable, which overrides the configuration file. No file is
 /// needed: `oncegate run --upstream http://127.0.0.1:9000` protects every POST and PATCH that has
 /// an Idempotency-Key, and stores responses in a file in the working directory.
+///
+/// Set ONCEGATE_LOG=debug to log each step of a request. The levels are error, warn, info (the
+/// default), debug and trace.
 #[derive(clap::Args)]
 pub(super) struct Args {
     /// Configuration file [default: $ONCEGATE_CONFIG, ./oncegate.toml, then without --upstream

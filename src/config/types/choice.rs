@@ -65,8 +65,8 @@ impl FromText for tracing::Level {
     const CHOICES: &'static [&'static str] = &["error", "warn", "info", "debug", "trace"];
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        // `Level::from_str` also accepts numbers and uppercase names.
-        if !Self::CHOICES.contains(&text) {
+        // `Level::from_str` also accepts numbers.
+        if !Self::CHOICES.contains(&text.to_ascii_lowercase().as_str()) {
             return Err(unknown_choice(text, Self::CHOICES));
         }
 
