@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::{
     ConfigSnapshot, Proxy,
     reply::{IdempotencyStatus, problem::ProblemType},
-    request::{InboundHead, RequestContext, client, is_trusted},
+    request::{InboundHead, RequestContext, client, is_trusted, is_unread_key_header},
 };
 use crate::telemetry::{
     metrics::{AnswerKind, RequestOutcome, RouteMetrics},
@@ -33,6 +33,9 @@ const REQUEST_ID: &str = "x-request-id";
 const TRACEPARENT: &str = "traceparent";
 
 const MAX_REQUEST_ID_LENGTH: usize = 128;
+
+/// A shorter value of a header that the route does not read, such as `X-Idempotent: 1`, is no key.
+const MIN_UNREAD_KEY_LENGTH: usize = 8;
 
 /// Time a request spent waiting, by cause.
 #[derive(Clone, Copy, Debug, Default)]
@@ -362,9 +365,16 @@ impl ClientIds {
 }
 
 /// Returns every value that the client sent in the route's key sources, whether or not it is a
-/// valid key. Returns `None` if the body may contain a key that has not been extracted.
+/// valid key, and in other headers that look like one. Returns `None` if the body may contain a key
+/// that has not been extracted.
 fn sent_keys(rules: &KeyRules, request: &Parts, admission: &Admission) -> Option<Vec<Vec<u8>>> {
     let mut keys = Vec::new();
+    for (name, value) in &request.headers {
+        if value.len() >= MIN_UNREAD_KEY_LENGTH && is_unread_key_header(rules, name) {
+            keys.push(value.as_bytes().to_vec());
+        }
+    }
+
     for field in rules.fields() {
         match field {
             FieldSource::Header(name) => {

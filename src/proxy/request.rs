@@ -14,7 +14,9 @@ use std::{
 use http::{HeaderMap, HeaderName, Request, Uri, Version, header, request::Parts};
 use http_body_util::BodyExt;
 use oncegate_core::{
-    idempotency::{CancelHeader, Overload, RequestHead, message::request::remove_headers},
+    idempotency::{
+        CancelHeader, Overload, RequestHead, message::request::remove_headers, policy::KeyRules,
+    },
     routes::Route,
 };
 
@@ -263,6 +265,16 @@ fn warn_about_untrusted_peer(config: &ConfigSnapshot, peer: IpAddr, request_head
 /// underscores, such as `X_Forwarded_For`, is dropped from every peer, so trust would not help.
 fn needs_trust(name: &HeaderName) -> bool {
     headers::is_forwarding(name) && !name.as_str().contains('_')
+}
+
+/// Returns whether `name` suggests an idempotency key, as `X-Idempotency-Key` does.
+pub(super) fn is_key_like(name: &HeaderName) -> bool {
+    name.as_str().contains("idempoten")
+}
+
+/// Returns whether `name` suggests an idempotency key, but is not in `key.sources`.
+pub(super) fn is_unread_key_header(rules: &KeyRules, name: &HeaderName) -> bool {
+    is_key_like(name) && rules.headers().all(|source| source != name)
 }
 
 /// Returns the view of the request head that is routed and fingerprinted. The path and query are

@@ -5,7 +5,7 @@ use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-use http::{HeaderMap, HeaderName, Method, StatusCode};
+use http::{HeaderMap, Method, StatusCode};
 use oncegate_core::{
     idempotency::{
         RecordId, RequestDetails, RouteName,
@@ -19,6 +19,7 @@ use oncegate_core::{
 use parking_lot::Mutex;
 
 use crate::{
+    proxy::request::is_key_like,
     report::{Finding, Requests, RouteReport, requests},
     telemetry::{
         LogLimiter,
@@ -59,9 +60,8 @@ impl RouteObservations {
 
     /// Remembers a header such as `X-Idempotency-Key`, of a request in which no key was found.
     pub(crate) fn record_key_like_header(&self, headers: &HeaderMap) {
-        let mut names = headers.keys().map(HeaderName::as_str);
-        if let Some(name) = names.find(|name| name.contains("idempoten")) {
-            self.state.lock().key_like_headers.add(name);
+        if let Some(name) = headers.keys().find(|name| is_key_like(name)) {
+            self.state.lock().key_like_headers.add(name.as_str());
         }
     }
 
