@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::{
     ConfigSnapshot, Proxy,
-    reply::{IdempotencyStatus, problem::ProblemType},
+    reply::{IdempotencyStatus, problem::Problem},
     request::{InboundHead, RequestContext, client, is_trusted, is_unread_key_header},
 };
 use crate::telemetry::{
@@ -25,6 +25,8 @@ use crate::telemetry::{
     otlp::{RequestInfo, RequestSpan, ResponseInfo},
     trace_context::{TraceContext, TraceId},
 };
+
+const TARGET: &str = "oncegate::access";
 
 /// A longer path is cut to this many characters.
 const MAX_PATH_LENGTH: usize = 1024;
@@ -84,6 +86,8 @@ pub(crate) struct AccessLog {
     pub(super) outcome: RequestOutcome,
     idempotency_status: Option<IdempotencyStatus>,
     problem: Option<&'static str>,
+    /// Why the request has its `problem` or, without one, why it is unprotected.
+    pub(super) cause: Option<&'static str>,
     /// Time since the request's existing record was last written.
     pub(super) age: Option<Duration>,
     pub(super) timings: Timings,
@@ -120,11 +124,17 @@ impl AccessLog {
             outcome: RequestOutcome::Abandoned,
             idempotency_status: None,
             problem: None,
+            cause: None,
             age: None,
             timings: Timings::default(),
             status: None,
             bytes: 0,
         }
+    }
+
+    /// Returns whether the log level lets the line be written.
+    pub(crate) fn is_enabled() -> bool {
+        tracing::enabled!(target: TARGET, tracing::Level::INFO)
     }
 
     /// Records the route, and the client's IDs unless they would reveal the key. If the route or
@@ -170,9 +180,10 @@ impl AccessLog {
         self.client_ids.trace.map(|context| context.trace)
     }
 
-    pub(super) fn set_problem(&mut self, problem: ProblemType, outcome: RequestOutcome) {
+    pub(super) fn set_problem(&mut self, problem: &Problem, outcome: RequestOutcome) {
         self.outcome = outcome;
-        self.problem = Some(problem.into());
+        self.problem = Some(problem.kind.into());
+        self.cause = problem.cause;
     }
 
     /// Counts the answer for the report, once its outcome and `Idempotency-Status` are set.
@@ -270,7 +281,7 @@ impl AccessLog {
 
     fn write(&self, total: Duration) {
         tracing::info!(
-            target: "oncegate::access",
+            target: TARGET,
             client = self.client.map(tracing::field::display),
             method = %self.method,
             route = self.route.as_ref().map_or("-", |route| &*route.name.0),
@@ -278,6 +289,7 @@ impl AccessLog {
             status = self.status.map(|status| status.as_u16()),
             outcome = self.logged_outcome(),
             problem = self.problem,
+            cause = self.cause,
             cancellation = self.is_cancellation.then_some(true),
             age_seconds = self.age.map(seconds),
             record_id = self.record_id.map(tracing::field::display),
@@ -307,10 +319,11 @@ impl Drop for AccessLog {
         histogram.observe(total);
 
         // A disconnect during the upload still produces an error response. The client never
-        // receives that response, so its status and problem type are left out.
+        // receives that response, so its status and problem are left out.
         if self.outcome == RequestOutcome::Abandoned {
             self.status = None;
             self.problem = None;
+            self.cause = None;
         }
         self.write(total);
 

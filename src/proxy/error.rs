@@ -5,7 +5,7 @@ use std::time::Duration;
 use http::{HeaderMap, StatusCode, request::Parts};
 use oncegate_core::{
     idempotency::{
-        Overload, Policy, Rejection, UnknownReason, WallMillis, policy::OnUnknown,
+        NotStored, Overload, Policy, Rejection, UnknownReason, WallMillis, policy::OnUnknown,
         protocol::rejection::retry_after,
     },
     routes::Route,
@@ -19,7 +19,7 @@ use super::{
     limits,
     reply::{
         IdempotencyStatus, Reply,
-        problem::{Problem, ProblemType, detail},
+        problem::{Problem, ProblemType, cause, detail},
     },
     request::{RequestContext, validate::ProtocolError},
 };
@@ -31,6 +31,11 @@ pub(super) enum ProxyError {
     /// The idempotency rules or a limit reject the request.
     #[from]
     Rejected(Rejection),
+    /// Like `Rejected`, with a more exact cause for the log than `rejection` holds.
+    RejectedBecause {
+        rejection: Rejection,
+        cause: &'static str,
+    },
     #[from]
     Protocol(ProtocolError),
     /// The client disconnected while waiting for another request with its key. `started_at` is when
@@ -93,9 +98,9 @@ impl ProxyError {
 
     fn outcome(&self) -> RequestOutcome {
         match self {
-            Self::Rejected(rejection) | Self::Settling { rejection, .. } => {
-                RequestOutcome::from_rejection(rejection)
-            }
+            Self::Rejected(rejection)
+            | Self::RejectedBecause { rejection, .. }
+            | Self::Settling { rejection, .. } => RequestOutcome::from_rejection(rejection),
             Self::Protocol(_) => RequestOutcome::Invalid,
             Self::ClientDisconnected { .. } => RequestOutcome::Abandoned,
             Self::StillRunning | Self::NoResponse(_) | Self::ResponseTruncated { .. } => {
@@ -108,6 +113,9 @@ impl ProxyError {
     fn to_problem(&self, policy: &Policy, headers: &HeaderMap) -> Problem {
         match self {
             Self::Rejected(rejection) => Problem::rejection(rejection, policy, headers),
+            Self::RejectedBecause { rejection, cause } => {
+                Problem::rejection(rejection, policy, headers).with_cause(cause)
+            }
             Self::Settling {
                 rejection,
                 remaining,
@@ -136,13 +144,15 @@ impl ProxyError {
                 "A response is stored for this idempotency key, but the authorization check \
                  required to replay it could not be completed. This request was not executed; \
                  retry with the same key.",
-            ),
+            )
+            .with_cause("the `replay.authorize` request failed"),
             Self::AuthorizationTimedOut => Problem::new(
                 ProblemType::UpstreamTimeout,
                 "A response is stored for this idempotency key, but the authorization check \
                  required to replay it timed out. This request was not executed; retry with the \
                  same key.",
-            ),
+            )
+            .with_cause("the `replay.authorize` request timed out"),
         }
     }
 }
@@ -154,6 +164,7 @@ fn still_running(policy: &Policy) -> Problem {
     Problem::new(ProblemType::OutcomeUnknown, detail)
         .with_status(StatusCode::GATEWAY_TIMEOUT)
         .with_title("Outcome not yet known")
+        .with_cause(cause::RESPONSE_TIMEOUT)
         .with_idempotency_status(IdempotencyStatus::InProgress)
         .with_retry_after(retry_after(policy.response_timeout))
 }
@@ -191,6 +202,7 @@ fn response_truncated(
     Problem::new(ProblemType::ResponseNotStored, detail)
         .with_status(StatusCode::BAD_GATEWAY)
         .with_title("Upstream response incomplete")
+        .with_cause(cause::not_stored(NotStored::Broken))
         .with_idempotency_status(idempotency_status)
         .with_member("original_status", Some(json!(original_status.as_u16())))
 }
@@ -206,7 +218,7 @@ pub(super) async fn problem_reply(
     access: &mut AccessLog,
 ) -> Reply {
     let problem = problem.with_record_id(access.record_id);
-    access.set_problem(problem.kind, outcome);
+    access.set_problem(&problem, outcome);
 
     // Do not wait for the rest of a body that has already timed out.
     let is_timeout = problem.kind == ProblemType::RequestTimeout;

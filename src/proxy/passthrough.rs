@@ -94,7 +94,7 @@ pub(super) async fn forward(
         Ok(head) => head,
         Err(error) => {
             let problem = Problem::protocol_error(error);
-            access.set_problem(problem.kind, RequestOutcome::Invalid);
+            access.set_problem(&problem, RequestOutcome::Invalid);
             let response = problem.into_response(&context.config.settings.problem_base);
             return ForwardResult {
                 response,
@@ -329,7 +329,7 @@ fn problem_response(
         NoResponse::Failed(_) | NoResponse::TimedOut => RequestOutcome::Passthrough,
     };
     let problem = reason.report_as_problem(&context.proxy, progress);
-    access.set_problem(problem.kind, logged_outcome);
+    access.set_problem(&problem, logged_outcome);
 
     // HTTP/2 does not allow a `Connection` header (RFC 9113 §8.2.2).
     let must_close = problem.close && context.inbound.parts.version != Version::HTTP_2;

@@ -23,7 +23,9 @@ use super::{
     passthrough::{self, ForwardResult},
     protect::{identify, protect},
     reply::{
-        IdempotencyStatus, Reply, add_idempotency_headers, cors::CorsRequest, problem::Problem,
+        IdempotencyStatus, Reply, add_idempotency_headers,
+        cors::CorsRequest,
+        problem::{Problem, cause},
     },
     request::{
         RequestContext,
@@ -127,6 +129,7 @@ pub(crate) async fn respond(
     };
 
     if context.inbound.validated.is_final_recipient {
+        access.cause = Some("`Max-Forwards` is 0");
         let reply = final_recipient_reply();
         return finish_unrouted(reply, &context.config, &context.inbound.parts, access);
     }
@@ -181,7 +184,11 @@ pub(crate) async fn respond(
             );
             return Box::pin(forwarding).await;
         }
-        Admission::Passthrough(_) => {
+        Admission::Passthrough(reason) => {
+            if AccessLog::is_enabled() {
+                access.cause = Some(cause::unprotected(reason, &route, &context));
+            }
+
             let upload = Resumed::new(buffered, upload).boxed_unsync();
             let ForwardResult { response, .. } =
                 passthrough::forward(&mut context, upload, upgrade, access).await;

@@ -34,6 +34,7 @@ use super::{
     limits,
     passthrough::{self, ForwardOutcome, ForwardResult},
     protect::identify::{self, Identified, from_request, with_forward_auth},
+    reply::problem::cause,
     request::{self, InboundHead, RequestContext, key_forwarding},
 };
 use crate::upstream::Destination;
@@ -113,6 +114,7 @@ pub(super) async fn forward(
     let (sender, receiver) = oneshot::channel();
     let upload = start_observer(context, Arc::clone(&route), key, upload, receiver);
     let inbound = Arc::clone(&context.inbound);
+    access.cause = Some(cause::shadowed(&route));
 
     let ForwardResult { response, outcome } =
         passthrough::forward(context, upload, upgrade, access).await;

@@ -4,7 +4,7 @@
 mod record_io;
 
 use oncegate_core::idempotency::{
-    Overload, Rejection, StoredResponse,
+    NotStored, Overload, Rejection, State, StoreFailure, StoredBody, StoredResponse,
     protocol::acquire::{Acquire, Event, ProbeOutcome, Situation, Step, UpstreamAccess},
 };
 use tokio::time::Instant;
@@ -12,7 +12,10 @@ use tokio::time::Instant;
 use self::record_io::{Handover, KeyQuota, RecordIo};
 use super::{claim::ClaimGuard, operation::Operation};
 use crate::{
-    proxy::{access_log::AccessLog, error::ProxyError, limits, request::RequestContext},
+    proxy::{
+        access_log::AccessLog, error::ProxyError, limits, reply::problem::cause,
+        request::RequestContext,
+    },
     runtime::boot_time::BootTime,
     upstream::{Destination, WaitState},
 };
@@ -91,8 +94,10 @@ impl<'a> Acquirer<'a> {
         // This is how long the outcome had been unknown at the latest read. A rejection uses it to
         // tell the client when to retry.
         let mut unknown_for = None;
+        let mut causes = SeenCauses::default();
 
         loop {
+            causes.observe(&event);
             if let Event::Found(current) = &event {
                 unknown_for = current.as_ref().and_then(|current| current.unknown_for());
                 access.age = current.as_ref().map(|current| current.idle);
@@ -133,7 +138,9 @@ impl<'a> Acquirer<'a> {
                 Step::Release => Box::pin(io.release()).await,
                 Step::Replay(response) => return Ok(Acquired::Stored(response)),
                 Step::Bypass => return Ok(Acquired::Bypass),
-                Step::Reject(rejection) => return Err(io.reject(rejection, unknown_for)),
+                Step::Reject(rejection) => {
+                    return Err(causes.add_to(io.reject(rejection, unknown_for)));
+                }
             };
         }
     }
@@ -199,5 +206,38 @@ impl<'a> Acquirer<'a> {
         }
 
         None
+    }
+}
+
+/// What the store's replies have shown, and a [`Rejection`] does not hold.
+#[derive(Default)]
+struct SeenCauses {
+    store_failure: Option<StoreFailure>,
+    not_stored: Option<NotStored>,
+}
+
+impl SeenCauses {
+    fn observe(&mut self, event: &Event) {
+        if let Event::StoreFailed(failure) = event {
+            self.store_failure = Some(*failure);
+        } else if let Event::Found(Some(current)) = event
+            && let State::Completed(response) = &current.record.state
+            && let StoredBody::NotStored(reason) = response.body
+        {
+            self.not_stored = Some(reason);
+        }
+    }
+
+    fn add_to(&self, error: ProxyError) -> ProxyError {
+        let ProxyError::Rejected(rejection) = error else {
+            return error;
+        };
+
+        let cause = match (&rejection, self.store_failure, self.not_stored) {
+            (Rejection::StoreUnavailable, Some(failure), _) => cause::store_failure(failure),
+            (Rejection::ResponseNotStored { .. }, _, Some(reason)) => cause::not_stored(reason),
+            _ => return rejection.into(),
+        };
+        ProxyError::RejectedBecause { rejection, cause }
     }
 }

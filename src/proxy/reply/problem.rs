@@ -4,6 +4,7 @@
 //! executed, and whether to retry, in at most three sentences. It must never include stored data or
 //! another caller's data. Advice for the operator belongs in `docs/troubleshooting.md`.
 
+pub(crate) mod cause;
 pub(crate) mod detail;
 mod problem_type;
 
@@ -38,6 +39,8 @@ pub(crate) struct Problem {
     pub(crate) kind: ProblemType,
     title: &'static str,
     detail: Cow<'static, str>,
+    /// The cause for the access log, if `kind` has several.
+    pub(crate) cause: Option<&'static str>,
     pub(crate) idempotency_status: IdempotencyStatus,
     headers: HeaderList,
     /// The extension members of the document (RFC 9457 §3.2), such as `record_id`.
@@ -83,6 +86,7 @@ impl Problem {
             kind,
             title,
             detail: detail.into(),
+            cause: None,
             idempotency_status: IdempotencyStatus::NotExecuted,
             headers: Vec::new(),
             members: Map::new(),
@@ -93,6 +97,14 @@ impl Problem {
     #[must_use]
     pub(crate) fn with_title(self, title: &'static str) -> Self {
         Self { title, ..self }
+    }
+
+    #[must_use]
+    pub(crate) fn with_cause(self, cause: &'static str) -> Self {
+        Self {
+            cause: Some(cause),
+            ..self
+        }
     }
 
     #[must_use]
@@ -167,7 +179,7 @@ impl Problem {
     }
 
     pub(crate) fn rejection(rejection: &Rejection, policy: &Policy, headers: &HeaderMap) -> Self {
-        match rejection {
+        let problem = match rejection {
             Rejection::KeyMissing => {
                 Self::new(ProblemType::KeyMissing, detail::key_missing(policy))
             }
@@ -240,6 +252,11 @@ impl Problem {
             Rejection::Draining => {
                 Self::unavailable(ProblemType::Draining, detail::DRAINING).closing_connection()
             }
+        };
+
+        Self {
+            cause: cause::rejection(rejection, policy, headers),
+            ..problem
         }
     }
 
@@ -260,7 +277,7 @@ impl Problem {
 
     fn request_invalid(description: &'static str) -> Self {
         let detail = format!("The request is invalid: {description}.");
-        Self::new(ProblemType::RequestInvalid, detail)
+        Self::new(ProblemType::RequestInvalid, detail).with_cause(description)
     }
 
     fn unavailable(kind: ProblemType, detail: impl Into<Cow<'static, str>>) -> Self {
@@ -280,13 +297,7 @@ impl Problem {
     /// Returns a 401 for a missing or invalid Bearer token on a route with a `jwt:` scope (RFC 6750
     /// §3).
     fn unauthenticated(reason: TokenRejection) -> Self {
-        let description = match reason {
-            TokenRejection::Missing => "no token was sent",
-            TokenRejection::Invalid(description) => description,
-            TokenRejection::MissingClaim => {
-                "the claim that identifies the caller is missing, or is not a string or integer"
-            }
-        };
+        let description = detail::invalid_token(reason);
 
         // A request without a token gets no error code (RFC 6750 §3.1).
         let mut challenge = "Bearer realm=\"oncegate\"".to_owned();

@@ -132,8 +132,9 @@ pub enum InvalidRequest {
     Http(&'static str),
 }
 
-/// The reason a cancellation cannot be honoured. The messages are sent to clients.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+/// The reason a cancellation cannot be honoured. Clients get the message, and the log the name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum CancelRejection {
     /// The header is repeated, misspelled or has another value.
     #[display("the header must be sent once, exactly as `Idempotency-Cancel: true`")]

@@ -3,7 +3,7 @@
 
 use http::{HeaderMap, header};
 use oncegate_core::idempotency::{
-    FieldSource, InvalidRequest, Overload, Policy, WallMillis,
+    FieldSource, InvalidRequest, Overload, Policy, TokenRejection, WallMillis,
     identity::{
         caller::{compared_headers, is_credential_header},
         key::KeyError,
@@ -228,6 +228,16 @@ pub(super) fn identity_unavailable(policy: &Policy) -> String {
     };
 
     format!("{cause}. This request was not executed; retry with the same idempotency key.")
+}
+
+pub(super) fn invalid_token(reason: TokenRejection) -> &'static str {
+    match reason {
+        TokenRejection::Missing => "no token was sent",
+        TokenRejection::Invalid(description) => description,
+        TokenRejection::MissingClaim => {
+            "the claim that identifies the caller is missing, or is not a string or integer"
+        }
+    }
 }
 
 pub(super) fn invalid_request(reason: InvalidRequest) -> &'static str {

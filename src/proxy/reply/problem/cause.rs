@@ -1,0 +1,145 @@
+//! The `cause` field of the access log, for unprotected requests and for the problem types that
+//! have several causes.
+//!
+//! Operators read these phrases. They are `&'static str`, so they cannot quote a request.
+
+use http::HeaderMap;
+use oncegate_core::{
+    idempotency::{
+        NotStored, Overload, PassthroughReason, Policy, Rejection, StoreFailure,
+        identity::key::KeyError,
+    },
+    routes::Route,
+};
+
+use super::detail;
+use crate::proxy::request::{RequestContext, is_unread_key_header};
+
+pub(crate) const RESPONSE_TIMEOUT: &str = "no response within `response_timeout`";
+
+/// Returns `None` if `rejection` says no more than its problem type.
+pub(super) fn rejection(
+    rejection: &Rejection,
+    policy: &Policy,
+    headers: &HeaderMap,
+) -> Option<&'static str> {
+    Some(match rejection {
+        Rejection::KeyMissing => key_missing(policy, headers),
+        Rejection::KeyInvalid(error) => key_invalid(*error),
+        Rejection::CallerUnknown => "the request has no credential that `scope` lists",
+        Rejection::CallerUnverified(reason) => detail::invalid_token(*reason),
+        Rejection::IdentityUnavailable => {
+            match (&policy.scope.forward_auth, policy.scope.requires_jwt()) {
+                (None, _) => "the JWT keys are unavailable",
+                (Some(_), false) => "the forward-auth request failed",
+                (Some(_), true) => "the JWT keys are unavailable, or forward-auth failed",
+            }
+        }
+        Rejection::RequestInvalid(reason) => detail::invalid_request(*reason),
+        Rejection::OutcomeUnknown { since: Some(_) } => "an earlier attempt may have executed",
+        Rejection::OutcomeUnknown { since: None } => store_failure(StoreFailure::Unreadable),
+        Rejection::ResponseNotStored { .. } => "the response cannot be replayed to this request",
+        Rejection::CancelUnsupported(reason) => reason.into(),
+        Rejection::StoreUnavailable => "a store operation failed",
+        Rejection::TooManyConflicts => "the record changed during every claim attempt",
+        Rejection::RecordDisappeared => "the record disappeared",
+        Rejection::UpstreamUnreachable => "no address is up and accepts the request",
+        Rejection::Overloaded(limit) => overloaded(*limit),
+        Rejection::CallerChanged
+        | Rejection::RequestTimeout
+        | Rejection::RequestTooLarge { .. }
+        | Rejection::KeyReused
+        | Rejection::InProgress { .. }
+        | Rejection::Cancelled
+        | Rejection::Draining => return None,
+    })
+}
+
+pub(crate) fn unprotected(
+    reason: PassthroughReason,
+    route: &Route,
+    context: &RequestContext,
+) -> &'static str {
+    let request = &context.inbound.parts;
+    let lists_method = |route: &Route| {
+        route.template().is_some() && route.policy.methods.contains(&request.method)
+    };
+
+    match reason {
+        PassthroughReason::Off if route.template().is_some() => "the route is off",
+        PassthroughReason::Off if context.config.routes.all().any(lists_method) => {
+            "no route matches the request"
+        }
+        PassthroughReason::Off => "no route lists the method",
+        PassthroughReason::Method => "the method is not protected",
+        PassthroughReason::Preflight => "a CORS preflight is never protected",
+        PassthroughReason::Grpc => "gRPC is not supported",
+        PassthroughReason::NoKey => key_missing(&route.policy, &request.headers),
+        PassthroughReason::Undecided => "the request has no key, and `when` cannot be tested",
+        PassthroughReason::NotObserved => shadowed(route),
+    }
+}
+
+pub(crate) fn shadowed(route: &Route) -> &'static str {
+    match route.template() {
+        Some(_) => "the route is in shadow mode",
+        None => "no route matches the request, and [defaults] is in shadow mode",
+    }
+}
+
+fn key_missing(policy: &Policy, headers: &HeaderMap) -> &'static str {
+    if headers
+        .keys()
+        .any(|name| is_unread_key_header(&policy.key, name))
+    {
+        "the key is in a header that `key.sources` does not list"
+    } else {
+        "the request has no key"
+    }
+}
+
+fn key_invalid(error: KeyError) -> &'static str {
+    match error {
+        KeyError::RepeatedHeader => "the key's header is repeated",
+        KeyError::Malformed => "the key is not a single string",
+        KeyError::Empty => "the key is empty",
+        KeyError::TooLong { .. } => "the key exceeds `key.max_length`",
+        KeyError::Charset => "the key is not printable ASCII",
+        KeyError::UnquotedSpace => "the key has an unquoted space",
+        KeyError::Pattern => "the key does not match `key.pattern`",
+        KeyError::ControlCharacter => "the key has a control character",
+        KeyError::Unreadable(_) => "a field of `key.sources` or `when` cannot be read",
+        KeyError::NotNormalized => "the body cannot be normalized for `request-hash`",
+    }
+}
+
+fn overloaded(limit: Overload) -> &'static str {
+    match limit {
+        Overload::BodyMemory => "`limits.body_memory` is reached",
+        Overload::UpstreamConnections => "`upstream.max_connections` is reached",
+        Overload::Executions => "`max_executions` is reached",
+        Overload::NewKeys => "`limits.new_keys_per_caller` is reached",
+        Overload::StoreSpace => "the store is nearly full",
+        Overload::StaleClaims => "too little of the lease was left to send the request",
+    }
+}
+
+pub(crate) fn store_failure(failure: StoreFailure) -> &'static str {
+    match failure {
+        StoreFailure::Unreachable => "the store is unreachable",
+        StoreFailure::Refused => "the store is full, busy, read-only or suspended",
+        StoreFailure::UnsafeClaim => "the store may have lost records",
+        StoreFailure::Indeterminate => "the store did not confirm the operation",
+        StoreFailure::Unreadable => "the record is unreadable",
+        StoreFailure::MemoryLimit => overloaded(Overload::BodyMemory),
+    }
+}
+
+pub(crate) fn not_stored(reason: NotStored) -> &'static str {
+    match reason {
+        NotStored::TooLarge => "the response was too large to store",
+        NotStored::Streamed => "the response was too slow to store",
+        NotStored::Broken => "the response was incomplete",
+        NotStored::Resolved => "the record was resolved without a response",
+    }
+}
