@@ -23,6 +23,7 @@ pub(crate) mod headers;
 mod health_check;
 mod http1;
 mod http2;
+mod last_address;
 mod local_ports;
 mod permits;
 mod settings;
@@ -49,6 +50,7 @@ pub(crate) use self::{
     error::{ConnectError, SendError, SendState},
     health_check::{Availability, Monitor, Trial, TrialResult, WaitState},
     http1::tracked_io::WriteProgress,
+    last_address::LastAddress,
     permits::UpstreamPermit,
     settings::{ForwardedStyle, HealthUri, HostPolicy, HttpVersion, Origin, Settings, Target},
 };
@@ -348,16 +350,23 @@ impl Upstream {
         freshness: Freshness,
         purpose: Purpose,
     ) -> Result<Connection, ConnectError> {
-        self.checkout_at(&Destination::Any, freshness, purpose)
-            .await
+        self.checkout_at(
+            &Destination::Any,
+            freshness,
+            purpose,
+            &LastAddress::default(),
+        )
+        .await
     }
 
-    /// Like [`checkout`](Self::checkout), for only the addresses in `destination`.
+    /// Like [`checkout`](Self::checkout), for only the addresses in `destination`. Sets
+    /// `last_address` to each address that it tries, and after a failure to that of the error.
     pub(crate) async fn checkout_at(
         &self,
         destination: &Destination,
         freshness: Freshness,
         purpose: Purpose,
+        last_address: &LastAddress,
     ) -> Result<Connection, ConnectError> {
         // Most requests reuse a connection, and should not pay for a large future. The block drops
         // its variables before the `await`, and the future that connects is boxed.
@@ -383,9 +392,10 @@ impl Upstream {
                 && let Some(idle) = endpoint.take_idle(requirements, requirements.started)
             {
                 self.set_unreachable(false);
+                last_address.set(endpoint);
                 return Ok(Connection::reused(idle, endpoint));
             }
-            Box::pin(self.connect_to_any(destination, chosen, requirements))
+            Box::pin(self.connect_to_any(destination, chosen, requirements, last_address))
         };
 
         let result = connecting.await;
@@ -460,6 +470,7 @@ impl Upstream {
         destination: &Destination,
         chosen: Option<Arc<Endpoint>>,
         requirements: Requirements,
+        last_address: &LastAddress,
     ) -> Result<Connection, ConnectError> {
         let started = tokio::time::Instant::from_std(requirements.started);
         let deadline = started + self.settings.connect_timeout;
@@ -474,6 +485,7 @@ impl Upstream {
             if time_left.is_zero() {
                 break;
             }
+            last_address.set(endpoint);
 
             // Only a new connection shows whether a skipped address is reachable again.
             let mut requirements = requirements;
@@ -499,11 +511,13 @@ impl Upstream {
                 // earlier one. A host name often has an IPv6 address on which nothing listens, and
                 // its "connection refused" would hide, for example, a TLS error.
                 Err(ConnectError::Connect(_)) if failure.is_some() => {}
-                Err(error) => failure = Some(error),
+                Err(error) => failure = Some((endpoint, error)),
             }
         }
 
-        Err(failure.unwrap_or(ConnectError::ConnectTimeout))
+        let (endpoint, error) = failure.ok_or(ConnectError::ConnectTimeout)?;
+        last_address.set(endpoint);
+        Err(error)
     }
 
     /// Connects to `endpoint` within `time_limit`. A failure is not recorded.

@@ -5,6 +5,8 @@
 //! `/orders/{id}`. Some clients use their idempotency key as a request ID or trace ID too, so those
 //! IDs are logged only if they do not reveal the key.
 
+mod call_log;
+
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use http::{HeaderMap, HeaderName, Method, Request, StatusCode, request::Parts};
@@ -15,15 +17,19 @@ use oncegate_core::{
 };
 use tokio::time::Instant;
 
+pub(super) use self::call_log::CallLog;
 use super::{
     ConfigSnapshot, Proxy,
     reply::{IdempotencyStatus, problem::Problem},
     request::{InboundHead, RequestContext, client, is_trusted, is_unread_key_header},
 };
-use crate::telemetry::{
-    metrics::{AnswerKind, RequestOutcome, RouteMetrics},
-    otlp::{RequestInfo, RequestSpan, ResponseInfo},
-    trace_context::{TraceContext, TraceId},
+use crate::{
+    telemetry::{
+        metrics::{AnswerKind, RequestOutcome, RouteMetrics},
+        otlp::{RequestInfo, RequestSpan, ResponseInfo},
+        trace_context::{TraceContext, TraceId},
+    },
+    upstream::LastAddress,
 };
 
 const TARGET: &str = "oncegate::access";
@@ -80,6 +86,7 @@ pub(crate) struct AccessLog {
     route: Option<Arc<Route>>,
     route_metrics: Arc<RouteMetrics>,
     pub(super) record_id: Option<RecordId>,
+    pub(super) upstream: Option<LastAddress>,
     pub(super) is_cancellation: bool,
     /// The `outcome` label of the request metrics. It starts as `Abandoned`, because a disconnect
     /// can drop the request at any point. Every other ending overwrites it.
@@ -120,6 +127,7 @@ impl AccessLog {
             route: None,
             route_metrics: Arc::clone(&proxy.unrouted_metrics),
             record_id: None,
+            upstream: None,
             is_cancellation: false,
             outcome: RequestOutcome::Abandoned,
             idempotency_status: None,
@@ -166,6 +174,15 @@ impl AccessLog {
             version: request.version,
             started: self.started,
         });
+    }
+
+    /// Returns what names this request in the warning about a failed upstream call.
+    pub(super) fn call_log(&self) -> CallLog {
+        CallLog {
+            route: self.route.clone(),
+            record_id: self.record_id,
+            address: self.upstream.clone(),
+        }
     }
 
     pub(super) fn request_id(&self) -> Option<&str> {
@@ -293,6 +310,7 @@ impl AccessLog {
             cancellation = self.is_cancellation.then_some(true),
             age_seconds = self.age.map(seconds),
             record_id = self.record_id.map(tracing::field::display),
+            upstream = self.upstream.as_ref().and_then(LastAddress::get).as_deref(),
             duration_ms = millis(total),
             upstream_ms = millis_unless_zero(self.timings.upstream),
             store_ms = millis_unless_zero(self.timings.store),

@@ -52,7 +52,7 @@ pub(super) enum ProxyError {
     /// `response_timeout` has passed. The execution continues in the background.
     StillRunning,
     /// The request may have been sent, and no response arrived.
-    NoResponse(UnknownReason),
+    NoResponse(NoAnswer),
     /// The upstream responded, but its body was truncated.
     ResponseTruncated {
         original_status: StatusCode,
@@ -63,6 +63,14 @@ pub(super) enum ProxyError {
     AuthorizationFailed,
     /// The `replay.authorize` request got no response in time.
     AuthorizationTimedOut,
+}
+
+/// Why a request that may have been sent got no response.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct NoAnswer {
+    pub(super) reason: UnknownReason,
+    /// The cause for the access log, which is more exact than the stored `reason`.
+    pub(super) cause: &'static str,
 }
 
 impl From<Overload> for ProxyError {
@@ -134,7 +142,9 @@ impl ProxyError {
                 Problem::rejection(&in_progress, policy, headers)
             }
             Self::StillRunning => still_running(policy),
-            Self::NoResponse(reason) => no_response(*reason, &policy.unknown),
+            Self::NoResponse(NoAnswer { reason, cause }) => {
+                no_response(*reason, &policy.unknown).with_cause(cause)
+            }
             Self::ResponseTruncated {
                 original_status,
                 idempotency_status,
@@ -296,7 +306,10 @@ mod tests {
 
     #[tokio::test]
     async fn retry_after_and_allow_depend_on_problem() {
-        let timed_out = ProxyError::NoResponse(UnknownReason::UpstreamTimeout);
+        let timed_out = ProxyError::NoResponse(NoAnswer {
+            reason: UnknownReason::UpstreamTimeout,
+            cause: "timed out",
+        });
         let response = response_to(timed_out).await;
         assert_eq!(response.headers().get("retry-after"), None);
 

@@ -21,14 +21,15 @@ use self::{
 };
 use super::{
     Proxy,
-    access_log::AccessLog,
+    access_log::{AccessLog, CallLog},
     body::Body,
-    reply::problem::{Problem, ProblemType},
+    reply::problem::{Problem, ProblemType, cause},
     request::{RequestContext, client::HalfCloseGrace, validate::ProtocolError},
 };
 use crate::{
     runtime::shutdown,
     telemetry::{
+        log::with_sources,
         metrics::{RequestOutcome, UpstreamPhase},
         otlp::UpstreamSpan,
     },
@@ -206,16 +207,25 @@ impl NoResponse {
         }
     }
 
-    /// Logs a failed request, counts the failure if the upstream caused it, and returns the problem
-    /// for the client.
-    fn report_as_problem(self, proxy: &Proxy, progress: &UploadProgress) -> Problem {
+    /// Returns the problem for the client, and warns of the failure unless the client caused it.
+    fn report_as_problem(self, proxy: &Proxy, progress: &UploadProgress, log: &CallLog) -> Problem {
+        const MESSAGE: &str = "unprotected upstream request failed without a response";
+
         match self {
             Self::TimedOut => {
                 proxy.metrics.upstream_failures.inc(UpstreamPhase::Headers);
+                let cause = if progress.awaits_client() {
+                    "the client's upload stalled"
+                } else {
+                    log.warn(MESSAGE, cause::RESPONSE_TIMEOUT);
+                    cause::RESPONSE_TIMEOUT
+                };
+
                 Problem::new(
                     ProblemType::UpstreamTimeout,
                     "The upstream server did not respond in time.",
                 )
+                .with_cause(cause)
             }
             // A client that closed only its write side can still read this response.
             Self::ClientDisconnected => Problem::new(
@@ -224,7 +234,6 @@ impl NoResponse {
                  the upstream server.",
             ),
             Self::Failed(error) => {
-                tracing::warn!(%error, "unprotected upstream request failed without a response");
                 if progress.has_upload_failed() {
                     // The client's body failed, so the upstream never received a complete request.
                     return Problem::protocol_error(ProtocolError::Framing(
@@ -233,11 +242,13 @@ impl NoResponse {
                 }
 
                 proxy.metrics.upstream_failures.inc(error.phase);
+                log.warn(MESSAGE, &error.to_string());
                 Problem::new(
                     ProblemType::UpstreamUnreachable,
                     "The upstream server could not be reached, or closed the connection without \
                      responding.",
                 )
+                .with_cause(error.cause)
             }
         }
     }
@@ -254,6 +265,7 @@ async fn await_response(
     let started = Instant::now();
     let sender = Sender {
         destination: &Destination::Any,
+        last_address: &context.last_address,
         upstream: &context.config.upstream,
         // Unprotected client requests do not count towards `upstream.max_connections`.
         permit: None,
@@ -278,7 +290,8 @@ async fn await_response(
             span.end_with_status(response.status());
             access.record_upstream_call(Some(response.status()), started.elapsed());
 
-            let response = response.map(|body| stream_to_client(context, body, progress));
+            let log = access.call_log();
+            let response = response.map(|body| stream_to_client(context, body, progress, log));
             ForwardResult {
                 response,
                 outcome: ForwardOutcome::Responded,
@@ -301,15 +314,16 @@ fn stream_to_client(
     context: &RequestContext,
     body: UpstreamBody,
     progress: Arc<UploadProgress>,
+    log: CallLog,
 ) -> Body {
     let proxy = Arc::clone(&context.proxy);
     let body = body.map_err(move |error| {
         // A failed upload also aborts the response, which is not an upstream error.
         if !progress.has_upload_failed() {
             proxy.metrics.upstream_failures.inc(UpstreamPhase::Body);
-            tracing::warn!(
-                %error,
-                "upstream response body was truncated on an unprotected request"
+            log.warn(
+                "upstream response body was truncated on an unprotected request",
+                &with_sources(&*error),
             );
         }
         error
@@ -328,7 +342,7 @@ fn problem_response(
         NoResponse::ClientDisconnected => RequestOutcome::Abandoned,
         NoResponse::Failed(_) | NoResponse::TimedOut => RequestOutcome::Passthrough,
     };
-    let problem = reason.report_as_problem(&context.proxy, progress);
+    let problem = reason.report_as_problem(&context.proxy, progress, &access.call_log());
     access.set_problem(&problem, logged_outcome);
 
     // HTTP/2 does not allow a `Connection` header (RFC 9113 §8.2.2).

@@ -25,7 +25,10 @@ use self::{
     validate::{ProtocolError, ValidatedHead},
 };
 use super::{ConfigSnapshot, Proxy, body::Body, limits::RoutePermit};
-use crate::upstream::headers::{self, ClientHop, RequestKind, RewriteError};
+use crate::upstream::{
+    LastAddress,
+    headers::{self, ClientHop, RequestKind, RewriteError},
+};
 
 /// The state that every stage of request handling needs.
 #[derive(Clone)]
@@ -39,6 +42,8 @@ pub(crate) struct RequestContext {
     /// The `response_timeout` of the request's route, or that of `[upstream]` until the route is
     /// known.
     pub(super) response_timeout: Duration,
+    /// Where the request, or a check of its credentials, was last sent.
+    pub(super) last_address: LastAddress,
 }
 
 /// A validated request head as received. It is shared with tasks that may outlive the client
@@ -90,6 +95,7 @@ impl RequestContext {
             client,
             inbound,
             cancel,
+            last_address: LastAddress::default(),
         }
     }
 

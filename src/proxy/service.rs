@@ -142,6 +142,7 @@ pub(crate) async fn respond(
         parsed,
     } = admit(&context, &mut upload, is_draining, access).await;
     context.set_route(&route);
+    access.upstream = Some(context.last_address.clone());
 
     context
         .proxy

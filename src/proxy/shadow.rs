@@ -37,7 +37,7 @@ use super::{
     reply::problem::cause,
     request::{self, InboundHead, RequestContext, key_forwarding},
 };
-use crate::upstream::Destination;
+use crate::upstream::{Destination, LastAddress};
 
 /// The maximum number of concurrent observations. Further requests are forwarded without one.
 const MAX_OBSERVED_REQUESTS: usize = 1024;
@@ -266,7 +266,12 @@ impl PendingCaller {
 
         let credentials = identify::verify_with_cached_keys(context, policy)?;
         if policy.scope.forward_auth.is_some() {
-            return Ok(Self::ForwardAuth(context.clone(), credentials));
+            // The lookup runs beside the request, and must not replace its address in the log.
+            let context = RequestContext {
+                last_address: LastAddress::default(),
+                ..context.clone()
+            };
+            return Ok(Self::ForwardAuth(context, credentials));
         }
 
         let caller = from_request(context, policy, &credentials)?;

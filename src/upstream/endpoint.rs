@@ -74,7 +74,7 @@ impl Endpoint {
         };
 
         let pool = Arc::new(Pool::new(target, address, settings.idle_reuse));
-        let skipping = SkipTracker::new(pool.address.clone());
+        let skipping = SkipTracker::new(pool.address.to_string());
         Self {
             target: target.clone(),
             address,

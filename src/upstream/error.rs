@@ -1,6 +1,6 @@
 //! The failures of an upstream request, and what each proves about its execution.
 
-use std::io;
+use std::{error::Error, io, iter};
 
 use http::Request;
 
@@ -59,6 +59,51 @@ pub enum ConnectError {
     /// HTTP/2 was required, but the upstream does not support it.
     #[error("the upstream does not support HTTP/2; set upstream.http = \"auto\" to allow HTTP/1.1")]
     NotHttp2,
+}
+
+impl SendError {
+    /// Returns the `cause` for the access log.
+    pub(crate) fn logged_cause(&self) -> &'static str {
+        let outermost: &(dyn Error + 'static) = &*self.source;
+        iter::successors(Some(outermost), |&error| error.source())
+            .find_map(known_cause)
+            .unwrap_or(self.state.description())
+    }
+}
+
+fn known_cause(error: &(dyn Error + 'static)) -> Option<&'static str> {
+    let hyper_error = error.downcast_ref::<hyper::Error>();
+    let io_kind = error.downcast_ref().map(io::Error::kind);
+
+    if let Some(io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe) = io_kind {
+        Some("the upstream reset the connection")
+    } else if error.downcast_ref().is_some_and(h2::Error::is_reset) {
+        Some("the HTTP/2 stream was reset")
+    } else if hyper_error.is_some_and(hyper::Error::is_incomplete_message) {
+        Some("the upstream closed the connection")
+    } else if hyper_error.is_some_and(hyper::Error::is_parse) {
+        Some("the response is malformed")
+    } else {
+        None
+    }
+}
+
+impl ConnectError {
+    /// Returns the `cause` for the access log.
+    pub(crate) fn logged_cause(&self) -> &'static str {
+        match self {
+            Self::Resolve(_) => "the DNS lookup failed",
+            Self::Connect(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                "the connection was refused"
+            }
+            Self::Connect(_) => "connecting failed",
+            Self::ConnectTimeout => "no connection within `connect_timeout`",
+            Self::Down => "no address is up",
+            Self::Handshake(_) => "the HTTP handshake failed",
+            Self::Tls(_) => "the TLS handshake failed",
+            Self::NotHttp2 => "the upstream does not support HTTP/2",
+        }
+    }
 }
 
 impl SendState {

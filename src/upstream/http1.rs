@@ -36,13 +36,24 @@ use super::{
     body::TrackedBody,
     headers::{self, framing, trailers::TrailerFilter},
 };
-use crate::BoxError;
+use crate::{BoxError, telemetry::log::with_sources};
 
 /// The capacity of a [`Pool`]. Adding a connection to a full one evicts the one idle the longest.
 const MAX_IDLE_CONNECTIONS: usize = 256;
 
 /// How long to wait for the task that drives a failed connection to exit, before aborting it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Adds the remedy to the error of a reused connection that the upstream has closed.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "a request was lost on a reused connection: {}; if the upstream closes connections without \
+     notice, for example to recycle its workers, set upstream.idle_reuse = \"0s\"",
+    with_sources(source)
+)]
+struct LostOnReuse {
+    source: hyper::Error,
+}
 
 /// Returns the error for a request of which nothing was written, and gives the request back.
 fn unsent_error(request: Box<Request<RequestBody>>, reason: impl Into<BoxError>) -> SendError {
@@ -97,7 +108,7 @@ impl Http1Checkout {
     ) -> Result<Response<UpstreamBody>, SendError> {
         // Data that arrives before the request is sent would be mistaken for its response.
         if !self.connection.is_open_and_idle() {
-            self.record_upstream_close(SendState::NeverWritten);
+            self.record_upstream_close();
             let reason = "the upstream closed the connection or sent unexpected data before the \
                           request was sent";
             return Err(unsent_error(request, reason));
@@ -143,36 +154,26 @@ impl Http1Checkout {
         // *parse* error. Any other error is taken for a close by the upstream.
         let has_upstream_closed = !error.is_user() && !error.is_parse();
         if has_upstream_closed {
-            // hyper may still write more, but this state only decides whether to log a warning.
-            let state_so_far = self.connection.tracker.send_state();
-            self.record_upstream_close(state_so_far);
+            self.record_upstream_close();
         }
 
         match unsent_request {
             Some(request) => unsent_error(Box::new(request.map(TrackedBody::into_inner)), error),
+            None if has_upstream_closed && self.is_reused => {
+                let error = LostOnReuse { source: error };
+                self.close_with_error(error.into(), CLOSE_TIMEOUT).await
+            }
             None => self.close_with_error(error.into(), CLOSE_TIMEOUT).await,
         }
     }
 
     /// Records that the upstream has closed the connection instead of responding. On a reused
-    /// connection that is an early close, which pauses reuse. It is logged as a warning if any of
-    /// the request was written, because the outcome is then unknown.
-    fn record_upstream_close(&self, state: SendState) {
-        if !self.is_reused {
-            return;
-        }
-        let Some(pool) = self.pool.upgrade() else {
-            return;
-        };
-
-        pool.record_early_close();
-        if state != SendState::NeverWritten {
-            tracing::warn!(
-                address = pool.address,
-                "a request was lost on a reused connection; if the upstream closes connections \
-                 without notice, for example to recycle its workers, set upstream.idle_reuse = \
-                 \"0s\""
-            );
+    /// connection that is an early close, which pauses reuse.
+    fn record_upstream_close(&self) {
+        if self.is_reused
+            && let Some(pool) = self.pool.upgrade()
+        {
+            pool.record_early_close();
         }
     }
 

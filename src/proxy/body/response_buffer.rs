@@ -13,6 +13,7 @@ use tokio::time::timeout;
 use crate::{
     BoxError,
     runtime::memory_budget::{MemoryBudget, Need, Reservation, SMALL_RESPONSE_BYTES},
+    telemetry::log::with_sources,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,6 +31,8 @@ pub(crate) struct ResponseBuffer<B> {
     pub(crate) body: B,
     pub(crate) reservation: Reservation,
     limit: u64,
+    /// Why the body is [`NotStored::Broken`].
+    error: Option<BoxError>,
 }
 
 impl<B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin> ResponseBuffer<B> {
@@ -40,6 +43,7 @@ impl<B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin> ResponseBuffer<
             body,
             reservation: memory.reserve(),
             limit,
+            error: None,
         }
     }
 
@@ -56,7 +60,7 @@ impl<B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin> ResponseBuffer<
         loop {
             let state = match timeout(stall_timeout, self.read_frame()).await {
                 Ok(read) => read?,
-                Err(_elapsed) => return Err(NotStored::Broken),
+                Err(_elapsed) => return Err(self.fail("no data within response_timeout")),
             };
             if state == BodyState::Ended {
                 return Ok(());
@@ -72,7 +76,7 @@ impl<B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin> ResponseBuffer<
     pub(crate) async fn read_frame(&mut self) -> Result<BodyState, NotStored> {
         let frame = match self.body.frame().await {
             Some(Ok(frame)) => frame,
-            Some(Err(_)) => return Err(NotStored::Broken),
+            Some(Err(error)) => return Err(self.fail(error)),
             None => return Ok(BodyState::Ended),
         };
 
@@ -87,6 +91,20 @@ impl<B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin> ResponseBuffer<
             Ok(BodyState::Ended)
         } else {
             Ok(BodyState::Open)
+        }
+    }
+
+    /// Keeps `error` for [`Self::describe_error`], and returns [`NotStored::Broken`].
+    pub(crate) fn fail(&mut self, error: impl Into<BoxError>) -> NotStored {
+        self.error = Some(error.into());
+        NotStored::Broken
+    }
+
+    /// Returns why a body was not read to its end, although it was not too large.
+    pub(crate) fn describe_error(&self) -> String {
+        match &self.error {
+            Some(error) => with_sources(&**error),
+            None => "max_execution or shutdown_grace has passed".to_owned(),
         }
     }
 

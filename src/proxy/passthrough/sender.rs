@@ -11,10 +11,10 @@ use super::upload_progress::UploadProgress;
 use crate::{
     BoxError,
     proxy::body,
-    telemetry::metrics::UpstreamPhase,
+    telemetry::{log::with_sources, metrics::UpstreamPhase},
     upstream::{
-        ConnectError, Connection, Destination, Endpoint, Freshness, Purpose, RequestBody,
-        SendError, SendState, Upstream, UpstreamBody, UpstreamPermit,
+        ConnectError, Connection, Destination, Endpoint, Freshness, LastAddress, Purpose,
+        RequestBody, SendError, SendState, Upstream, UpstreamBody, UpstreamPermit,
     },
 };
 
@@ -30,10 +30,11 @@ pub(in crate::proxy) fn failure_phase(state: SendState) -> UpstreamPhase {
 
 /// An upstream request that failed before a response head arrived.
 #[derive(Debug, thiserror::Error)]
-#[error("{source}")]
+#[error("{}", with_sources(&**source))]
 pub(in crate::proxy) struct ForwardError {
     state: SendState,
     pub(super) phase: UpstreamPhase,
+    pub(super) cause: &'static str,
     source: BoxError,
 }
 
@@ -50,17 +51,19 @@ impl ForwardError {
         Self {
             state: SendState::NeverWritten,
             phase: UpstreamPhase::Connect,
+            cause: error.logged_cause(),
             source: error.into(),
         }
     }
 }
 
 impl From<SendError> for ForwardError {
-    fn from(SendError { state, source, .. }: SendError) -> Self {
+    fn from(error: SendError) -> Self {
         Self {
-            state,
-            phase: failure_phase(state),
-            source,
+            state: error.state,
+            phase: failure_phase(error.state),
+            cause: error.logged_cause(),
+            source: error.source,
         }
     }
 }
@@ -74,6 +77,7 @@ pub(in crate::proxy) struct Received {
 pub(super) struct Sender<'a> {
     pub(super) upstream: &'a Upstream,
     pub(super) destination: &'a Destination,
+    pub(super) last_address: &'a LastAddress,
     pub(super) permit: Option<&'a UpstreamPermit>,
     pub(super) progress: &'a UploadProgress,
 }
@@ -186,7 +190,7 @@ impl Sender<'_> {
         purpose: Purpose,
     ) -> impl Future<Output = Result<Connection, ConnectError>> {
         self.upstream
-            .checkout_at(self.destination, freshness, purpose)
+            .checkout_at(self.destination, freshness, purpose, self.last_address)
     }
 
     fn attach_permit(&self, connection: Connection) -> Connection {
@@ -250,11 +254,13 @@ pub(in crate::proxy) async fn send(
     upstream: &Upstream,
     permit: Option<&UpstreamPermit>,
     destination: &Destination,
+    last_address: &LastAddress,
     request: Box<Request<RequestBody>>,
 ) -> Result<Received, ForwardError> {
     let sender = Sender {
         upstream,
         destination,
+        last_address,
         permit,
         progress: &UploadProgress::start(),
     };

@@ -27,6 +27,7 @@ use crate::{
 pub(super) struct UploadProgress {
     last_read: AtomicInstant,
     failed: AtomicBool,
+    awaits_client: AtomicBool,
     /// Writes to the upstream socket, which can continue after the client's body has been read.
     write_progress: Mutex<Option<WriteProgress>>,
 }
@@ -36,12 +37,18 @@ impl UploadProgress {
         Self {
             last_read: AtomicInstant::default(),
             failed: AtomicBool::new(false),
+            awaits_client: AtomicBool::new(false),
             write_progress: Mutex::new(None),
         }
     }
 
     pub(super) fn has_upload_failed(&self) -> bool {
         self.failed.load(Relaxed)
+    }
+
+    /// Returns whether the upstream could take more of the body, but the client has not sent it.
+    pub(super) fn awaits_client(&self) -> bool {
+        self.awaits_client.load(Relaxed)
     }
 
     /// Makes the writes on `connection` count as progress.
@@ -83,6 +90,9 @@ impl http_body::Body for TrackedUpload {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let polled = Pin::new(&mut self.body).poll_frame(cx);
+        self.progress
+            .awaits_client
+            .store(polled.is_pending(), Relaxed);
         if polled.is_ready() {
             self.progress.last_read.touch();
         }

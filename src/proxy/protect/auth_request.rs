@@ -167,7 +167,14 @@ async fn call_upstream(
         .await
         .ok_or(AuthError::Overloaded)?;
 
-    let response = match passthrough::send(upstream, Some(&permit), destination, request).await {
+    let sending = passthrough::send(
+        upstream,
+        Some(&permit),
+        destination,
+        &context.last_address,
+        request,
+    );
+    let response = match sending.await {
         Ok(received) => received.response,
         Err(error) => {
             let is_refused = destination.is_restricted() && error.is_unprocessed();
@@ -206,7 +213,10 @@ async fn read_body(
             body: buffer.take_bytes(),
             reservation: buffer.reservation,
         }),
-        Err(NotStored::Broken) => Err(AuthError::failed("response body was truncated")),
+        Err(NotStored::Broken) => {
+            let cause = format!("response body was truncated: {}", buffer.describe_error());
+            Err(AuthError::failed(cause))
+        }
         Err(_) => {
             let cause = format!("response body exceeds {limit} bytes or limits.body_memory");
             Err(AuthError::failed(cause))

@@ -46,8 +46,8 @@ use crate::{
     failpoint::{self, Point},
     proxy::{
         ConfigSnapshot, Proxy,
-        access_log::{AccessLog, Timings},
-        error::ProxyError,
+        access_log::{AccessLog, CallLog, Timings},
+        error::{NoAnswer, ProxyError},
         limits::{self, RoutePermit},
         observe::ObservedRequest,
         reply::{IdempotencyStatus, Reply, Trailers},
@@ -57,7 +57,9 @@ use crate::{
         metrics::{self, RouteEvent, RouteMetrics},
         otlp::SpanParent,
     },
-    upstream::{Destination, Trial, TrialResult, UpstreamPermit, headers::RequestKind},
+    upstream::{
+        Destination, LastAddress, Trial, TrialResult, UpstreamPermit, headers::RequestKind,
+    },
 };
 
 #[must_use]
@@ -117,7 +119,10 @@ pub(super) async fn execute(
 
     // The channel closes if the task panics. The guard then cleans up the record.
     let Ok(Answer { result, timings }) = receiver.await else {
-        return Err(ProxyError::NoResponse(UnknownReason::InternalError));
+        return Err(ProxyError::NoResponse(NoAnswer {
+            reason: UnknownReason::InternalError,
+            cause: "the execution's task panicked",
+        }));
     };
     access.timings.upstream += timings.upstream;
     access.timings.store += timings.store;
@@ -169,6 +174,8 @@ struct Execution {
     route: Arc<Route>,
     record_id: RecordId,
     parent_span: SpanParent,
+    log: CallLog,
+    last_address: LastAddress,
     trailer_handling: Trailers,
     inbound: Arc<InboundHead>,
     destination: Destination,
@@ -197,6 +204,8 @@ impl Execution {
             route: Arc::clone(operation.route),
             record_id: claim.id,
             parent_span: access.span.as_parent(),
+            log: access.call_log(),
+            last_address: context.last_address.clone(),
             trailer_handling: operation.trailer_handling(),
             inbound: Arc::clone(&context.inbound),
             destination,
@@ -295,7 +304,7 @@ impl Execution {
             UpstreamResult::NotSent(
                 NotSent::Overloaded | NotSent::StaleLease | NotSent::Draining,
             ) => TrialResult::Unused,
-            UpstreamResult::NotSent(NotSent::Unreachable)
+            UpstreamResult::NotSent(NotSent::Unreachable(_))
             | UpstreamResult::Lost(_)
             | UpstreamResult::Truncated { .. } => TrialResult::Failed,
             UpstreamResult::Complete { head, .. } | UpstreamResult::Streaming { head, .. } => {
@@ -337,6 +346,8 @@ impl Execution {
             guard,
             outgoing,
             destination: self.destination.clone(),
+            last_address: &self.last_address,
+            log: self.log.clone(),
             route: &self.route.name,
             policy: &self.route.policy,
             span: self.parent_span.start_upstream(method, address),
@@ -448,7 +459,7 @@ impl Execution {
             UpstreamResult::Lost(_) => None,
             UpstreamResult::Complete { head, .. }
             | UpstreamResult::Streaming { head, .. }
-            | UpstreamResult::Truncated { head } => Some(head.status),
+            | UpstreamResult::Truncated { head, .. } => Some(head.status),
         };
 
         self.metrics().upstream.get(status.into()).observe(elapsed);
@@ -479,6 +490,8 @@ mod tests {
             route: Arc::new(route),
             record_id: guard.claim().id,
             parent_span: SpanParent::default(),
+            log: CallLog::default(),
+            last_address: LastAddress::default(),
             trailer_handling: Trailers::Omit,
             inbound: Arc::clone(&context.inbound),
             destination: Destination::Any,
@@ -507,7 +520,10 @@ mod tests {
 
         assert!(matches!(
             finished.result,
-            UpstreamResult::Lost(UnknownReason::UpstreamTimeout)
+            UpstreamResult::Lost(NoAnswer {
+                reason: UnknownReason::UpstreamTimeout,
+                ..
+            })
         ));
         let max_execution = context.config.upstream.settings().max_execution;
         assert!(finished.upstream_time >= max_execution);

@@ -29,7 +29,7 @@ use crate::{
     },
     runtime::boot_time::BootTime,
     upstream::{
-        self, Destination, Upstream,
+        self, Destination, LastAddress, Upstream,
         headers::{ClientHop, RequestKind, rewrite_request},
     },
 };
@@ -61,6 +61,7 @@ pub(super) async fn look_up(
         }
 
         tracing::warn!(
+            route = %route.name, upstream = context.last_address.get().as_deref(),
             endpoint = %settings.request, %error,
             "forward_auth.request did not identify the caller"
         );
@@ -177,8 +178,10 @@ pub(crate) async fn look_up_stranger(
     let request = Box::new(Request::from_parts(head, body::full(Bytes::new())));
 
     let upstream = Upstream::new(api.clone());
+    let address = LastAddress::default();
     let exchange = async {
-        let received = passthrough::send(&upstream, None, &Destination::Any, request).await?;
+        let received =
+            passthrough::send(&upstream, None, &Destination::Any, &address, request).await?;
         let (head, body) = received.response.into_parts();
 
         let is_id_in_body = routes.iter().any(|settings| settings.identity.reads_body());

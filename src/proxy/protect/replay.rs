@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     proxy::{
-        access_log::AccessLog,
+        access_log::{AccessLog, CallLog},
         error::ProxyError,
         reply::{
             self, IdempotencyStatus, Reply,
@@ -120,6 +120,7 @@ async fn authorize_when_up(
     access: &mut AccessLog,
 ) -> Result<Authorization, ProxyError> {
     let upstream = &context.config.upstream;
+    let log = access.call_log();
 
     loop {
         while !wait.access(upstream).meets(Need::Up) {
@@ -130,7 +131,7 @@ async fn authorize_when_up(
         let _permit = context.route_permit(route)?;
 
         let started = Instant::now();
-        let result = authorize(context, route, &wait.destination(upstream), endpoint).await;
+        let result = authorize(context, route, &wait.destination(upstream), endpoint, &log).await;
         access.timings.upstream += started.elapsed();
 
         match result {
@@ -145,9 +146,10 @@ async fn authorize(
     route: &Route,
     destination: &Destination,
     endpoint: &AuthorizeRequest,
+    log: &CallLog,
 ) -> Result<Authorization, ProxyError> {
     let head = auth_request::build(context, &route.policy, endpoint)
-        .map_err(|error| report_failure(endpoint, &error))?;
+        .map_err(|error| report_failure(endpoint, &error, log))?;
 
     let is_denial = |status: StatusCode| !status.is_success();
     let body_limit = route.policy.max_response_body;
@@ -160,7 +162,7 @@ async fn authorize(
         is_denial,
     )
     .await
-    .map_err(|error| report_failure(endpoint, &error))?;
+    .map_err(|error| report_failure(endpoint, &error, log))?;
 
     if is_denial(response.head.status) {
         let denial = response.into_denial(context);
@@ -170,7 +172,7 @@ async fn authorize(
 }
 
 /// Returns the error for the client. Also logs the failure, unless its cause is logged elsewhere.
-fn report_failure(endpoint: &AuthorizeRequest, error: &AuthError) -> ProxyError {
+fn report_failure(endpoint: &AuthorizeRequest, error: &AuthError, log: &CallLog) -> ProxyError {
     let for_client = match error {
         AuthError::Overloaded => return Overload::UpstreamConnections.into(),
         AuthError::Draining => return Rejection::Draining.into(),
@@ -179,9 +181,9 @@ fn report_failure(endpoint: &AuthorizeRequest, error: &AuthError) -> ProxyError 
         AuthError::Failed(_) => ProxyError::AuthorizationFailed,
     };
 
-    tracing::warn!(
-        %endpoint, %error,
-        "replay authorization request failed; the stored response was not replayed"
+    log.warn(
+        "replay authorization request failed; the stored response was not replayed",
+        &format!("{endpoint}: {error}"),
     );
     for_client
 }

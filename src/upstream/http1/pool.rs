@@ -137,7 +137,7 @@ impl State {
 /// each read and write. A background task closes expired connections.
 #[derive(Debug)]
 pub(in crate::upstream) struct Pool {
-    pub(in crate::upstream) address: String,
+    pub(in crate::upstream) address: Arc<str>,
     is_remote: bool,
     idle_reuse: Duration,
     state: Mutex<State>,
@@ -156,7 +156,7 @@ impl Pool {
         };
 
         Self {
-            address: label,
+            address: label.into(),
             is_remote,
             idle_reuse,
             state: Mutex::default(),
@@ -186,7 +186,7 @@ impl Pool {
             ..State::default()
         };
         tracing::info!(
-            address = self.address,
+            address = &*self.address,
             seconds = pause_length.as_secs(),
             "the upstream closed a connection without notice; pausing connection reuse"
         );

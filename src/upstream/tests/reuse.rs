@@ -362,7 +362,12 @@ async fn no_address_is_tried_after_the_connect_timeout() {
 
     let result = fixture
         .upstream
-        .connect_to_any(&Destination::Any, None, requirements)
+        .connect_to_any(
+            &Destination::Any,
+            None,
+            requirements,
+            &LastAddress::default(),
+        )
         .await;
 
     assert!(matches!(result, Err(ConnectError::ConnectTimeout)));

@@ -94,7 +94,7 @@ impl Execution {
     fn outcome<'r>(&self, result: &'r UpstreamResult, content: Option<&'r [u8]>) -> Outcome<'r> {
         match result {
             UpstreamResult::NotSent(_) => Outcome::NotSent,
-            UpstreamResult::Lost(reason) => Outcome::Lost(*reason),
+            UpstreamResult::Lost(lost) => Outcome::Lost(lost.reason),
             UpstreamResult::Complete {
                 head,
                 bytes,
@@ -116,7 +116,7 @@ impl Execution {
             UpstreamResult::Streaming { head, reason, .. } => {
                 self.response_outcome(head, StoredBody::NotStored(*reason), content)
             }
-            UpstreamResult::Truncated { head } => {
+            UpstreamResult::Truncated { head, .. } => {
                 self.response_outcome(head, StoredBody::NotStored(NotStored::Broken), content)
             }
         }

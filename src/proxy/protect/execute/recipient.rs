@@ -97,7 +97,7 @@ impl Execution {
         let is_stored_as_completed = status == IdempotencyStatus::Executed;
         let is_fully_buffered = matches!(result, UpstreamResult::Complete { .. });
 
-        // The reply is built even if nobody receives it, because that also logs a failed call.
+        // The reply is built even if nobody receives it, because that also logs a truncation.
         let result = self.build_reply(result, recipient.sent_bytes(), status, running);
 
         // A failed send is ignored. It means that no client is waiting for the value any more.
@@ -177,19 +177,16 @@ impl Execution {
                     NotSent::StaleLease => Ok(Executed::StaleLease),
                     NotSent::Overloaded => Err(Overload::UpstreamConnections.into()),
                     NotSent::Draining => Err(Rejection::Draining.into()),
-                    NotSent::Unreachable if may_start_over => Ok(Executed::NotAccepted),
-                    NotSent::Unreachable => Err(Rejection::UpstreamUnreachable.into()),
+                    NotSent::Unreachable(_) if may_start_over => Ok(Executed::NotAccepted),
+                    NotSent::Unreachable(cause) => Err(ProxyError::RejectedBecause {
+                        rejection: Rejection::UpstreamUnreachable,
+                        cause,
+                    }),
                 };
             }
-            UpstreamResult::Lost(reason) => {
-                tracing::warn!(
-                    record_id = %self.record_id, route = %self.route.name, reason = reason.label(),
-                    "outcome unknown: the request was sent to the upstream but no response arrived"
-                );
-                return Err(ProxyError::NoResponse(reason));
-            }
-            UpstreamResult::Truncated { head } => {
-                self.report_truncated_body(head.status);
+            UpstreamResult::Lost(lost) => return Err(ProxyError::NoResponse(lost)),
+            UpstreamResult::Truncated { head, error } => {
+                self.report_truncated_body(head.status, &error);
                 return Err(ProxyError::ResponseTruncated {
                     original_status: head.status,
                     idempotency_status: status,
@@ -205,13 +202,12 @@ impl Execution {
         Ok(Executed::Reply(Box::new(reply)))
     }
 
-    fn report_truncated_body(&self, status: StatusCode) {
+    fn report_truncated_body(&self, status: StatusCode, error: &str) {
         let phase = metrics::UpstreamPhase::Body;
         self.proxy.metrics.upstream_failures.inc(phase);
 
-        tracing::warn!(
-            record_id = %self.record_id, route = %self.route.name, status = status.as_u16(),
-            "upstream response body was truncated"
-        );
+        let error = format!("after status {}: {error}", status.as_u16());
+        self.log
+            .warn("upstream response body was truncated", &error);
     }
 }

@@ -119,8 +119,11 @@ async fn relay(
             biased;
 
             () = chunks.closed(), if abandoned_permit.is_none() => {
-                let permit = acquire_abandoned_permit(execution)?;
-                abandoned_permit = Some(permit);
+                abandoned_permit = acquire_abandoned_permit(execution);
+                if abandoned_permit.is_none() {
+                    let error = "its client has disconnected, and too many are being recorded";
+                    return Err(buffer.fail(error));
+                }
             }
 
             Ok(slot) = chunks.reserve(), if has_unsent_bytes => {
@@ -143,21 +146,13 @@ async fn relay(
 
 /// Returns a permit to keep recording an abandoned response. Its body may be endless, so each route
 /// records at most `upstream.max_connections` of them at a time.
-fn acquire_abandoned_permit(execution: &Execution) -> Result<RoutePermit, NotStored> {
+fn acquire_abandoned_permit(execution: &Execution) -> Option<RoutePermit> {
     let route = &execution.route.name;
     let limit = execution.config.upstream.settings().max_connections;
     let limiter = &execution.proxy.abandoned;
 
     // The limiter counts slow and large responses separately. `Streamed` selects the slow ones.
-    let Some(permit) = limiter.try_acquire(route, NotStored::Streamed, limit) else {
-        tracing::warn!(
-            record_id = %execution.record_id, %route,
-            "aborted an upstream response after its client disconnected; too many are being \
-             recorded"
-        );
-        return Err(NotStored::Broken);
-    };
-    Ok(permit)
+    limiter.try_acquire(route, NotStored::Streamed, limit)
 }
 
 /// Returns a reply whose body consists of `chunks` and then `tail`. Its recording can grow to

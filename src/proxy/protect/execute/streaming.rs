@@ -25,12 +25,13 @@ use crate::{
     BoxError,
     proxy::{
         ConfigSnapshot, Proxy,
+        access_log::CallLog,
         body::{Body, ResponseBuffer, SEND_BUFFER_BYTES, StreamingMemory},
         limits::RoutePermit,
         reply,
     },
     runtime::shutdown::Phase,
-    telemetry::metrics,
+    telemetry::{log::with_sources, metrics},
     upstream::UpstreamBody,
 };
 
@@ -53,6 +54,7 @@ pub(super) struct StreamingBody {
     why_not_stored: NotStored,
     record_id: RecordId,
     route: RouteName,
+    log: CallLog,
     proxy: Arc<Proxy>,
     config: Arc<ConfigSnapshot>,
     grace_expired: Pin<Box<dyn Future<Output = ()> + Send>>,
@@ -82,6 +84,7 @@ impl StreamingBody {
             why_not_stored,
             record_id: execution.record_id,
             route: execution.route.name.clone(),
+            log: execution.log.clone(),
             proxy: Arc::clone(&execution.proxy),
             config: Arc::clone(&execution.config),
             grace_expired: Box::pin(async move { shutdown.reached(Phase::GraceExpired).await }),
@@ -130,9 +133,9 @@ impl StreamingBody {
         let phase = metrics::UpstreamPhase::Body;
         self.proxy.metrics.upstream_failures.inc(phase);
 
-        tracing::warn!(
-            record_id = %self.record_id, route = %self.route, %error,
-            "upstream response body was truncated while streaming"
+        self.log.warn(
+            "upstream response body was truncated while streaming",
+            &with_sources(&**error),
         );
     }
 
@@ -235,6 +238,7 @@ mod tests {
             running: None,
             record_id: RecordId([1; 32]),
             route: fixture.route().name.clone(),
+            log: CallLog::default(),
             proxy: Arc::clone(&fixture.context.proxy),
             config: Arc::clone(&fixture.context.config),
             grace_expired: Box::pin(std::future::pending()),

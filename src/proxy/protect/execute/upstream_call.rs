@@ -23,16 +23,18 @@ use crate::{
     failpoint::{self, Point},
     proxy::{
         ConfigSnapshot, Proxy,
+        access_log::CallLog,
         body::{self, ResponseBuffer},
+        error::NoAnswer,
         passthrough::failure_phase,
         protect::claim::ClaimGuard,
         request::InboundHead,
     },
     runtime::shutdown::{Phase, Shutdown},
-    telemetry::{metrics::UpstreamPhase, otlp::UpstreamSpan},
+    telemetry::{log::with_sources, metrics::UpstreamPhase, otlp::UpstreamSpan},
     upstream::{
-        Connection, Destination, Freshness, Purpose, RequestBody, SendError, SendState,
-        UpstreamBody, UpstreamPermit, WriteProgress,
+        Connection, Destination, Freshness, LastAddress, Purpose, RequestBody, SendError,
+        SendState, UpstreamBody, UpstreamPermit, WriteProgress,
         headers::{self, RequestKind},
     },
 };
@@ -40,12 +42,19 @@ use crate::{
 /// A response that is not complete this long after its head is *slow*.
 const SLOW_AFTER: Duration = Duration::from_millis(100);
 
+// These are the warnings of a failed call.
+const NOT_SENT: &str = "upstream request failed before it was accepted";
+const NO_ANSWER: &str =
+    "outcome unknown: the request was sent to the upstream but no response arrived";
+
 pub(super) struct UpstreamCall<'a> {
     pub(super) proxy: &'a Proxy,
     pub(super) config: &'a Arc<ConfigSnapshot>,
     pub(super) guard: &'a ClaimGuard,
     pub(super) outgoing: BufferedRequest,
     pub(super) destination: Destination,
+    pub(super) last_address: &'a LastAddress,
+    pub(super) log: CallLog,
     pub(super) route: &'a RouteName,
     pub(super) policy: &'a Policy,
     pub(super) span: UpstreamSpan,
@@ -69,7 +78,7 @@ enum TryError {
     /// The request was not sent for another reason.
     NotSent(NotSent),
     /// The request may have been executed.
-    Lost(UnknownReason),
+    Lost(NoAnswer),
 }
 
 impl UpstreamCall<'_> {
@@ -98,11 +107,11 @@ impl UpstreamCall<'_> {
             Ok(response) => return self.read_body(*response, permit).await,
             // The second try has failed like the first, and there is no third.
             Err(TryError::Retryable(error)) => {
-                self.report_send_error(&error);
-                UpstreamResult::NotSent(NotSent::Unreachable)
+                self.report_send_error(NOT_SENT, &error);
+                UpstreamResult::NotSent(NotSent::Unreachable(error.logged_cause()))
             }
             Err(TryError::NotSent(reason)) => UpstreamResult::NotSent(reason),
-            Err(TryError::Lost(reason)) => UpstreamResult::Lost(reason),
+            Err(TryError::Lost(lost)) => UpstreamResult::Lost(lost),
         };
         CallEnd {
             result,
@@ -132,7 +141,9 @@ impl UpstreamCall<'_> {
         let upstream = &self.config.upstream;
         let checkout = tokio::select! {
             biased;
-            checkout = upstream.checkout_at(&self.destination, freshness, Purpose::Protected) => checkout,
+            checkout = upstream.checkout_at(
+                &self.destination, freshness, Purpose::Protected, self.last_address,
+            ) => checkout,
             // Nothing has been sent, so stopping now releases the key instead of leaving an unknown
             // outcome.
             () = self.proxy.shutdown.reached(Phase::GraceExpired) => {
@@ -144,8 +155,11 @@ impl UpstreamCall<'_> {
             Ok(connection) => connection.with_permit(permit),
             Err(error) => {
                 self.count_failure(UpstreamPhase::Connect);
-                tracing::warn!(%error, "failed to connect to the upstream");
-                return Err(TryError::NotSent(NotSent::Unreachable));
+                self.log
+                    .warn("failed to connect to the upstream", &with_sources(&error));
+                return Err(TryError::NotSent(NotSent::Unreachable(
+                    error.logged_cause(),
+                )));
             }
         };
 
@@ -157,7 +171,8 @@ impl UpstreamCall<'_> {
         // This fails if the header map has no room for the added headers. That is rare, so
         // `NotSent` has no variant for it, and it is reported like a failed connect.
         let Some(request) = self.build_request() else {
-            return Err(TryError::NotSent(NotSent::Unreachable));
+            let cause = "the request has too many headers";
+            return Err(TryError::NotSent(NotSent::Unreachable(cause)));
         };
 
         // Once `dispatch` has succeeded, dropping the guard stores an unknown outcome instead of
@@ -231,8 +246,11 @@ impl UpstreamCall<'_> {
             SendState::NeverWritten | SendState::Refused => TryError::Retryable(error),
             // Some servers execute a request even if its head is incomplete.
             SendState::HeadIncomplete | SendState::ResponseLost => {
-                self.report_send_error(&error);
-                TryError::Lost(UnknownReason::ResponseLost)
+                self.report_send_error(NO_ANSWER, &error);
+                TryError::Lost(NoAnswer {
+                    reason: UnknownReason::ResponseLost,
+                    cause: error.logged_cause(),
+                })
             }
         }
     }
@@ -249,15 +267,24 @@ impl UpstreamCall<'_> {
             // HTTP/2 requests share a socket, so it is not known whether this one was written.
             None => false,
         };
+        let is_shutdown = reason == UnknownReason::Shutdown;
+        let cause = if is_shutdown {
+            "no response within `shutdown_grace`"
+        } else {
+            "no response within `max_execution`"
+        };
+
         if !is_unwritten {
             self.count_failure(UpstreamPhase::Headers);
-            return TryError::Lost(reason);
+            self.log.warn(NO_ANSWER, cause);
+            return TryError::Lost(NoAnswer { reason, cause });
         }
 
-        if reason == UnknownReason::Shutdown {
+        if is_shutdown {
             TryError::NotSent(NotSent::Draining)
         } else {
-            TryError::NotSent(NotSent::Unreachable)
+            self.log.warn(NOT_SENT, cause);
+            TryError::NotSent(NotSent::Unreachable(cause))
         }
     }
 
@@ -266,13 +293,9 @@ impl UpstreamCall<'_> {
         self.execution_deadline.unwrap_or_else(Instant::now)
     }
 
-    fn report_send_error(&self, error: &SendError) {
+    fn report_send_error(&self, message: &str, error: &SendError) {
         self.count_failure(failure_phase(error.state));
-
-        tracing::warn!(
-            %error, send_state = error.state.description(),
-            "upstream request failed without a response"
-        );
+        self.log.warn(message, &with_sources(error));
     }
 
     fn count_failure(&self, phase: UpstreamPhase) {
@@ -520,6 +543,8 @@ mod tests {
             guard,
             outgoing: BufferedRequest::new(head(), &context.inbound, &body.into(), None),
             destination: Destination::Any,
+            last_address: &context.last_address,
+            log: CallLog::default(),
             route: &route.name,
             policy: &route.policy,
             span: UpstreamSpan::default(),
@@ -576,7 +601,10 @@ mod tests {
 
         assert!(matches!(
             end.result,
-            UpstreamResult::Lost(UnknownReason::Shutdown)
+            UpstreamResult::Lost(NoAnswer {
+                reason: UnknownReason::Shutdown,
+                ..
+            })
         ));
         assert!(
             bytes_received(peer).await < LARGE_BODY_BYTES,
@@ -644,7 +672,7 @@ mod tests {
 
             assert!(matches!(
                 result,
-                UpstreamResult::NotSent(NotSent::Unreachable)
+                UpstreamResult::NotSent(NotSent::Unreachable(_))
             ));
             assert_nothing_was_sent(&fixture).await;
         }

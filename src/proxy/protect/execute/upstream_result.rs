@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use http::response::Parts;
-use oncegate_core::idempotency::{HeaderList, NotStored, UnknownReason};
+use oncegate_core::idempotency::{HeaderList, NotStored};
 
 use crate::{
     proxy::{
         body::{Reservation, ResponseBuffer},
+        error::NoAnswer,
         reply::{self, content_coding},
     },
     telemetry::otlp::UpstreamSpan,
@@ -20,7 +21,7 @@ pub(super) enum UpstreamResult {
     /// The upstream provably did not process the request.
     NotSent(NotSent),
     /// Some or all of the request was sent, but no final response head arrived.
-    Lost(UnknownReason),
+    Lost(NoAnswer),
     Complete {
         head: Parts,
         bytes: Bytes,
@@ -34,7 +35,7 @@ pub(super) enum UpstreamResult {
         reason: NotStored,
     },
     /// The response head arrived, but the body failed or stalled.
-    Truncated { head: Parts },
+    Truncated { head: Parts, error: String },
 }
 
 /// Why the reading of a response body into its buffer has stopped.
@@ -60,7 +61,10 @@ impl ReadEnd {
 impl UpstreamResult {
     pub(super) fn new(head: Parts, mut buffer: ResponseBuffer<UpstreamBody>, end: ReadEnd) -> Self {
         match end {
-            ReadEnd::Broken => Self::Truncated { head },
+            ReadEnd::Broken => Self::Truncated {
+                head,
+                error: buffer.describe_error(),
+            },
             ReadEnd::Unfinished(reason) if buffer.trailers.is_empty() => {
                 // A stream may last long, so it stops counting against `upstream.max_connections`.
                 buffer.body = buffer.body.release_permit();
@@ -91,7 +95,7 @@ impl UpstreamResult {
         match self {
             Self::Complete { head, .. }
             | Self::Streaming { head, .. }
-            | Self::Truncated { head } => Some(head),
+            | Self::Truncated { head, .. } => Some(head),
             Self::NotSent(_) | Self::Lost(_) => None,
         }
     }
@@ -112,7 +116,7 @@ impl UpstreamResult {
     pub(super) fn record_on_span(&self, span: &mut UpstreamSpan) {
         match self {
             Self::NotSent(reason) => span.end_with_error(reason.into()),
-            Self::Lost(reason) => span.end_with_error(reason.label()),
+            Self::Lost(lost) => span.end_with_error(lost.reason.label()),
             Self::Complete { head, .. } | Self::Streaming { head, .. } => {
                 span.end_with_status(head.status)
             }
@@ -134,9 +138,10 @@ impl UpstreamResult {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(super) enum NotSent {
-    /// Connecting failed, or the connection failed before the upstream accepted the request.
+    /// Connecting failed, or the connection failed before the upstream accepted the request. The
+    /// text is the cause for the access log.
     #[strum(serialize = "upstream_unreachable")]
-    Unreachable,
+    Unreachable(&'static str),
     /// Timed out waiting for one of the `upstream.max_connections` slots.
     Overloaded,
     /// Half the lease had passed since the store last confirmed the claim.

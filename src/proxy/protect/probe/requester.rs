@@ -31,7 +31,7 @@ use crate::{
     },
     runtime::memory_budget::MemoryBudget,
     telemetry::timestamp,
-    upstream::{Destination, Upstream, UpstreamBody, UpstreamPermit},
+    upstream::{Destination, LastAddress, Upstream, UpstreamBody, UpstreamPermit},
 };
 
 /// Returns whether a probe needs the client's header `name` to look in the right data. For example,
@@ -101,12 +101,14 @@ impl Requester<'_> {
         }
 
         let head = self.build_head(plan, label, target)?;
-        let result = timeout(settings.response_timeout, self.send(plan, label, head)).await;
+        let address = LastAddress::default();
+        let sending = self.send(plan, label, head, &address);
+        let result = timeout(settings.response_timeout, sending).await;
         failpoint::hit(Point::ProbeResponse);
 
         result.unwrap_or_else(|_| {
             let cause = "no complete response within response_timeout";
-            Err(Failure::of_request(label, cause))
+            Err(failed_call(label, cause, &address))
         })
     }
 
@@ -159,12 +161,19 @@ impl Requester<'_> {
         plan: &ProbePlan,
         label: &str,
         head: Parts,
+        address: &LastAddress,
     ) -> Result<Fetched, Failure> {
         failpoint::hit(Point::ProbeRequest);
 
         let request = Box::new(Request::from_parts(head, body::full(Bytes::new())));
-        let result =
-            passthrough::send(self.upstream, self.permit, &self.destination, request).await;
+        let result = passthrough::send(
+            self.upstream,
+            self.permit,
+            &self.destination,
+            address,
+            request,
+        )
+        .await;
         let Received { response, endpoint } = match result {
             Ok(received) => received,
             Err(error) => {
@@ -176,7 +185,7 @@ impl Requester<'_> {
                 if plan.upstream.is_some() {
                     cause = cause.replace("upstream.url", "probe.upstream");
                 }
-                return Err(Failure::of_request(label, &cause));
+                return Err(failed_call(label, &cause, address));
             }
         };
         if plan.upstream.is_none() {
@@ -202,7 +211,7 @@ impl Requester<'_> {
         }
 
         let body = if plan.is_executed_status(head.status) {
-            self.read_body(label, body).await?
+            self.read_body(label, body, address).await?
         } else {
             StoredBody::NotLoaded
         };
@@ -216,7 +225,12 @@ impl Requester<'_> {
     }
 
     /// Buffers `body`, or returns [`StoredBody::NotStored`] if it exceeds `max_response_body`.
-    async fn read_body(&self, label: &str, body: UpstreamBody) -> Result<StoredBody, Failure> {
+    async fn read_body(
+        &self,
+        label: &str,
+        body: UpstreamBody,
+        address: &LastAddress,
+    ) -> Result<StoredBody, Failure> {
         let limit = self.route.policy.max_response_body;
         let stall_timeout = self.upstream.settings().response_timeout;
 
@@ -236,12 +250,20 @@ impl Requester<'_> {
                 trailers: buffer.trailers,
             }),
             Err(NotStored::Broken) => {
-                let cause = "the response body was truncated";
-                Err(Failure::of_request(label, cause))
+                let error = buffer.describe_error();
+                let cause = format!("the response body was truncated: {error}");
+                Err(failed_call(label, &cause, address))
             }
             Err(_) if stopped_within_limit => Err(Failure::Overloaded(Overload::BodyMemory)),
             Err(reason) => Ok(StoredBody::NotStored(reason)),
         }
+    }
+}
+
+fn failed_call(label: &str, cause: &str, address: &LastAddress) -> Failure {
+    match address.get() {
+        Some(address) => Failure::of_request(label, &format!("{cause} (at {address})")),
+        None => Failure::of_request(label, cause),
     }
 }
 
