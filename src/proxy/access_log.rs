@@ -100,6 +100,8 @@ pub(crate) struct AccessLog {
     pub(super) timings: Timings,
     /// The response status, once the response head is ready.
     status: Option<StatusCode>,
+    /// Whether the client had closed its side before the response began.
+    pub(crate) client_closed: bool,
     /// Response body bytes sent so far.
     bytes: u64,
 }
@@ -136,6 +138,7 @@ impl AccessLog {
             age: None,
             timings: Timings::default(),
             status: None,
+            client_closed: false,
             bytes: 0,
         }
     }
@@ -270,6 +273,10 @@ impl AccessLog {
         self.route_metrics.record_outcome(self.outcome, overhead);
     }
 
+    pub(crate) fn has_response(&self) -> bool {
+        self.status.is_some()
+    }
+
     pub(crate) fn record_body_bytes(&mut self, bytes: usize) {
         self.bytes = self.bytes.saturating_add(bytes as u64);
     }
@@ -316,6 +323,7 @@ impl AccessLog {
             store_ms = millis_unless_zero(self.timings.store),
             waited_ms = millis_unless_zero(self.timings.waited),
             bytes = self.bytes,
+            client_closed = self.client_closed.then_some(true),
             trace_id = self.trace_id().map(tracing::field::display),
             request_id = self.client_ids.request_id,
             "request"

@@ -6,7 +6,7 @@
 
 use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, future::BoxFuture};
 use oncegate_core::idempotency::identity::caller::ClientCertificate;
 use tokio::{io::Interest, time::sleep};
 
@@ -64,6 +64,12 @@ impl Client {
             certificate,
             ..self
         }
+    }
+
+    /// Returns whether the connection is known to be reset or half-closed. Makes no system call.
+    pub(super) fn has_closed(&self) -> bool {
+        let readiness = self.socket.ready(Interest::READABLE).now_or_never();
+        matches!(readiness, Some(Ok(ready)) if ready.is_read_closed())
     }
 
     /// Waits for input, without consuming it.

@@ -17,10 +17,9 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::{
     activity::ActiveRequest,
-    backlog::{BacklogTracker, Backlogs},
+    backlog::BacklogTracker,
     client::Client,
     keep_alive::{KeepAliveBody, KeepAliveCheck},
-    socket::Socket,
     stall_timeout::{self, Trailers},
 };
 use crate::{
@@ -39,8 +38,18 @@ use crate::{
 struct RequestGuard {
     access: AccessLog,
     active: ActiveRequest,
+    shutdown: Shutdown,
     /// Makes a graceful shutdown wait for the request.
     _running: TaskTrackerToken,
+}
+
+impl Drop for RequestGuard {
+    fn drop(&mut self) {
+        // hyper drops an unanswered request if its client resets the stream or the connection.
+        if !self.access.has_response() && self.shutdown.phase() < Phase::GraceExpired {
+            self.access.client_closed = true;
+        }
+    }
 }
 
 /// Handles one request. Every error becomes a response. The future is boxed so that idle
@@ -57,12 +66,13 @@ pub(super) fn handle(
     let mut guard = RequestGuard {
         access: AccessLog::new(&request, &proxy, client.peer),
         active,
+        shutdown: proxy.shutdown.clone(),
         _running: proxy.requests.token(),
     };
 
     let (parts, body) = request.into_parts();
     let body = KeepAliveBody::new(body, version, upload_guard);
-    let delivery = Delivery::new(&parts, &proxy, &client, body.keep_alive());
+    let delivery = Delivery::new(&parts, Arc::clone(&client), body.keep_alive());
     let body = CheckedBody::for_request(body, &parts);
     let (prepared, cors) = service::prepare(proxy, client, Request::from_parts(parts, body));
 
@@ -80,19 +90,14 @@ pub(super) fn handle(
 /// request.
 struct Delivery {
     version: Version,
-    shutdown: Shutdown,
+    client: Arc<Client>,
     keep_alive: KeepAliveCheck,
-    backlogs: Arc<Backlogs>,
-    is_tcp: bool,
-    /// The socket, if the response can be close-delimited.
-    http10_socket: Option<Arc<Socket>>,
     trailers: Trailers,
 }
 
 impl Delivery {
-    fn new(head: &Parts, proxy: &Proxy, client: &Client, keep_alive: KeepAliveCheck) -> Self {
+    fn new(head: &Parts, client: Arc<Client>, keep_alive: KeepAliveCheck) -> Self {
         let version = head.version;
-        let http10_socket = (version == Version::HTTP_10).then(|| Arc::clone(&client.socket));
         // hyper honours `TE: trailers` on HTTP/1.1, but always sends trailers on HTTP/2.
         let trailers = if version == Version::HTTP_2 && !reply::wants_trailers(&head.headers) {
             Trailers::Drop
@@ -102,11 +107,8 @@ impl Delivery {
 
         Self {
             version,
-            shutdown: proxy.shutdown.clone(),
+            client,
             keep_alive,
-            backlogs: Arc::clone(&client.backlogs),
-            is_tcp: client.peer.is_some(),
-            http10_socket,
             trailers,
         }
     }
@@ -117,24 +119,26 @@ impl Delivery {
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             // The response keeps its `Connection: upgrade` header.
             guard.active.set_upgraded();
-        } else if is_close_delimited || self.must_close(&guard.active) {
+        } else if is_close_delimited || self.must_close(&guard) {
             let close = HeaderValue::from_static("close");
             response.headers_mut().insert(header::CONNECTION, close);
         }
 
-        if is_close_delimited && let Some(socket) = self.http10_socket {
+        if is_close_delimited {
             guard.active.set_close_delimited();
             // A normal close would make a truncated body appear complete, so closing sends a TCP
             // reset. `connection::http1` restores the normal close once the whole body is sent.
-            socket.reset_on_close();
+            self.client.socket.reset_on_close();
         }
         guard.access.record_response(response.status());
+        guard.access.client_closed = AccessLog::is_enabled() && self.client.has_closed();
 
         // The memory budget may shed a protected response only if the client can tell. For a
         // close-delimited body, that takes a TCP reset, which a Unix socket does not have.
-        let can_signal_abort = self.is_tcp || !is_close_delimited;
+        let can_signal_abort = self.client.peer.is_some() || !is_close_delimited;
         let backlog = if guard.access.is_protected() && can_signal_abort {
-            Some(BacklogTracker::start(self.backlogs, &response))
+            let backlogs = Arc::clone(&self.client.backlogs);
+            Some(BacklogTracker::start(backlogs, &response))
         } else {
             None
         };
@@ -153,14 +157,14 @@ impl Delivery {
     }
 
     /// Returns whether the client must be told not to send another request on this connection.
-    fn must_close(&self, active: &ActiveRequest) -> bool {
+    fn must_close(&self, guard: &RequestGuard) -> bool {
         if self.version == Version::HTTP_2 {
             return false;
         }
 
         // During shutdown, closing makes the client reconnect. A load balancer can then send it to
         // another instance.
-        if self.shutdown.phase() > Phase::Running {
+        if guard.shutdown.phase() > Phase::Running {
             return true;
         }
 
@@ -170,7 +174,7 @@ impl Delivery {
 
         // hyper closes the connection if the response precedes the end of the request body, so
         // another request would get no response.
-        active.is_uploading()
+        guard.active.is_uploading()
     }
 }
 
