@@ -10,7 +10,8 @@
 use std::time::{Duration, Instant};
 
 use oncegate_core::idempotency::{
-    ClaimToken, Expect, Record, RecordId, RecordPhase, StoredRecord, SwapResult, Write, WriteKind,
+    ClaimToken, Expect, Record, RecordId, RecordPhase, StateKind, StoredRecord, SwapResult, Write,
+    WriteKind,
     protocol::swap::{Predicate, Transition},
 };
 
@@ -155,6 +156,7 @@ impl Store {
 
         let result = self.send_unmetered(id, expect, write, &transition).await;
         self.record_metrics(metric_label(transition.kind), started, &result);
+        log_write(id, transition.kind, &result);
         result
     }
 
@@ -340,6 +342,24 @@ fn conflict_or_refusal(
         Err(error @ (StoreError::Corrupt(_) | StoreError::NotLoaded(_))) => Err(error),
         Ok(None) | Err(_) => Err(refusal),
     }
+}
+
+fn log_write(id: &RecordId, kind: WriteKind, result: &Result<SwapResult, StoreError>) {
+    let found = || match result {
+        Ok(SwapResult::Conflict { current }) => {
+            Some(StateKind::from(&current.as_ref()?.record.state).label())
+        }
+        Ok(SwapResult::Applied | SwapResult::Recreated) | Err(_) => None,
+    };
+
+    tracing::debug!(
+        record_id = %id,
+        write = <&str>::from(kind),
+        result = result.as_ref().map_or("failed", <&str>::from),
+        found = found(),
+        error = result.as_ref().err().map(tracing::field::display),
+        "store write"
+    );
 }
 
 fn metric_label(kind: WriteKind) -> StoreOp {

@@ -168,6 +168,8 @@ impl<'a> Acquirer<'a> {
         };
 
         let step = self.machine.next(event, &situation);
+        tracing::debug!(record_id = %request.id, step = <&str>::from(&step), "chose a step");
+
         if let Step::Reject(Rejection::TooManyConflicts) = step {
             tracing::error!(
                 record_id = %request.id,

@@ -261,6 +261,7 @@ impl Execution {
         self.start_verification(&result, &disposition, effect, release_verification);
         self.warn_of_unmarked_503(&result, &disposition);
         self.omit_response_if_short_of_space(&mut disposition);
+        self.log_classification(&result, &disposition);
 
         let (if_stored, if_not_stored) = match disposition {
             Disposition::Complete(_) => {

@@ -68,7 +68,8 @@ const CLOCK_TOLERANCE: Duration = Duration::from_millis(50);
 
 /// An action that the driver must perform. Any step that uses the store can also result in
 /// [`Event::StoreFailed`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 #[must_use]
 pub enum Step {
     /// Write a claim with a new token, and report [`Event::from_claim`].

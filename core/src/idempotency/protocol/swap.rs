@@ -212,7 +212,8 @@ impl Write {
 
 /// The purpose of a swap. One [`Write`] can serve several purposes, depending on its [`Expect`].
 /// `Write::Claim`, for example, is a `Claim` with `Absent` and a `Takeover` with `OutcomeUnknown`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum WriteKind {
     /// Claims a key that has no record.
     Claim,
@@ -480,7 +481,8 @@ impl Transition {
     clippy::large_enum_variant,
     reason = "returned once per store round trip; boxing would cost more than the move"
 )]
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum SwapResult {
     /// The write was applied, or it repeats a `Complete` write that was applied earlier.
     Applied,

@@ -57,6 +57,22 @@ impl Execution {
         }
     }
 
+    pub(super) fn log_classification(&self, result: &UpstreamResult, disposition: &Disposition) {
+        let (class, reason) = match disposition {
+            Disposition::Complete(response) => match response.body {
+                StoredBody::NotStored(reason) => ("store-without-body", Some(reason.label())),
+                StoredBody::Full { .. } | StoredBody::NotLoaded => ("store", None),
+            },
+            Disposition::Release => ("release", None),
+            Disposition::Unknown { reason, .. } => ("unknown", Some(reason.label())),
+        };
+
+        tracing::debug!(
+            record_id = %self.record_id, status = result.head().map(|head| head.status.as_u16()),
+            class, reason, "classified the result"
+        );
+    }
+
     /// Names the remedies if a 503 keeps its key from being used again. Most such responses come
     /// from a restart or an overload, in which the API has done nothing.
     pub(super) fn warn_of_unmarked_503(&self, result: &UpstreamResult, disposition: &Disposition) {

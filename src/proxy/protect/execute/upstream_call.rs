@@ -99,7 +99,10 @@ impl UpstreamCall<'_> {
         let mut tried = self.try_once(&permit, Freshness::Recent, &mut notice).await;
         if let Err(TryError::Retryable(error)) = tried {
             // This is routine if an HTTP/2 server limits the number of requests per connection.
-            tracing::debug!(%error, "sending the request again on a new connection");
+            tracing::debug!(
+                record_id = %self.guard.claim().id, %error,
+                "sending the request again on a new connection"
+            );
             tried = self.try_once(&permit, Freshness::New, &mut notice).await;
         }
 
@@ -183,6 +186,10 @@ impl UpstreamCall<'_> {
         }
         failpoint::hit(Point::Dispatch);
 
+        tracing::debug!(
+            record_id = %self.guard.claim().id, upstream = %connection.endpoint(),
+            reused = connection.is_reused(), "sending the request"
+        );
         self.send_and_wait(connection, request, notice).await
     }
 
