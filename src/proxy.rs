@@ -28,14 +28,20 @@ use std::{
 
 use arc_swap::ArcSwap;
 use oncegate_core::{
-    idempotency::{HashKey, RouteName},
+    idempotency::{
+        ClaimRequest, HashKey, IdempotencyKey, RouteName,
+        identity::parts::{ComparedParts, PartsKey},
+    },
     routes::{Route, RouteTable},
 };
 use tokio_util::task::TaskTracker;
 
-use self::random::random_pseudonym;
 pub use self::reply::IdempotencyStatus;
 pub(crate) use self::reply::problem::rejection_status;
+use self::{
+    random::{random_bytes, random_pseudonym},
+    request::{InboundHead, request_head},
+};
 use crate::{
     jwt::Verifier,
     runtime::{memory_budget::MemoryBudget, shutdown::Shutdown},
@@ -212,6 +218,7 @@ pub struct Proxy {
     store: Arc<Store>,
     /// The optional HMAC key for record IDs, fingerprints and caller tags.
     hash_key: HashKey,
+    parts_key: PartsKey,
     pub(crate) shutdown: Shutdown,
     pub(crate) metrics: Arc<Metrics>,
     /// Metrics for requests that end before routing.
@@ -267,6 +274,7 @@ impl Proxy {
         Arc::new(Self {
             config: ArcSwap::from_pointee(config),
             store,
+            parts_key: PartsKey::new(&hash_key, random_bytes()),
             hash_key,
             shutdown,
             unrouted_metrics: metrics.no_route(),
@@ -301,6 +309,29 @@ impl Proxy {
         self.shadow.resize(body_memory);
 
         self.config.store(Arc::new(config));
+    }
+
+    /// Logs a tag for each compared part of a request. At `info`, none is computed.
+    fn log_parts(
+        &self,
+        route: &Route,
+        inbound: &InboundHead,
+        key: &IdempotencyKey,
+        claim: &ClaimRequest,
+    ) {
+        let parts = || ComparedParts {
+            policy: &route.policy,
+            head: request_head(inbound),
+            key,
+            id: claim.id,
+            fingerprint: claim.fingerprint,
+            caller: claim.caller,
+        };
+
+        tracing::debug!(
+            record_id = %claim.id, route = %route.name, parts = parts().tags(&self.parts_key),
+            "identified the request"
+        );
     }
 
     /// Returns the current values of the metrics that are sampled at scrape time.

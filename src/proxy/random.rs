@@ -1,19 +1,21 @@
-//! The proxy's random values: the tokens that identify claims, and its name in `CDN-Loop`.
+//! The proxy's random values: the tokens that identify claims, its name in `CDN-Loop`, and keys.
 
 use oncegate_core::idempotency::{ClaimToken, record::Resolver};
 
 use crate::upstream::headers::Pseudonym;
 
-/// Returns a random claim token.
-///
 /// # Panics
 /// Panics if the OS random number generator fails, since claims are unsafe without unique tokens.
-pub(super) fn random_token() -> ClaimToken {
+pub(super) fn random_bytes<const N: usize>() -> [u8; N] {
     // Every call reads from the OS. With buffered randomness, two VMs cloned from one snapshot
     // would generate the same tokens, and each would treat the other's claims as its own.
-    let mut token = [0; 16];
-    getrandom::fill(&mut token).expect("the OS provides random bytes");
-    ClaimToken(token)
+    let mut bytes = [0; N];
+    getrandom::fill(&mut bytes).expect("the OS provides random bytes");
+    bytes
+}
+
+pub(super) fn random_token() -> ClaimToken {
+    ClaimToken(random_bytes())
 }
 
 /// Returns a random token that marks a record as resolved by `resolver`.

@@ -8,4 +8,5 @@ pub mod fingerprint;
 pub mod key;
 pub mod key_lookup;
 pub(crate) mod keyring;
+pub mod parts;
 pub mod stamp;

@@ -115,6 +115,7 @@ impl<'a> Operation<'a> {
             retention: policy.retention,
             window: key.window(&policy.key),
         };
+        proxy.log_parts(route, &context.inbound, key, &claim_request);
 
         let body_hash = fingerprint_with_body.and_then(|fingerprint| {
             let hash = fingerprint.keyed(&proxy.hash_key);

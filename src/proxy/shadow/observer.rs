@@ -283,6 +283,9 @@ impl Observer {
         let shadow_request = shadow::claim_request(request, policy, max_execution);
 
         let hmac_request = shadow_request.keyed(&self.proxy.hash_key);
+        self.proxy
+            .log_parts(&self.route, &self.inbound, key, &hmac_request);
+
         let taken_over_record = None;
         let claim = hmac_request.to_claim(random_token(), taken_over_record);
 

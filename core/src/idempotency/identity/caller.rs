@@ -29,6 +29,7 @@ use hex::FromHex;
 use http::{HeaderMap, HeaderName, header};
 
 pub(crate) use self::headers::is_caller_header;
+pub(super) use self::{credential::all_cookies, headers::compared_values};
 pub use self::{
     credential::bearer_token,
     header_names::{is_credential_header, is_csrf_header, is_tool_header},
@@ -37,8 +38,7 @@ pub use self::{
     verified::{ClaimValue, ClientCertificate, UpstreamIdentity, VerifiedIdentity, VerifiedToken},
 };
 use self::{
-    credential::{Credential, ScopeValue, all_cookies, scope_values},
-    headers::compared_values,
+    credential::{Credential, ScopeValue, scope_values},
     jwt::{Issuer, stable_issuer},
 };
 use super::{digest::Digest, key::IdempotencyKey, keyring::HashKey};

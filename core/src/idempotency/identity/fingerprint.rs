@@ -14,8 +14,9 @@ mod json;
 
 use http::{HeaderMap, HeaderName, Method, header};
 
+use self::body::HashedAs;
 pub(crate) use self::body::{MAX_DETECTED_JSON_BYTES, may_detect_json};
-use self::{body::HashedAs, content_type::ContentType};
+pub(super) use self::content_type::ContentType;
 pub use self::{body::format_of, content_type::has_json_type};
 use super::{digest::Digest, keyring::HashKey};
 use crate::idempotency::{
@@ -130,8 +131,9 @@ fn hash_request(
     digest.part(head.method.as_str().as_bytes());
     hash_headers(&mut digest, headers, selectors);
 
+    let (path, query) = split_target(head.target);
     digest.part(normalize_authority(head.authority).as_bytes());
-    hash_target(&mut digest, head.target);
+    digest.part(path.as_bytes()).optional(query);
 
     let content_type = ContentType::from_headers(headers);
     content_type.hash_into(&mut digest);
@@ -146,7 +148,8 @@ fn hash_request(
     }
 }
 
-fn hash_target(digest: &mut Digest, target: &str) {
+/// Returns the path and the query of `target`, as they are compared.
+pub(super) fn split_target(target: &str) -> (&str, Option<&[u8]>) {
     let (path, query) = match target.split_once('?') {
         Some((path, query)) => (path, Some(query.as_bytes())),
         None => (target, None),
@@ -158,10 +161,10 @@ fn hash_target(digest: &mut Digest, target: &str) {
         Some(without_slash) => without_slash,
     };
 
-    digest.part(trimmed_path.as_bytes()).optional(query);
+    (trimmed_path, query)
 }
 
-fn hash_values(digest: &mut Digest, headers: &HeaderMap, name: &HeaderName) {
+pub(super) fn hash_values(digest: &mut Digest, headers: &HeaderMap, name: &HeaderName) {
     let values = headers.get_all(name);
 
     digest.number(values.iter().count());

@@ -259,7 +259,7 @@ pub(super) fn single_cookie<'a>(
 }
 
 /// Joins all `Cookie` headers into one value, because HTTP/2 clients may split them.
-pub(super) fn all_cookies(headers: &HeaderMap) -> Option<Cow<'_, [u8]>> {
+pub(crate) fn all_cookies(headers: &HeaderMap) -> Option<Cow<'_, [u8]>> {
     let mut lines = headers
         .get_all(header::COOKIE)
         .iter()

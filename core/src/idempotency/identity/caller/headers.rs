@@ -70,7 +70,7 @@ pub fn compared_headers<'a>(rules: &ScopeRules, headers: &'a HeaderMap) -> Vec<&
 
 /// Returns the values of a compared header. Of `Forwarded` (RFC 7239), only the hosts count by
 /// default, because a retry may come from another address.
-pub(super) fn compared_values<'a>(
+pub(crate) fn compared_values<'a>(
     rules: &ScopeRules,
     headers: &'a HeaderMap,
     name: &HeaderName,

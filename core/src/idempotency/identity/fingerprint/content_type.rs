@@ -17,7 +17,7 @@ const BOUNDARY: &[u8] = b"boundary";
 /// (RFC 9110 §5.6.2), which hand-written clients use too.
 const BOUNDARY_PUNCTUATION: &[u8] = b"'()+_,-./:=? !#$%&*^`|~";
 
-pub(super) struct ContentType<'a> {
+pub(crate) struct ContentType<'a> {
     values: Vec<&'a [u8]>,
     /// The parsed value, if there is exactly one and it is a valid multipart type.
     multipart: Option<Multipart<'a>>,
@@ -31,7 +31,7 @@ struct Multipart<'a> {
 }
 
 impl<'a> ContentType<'a> {
-    pub(super) fn from_headers(headers: &'a HeaderMap) -> Self {
+    pub(crate) fn from_headers(headers: &'a HeaderMap) -> Self {
         let values: Vec<&[u8]> = headers
             .get_all(header::CONTENT_TYPE)
             .iter()
@@ -47,7 +47,7 @@ impl<'a> ContentType<'a> {
 
     /// Adds the content type to `digest`. A multipart type with a missing, repeated or malformed
     /// boundary is hashed as sent.
-    pub(super) fn hash_into(&self, digest: &mut Digest) {
+    pub(crate) fn hash_into(&self, digest: &mut Digest) {
         match &self.multipart {
             Some(multipart) => digest
                 .part(b"multipart")

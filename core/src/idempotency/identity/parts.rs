@@ -1,0 +1,128 @@
+//! Short tags for the compared parts of a request, so that two log lines show what differed.
+//!
+//! A tag is an HMAC, so a reader of the log cannot test guesses of a value. It covers the record
+//! ID, so requests with another key or caller do not reveal which value has which tag.
+
+use http::{HeaderName, header};
+
+use super::{
+    caller::{CallerTag, RecordId, all_cookies, compared_headers, compared_values},
+    digest::Digest,
+    fingerprint::{ContentType, Fingerprint, hash_values, selects_operation, split_target},
+    key::IdempotencyKey,
+    keyring::{HashKey, StoreKey},
+};
+use crate::idempotency::{RequestHead, message::request::normalize_authority, policy::Policy};
+
+const DOMAIN: &str = "oncegate/logged-part/v1";
+
+const TAG_BYTES: usize = 2;
+
+/// The limit on headers that are compared only because of a name that the client has chosen.
+const MAX_CHOSEN_NAMES: usize = 8;
+
+const MAX_NAME_BYTES: usize = 64;
+
+/// The HMAC key of the tags. Unlike a [`HashKey`], it is never absent.
+pub struct PartsKey(HashKey);
+
+impl PartsKey {
+    /// Uses `hash_key` if it is set, so that instances agree, and otherwise the `random` bytes.
+    pub fn new(hash_key: &HashKey, random: [u8; 32]) -> Self {
+        match hash_key.id() {
+            Some(_) => Self(hash_key.clone()),
+            None => Self(StoreKey::new(random).hash_key()),
+        }
+    }
+}
+
+/// What is compared when a request finds an existing record.
+pub struct ComparedParts<'a> {
+    /// The settings of the request's route.
+    pub policy: &'a Policy,
+    /// The request.
+    pub head: RequestHead<'a>,
+    /// Its idempotency key.
+    pub key: &'a IdempotencyKey,
+    /// The ID of its record.
+    pub id: RecordId,
+    /// Its fingerprint.
+    pub fingerprint: Fingerprint,
+    /// Its caller tag.
+    pub caller: CallerTag,
+}
+
+impl ComparedParts<'_> {
+    /// Returns a text such as `request=1a2b host=… path=… query=… content-type=… caller=…`,
+    /// followed by the other compared headers that the request has.
+    pub fn tags(&self, key: &PartsKey) -> String {
+        let host = normalize_authority(self.head.authority);
+        let (path, query) = split_target(self.head.target);
+
+        let mut content_type = Digest::new(DOMAIN);
+        ContentType::from_headers(self.head.headers).hash_into(&mut content_type);
+
+        let mut tags = vec![
+            self.tag(key, "request", Some(&self.fingerprint.0)),
+            self.tag(key, "host", Some(host.as_bytes())),
+            self.tag(key, "path", Some(path.as_bytes())),
+            self.tag(key, "query", query),
+            self.tag(key, "content-type", Some(&content_type.finish())),
+            self.tag(key, "caller", Some(&self.caller.0)),
+        ];
+        if self.policy.scope.caller_headers.compares_cookies && self.key.is_request_hash() {
+            tags.push(self.tag(key, "cookie", all_cookies(self.head.headers).as_deref()));
+        }
+        for name in self.header_names() {
+            tags.push(self.tag(key, name.as_str(), Some(&self.hash_header(name))));
+        }
+        tags.join(" ")
+    }
+
+    fn tag(&self, key: &PartsKey, name: &str, value: Option<&[u8]>) -> String {
+        let mut digest = Digest::new(DOMAIN);
+        digest
+            .part(&self.id.0)
+            .part(name.as_bytes())
+            .optional(value);
+
+        let mac = key.0.apply(DOMAIN, digest.finish());
+        format!("{name:.MAX_NAME_BYTES$}={}", hex::encode(&mac[..TAG_BYTES]))
+    }
+
+    /// Returns the headers that the configuration names, and then the first of the others.
+    fn header_names(&self) -> impl Iterator<Item = &HeaderName> {
+        let Policy {
+            scope, fingerprint, ..
+        } = self.policy;
+        let headers = self.head.headers;
+
+        let mut names = compared_headers(scope, headers);
+        names.extend(headers.keys().filter(|name| self.is_in_fingerprint(name)));
+        names.sort_unstable_by_key(|name| name.as_str());
+        names.dedup();
+
+        let (configured, chosen): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| {
+            fingerprint.headers.contains(name) || scope.caller_headers.include.contains(name)
+        });
+        configured
+            .into_iter()
+            .chain(chosen.into_iter().take(MAX_CHOSEN_NAMES))
+    }
+
+    fn is_in_fingerprint(&self, name: &HeaderName) -> bool {
+        name == header::CONTENT_ENCODING
+            || selects_operation(name.as_str())
+            || self.policy.fingerprint.headers.contains(name)
+    }
+
+    fn hash_header(&self, name: &HeaderName) -> [u8; 32] {
+        let mut digest = Digest::new(DOMAIN);
+        if self.is_in_fingerprint(name) {
+            hash_values(&mut digest, self.head.headers, name);
+        } else {
+            digest.list(compared_values(&self.policy.scope, self.head.headers, name).into_iter());
+        }
+        digest.finish()
+    }
+}
