@@ -7,6 +7,7 @@ mod headers;
 mod key_forwarding;
 mod limits;
 mod lingering_close;
+mod logged_causes;
 mod problem_details;
 mod routing;
 mod streaming;

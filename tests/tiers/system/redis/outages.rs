@@ -622,6 +622,29 @@ fn full_or_read_only_redis_is_not_bypassed() {
 }
 
 #[test]
+fn slow_redis_is_named_in_the_log() {
+    let redis = RedisServer::start();
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .set("store", "timeout = '1s'")
+        .start();
+    proxy.send_until_settled(&Req::pay("known"));
+    redis.command(&["CLIENT", "PAUSE", "600000", "WRITE"]);
+
+    proxy
+        .send(&Req::pay("k1").header("X-Request-Id", "slow"))
+        .expect(503, "store-unavailable", "not-executed");
+
+    let line = proxy.wait_log("the 503", |event| event["request_id"] == "slow");
+    assert_eq!(line["cause"], "the store did not confirm the operation");
+    proxy.wait_log("the warning", |event| {
+        event["level"] == "WARN" && event["record_id"] == line["record_id"]
+    });
+    assert_eq!(upstream.executions("k1"), 0);
+}
+
+#[test]
 fn redis_with_paused_writes_is_not_bypassed() {
     let redis = RedisServer::start();
     let upstream = Upstream::payments();
