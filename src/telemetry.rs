@@ -9,5 +9,6 @@ pub(crate) mod metrics;
 pub(crate) mod otlp;
 pub(crate) mod timestamp;
 pub(crate) mod trace_context;
+pub(crate) mod unsafe_text;
 
 pub(crate) use self::log_limiter::LogLimiter;

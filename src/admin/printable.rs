@@ -1,5 +1,6 @@
-//! Disarms the characters with which a client or the API could control a terminal, or hide or
-//! reorder the text around them.
+//! Disarms the [unsafe characters](crate::telemetry::unsafe_text) in text for an operator.
+
+use crate::telemetry::unsafe_text::{JsonEscape, is_unsafe};
 
 /// Replaces each such character with U+FFFD.
 pub(super) fn printable(text: &str) -> String {
@@ -13,32 +14,11 @@ pub(crate) fn escaped(text: &str) -> String {
     for character in text.chars() {
         if !is_unsafe(character) || matches!(character, '\t' | '\n') {
             escaped.push(character);
-            continue;
-        }
-
-        for unit in character.encode_utf16(&mut [0; 2]) {
-            escaped += &format!("\\u{unit:04x}");
+        } else {
+            escaped += &JsonEscape(character).to_string();
         }
     }
     escaped
-}
-
-fn is_unsafe(character: char) -> bool {
-    character.is_control() || is_invisible(character)
-}
-
-fn is_invisible(character: char) -> bool {
-    matches!(
-        character,
-        '\u{00AD}' // Soft hyphen
-        | '\u{061C}' // Arabic letter mark
-        | '\u{180E}' // Mongolian vowel separator
-        | '\u{200B}'..='\u{200F}' // Zero-width characters and direction marks
-        | '\u{2028}'..='\u{202E}' // Line and paragraph separators, and direction overrides
-        | '\u{2060}'..='\u{206F}' // Word joiner, invisible operators and direction isolates
-        | '\u{FEFF}' // Byte order mark
-        | '\u{E0000}'..='\u{E007F}' // Tags, which mirror ASCII
-    )
 }
 
 #[cfg(test)]

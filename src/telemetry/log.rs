@@ -244,7 +244,8 @@ mod tests {
 
     #[test]
     fn control_characters_are_escaped() {
-        let malicious = "a\n{\"level\":\"info\"}\r\x1b[2J\u{9b}31m\u{7f}\0\u{202e}\u{2028}\"\\";
+        let malicious =
+            "a\n{\"level\":\"info\"}\r\x1b[2J\u{9b}31m\u{7f}\0\u{202e}\u{2028}\u{e0041}\"\\";
         let emit = |_: &Log| tracing::info!(malicious, displayed = %malicious, "{}", malicious);
 
         for format in [Format::Text, Format::Json] {
@@ -253,7 +254,7 @@ mod tests {
 
             let inner = lines[0].strip_suffix('\n').expect("a line feed at the end");
             assert!(!inner.chars().any(char::is_control), "{inner:?}");
-            assert!(!inner.contains(['\u{202e}', '\u{2028}']), "{inner:?}");
+            assert!(inner.is_ascii(), "{inner:?}");
         }
 
         let lines = logged(Format::Json, emit);

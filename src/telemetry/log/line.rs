@@ -18,7 +18,10 @@ use tracing_subscriber::{
     registry::LookupSpan,
 };
 
-use crate::telemetry::timestamp;
+use crate::telemetry::{
+    timestamp,
+    unsafe_text::{JsonEscape, is_unsafe},
+};
 
 /// Selects tracing-subscriber's text or JSON format for each event.
 ///
@@ -118,28 +121,18 @@ fn truncate(name: &str, value: &mut String) -> bool {
 
 /// Writes `text`, with JSON escapes for the characters that could forge or disguise a line.
 fn write_escaped(out: &mut Writer<'_>, text: &str) -> fmt::Result {
-    if !text.contains(needs_escape) {
+    if !text.contains(is_unsafe) {
         return out.write_str(text);
     }
 
     for character in text.chars() {
         if character == '\n' {
             out.write_str("\\n")?;
-        } else if needs_escape(character) {
-            write!(out, "\\u{:04x}", u32::from(character))?;
+        } else if is_unsafe(character) {
+            write!(out, "{}", JsonEscape(character))?;
         } else {
             out.write_char(character)?;
         }
     }
     Ok(())
-}
-
-fn needs_escape(character: char) -> bool {
-    let is_line_separator = matches!(character, '\u{2028}' | '\u{2029}');
-    let changes_text_direction = matches!(
-        character,
-        '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}'
-    );
-
-    character.is_control() || is_line_separator || changes_text_direction
 }
