@@ -56,7 +56,7 @@ where
             .flatten_event(true)
             .with_current_span(false)
             .with_span_list(false);
-        let mut line = String::with_capacity(512);
+        let mut line = String::with_capacity(1024);
         json_format.format_event(cx, Writer::new(&mut line), event)?;
 
         write_json_line(&mut out, line)
@@ -121,7 +121,11 @@ fn truncate(name: &str, value: &mut String) -> bool {
 
 /// Writes `text`, with JSON escapes for the characters that could forge or disguise a line.
 fn write_escaped(out: &mut Writer<'_>, text: &str) -> fmt::Result {
-    if !text.contains(is_unsafe) {
+    // Unlike `all`, `fold` has no early exit, so the compiler can test many bytes at once.
+    let is_plain_ascii = text.bytes().fold(true, |is_plain, byte| {
+        is_plain & matches!(byte, b' '..=b'~')
+    });
+    if is_plain_ascii {
         return out.write_str(text);
     }
 
