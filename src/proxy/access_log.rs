@@ -406,11 +406,11 @@ impl ClientIds {
 /// Returns every value that the client sent in the route's key sources, whether or not it is a
 /// valid key, and in other headers that look like one. Returns `None` if the body may contain a key
 /// that has not been extracted.
-fn sent_keys(rules: &KeyRules, request: &Parts, admission: &Admission) -> Option<Vec<Vec<u8>>> {
+fn sent_keys(rules: &KeyRules, request: &Parts, admission: &Admission) -> Option<Vec<Normalized>> {
     let mut keys = Vec::new();
     for (name, value) in &request.headers {
         if value.len() >= MIN_UNREAD_KEY_LENGTH && is_unread_key_header(rules, name) {
-            keys.push(value.as_bytes().to_vec());
+            keys.push(Normalized::new(value.as_bytes()));
         }
     }
 
@@ -418,14 +418,14 @@ fn sent_keys(rules: &KeyRules, request: &Parts, admission: &Admission) -> Option
         match field {
             FieldSource::Header(name) => {
                 for line in request.headers.get_all(name) {
-                    keys.push(line.as_bytes().to_vec());
+                    keys.push(Normalized::new(line.as_bytes()));
                 }
             }
             FieldSource::Query(name) => {
                 let query = request.uri.query().unwrap_or_default();
                 for (parameter, value) in form_urlencoded::parse(query.as_bytes()) {
                     if parameter == *name {
-                        keys.push(value.as_bytes().to_vec());
+                        keys.push(Normalized::new(value.as_bytes()));
                     }
                 }
             }
@@ -440,16 +440,18 @@ fn sent_keys(rules: &KeyRules, request: &Parts, admission: &Admission) -> Option
 
 /// Returns the key values that may have come from the body, or `None` if they are not known. The
 /// body is not parsed again, so only a key that `admission` holds is known.
-fn keys_in_body(admission: &Admission) -> Option<Vec<Vec<u8>>> {
+fn keys_in_body(admission: &Admission) -> Option<Vec<Normalized>> {
     match admission {
         // A `request-hash` key is computed by the proxy, so the client has not sent it.
         Admission::Protect(key) | Admission::Shadow(Ok(key)) if key.is_request_hash() => {
             Some(Vec::new())
         }
         // A key that combines several fields has one part for each of them.
-        Admission::Protect(key) | Admission::Shadow(Ok(key)) => {
-            Some(key.parts().map(|part| part.as_bytes().to_vec()).collect())
-        }
+        Admission::Protect(key) | Admission::Shadow(Ok(key)) => Some(
+            key.parts()
+                .map(|part| Normalized::new(part.as_bytes()))
+                .collect(),
+        ),
         // The request has no key, or the route does not look for one.
         Admission::Passthrough(_) | Admission::Reject(Rejection::KeyMissing) => Some(Vec::new()),
         // The body has not been read, or it may have a key that was rejected.
@@ -457,7 +459,7 @@ fn keys_in_body(admission: &Admission) -> Option<Vec<Vec<u8>>> {
     }
 }
 
-fn loggable_request_id(headers: &HeaderMap, keys: &[Vec<u8>]) -> Option<String> {
+fn loggable_request_id(headers: &HeaderMap, keys: &[Normalized]) -> Option<String> {
     /// An ID that contains a key is omitted however short the key is.
     const MIN_KEY_LENGTH: usize = 0;
 
@@ -465,48 +467,48 @@ fn loggable_request_id(headers: &HeaderMap, keys: &[Vec<u8>]) -> Option<String> 
     let id = headers.get(name)?.to_str().ok()?;
     let is_valid = (1..=MAX_REQUEST_ID_LENGTH).contains(&id.len())
         && id.bytes().all(|byte| byte.is_ascii_graphic());
-    if !is_valid || reveals_key(id, MIN_KEY_LENGTH, keys) {
+    if !is_valid || Normalized::new(id.as_bytes()).reveals_key(MIN_KEY_LENGTH, keys) {
         return None;
     }
     Some(id.to_owned())
 }
 
-fn loggable_trace(headers: &HeaderMap, keys: &[Vec<u8>]) -> Option<TraceContext> {
+fn loggable_trace(headers: &HeaderMap, keys: &[Normalized]) -> Option<TraceContext> {
     /// A trace ID that contains a shorter key is still logged, as that often happens by chance.
     const MIN_KEY_LENGTH: usize = 8;
 
     let context = TraceContext::from_headers(headers)?;
 
-    // The format is `version-traceid-parentid-flags`. Only the two IDs can hold a key.
-    let text = context.to_string();
-    let mut ids = text.split('-').skip(1).take(2);
-    if ids.any(|id| reveals_key(id, MIN_KEY_LENGTH, keys)) {
+    let ids = [&context.trace.0[..], &context.parent].map(Normalized::hex);
+    if ids.iter().any(|id| id.reveals_key(MIN_KEY_LENGTH, keys)) {
         return None;
     }
     Some(context)
 }
 
-/// Returns whether `id` is part of one of `keys`, or contains a key of at least `min_key_length`
-/// characters.
-fn reveals_key(id: &str, min_key_length: usize, keys: &[Vec<u8>]) -> bool {
-    for key in keys {
-        let id = normalize(id.as_bytes());
-        let key = normalize(key);
-
-        let is_part_of_key = memmem::find(&key, &id).is_some();
-        let contains_key = key.len() >= min_key_length && memmem::find(&id, &key).is_some();
-        if is_part_of_key || contains_key {
-            return true;
-        }
-    }
-    false
-}
-
-/// Removes case and punctuation from `text`, because UUIDs are written both with and without
+/// An ID or a key without case and punctuation, because UUIDs are written both with and without
 /// dashes.
-fn normalize(text: &[u8]) -> Vec<u8> {
-    text.iter()
-        .filter(|byte| byte.is_ascii_alphanumeric())
-        .map(u8::to_ascii_lowercase)
-        .collect()
+struct Normalized(Vec<u8>);
+
+impl Normalized {
+    fn new(text: &[u8]) -> Self {
+        let mut normalized = text.to_ascii_lowercase();
+        normalized.retain(u8::is_ascii_alphanumeric);
+        Self(normalized)
+    }
+
+    fn hex(bytes: &[u8]) -> Self {
+        Self(hex::encode(bytes).into_bytes())
+    }
+
+    /// Returns whether this ID is part of one of `keys`, or contains a key of at least
+    /// `min_key_length` characters.
+    fn reveals_key(&self, min_key_length: usize, keys: &[Self]) -> bool {
+        keys.iter()
+            .any(|key| key.contains(self) || (key.0.len() >= min_key_length && self.contains(key)))
+    }
+
+    fn contains(&self, other: &Self) -> bool {
+        memmem::find(&self.0, &other.0).is_some()
+    }
 }
