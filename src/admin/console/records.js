@@ -1,9 +1,12 @@
 // The page "Records". It never refreshes by itself, so rows do not move while the operator selects
 // them.
+//
+// Every row answers the text that is in the search box. Otherwise "select all" would give a verdict
+// to records that the operator has not checked.
 
 import { findRecord } from "./api.js";
 import { byId, countRecords } from "./dom.js";
-import { RECORD_PREFIX } from "./record.js";
+import { RECORD_PREFIX, isResolvable } from "./record.js";
 import { isRecordId, listWarning, matchingPages, parseList, quote } from "./search.js";
 import { addRows, listedRecords, openRecord, removeRows } from "./table.js";
 
@@ -78,11 +81,21 @@ export async function openRecords(hash) {
     const signal = await load();
     const [record] = listedRecords();
     if (record && !signal.aborted) openRecord(record);
-  } else if (view.isScan) {
-    showStatus({ placeholder: "Choose Search to read the store. A large one can take a minute." });
   } else {
-    load();
+    resetSearch();
   }
+}
+
+/** Discards the rows and any running load. A view that needs no scan loads again after `delayMs`. */
+function resetSearch(delayMs = 0) {
+  if (!view.isScan) {
+    load(delayMs);
+    return;
+  }
+
+  stopLoading();
+  removeRows();
+  showStatus({ placeholder: "Choose Search to read the store. A large one can take a minute." });
 }
 
 /** Stops any load, and empties the page. */
@@ -179,12 +192,19 @@ function showStatus({ progress = "", placeholder = "", warning = "", error = "",
 /** Replaces the rows of `records` with what the store has now, without another scan. */
 async function reread(records) {
   const { signal } = loading;
-  removeRows(records);
+
+  // The operator may have changed the search while the verdicts were being applied.
+  const ids = new Set(records.map((record) => record.id));
+  const listed = listedRecords().filter((record) => ids.has(record.id));
+  removeRows(listed);
 
   try {
-    for (const { id } of records) {
+    for (const { id, attempt } of listed) {
       const record = await findRecord(id, signal);
-      if (record) addRows([record]);
+      signal.throwIfAborted();
+
+      // A later attempt can have other references, so only a new search offers a verdict on it.
+      if (record && (record.attempt === attempt || !isResolvable(record))) addRows([record]);
     }
   } catch (error) {
     if (!signal.aborted) byId("records-error").textContent = listError(error);
@@ -206,9 +226,7 @@ byId("stop").addEventListener("click", () => {
   search.focus();
 });
 
-search.addEventListener("input", () => {
-  if (!view.isScan) load(SEARCH_DELAY_MS);
-});
+search.addEventListener("input", () => resetSearch(SEARCH_DELAY_MS));
 
 // A pasted spreadsheet column becomes a list. The browser would replace its line breaks with
 // spaces.
@@ -219,7 +237,8 @@ search.addEventListener("paste", (event) => {
   event.preventDefault();
   const list = text.split(/\r?\n/).map(quote).join(", ");
   search.setRangeText(list, search.selectionStart, search.selectionEnd, "end");
-  if (!view.isScan) load();
+  // A change by a script fires no `input` event.
+  resetSearch();
 });
 
 // The slash key moves the focus to the search field.

@@ -85,9 +85,97 @@ async function prepareVerdict(page, verdict) {
   await page.getByLabel("Reason").fill("checked the ledger");
 }
 
+const CLIPBOARD = { permissions: ["clipboard-read", "clipboard-write"] };
+
+/** Replaces the text in the search box by pasting `lines`, and types nothing. */
+async function pasteColumn(page, lines) {
+  await page.evaluate((text) => navigator.clipboard.writeText(text), lines.join("\n"));
+  await page.getByLabel("Search").selectText();
+  await press(page, "Control+V");
+}
+
+/** Delays the requests that match `pattern` until the returned function is called. */
+async function holdRequests(page, pattern) {
+  let resume;
+  const resumed = new Promise((done) => (resume = done));
+  await page.route(pattern, (route) => resumed.then(() => route.continue()));
+  return resume;
+}
+
+async function expectNoAction(page) {
+  assert.equal(await page.getByRole("checkbox").count(), 0);
+  assert.equal(await page.getByRole("button", { name: "Mark as" }).count(), 0);
+}
+
+/** Lists all `count` records of a view. */
+async function listView(page, view, count) {
+  await goTo(page, "Records");
+  await chooseView(page, view);
+  await page.locator("#views [aria-current=true]", { hasText: view }).waitFor();
+  await page.getByLabel("Search").press("Enter");
+  await page.locator("#rows tr").nth(count - 1).waitFor();
+}
+
 const scenarios = {
+  async pastedList(browser) {
+    const view = argument;
+    const orders = Array.from({ length: 40 }, (_, index) => `order-${index + 1}`);
+    const page = await open(browser, CLIPBOARD);
+    const startScan = () => view !== "Unknown" && button(page, "Search").click();
+    await signIn(page);
+    await listView(page, view, 40);
+
+    // The search for typed text fails.
+    await page.getByLabel("Select all").check();
+    await page.route(/search=order/, (route) => route.abort());
+    await page.getByLabel("Search").fill("order");
+    await expectNoAction(page);
+    await startScan();
+    await waitForText(page, "Cannot list the records");
+    await expectNoAction(page);
+
+    await page.getByLabel("Search").clear();
+    await startScan();
+    await waitForText(page, "0 of 40 records");
+
+    // The search for a pasted column is pending, and the next paste stops it.
+    await page.getByLabel("Select all").check();
+    const resume = await holdRequests(page, /\/records\?/);
+    const sent = page.waitForRequest(/\/records\?/);
+    await pasteColumn(page, orders.slice(1));
+    await expectNoAction(page);
+    await startScan();
+    const pending = await sent;
+    await expectNoAction(page);
+    const stopped = page.waitForEvent("requestfailed", (request) => request === pending);
+    await pasteColumn(page, orders.slice(5));
+    await stopped;
+    resume();
+
+    await startScan();
+    await waitForText(page, "0 of 35 records");
+    await prepareVerdict(page, "not executed");
+    await button(page, "Mark 35 records as not executed").click();
+    await waitForText(page, "Marked 35 records as not executed.");
+
+    await pasteColumn(page, orders.slice(0, 5));
+    await startScan();
+    await waitForText(page, "0 of 5 records");
+    await prepareVerdict(page, "executed");
+
+    // The text changes while the verdicts are being applied, so their rows must not return.
+    const resumeVerdicts = await holdRequests(page, /\/resolve$/);
+    await button(page, "Mark 5 records as executed").click();
+    await press(page, "Escape");
+    await page.getByLabel("Search").fill("other");
+    page.on("request", (request) => /\/records\/\w+$/.test(request.url()) && violations.push("read a row again"));
+    resumeVerdicts();
+    await waitForText(page, "Marked 5 records as executed.");
+    assert.deepEqual(await listedReferences(page), []);
+  },
+
   async bulk(browser) {
-    const page = await openQueue(browser, 50, { permissions: ["clipboard-read", "clipboard-write"] });
+    const page = await openQueue(browser, 50, CLIPBOARD);
     const orders = Array.from({ length: 50 }, (_, index) => `order-${index + 1}`);
     assert.deepEqual((await listedReferences(page)).sort(), orders.sort());
     await page.getByLabel("Search").fill("ORDER-5");
@@ -129,9 +217,7 @@ const scenarios = {
     await screenshot(page, "idle");
     assert.deepEqual(await page.context().storageState(), { cookies: [], origins: [] });
 
-    let resume;
-    const resumed = new Promise((done) => (resume = done));
-    await page.route(/\/records\?/, (route) => resumed.then(() => route.continue()));
+    const resume = await holdRequests(page, /\/records\?/);
     await goTo(page, "Records");
     await page.getByRole("status").getByText("Loading…").waitFor();
     resume();

@@ -114,6 +114,43 @@ fn fifty_payments_interrupted_by_kill_9_are_resolved_in_two_actions() {
 }
 
 #[test]
+fn verdict_reaches_only_the_pasted_references_in_every_view() {
+    let orders: Vec<_> = (1..=40).map(|number| format!("order-{number}")).collect();
+    let (booked, lost) = orders.split_at(5);
+
+    for (view, status) in [("Unknown", 502), ("Server errors", 500), ("All", 500)] {
+        let upstream = Upstream::start(Script::on_request({
+            let booked = booked.to_vec();
+            move |exchange| {
+                if booked.contains(&exchange.request.operation()) {
+                    exchange.execute();
+                }
+                exchange.respond(status, &[], b"");
+            }
+        }));
+        let redis = RedisServer::start();
+        let proxy = builder(&upstream, &redis).start();
+        let pay = |order: &str| proxy.send(&payment(order, order));
+        for order in &orders {
+            assert_eq!(pay(order).status, status);
+        }
+        upstream.set_script(Script::pay());
+
+        browse("pastedList", &proxy, view);
+
+        for order in booked {
+            pay(order).expect(409, "response-not-stored", "executed");
+        }
+        for order in lost {
+            pay(order).expect(201, "", "executed");
+        }
+        for order in &orders {
+            assert_eq!(upstream.executions(order), 1, "{view}: {order}");
+        }
+    }
+}
+
+#[test]
 fn sign_in_and_the_empty_loading_and_error_states() {
     let (upstream, redis) = (Upstream::payments(), RedisServer::start());
     browse(
