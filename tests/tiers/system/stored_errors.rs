@@ -27,7 +27,12 @@ each_store! {
 fn guide_clears_the_errors_of_a_bad_release_without_a_duplicate() {
     let orders = [
         ("lost", json!("A-1")),
+        ("lost-after-decline", json!("A-4")),
         ("paid", json!("A-2")),
+        ("paid-after-decline", json!("A-5")),
+        ("paid-pending", json!("A-6")),
+        ("paid-refunded", json!("A-7")),
+        ("paid-without-status", json!("A-8")),
         ("paid-altered", json!("A\t3")),
         ("paid-without-reference", json!(null)),
     ];
@@ -37,8 +42,11 @@ fn guide_clears_the_errors_of_a_bad_release_without_a_duplicate() {
     let ledger = PostgresServer::start();
     ledger.sql(
         r"SET ROLE app;
-          CREATE TABLE payments (order_id text);
-          INSERT INTO payments VALUES ('A-2'), (E'A\t3'), (NULL)",
+          CREATE TABLE payments (order_id text, status text);
+          INSERT INTO payments VALUES
+              ('A-2', 'paid'), (E'A\t3', 'paid'), (NULL, 'paid'), ('A-4', 'declined'),
+              ('A-5', 'declined'), ('A-5', 'paid'), ('A-6', 'pending'), ('A-7', 'refunded'),
+              ('A-8', NULL)",
     );
     let upstream = Upstream::start(Script::on_request(|exchange| {
         if exchange.request.operation().starts_with("paid") {
@@ -47,7 +55,7 @@ fn guide_clears_the_errors_of_a_bad_release_without_a_duplicate() {
         exchange.respond(500, &[], b"bad release");
     }));
     let proxy = Proxy::builder(&upstream)
-        .route("name = 'pay'\npath = '/pay'\nreference = ['json:/order_id']")
+        .route("name = 'create-payment'\npath = '/pay'\nreference = ['json:/order_id']")
         .start();
     for order in &orders {
         proxy.send(&request(order)).expect(500, "", "executed");
@@ -65,14 +73,17 @@ fn guide_clears_the_errors_of_a_bad_release_without_a_duplicate() {
     expect_summary(
         &output,
         0,
-        "2 resolved, 0 already applied, 2 skipped, 0 failed",
+        "7 resolved, 0 already applied, 2 skipped, 0 failed",
     );
 
     for retry in ["executed", "replayed"] {
-        let [lost, paid, altered, without] =
+        let [lost, lost_after_decline, paid @ .., altered, without] =
             orders.each_ref().map(|order| proxy.send(&request(order)));
         lost.expect(201, "", retry);
-        paid.expect(409, "response-not-stored", "executed");
+        lost_after_decline.expect(201, "", retry);
+        for response in paid {
+            response.expect(409, "response-not-stored", "executed");
+        }
         altered.expect(500, "", "replayed");
         without.expect(500, "", "replayed");
 
@@ -80,10 +91,10 @@ fn guide_clears_the_errors_of_a_bad_release_without_a_duplicate() {
         expect_summary(
             &again,
             0,
-            "0 resolved, 2 already applied, 2 skipped, 0 failed",
+            "0 resolved, 7 already applied, 2 skipped, 0 failed",
         );
     }
-    assert_eq!(orders.map(|(key, _)| upstream.executions(key)), [1; 4]);
+    assert_eq!(orders.map(|(key, _)| upstream.executions(key)), [1; 9]);
 }
 
 fn late_error(backend: &Backend) {
