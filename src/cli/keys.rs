@@ -2,6 +2,7 @@
 
 mod batch;
 mod list;
+mod missing_route;
 mod purge;
 mod record_commands;
 mod record_selector;

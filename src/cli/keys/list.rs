@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashSet};
 
 use serde_json::{Value, json};
 
-use super::{AdminArgs, CliError, Exit};
+use super::{AdminArgs, CliError, Exit, missing_route};
 use crate::{
     admin::{
         age::Age,
@@ -125,6 +125,11 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 
     if args.format == Format::Text && listing.records.is_empty() {
         output::print_stderr("no records\n");
+    }
+    if listing.records.is_empty()
+        && let Some(route) = &args.route
+    {
+        missing_route::warn(&client, route);
     }
     if listing.may_be_truncated {
         output::print_stderr(&format!(

@@ -8,6 +8,7 @@ use serde_json::json;
 use super::{
     AdminArgs, CliError, Exit,
     list::{describe_request, status_cell},
+    missing_route,
 };
 use crate::{
     admin::{
@@ -18,7 +19,6 @@ use crate::{
         admin_client::AdminClient,
         output::{self, pluralize},
     },
-    config::suggest::{closest_match, quoted_list},
 };
 
 /// Delete completed records to free space in the store
@@ -73,9 +73,8 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 
     if totals.purged_by_route.is_empty()
         && let Some(route) = &args.route
-        && let Some(hint) = route_hint(&client, route)
     {
-        output::print_stderr(&hint);
+        missing_route::warn(&client, route);
     }
 
     let mut text = totals.to_text();
@@ -240,26 +239,6 @@ fn record_row(record: &RecordInfo) -> String {
 fn table_row([id, status, completed, route, references]: [&str; 5]) -> String {
     let row = format!("{id:<64}  {status:<6}  {completed:<24}  {route:<20}  {references}");
     format!("{}\n", row.trim_end())
-}
-
-/// Returns a hint if `route` has not enforced idempotency on this instance since its startup. That
-/// is no error, because records outlive a removed route. Returns `None` if the routes cannot be
-/// fetched, because the purge itself has succeeded.
-fn route_hint(client: &AdminClient, route: &str) -> Option<String> {
-    let overview: serde_json::Value = client.get("/overview").ok()?;
-    let routes = overview["routes"].as_object()?;
-    if routes.is_empty() || routes.contains_key(route) {
-        return None;
-    }
-
-    let names: Vec<&str> = routes.keys().map(String::as_str).collect();
-    let remedy = match closest_match(route, names.iter().copied()) {
-        Some(name) => format!("did you mean `{name}`?"),
-        None => format!("the routes are {}", quoted_list(&names)),
-    };
-    Some(format!(
-        "hint: no enforcing route is named `{route}`; {remedy}\n"
-    ))
 }
 
 #[cfg(test)]

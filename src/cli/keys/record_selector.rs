@@ -14,7 +14,7 @@ use oncegate_core::{
     routes::Route,
 };
 
-use super::{AdminArgs, CliError};
+use super::{AdminArgs, CliError, missing_route};
 use crate::{
     admin::api_types::{ListQuery, RecordState},
     cli::{admin_client::AdminClient, config_lookup, derive_id, output},
@@ -146,6 +146,13 @@ impl RecordSelector {
     /// Computes the ID for each route that the request could have used, ignoring routes that the
     /// arguments do not fit. Fails unless that gives exactly one ID.
     fn compute_id(&self, settings: &Settings) -> Result<RecordId, CliError> {
+        let names: Vec<_> = settings.routes.all().map(|route| &*route.name.0).collect();
+        if let Some(route) = &self.route
+            && let Some(message) = missing_route::describe(route, &names)
+        {
+            return Err(CliError::usage(message));
+        }
+
         let headers = derive_id::parse_headers(&self.caller, "--caller number")?;
         // Despite the type's name, nothing is verified. The values only serve to compute the ID.
         let credentials = VerifiedIdentity {
@@ -178,7 +185,7 @@ impl RecordSelector {
         }
         match last_error {
             Some(reason) => Err(CliError::usage(reason)),
-            None => Err(CliError::usage("the configuration has no such route")),
+            None => Err(CliError::usage("a route that is off creates no records")),
         }
     }
 

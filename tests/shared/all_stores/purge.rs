@@ -218,10 +218,7 @@ fn invalid_purge(backend: &Backend) {
         1,
         "such as 411-415",
     );
-    for (route, hint) in [
-        ("defaults", "did you mean `_defaults`?"),
-        ("orders", "the routes are `_defaults`"),
-    ] {
+    for route in ["defaults", "orders"] {
         let output = keys(
             &proxy,
             &["purge", "--all-ages", "--route", route, "--reason", "r"],
@@ -232,7 +229,10 @@ fn invalid_purge(backend: &Backend) {
         );
         assert_eq!(
             output.stderr,
-            format!("hint: no enforcing route is named `{route}`; {hint}\n")
+            format!(
+                "warning: the configuration has no such route as `{route}`; the routes are \
+                 `_defaults`\n"
+            )
         );
     }
     assert_eq!(

@@ -450,3 +450,22 @@ fn short_id_selects_only_an_unresolved_record() {
         .expect(409, "outcome-unknown", "unknown");
     assert_eq!(upstream.executions_total(), 2);
 }
+
+#[test]
+fn empty_list_warns_only_of_a_route_that_is_not_configured() {
+    let proxy = Proxy::builder(&Upstream::payments())
+        .route("name = 'create-payment'\npath = '/pay'\nmode = 'shadow'")
+        .start();
+
+    for format in ["text", "json", "csv"] {
+        let list = |route| keys(&proxy, &["list", "--route", route, "--format", format]);
+
+        let configured = list("create-payment");
+        assert!(!configured.stderr.contains("warning"), "{configured:?}");
+
+        let missing = list("pay");
+        let warning = "no such route as `pay`; the routes are `create-payment`, `_defaults`";
+        assert!(missing.stderr.contains(warning), "{missing:?}");
+        assert_eq!(expect_success(missing), configured.stdout);
+    }
+}
