@@ -1,9 +1,8 @@
 //! `oncegate migrate`: moves the records of another store into the configured one.
 
-use std::{
-    io::{self, IsTerminal},
-    path::PathBuf,
-};
+use std::path::PathBuf;
+
+use indicatif::ProgressBar;
 
 use super::{Exit, blocking::block_on, config_lookup, error::CliError, output};
 use crate::{
@@ -56,6 +55,11 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     );
     let destination = settings.store.location.address();
     let id_settings = settings.id_settings();
+
+    let progress = output::progress("opening the stores");
+    let show_progress = |text: &str| progress.set_message(text.to_owned());
+    let show_warning =
+        |text: &str| progress.suspend(|| output::print_stderr(&format!("warning: {text}\n")));
     let messages = Messages {
         progress: &show_progress,
         warning: &show_warning,
@@ -64,21 +68,24 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 
     // The futures are boxed because they are large, which Clippy's `large_futures` lint reports.
     if args.abort {
-        let was_marked = wait_for(Box::pin(migration.abort()))?;
+        let was_marked = wait_for(&progress, Box::pin(migration.abort()))?;
         return Ok(print_abort(&source, was_marked));
     }
     if args.dry_run {
-        let tally = wait_for(Box::pin(migration.dry_run()))?;
+        let tally = wait_for(&progress, Box::pin(migration.dry_run()))?;
         return print_tally("would copy", &tally, &destination);
     }
 
-    let tally = wait_for(Box::pin(migration.run()))?;
+    let tally = wait_for(&progress, Box::pin(migration.run()))?;
     print_tally("copied", &tally, &destination)
 }
 
-fn wait_for<T>(work: impl Future<Output = Result<T, MigrateError>>) -> Result<T, CliError> {
+fn wait_for<T>(
+    progress: &ProgressBar,
+    work: impl Future<Output = Result<T, MigrateError>>,
+) -> Result<T, CliError> {
     let result = block_on(work)?;
-    clear_progress();
+    progress.finish_and_clear();
 
     result.map_err(|error| match error {
         MigrateError::File(..) => CliError::new(Exit::StoreFile, error),
@@ -90,24 +97,6 @@ fn wait_for<T>(work: impl Future<Output = Result<T, MigrateError>>) -> Result<T,
         | MigrateError::MarkLost(_)
         | MigrateError::Rejected(_) => CliError::failed(error),
     })
-}
-
-/// Replaces the line of progress, if standard error is a terminal.
-fn show_progress(text: &str) {
-    const ERASE_REST_OF_LINE: &str = "\x1b[K";
-
-    if io::stderr().is_terminal() {
-        output::print_stderr(&format!("\r{text}{ERASE_REST_OF_LINE}"));
-    }
-}
-
-fn clear_progress() {
-    show_progress("");
-}
-
-fn show_warning(text: &str) {
-    clear_progress();
-    output::print_stderr(&format!("warning: {text}\n"));
 }
 
 fn print_abort(source: &str, was_marked: bool) -> Exit {

@@ -1,7 +1,11 @@
 //! Terminal output and formatting helpers shared by the subcommands.
 
-use std::io::{self, ErrorKind, Write};
+use std::{
+    io::{self, ErrorKind, Write},
+    time::Duration,
+};
 
+use indicatif::ProgressBar;
 use serde_json::Value;
 
 use super::Exit;
@@ -49,6 +53,14 @@ pub(super) fn exit_for_write(result: io::Result<()>) -> Exit {
 /// Writes to standard error. A failure is ignored, because there is nowhere to report it.
 pub(super) fn print_stderr(text: &str) {
     let _ = io::stderr().lock().write_all(text.as_bytes());
+}
+
+/// Starts a line of progress on standard error, if that is a terminal. Dropping the result erases
+/// the line. Until then, print only inside [`ProgressBar::suspend`].
+pub(super) fn progress(message: &'static str) -> ProgressBar {
+    let progress = ProgressBar::new_spinner().with_message(message);
+    progress.enable_steady_tick(Duration::from_millis(100));
+    progress
 }
 
 /// A text style of the terminal. Each value is its ANSI SGR parameter.

@@ -93,9 +93,15 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     }
 
     let mut listing = Listing::new(limit);
+    let progress = output::progress("reading the store");
+    let mut scanned = 0;
     for page in client.record_pages(filters) {
+        let page = page?;
+        scanned += page.scanned;
+        progress.set_message(format!("read {}", output::pluralize(scanned, "record")));
+
         let is_first_output = listing.records.is_empty();
-        let added = listing.add_page(page?);
+        let added = listing.add_page(page);
 
         // A table is printed page by page. The other formats need all records first.
         if args.format == Format::Text && !added.is_empty() {
@@ -103,7 +109,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
             if is_first_output {
                 text.insert_str(0, &table_row(TABLE_HEADER));
             }
-            let printed = output::print(&text);
+            let printed = progress.suspend(|| output::print(&text));
             if printed != Exit::Ok {
                 return Ok(printed);
             }
@@ -113,6 +119,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
             break;
         }
     }
+    progress.finish_and_clear();
 
     let printed = match args.format {
         Format::Json => output::print_json(&to_json(&listing.records)),

@@ -160,15 +160,22 @@ fn purge_all_pages(client: &AdminClient, request: &mut PurgeRequest) -> Result<T
         ..Totals::default()
     };
 
+    let progress = output::progress("reading the store");
     loop {
-        let page: PurgePage = client.post("/records/purge", Some(&json!(request)))?;
+        let result = client.post::<PurgePage>("/records/purge", Some(&json!(request)));
+        if result.is_err() && totals.purged() > 0 {
+            progress.finish_and_clear();
+            output::print_stderr(&format!("{} before this error\n", totals.summary()));
+        }
+
+        let page = result?;
         request.cursor = page.cursor.clone();
         totals.add(page);
+        progress.set_message(format!("{} so far", totals.summary()));
 
         if request.cursor.is_none() {
             return Ok(totals);
         }
-        output::print_stderr(&format!("{} so far\n", totals.summary()));
     }
 }
 

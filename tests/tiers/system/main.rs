@@ -31,6 +31,7 @@ mod migrate;
 mod monitoring;
 mod openapi_validation;
 mod postgres;
+mod progress;
 mod races;
 mod redis;
 mod security;

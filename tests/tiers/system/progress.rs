@@ -1,0 +1,46 @@
+//! Commands that read the whole store show their progress, but only on a terminal.
+
+use crate::support::{
+    client::Req,
+    keys::{expect_success, run_shell},
+    proxy::Proxy,
+    redis::RedisServer,
+    upstream::Upstream,
+};
+
+const ERASE_LINE: &str = "\x1b[2K";
+
+#[test]
+fn progress_appears_only_on_a_terminal_and_is_erased() {
+    let (upstream, source) = (Upstream::payments(), RedisServer::start());
+    let proxy = Proxy::builder(&upstream).store(&source.url()).start();
+    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+
+    let destination = RedisServer::start();
+    let config = Proxy::builder(&upstream).store(&destination.url());
+    config.write();
+    let migrate = format!(
+        "migrate --dry-run --from {} --config {}",
+        source.url(),
+        config.file().display()
+    );
+
+    for (command, progress) in [
+        ("keys list", "read 1 record"),
+        (
+            "keys purge --status 400 --all-ages --reason r",
+            "purged 0 of 1 record so far",
+        ),
+        (migrate.as_str(), "records of the source"),
+    ] {
+        let piped = run_shell(&proxy, &format!("oncegate {command}"));
+        assert!(!piped.stderr.contains(progress), "{piped:?}");
+
+        // `script` provides the terminal, and prints what was written to it.
+        let script = format!("TERM=xterm script -qec '\"$BINARY\" {command} > out' /dev/null");
+        let terminal = expect_success(run_shell(&proxy, &script));
+        assert!(terminal.contains(progress), "{terminal:?}");
+        assert!(terminal.ends_with(ERASE_LINE), "{terminal:?}");
+        assert_eq!(run_shell(&proxy, "cat out").stdout, piped.stdout);
+    }
+}
