@@ -106,17 +106,29 @@ groups:
           description: "A check did not find an operation that had just executed, so the probe could cause duplicates. For an hour, this instance executes no unknown outcome of the route again. Use a lookup that reads committed rows (docs/guides/probes.md)."
           runbook: docs/troubleshooting.md#a-probe-fails-its-checks
 
-      # The second term covers a replay before the instance's first scrape, where increase() sees no change.
+      # This fires at one replay, or at ten stored errors, because most clients do not retry a 500. increase() misses
+      # what precedes a counter's first scrape, so the counter of a new instance or route is used as it is.
       - alert: OncegateServerErrorsStored
         expr: >-
           sum by (job, route) (
             increase(oncegate_replayed_server_errors_total[1h]) > 0
             or (oncegate_replayed_server_errors_total > 0 and on (job, instance) time() - process_start_time_seconds < 3600)
           )
+          or sum by (job, route) (
+            (
+              oncegate_stored_server_errors_total and on (job, instance) time() - process_start_time_seconds < 3600
+              unless resets(oncegate_stored_server_errors_total[1h]) > 0
+            )
+            or (
+              oncegate_stored_server_errors_total and on (job, instance) process_start_time_seconds offset 1h
+              unless oncegate_stored_server_errors_total offset 1h
+            )
+            or increase(oncegate_stored_server_errors_total[1h])
+          ) >= 10
         labels:
           severity: ticket
         annotations:
-          summary: "Retries on route {{ $labels.route }} got a stored server error in the last hour"
+          summary: "Route {{ $labels.route }} stored or replayed server errors in the last hour"
           description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys list --route '{{ $labels.route }}' --state completed --status 5xx`, and follow docs/guides/server-errors.md."
           runbook: docs/troubleshooting.md#other-responses
 

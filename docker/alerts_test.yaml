@@ -352,7 +352,7 @@ tests:
               route: refund
               severity: ticket
             exp_annotations:
-              summary: "Retries on route refund got a stored server error in the last hour"
+              summary: "Route refund stored or replayed server errors in the last hour"
               description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys list --route 'refund' --state completed --status 5xx`, and follow docs/guides/server-errors.md."
               runbook: docs/troubleshooting.md#other-responses
       - eval_time: 60m
@@ -363,10 +363,62 @@ tests:
               route: pay
               severity: ticket
             exp_annotations:
-              summary: "Retries on route pay got a stored server error in the last hour"
+              summary: "Route pay stored or replayed server errors in the last hour"
               description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys list --route 'pay' --state completed --status 5xx`, and follow docs/guides/server-errors.md."
               runbook: docs/troubleshooting.md#other-responses
       - eval_time: 63m
+        alertname: OncegateServerErrorsStored
+        exp_alerts: []
+
+  # Nothing is replayed. `pay` stores ten errors four times: before the first scrape, on two instances together, on
+  # an instance to which a reload adds the route, and around a restart. `refund` stores nine at a time.
+  - interval: 1m
+    input_series:
+      - series: 'oncegate_stored_server_errors_total{job="oncegate",instance="proxy-1",route="pay"}'
+        values: '10+0x69 15+0x139 21+0x4 4+0x70'
+      - series: 'oncegate_stored_server_errors_total{job="oncegate",instance="proxy-2",route="pay"}'
+        values: '0+0x69 5+0x215'
+      - series: 'oncegate_stored_server_errors_total{job="oncegate",instance="proxy-3",route="pay"}'
+        values: '_x140 10+0x145'
+      - series: 'oncegate_stored_server_errors_total{job="oncegate",instance="proxy-2",route="refund"}'
+        values: '0 9+0x68 18+0x215'
+      - series: 'process_start_time_seconds{job="oncegate",instance="proxy-1"}'
+        values: '0+0x214 12900+0x70'
+      - series: 'process_start_time_seconds{job="oncegate",instance="proxy-2"}'
+        values: '0+0x285'
+      - series: 'process_start_time_seconds{job="oncegate",instance="proxy-3"}'
+        values: '0+0x285'
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: OncegateServerErrorsStored
+        exp_alerts: &stored_on_pay
+          - exp_labels:
+              job: oncegate
+              route: pay
+              severity: ticket
+            exp_annotations:
+              summary: "Route pay stored or replayed server errors in the last hour"
+              description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys list --route 'pay' --state completed --status 5xx`, and follow docs/guides/server-errors.md."
+              runbook: docs/troubleshooting.md#other-responses
+      - eval_time: 65m
+        alertname: OncegateServerErrorsStored
+        exp_alerts: []
+      - eval_time: 71m
+        alertname: OncegateServerErrorsStored
+        exp_alerts: *stored_on_pay
+      - eval_time: 135m
+        alertname: OncegateServerErrorsStored
+        exp_alerts: []
+      - eval_time: 141m
+        alertname: OncegateServerErrorsStored
+        exp_alerts: *stored_on_pay
+      - eval_time: 212m
+        alertname: OncegateServerErrorsStored
+        exp_alerts: []
+      - eval_time: 216m
+        alertname: OncegateServerErrorsStored
+        exp_alerts: *stored_on_pay
+      - eval_time: 280m
         alertname: OncegateServerErrorsStored
         exp_alerts: []
 

@@ -15,8 +15,8 @@ pub(crate) const ALL_OFF: &str = "no route enforces or shadows, so nothing is pr
 pub(crate) const ALL_OFF_REMEDY: &str =
     "set `mode` to `enforce` or `shadow` in `[defaults]` or a `[[route]]`";
 
-/// The kind of the note about replays of stored 5xx responses. It is no problem, because a stranger
-/// may be able to cause one, but the summary mentions it.
+/// The kind of the note about stored 5xx responses and their replays. It is no problem, because a
+/// stranger may be able to cause one, but the summary mentions it.
 pub(crate) const SERVER_ERRORS: &str = "server-errors";
 
 /// The report on one instance. `docs/reference/report.md` describes each member.
@@ -62,6 +62,7 @@ pub(crate) struct RouteReport {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Requests {
     pub(crate) executed: u64,
+    pub(crate) server_errors: u64,
     pub(crate) replayed: u64,
     pub(crate) released: u64,
     pub(crate) unknown: u64,

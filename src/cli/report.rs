@@ -138,6 +138,9 @@ fn counts_text(counts: &Requests) -> String {
         "  executed: {}, replayed: {}, released: {}, unknown: {}, without a key: {}\n",
         counts.executed, counts.replayed, counts.released, counts.unknown, counts.without_key
     );
+    if counts.server_errors > 0 {
+        text += &format!("  stored server errors: {}\n", counts.server_errors);
+    }
     if counts.cancelled > 0 {
         text += &format!("  cancelled: {}\n", counts.cancelled);
     }

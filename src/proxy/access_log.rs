@@ -207,8 +207,8 @@ impl AccessLog {
     }
 
     /// Counts the answer for the report, once its outcome and `Idempotency-Status` are set.
-    pub(super) fn count_answer(&self, config: &ConfigSnapshot, route: &Route) {
-        let Some(kind) = self.answer_kind() else {
+    pub(super) fn count_answer(&self, config: &ConfigSnapshot, route: &Route, status: StatusCode) {
+        let Some(kind) = self.answer_kind(status) else {
             return;
         };
 
@@ -220,12 +220,22 @@ impl AccessLog {
         }
     }
 
-    fn answer_kind(&self) -> Option<AnswerKind> {
+    fn answer_kind(&self, status: StatusCode) -> Option<AnswerKind> {
         if self.outcome == RequestOutcome::Abandoned {
             return None;
         }
 
         match self.idempotency_status {
+            // The header of a retry's `response-not-stored` describes the first request.
+            Some(IdempotencyStatus::Executed) if self.outcome == RequestOutcome::NotStored => {
+                Some(AnswerKind::Rejected)
+            }
+            // The execution counts the upstream's 5xx, which may also arrive after the answer.
+            Some(IdempotencyStatus::Executed)
+                if status.is_server_error() && self.problem.is_none() =>
+            {
+                None
+            }
             Some(IdempotencyStatus::Executed) => Some(AnswerKind::Executed),
             Some(IdempotencyStatus::Replayed) => Some(AnswerKind::Replayed),
             Some(IdempotencyStatus::Released) => Some(AnswerKind::Released),

@@ -39,6 +39,7 @@ pub(super) struct Observations {
     executions: RecentExecutions,
     unmatched: Mutex<UnmatchedPaths>,
     bypassed: Mutex<RecentCount<{ INCIDENT_PERIOD.as_secs() / 60 }>>,
+    stored_server_errors: Mutex<RecentCount<60>>,
     replayed_server_errors: Mutex<RecentCount<60>>,
 }
 
@@ -141,6 +142,11 @@ impl Observations {
         self.bypassed.lock().add(timestamp::now());
     }
 
+    /// Counts an execution whose 5xx response is stored.
+    pub(super) fn record_stored_server_error(&self) {
+        self.stored_server_errors.lock().add(timestamp::now());
+    }
+
     /// Counts a replay of a stored 5xx response.
     pub(super) fn record_replayed_server_error(&self) {
         self.replayed_server_errors.lock().add(timestamp::now());
@@ -162,10 +168,13 @@ impl Observations {
                 .push(Finding::new("bypassed", message).remedy(remedy));
         }
 
+        let stored = self.stored_server_errors.lock().total(timestamp::now());
         let replays = self.replayed_server_errors.lock().total(timestamp::now());
-        if replays > 0 {
+        if stored > 0 || replays > 0 {
             let message = format!(
-                "{} got a replay of a stored server error in the last hour",
+                "in the last hour, {} got a server error that was stored, and {} got a replay of \
+                 one",
+                requests(stored),
                 requests(replays)
             );
             let remedy = "list the errors with `oncegate keys list --state completed --status \

@@ -193,7 +193,7 @@ pub(crate) async fn respond(
             let upload = Resumed::new(buffered, upload).boxed_unsync();
             let ForwardResult { response, .. } =
                 passthrough::forward(&mut context, upload, upgrade, access).await;
-            access.count_answer(&context.config, &route);
+            access.count_answer(&context.config, &route, response.status());
             return response;
         }
     };
@@ -207,7 +207,7 @@ pub(crate) async fn respond(
     if needs_idempotency_status {
         add_idempotency_status(&mut reply, &context.inbound.parts, access);
     }
-    access.count_answer(&context.config, &route);
+    access.count_answer(&context.config, &route, reply.response.status());
     reply.response
 }
 

@@ -10,7 +10,15 @@ const TIMELINE_SECONDS = 300;
 const BAR_WIDTH_RATIO = 0.8;
 
 /** The counts that a timeline shows. Each is also the CSS class that gives it a color. */
-const SERIES_NAMES = ["executed", "replayed", "released", "rejected", "unknown", "cancelled"];
+const SERIES_NAMES = [
+  "executed",
+  "server_errors",
+  "replayed",
+  "released",
+  "rejected",
+  "unknown",
+  "cancelled",
+];
 
 const SENT_AGAIN = "a retry is sent to the API again, so the request may run twice.";
 const ONLY_CONFIRMED =
@@ -142,6 +150,7 @@ function counts({ requests, shadow }) {
   if (requests) {
     return [
       row("Executed", "executed", requests.executed),
+      row("Server errors", "server_errors", requests.server_errors),
       row("Replayed", "replayed", requests.replayed),
       row("Released", "released", requests.released),
       row("Unknown", "unknown", requests.unknown),

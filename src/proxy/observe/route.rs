@@ -161,6 +161,7 @@ impl RouteObservations {
                 let rejected = state.rejected.iter();
                 report.requests = Some(Requests {
                     executed: totals.executed,
+                    server_errors: totals.server_errors,
                     replayed: totals.replayed,
                     released: totals.released,
                     unknown: totals.unknown,

@@ -260,6 +260,7 @@ impl Execution {
         } = self.classify(&result);
         self.start_verification(&result, &disposition, effect, release_verification);
         self.warn_of_unmarked_503(&result, &disposition);
+        self.count_server_error(&disposition);
         self.omit_response_if_short_of_space(&mut disposition);
         self.log_classification(&result, &disposition);
 
@@ -440,6 +441,19 @@ impl Execution {
                 }
             }
             Disposition::Unknown { .. } => {}
+        }
+    }
+
+    /// Counts a 5xx that completes the claim. This does not depend on the first write, because a
+    /// write that fails is retried in the background.
+    fn count_server_error(&self, disposition: &Disposition) {
+        if let Disposition::Complete(response) = disposition
+            && response
+                .status
+                .is_some_and(|status| status.is_server_error())
+        {
+            self.metrics().record(RouteEvent::StoredServerError);
+            self.proxy.observations.record_stored_server_error();
         }
     }
 

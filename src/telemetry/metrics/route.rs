@@ -25,6 +25,9 @@ pub enum RouteEvent {
     /// Requests that executed again with the same key and fingerprint, under another credential
     #[strum(serialize = "oncegate_suspected_duplicates")]
     SuspectedDuplicate,
+    /// Executions whose 5xx response is stored for retries
+    #[strum(serialize = "oncegate_stored_server_errors")]
+    StoredServerError,
     /// Replays of a stored 5xx response
     #[strum(serialize = "oncegate_replayed_server_errors")]
     ReplayedServerError,
@@ -171,6 +174,8 @@ pub(crate) enum AnswerKind {
 #[derive(Debug, serde::Serialize)]
 pub struct RouteTotals {
     pub(crate) executed: u64,
+    /// Executions whose 5xx is stored, which `executed` does not include.
+    pub(crate) server_errors: u64,
     pub(crate) replayed: u64,
     pub(crate) released: u64,
     rejected: u64,
@@ -240,6 +245,7 @@ impl RouteMetrics {
 
         RouteTotals {
             executed: count(AnswerKind::Executed),
+            server_errors: self.count(RouteEvent::StoredServerError),
             replayed: count(AnswerKind::Replayed),
             released: count(AnswerKind::Released),
             rejected: count(AnswerKind::Rejected),

@@ -260,6 +260,7 @@ const scenarios = {
     await signIn(page);
     await page.getByRole("link", { name: "Stored server errors to check" }).waitFor();
     assert.equal(await page.getByText("No problems found").count(), 0);
+    await waitForText(page, "Executed2Server errors2");
     await screenshot(page, "server-errors-banner");
     await page.getByRole("link", { name: "Stored server errors to check" }).click();
     await chooseView(page, "All");

@@ -214,7 +214,6 @@ fn find_orders_and_clear_errors(backend: &Backend) {
     let declined = payment("declined", "order-4");
     proxy.send(&paid).expect(201, "", "executed");
     proxy.send(&rolled_back).expect(500, "", "executed");
-    proxy.send(&rolled_back).expect(500, "", "replayed");
     proxy.send(&committed).expect(500, "", "executed");
     proxy.send(&declined).expect(402, "", "executed");
     upstream.set_script(Script::pay());

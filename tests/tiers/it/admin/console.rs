@@ -75,7 +75,7 @@ fn overview_counts_protected_requests() {
         overview["routes"],
         json!({
             "_defaults": {
-                "executed": 1, "replayed": 3, "released": 0,
+                "executed": 1, "server_errors": 0, "replayed": 3, "released": 0,
                 "rejected": 4, "unknown": 1, "cancelled": 0
             }
         })

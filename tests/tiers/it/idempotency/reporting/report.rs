@@ -10,7 +10,9 @@ use crate::{
         metrics::Scrape,
         proxy::{Proxy, log_field, run_cli},
         report::{self, kinds, route},
+        scripts::execute_and_wait,
         shadow::{PAY, send_and_count},
+        sync::Latch,
         upstream::{Script, Upstream},
     },
 };
@@ -43,7 +45,7 @@ fn every_route_is_listed_with_its_requests_and_guarantee() {
 
     let expected = json!({
         "executed": 1, "replayed": 1, "released": 0, "unknown": 0, "cancelled": 0, "without_key": 1,
-        "rejected": { "key-invalid": 1, "key-missing": 1 }
+        "server_errors": 0, "rejected": { "key-invalid": 1, "key-missing": 1 }
     });
     assert_eq!(route(&proxy, "pay")["requests"], expected);
     for (name, without_key, lost_response) in [
@@ -89,7 +91,7 @@ fn outage_counts_as_neither_executed_nor_replayed() {
 
     let expected = json!({
         "executed": 0, "replayed": 0, "released": 3, "unknown": 2, "cancelled": 0, "without_key": 1,
-        "rejected": { "outcome-unknown": 4, "upstream-unreachable": 1 }
+        "server_errors": 0, "rejected": { "outcome-unknown": 4, "upstream-unreachable": 1 }
     });
     assert_eq!(route(&proxy, "_defaults")["requests"], expected);
 }
@@ -110,25 +112,34 @@ fn unknown_outcomes_replace_the_line_that_finds_no_problem() {
 }
 
 #[test]
-fn replays_of_a_server_error_are_a_note_that_passes_the_check() {
+fn server_errors_and_their_replays_are_a_note_that_passes_the_check() {
     let upstream = Upstream::start(Script::on_request(|exchange| {
         exchange.execute();
         exchange.respond(exchange.request.target[1..].parse().unwrap(), &[], b"");
     }));
     let proxy = Proxy::builder(&upstream).start();
     let post = |path| Req::post(path).auth("a").key(path);
-    proxy.send(&post("/500")).expect(500, "", "executed");
     proxy.send(&post("/402")).expect(402, "", "executed");
     proxy.send(&post("/402")).expect(402, "", "replayed");
     assert_eq!(report::fetch(&proxy)["notes"], json!([]));
+
+    proxy.send(&post("/500")).expect(500, "", "executed");
+    assert_eq!(kinds(&report::fetch(&proxy)["notes"]), ["server-errors"]);
 
     for _ in 0..2 {
         proxy.send(&post("/500")).expect(500, "", "replayed");
     }
 
-    assert_eq!(kinds(&report::fetch(&proxy)["notes"]), ["server-errors"]);
+    let requests = &route(&proxy, "_defaults")["requests"];
+    assert_eq!([&requests["executed"], &requests["server_errors"]], [1, 1]);
+    assert_eq!(
+        Scrape::fetch(&proxy).sum("oncegate_stored_server_errors_total"),
+        1.0
+    );
+
     let text = report::report(&proxy, &["--check"]);
-    let expected = "\nStored server errors to check\n  note: 2 requests got a replay";
+    let expected = "\nStored server errors to check\n  note: in the last hour, 1 request got a \
+        server error that was stored, and 2 requests got a replay";
     assert!(text.contains(expected), "{text}");
 
     let command = text.split("`oncegate keys ").nth(1).unwrap();
@@ -137,6 +148,46 @@ fn replays_of_a_server_error_are_a_note_that_passes_the_check() {
     assert_eq!(listed.len(), 1);
     assert_eq!(listed[0]["upstream_status"], 500);
     assert_eq!(upstream.executions_total(), 2);
+}
+
+#[test]
+fn server_error_that_arrives_after_the_timeout_is_counted() {
+    let latch = Latch::new();
+    let upstream = Upstream::start(execute_and_wait(&latch, 500, "late"));
+    let proxy = Proxy::builder(&upstream)
+        .defaults("response_timeout = '1s'")
+        .start();
+    proxy
+        .send(&Req::pay("k"))
+        .expect(504, "outcome-unknown", "in-progress");
+
+    latch.open();
+
+    proxy.wait_until("the error is counted", || {
+        route(&proxy, "_defaults")["requests"]["server_errors"] == 1
+    });
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn retry_without_a_stored_response_counts_as_rejected() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.respond(201, &[], &[b'x'; 2048]);
+    }));
+    let proxy = Proxy::builder(&upstream)
+        .defaults("max_response_body = '1KiB'")
+        .start();
+
+    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("k"))
+        .expect(409, "response-not-stored", "executed");
+
+    let requests = &route(&proxy, "_defaults")["requests"];
+    assert_eq!(requests["executed"], 1);
+    assert_eq!(requests["rejected"], json!({ "response-not-stored": 1 }));
+    assert_eq!(upstream.executions_total(), 1);
 }
 
 #[test]

@@ -647,7 +647,8 @@ fn operators_see_cancellations_and_no_execution() {
 
     let totals = &get(&proxy, "/overview").json()["routes"]["_defaults"];
     let expected = json!({
-        "executed": 0, "replayed": 0, "released": 0, "rejected": 1, "unknown": 0, "cancelled": 2
+        "executed": 0, "server_errors": 0, "replayed": 0, "released": 0,
+        "rejected": 1, "unknown": 0, "cancelled": 2
     });
     assert_eq!(*totals, expected);
 
